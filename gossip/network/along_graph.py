@@ -1,4 +1,4 @@
-"""A network's collectives with `by="graph"`: what they count in the meter, and how they reach other processes."""
+"""Runs a network's collectives with `by="graph"`: counts their messages in the meter, and forwards them between processes."""
 
 import math
 from collections.abc import Callable
@@ -21,33 +21,35 @@ from graphs import Schedule
 
 T = TypeVar("T")
 Parts = tuple[Tensor, ...]
-Count = Callable[[Edges, int], None]  # as `Meter.record`
+Count = Callable[[Edges, int], None]  # the signature of `Meter.record`
 
 
 class AlongGraph:
     """Sums, all-gathers and all-to-alls that send only along the edges of a schedule.
 
-    The meter counts what each worker sends, also for others, in the steps among workers. Processes take the same steps on their
-    own graph, in which two are neighbours if any of their workers are. Messages go through main memory, so a `thread` can take
-    all steps under NCCL too. Without a thread, they are taken at once.
+    The meter counts the steps among workers, including the data that a worker forwards for others. Processes run the same
+    collective on the process graph, in which two processes are neighbours if any of their workers are. Messages go through CPU
+    memory, so with `thread=True` a background thread can run all steps, even under NCCL. Otherwise they run immediately.
     """
 
     def __init__(self, schedule: Schedule, placement: Placement, exchange: Exchange) -> None:
-        self.placement, self._exchange = placement, exchange
+        self.placement = placement
+        self._exchange = exchange
         self.paths = paths_of(schedule)
-        self._edges: dict[tuple, Edges] = {}  # the meter adds up equal objects at no cost
+        self._edges: dict[tuple, Edges] = {}  # cached, because the meter counts a repeated `Edges` object at no cost
 
     @cached_property
     def _forwarder(self) -> Forwarder:
         self.paths.refuse_parts()
-        owner, processes = self.placement.owner.numpy(), len(self.placement.blocks)
-        between = Paths(processes, owner[self.paths.source], owner[self.paths.target])
-        return Forwarder(cast("Transport", self._exchange.transport), between)
+        owner = self.placement.owner.numpy()
+        processes = len(self.placement.blocks)
+        process_paths = Paths(processes, owner[self.paths.source], owner[self.paths.target])
+        return Forwarder(cast("Transport", self._exchange.transport), process_paths)
 
     def sum_edges(self, d: int, itemsize: int) -> Edges:
-        """The messages of the hosted workers in a sum of d numbers, in numbers."""
+        """Return the messages that the local workers send in an all-reduce of d elements. Their sizes are in elements."""
         collective = Collective("graph", False, d * itemsize, self.paths)
-        return self._remember((d, itemsize), lambda: self._make_edges(self.paths.sum(d, itemsize), collective))
+        return self._cached_edges((d, itemsize), lambda: self._make_edges(self.paths.sum(d, itemsize), collective))
 
     def start_sum(self, x: Tensor, thread: bool) -> Callable[[], Tensor]:
         """Start to sum a contiguous tensor over all processes, in place. The returned function waits for it."""
@@ -65,15 +67,15 @@ class AlongGraph:
     def start_message(
         self, parts: Parts, used: Tensor | None, count: Count, thread: bool, hop: Hop | None = None, each: bool = False
     ) -> Callable[[], dict[int, Parts]]:
-        """Start to send rows to all workers. The returned function waits for the rows of the other processes, by rank.
+        """Start to send rows to all workers. The returned function waits for the other processes' rows, and returns them by rank.
 
-        Lengths that vary go ahead of the messages, and such messages are counted when they have arrived.
+        For messages of variable length, the lengths are sent first, and the meter counts the messages after they have arrived.
 
         Args:
-            parts: (m, …); with `each` (m · (n − 1), …), a row for each other worker. The received ones are then in the order of
-                (sender, receiver), and else in that of the sender's rows.
-            used: the bytes that count of each line of the last part; None for all.
-            hop: what the messages are for the clock, if they are not an all-gather.
+            parts: tensors (m, …), which are received in the order of the sender's rows. With `each`, they have shape
+                (m · (n − 1), …), with a row for each other worker, and are received in the order of (sender, receiver).
+            used: the number of used bytes in each row of the last part, or None if all are used.
+            hop: the hop of a compressed average that the messages belong to, for the cost model. None for an all-gather.
         """
         specs = spec(parts)
         lengths = None if used is None else self._arrange_lengths(used.cpu(), each)
@@ -81,15 +83,16 @@ class AlongGraph:
             count(self._fixed_edges(row_bits(specs), hop, each), row_bits(specs))
         finish = None
         if not self.placement.alone:
-            own = self._pack_all(parts, used, each)
-            finish = self._start(partial(self._deliver, own, specs, lengths, each), thread, parts[0].device)
+            packed = self._pack_all(parts, used, each)
+            finish = self._start(partial(self._deliver, packed, specs, lengths, each), thread, parts[0].device)
 
         def wait() -> dict[int, Parts]:
-            received, all_lengths = {}, None
+            received = {}
+            all_lengths = None
             if finish is not None:
                 received, all_lengths = finish()
             elif lengths is not None:
-                all_lengths = self._in_order([lengths])
+                all_lengths = self._sort_by_worker([lengths])
             if all_lengths is not None:
                 count(self._varying_edges(specs, all_lengths, hop, each), 1)
             return received
@@ -97,7 +100,10 @@ class AlongGraph:
         return wait
 
     def _start(self, work: Callable[[int, bool], T], thread: bool, device: torch.device) -> Callable[[], T]:
-        exchange, transport, round = self._exchange, self._forwarder.transport, self._exchange.round
+        """Run `work(round, background)` now or in the background thread, and return a function that waits for its result."""
+        exchange = self._exchange
+        transport = self._forwarder.transport
+        round = self._exchange.round
         if device.type != "cpu":
             transport.note_staging("averages with by='graph' are passed on in main memory")
         if not thread:
@@ -106,7 +112,7 @@ class AlongGraph:
         future = exchange.submit(partial(work, round, True), CPU)
 
         def wait() -> T:
-            if not future.done():  # it is when a relay asks, which runs after it in the same thread
+            if not future.done():  # a relay always finds it done, because the relay runs later in the same thread
                 transport.wait(future, round)
             return future.result()
 
@@ -115,7 +121,7 @@ class AlongGraph:
     # -- bytes between processes -------------------------------------------------------------------------------------
 
     def _pack_all(self, parts: Parts, used: Tensor | None, each: bool) -> dict[int, Tensor]:
-        """A copy of the bytes for each other process; without `each`, of those for all, under the own rank."""
+        """Pack the message into one byte tensor per receiving process. Without `each`, all share one, keyed by this rank."""
         placement = self.placement
         parts = tuple(part.detach().cpu() for part in parts)
         used = None if used is None else used.cpu()
@@ -133,30 +139,35 @@ class AlongGraph:
 
     def _deliver(
         self,
-        own: dict[int, Tensor],
+        packed: dict[int, Tensor],
         specs: tuple[Spec, ...],
         lengths: Tensor | None,
         each: bool,
         round: int,
         background: bool,
     ) -> tuple[dict[int, Parts], Tensor | None]:
-        """Take all steps. Returns the received parts, and the lengths (n, …) of all workers if they vary."""
-        forwarder, blocks, rank = self._forwarder, self.placement.blocks, self.placement.rank
-        counts, owner = np.array([len(block) for block in blocks]), self.placement.owner.numpy()
+        """Run all forwarding steps. Return the received parts by rank, and the lengths (n, …) of all workers if they vary."""
+        forwarder = self._forwarder
+        blocks = self.placement.blocks
+        rank = self.placement.rank
+        counts = np.array([len(block) for block in blocks])
+        owner = self.placement.owner.numpy()
         rows = np.outer(counts, counts) if each else counts
         sizes = rows * (row_bits(specs if lengths is None else specs[:-1]) // 8)
         if lengths is not None:
             gathered = forwarder.gather(_pack((lengths,), None), counts * lengths[0].nbytes, round, background)
-            like = spec((lengths,))
-            lengths = self._in_order([_unpack(data, like, m, None)[0] for data, m in zip(gathered, counts.tolist())])
+            length_specs = spec((lengths,))
+            lengths = self._sort_by_worker(
+                [_unpack(data, length_specs, m, None)[0] for data, m in zip(gathered, counts.tolist())]
+            )
             if each:
                 np.add.at(sizes, np.ix_(owner, owner), lengths.numpy())
             else:
                 np.add.at(sizes, owner, lengths.reshape(len(owner), -1).sum(1).numpy())
         if each:
-            arrived = forwarder.scatter(own, sizes, round, background)
+            arrived = forwarder.scatter(packed, sizes, round, background)
         else:
-            arrived = dict(enumerate(forwarder.gather(own[rank], sizes, round, background)))
+            arrived = dict(enumerate(forwarder.gather(packed[rank], sizes, round, background)))
             del arrived[rank]
         received = {}
         for peer, data in arrived.items():
@@ -169,42 +180,47 @@ class AlongGraph:
         return received, lengths
 
     def _arrange_lengths(self, used: Tensor, each: bool) -> Tensor:
-        """The lengths with a row for each hosted worker; with `each`, (m, n) by receiver."""
+        """Return the message lengths with one row per local worker. With `each`, the shape is (m, n), indexed by receiver."""
         if not each:
             return used.long()
         is_other = torch.arange(self.placement.n) != self.placement.rows[:, None]
         return torch.zeros(is_other.shape, dtype=torch.int64).masked_scatter_(is_other, used.long())
 
-    def _in_order(self, of_processes: list[Tensor]) -> Tensor:
-        """The rows of all processes, in the order of the workers."""
+    def _sort_by_worker(self, per_process: list[Tensor]) -> Tensor:
+        """Concatenate the rows of all processes, and sort them by worker id."""
         workers = torch.tensor([worker for block in self.placement.blocks for worker in block])
-        return torch.cat(of_processes)[workers.argsort()]
+        return torch.cat(per_process)[workers.argsort()]
 
     # -- the meter ---------------------------------------------------------------------------------------------------
 
     def _fixed_edges(self, bits: int, hop: Hop | None, each: bool) -> Edges:
-        """The messages of the hosted workers, in rows."""
+        """Return the messages that the local workers send if all rows have the same length. Their sizes are in rows."""
         plan = self.paths.scatter if each else self.paths.gather
         collective = Collective("graph", not each, bits / 8, self.paths)
-        return self._remember((bits, hop, each), lambda: self._make_edges(plan(np.ones(self.paths.n)), collective, hop))
+        return self._cached_edges(
+            (bits, hop, each), lambda: self._make_edges(plan(np.ones(self.paths.n)), collective, hop)
+        )
 
     def _varying_edges(self, specs: tuple[Spec, ...], lengths: Tensor, hop: Hop | None, each: bool) -> Edges:
-        """The same in bits, from the lengths (n, …) of all workers."""
-        n, fixed = self.paths.n, row_bits(specs[:-1])
+        """Return the messages that the local workers send, given all workers' `lengths` (n, …). Their sizes are in bits."""
+        n = self.paths.n
+        fixed = row_bits(specs[:-1])
         total = 8 * lengths.reshape(n, -1).sum(1).double()
         if each:
-            steps, mean = self.paths.scatter(fixed + 8 * lengths.numpy()), fixed + total / (n - 1)
+            steps = self.paths.scatter(fixed + 8 * lengths.numpy())
+            mean = fixed + total / (n - 1)
         else:
-            steps, mean = self.paths.gather(fixed + total.numpy()), fixed + total
+            steps = self.paths.gather(fixed + total.numpy())
+            mean = fixed + total
         return self._make_edges(steps, Collective("graph", not each, mean[self.placement.rows] / 8, self.paths), hop)
 
     def _make_edges(self, steps: list[Messages], collective: Collective, hop: Hop | None = None) -> Edges:
         messages = np.concatenate([np.stack(step) for step in steps], 1).astype(np.int64)
-        is_hosted = self.placement.owner.numpy()[messages[0]] == self.placement.rank
-        source, target, size = torch.from_numpy(messages[:, is_hosted])
+        is_local = self.placement.owner.numpy()[messages[0]] == self.placement.rank
+        source, target, size = torch.from_numpy(messages[:, is_local])
         return Edges(source, target, size, collective=collective, relayed=hop is not None and hop.second, hop=hop)
 
-    def _remember(self, key: tuple, make: Callable[[], Edges]) -> Edges:
+    def _cached_edges(self, key: tuple, make: Callable[[], Edges]) -> Edges:
         if key not in self._edges:
             if len(self._edges) > 64:
                 self._edges.clear()
@@ -213,7 +229,7 @@ class AlongGraph:
 
 
 def _pack(parts: Parts, used: Tensor | None) -> Tensor:
-    """The bytes of all parts, one after the other, without those of the last one that are not used."""
+    """Concatenate the bytes of all parts into one tensor, and leave out the unused bytes of the last part."""
     if used is not None:
         parts = *parts[:-1], parts[-1][torch.arange(parts[-1].shape[-1], device=CPU) < used[..., None]]
     flat = [part.reshape(-1).contiguous().view(torch.uint8) for part in parts if part.numel()]
@@ -221,9 +237,11 @@ def _pack(parts: Parts, used: Tensor | None) -> Tensor:
 
 
 def _unpack(data: Tensor, specs: tuple[Spec, ...], rows: int, used: Tensor | None) -> Parts:
-    """Undo `_pack`."""
-    parts, start = [], 0
-    for dtype, shape in specs if used is None else specs[:-1]:
+    """Undo `_pack`: rebuild the parts, with `rows` rows each, from the bytes in `data`."""
+    parts = []
+    start = 0
+    fixed_specs = specs if used is None else specs[:-1]
+    for dtype, shape in fixed_specs:
         stop = start + rows * math.prod(shape) * dtype.itemsize
         parts.append(torch.empty(rows, *shape, dtype=dtype, device=CPU))
         if stop > start:

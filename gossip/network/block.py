@@ -1,4 +1,4 @@
-"""A block of W − I, and the weighted sums of rows by it."""
+"""A sparse block of W − I, and fast ways to multiply the workers' rows by it."""
 
 import sys
 import warnings
@@ -15,14 +15,18 @@ from torch.nn import functional
 
 from gossip.devices import upload
 
-_LONG = 1024  # the least number of columns of a long row
+_LONG = 1024  # a row counts as long from this number of columns on
 _DENSE = 256  # the largest number of rows that an accelerator mixes by a dense product although W is sparse
 CACHED = 1 << 20  # bytes that fit a processor's cache
-SHORT, SUMMED = 1 << 16, 1 << 24  # bytes of a row and of all rows whose sums are computed at once, in new memory
+# Limits for computing all weighted sums at once in a new tensor: the bytes of one row, and of all rows together.
+SHORT = 1 << 16
+SUMMED = 1 << 24
 
 
 def at_a_time(device: torch.device) -> int:
-    """The bytes for one call of an operation, so that they fit the cache; unlimited on an accelerator, where a call is expensive.
+    """Return how many bytes to process per operation: what fits the CPU's cache, or no limit on an accelerator.
+
+    On an accelerator, each kernel launch is expensive.
 
     >>> at_a_time(torch.device("cpu")), at_a_time(torch.device("cuda")) > 10**15
     (1048576, True)
@@ -35,7 +39,7 @@ def full_precision() -> Iterator[None]:
     """Disable TF32 for CUDA products of float32: it would round averages to 10 bits. A user may allow it for gradients."""
     products: Any = torch.backends.cuda.matmul
     with ExitStack() as stack:
-        # A level without a value reports that of the level above. So go from the top, and change only those with their own.
+        # An unset level reports the value of the level above. So go from the top, and change only the levels that are set.
         levels: tuple[Any, ...] = torch.backends, torch.backends.cudnn, products
         for level in levels:
             if products.fp32_precision == level.fp32_precision == "tf32":
@@ -46,7 +50,7 @@ def full_precision() -> Iterator[None]:
 
 @dataclass
 class Block:
-    """A part of W − I: `weight[e]` is the weight of source row `src[e]` in hosted row `dst[e]`."""
+    """A block of W − I in coordinate form: `weight[e]` is the weight of source row `src[e]` in local row `dst[e]`."""
 
     dst: Tensor
     src: Tensor
@@ -56,23 +60,26 @@ class Block:
     _uploaded: dict[Any, tuple[Tensor, ...]] = field(default_factory=dict)
 
     def indices(self, device: torch.device) -> tuple[Tensor, ...]:
-        """`dst` and `src` on a device, to which they are copied once."""
+        """Return `dst` and `src` on `device`. They are copied there only once."""
         if device not in self._uploaded:
             self._uploaded[device] = upload(self.dst, device), upload(self.src, device)
         return self._uploaded[device]
 
     def add(self, into: Tensor, source: Tensor, scale: float = 1.0) -> None:
-        """into[i] += scale · Σ_j weight[i, j] · source[j], in place; rows (m, …) and (r, …), which may be the same tensor."""
+        """Add weighted sums of the source rows in place: into[i] += scale · Σ_j weight[i, j] · source[j].
+
+        `into` (m, …) and `source` (r, …) may be the same tensor.
+        """
         if source.device != into.device:
             source = source.to(into.device)
-        if source.dtype != into.dtype and into.ndim == source.ndim == 2:  # a 16-bit message, widened in parts
+        if source.dtype != into.dtype and into.ndim == source.ndim == 2:  # upcast a 16-bit message in column chunks
             width = max(_LONG, min(into.shape[1], at_a_time(into.device) // max(1, len(source) * into.element_size())))
             for columns, narrow in zip(into.split(width, 1), source.split(width, 1)):
                 Block.add(self, columns, narrow.to(into.dtype), scale)
             return
         if source.dtype != into.dtype:
             source = source.to(into.dtype)
-        if self.shape == (1, 1):  # without views, which cost more than the sum of small rows
+        if self.shape == (1, 1):  # avoid indexing, as creating views costs more than adding small rows
             for _, _, w in self.entries:
                 into.add_(source, alpha=scale * w)
             return
@@ -101,14 +108,16 @@ class Block:
         return 4 * self.weight.numel() < self.shape[0] * self.shape[1]
 
     def _prefers_row_sums(self, x: Tensor) -> bool:
-        """Whether `_row_sums` is the fastest for rows that become their own weighted sums."""
+        """Return whether `_row_sums` is the fastest way to mix the rows of x in place."""
         small = 0 < x.nbytes <= min(SUMMED, SHORT * x.shape[0])
         return small and self._sparse and x.dtype == torch.float32 and x.device.type == "cpu" and x.is_contiguous()
 
     @cached_property
     def by_row(self) -> tuple[Tensor, Tensor, Tensor]:
-        """The entries that are not 0 by rows: src, the number of each row's first entry, and the weights."""
-        dst, src, weight = self.dst.numpy(), self.src.numpy(), self.weight.numpy()
+        """The nonzero entries sorted by row, as in CSR: the source indices, each row's start offset, and the weights."""
+        dst = self.dst.numpy()
+        src = self.src.numpy()
+        weight = self.weight.numpy()
         order = np.flatnonzero(weight)
         order = order[dst[order].argsort(kind="stable")]
         first = np.searchsorted(dst[order], np.arange(self.shape[0]))
@@ -120,8 +129,10 @@ class Block:
         return int(np.bincount(self.dst.numpy(), minlength=1).max())
 
     def _row_sums(self, source: Tensor) -> Tensor:
-        """Σ_j weight[i, j] · source[j], in new memory. A lookup of embeddings sums in half the time of a sparse product."""
-        key = device, dtype = source.device, source.dtype
+        """Return Σ_j weight[i, j] · source[j] as a new tensor. `embedding_bag` takes half the time of a sparse product."""
+        device = source.device
+        dtype = source.dtype
+        key = device, dtype
         if key not in self._uploaded:
             src, first, weight = self.by_row
             self._uploaded[key] = upload(src, device), upload(first, device), upload(weight, device, dtype)
@@ -129,7 +140,7 @@ class Block:
         return functional.embedding_bag(src, source, first, mode="sum", per_sample_weights=weight)
 
     def _add_in_place(self, x: Tensor, scale: float) -> None:
-        """x[i] += scale · Σ_j weight[i, j] · x[j], with a copy of some columns at a time, which fits the cache."""
+        """Compute x[i] += scale · Σ_j weight[i, j] · x[j] in place, copying only a cache-sized group of columns at a time."""
         width = max(_LONG, CACHED // (len(x) * x.element_size()))
         scratch = x.new_empty(len(x), min(width, x.shape[1]))
         for columns in x.split(width, 1):
@@ -137,11 +148,13 @@ class Block:
 
     @cached_property
     def entries(self) -> list[tuple[int, int, float]]:
-        """(i, j, weight[i, j]) where it is not zero."""
+        """The nonzero entries, as a list of (i, j, weight[i, j])."""
         return [e for e in zip(self.dst.tolist(), self.src.tolist(), self.weight.tolist()) if e[2]]
 
     def _matrix(self, like: Tensor) -> Tensor:
-        """A dense matrix, or on a CPU a sparse one in CSR or COO format if more than three quarters of its entries are 0.
+        """Return the block as a matrix with the dtype and device of `like`.
+
+        It is dense, except on a CPU if more than three quarters of its entries are 0. Then it has CSR or COO format.
 
         For long rows, torch's product of a COO matrix is 2 to 3 times as fast as that of a CSR matrix, but uses one thread only.
         """

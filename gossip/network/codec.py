@@ -1,4 +1,4 @@
-"""The parts of one message, plain rows and payloads in any mixture: checked, converted to the sent tensors, and back."""
+"""Checks the parts of a message (any mixture of plain rows and payloads), and converts them to and from the sent tensors."""
 
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn, cast
@@ -14,11 +14,11 @@ _PLAIN_TYPES = (Tensor, Dense)
 
 
 class MessageCodec(NamedTuple):
-    """The parts of one message, which turn into the `tensors` to send, and `decode` received messages of the same form.
+    """Converts the parts of one message to the `tensors` that are sent, and decodes received messages of the same form.
 
     Attributes:
-        payloads: the parts; plain rows are a `Dense`.
-        order: in which they are sent; one of variable length is the last.
+        payloads: the parts. Plain rows are wrapped in `Dense`.
+        order: the indices of the parts in the order in which they are sent. A part of variable length comes last.
         plain: whether all parts are plain rows.
     """
 
@@ -30,24 +30,28 @@ class MessageCodec(NamedTuple):
     def from_parts(
         cls, parts: tuple[Tensor | Payload, ...], copy_rows: Callable[[int, Tensor], Tensor]
     ) -> "MessageCodec":
-        """The codec of a message. In a mixture, plain rows are copied by `copy_rows(number, rows)`, as they may change."""
+        """Check the parts of a message, and return their codec.
+
+        If the message also has compressed payloads, its plain rows are copied with `copy_rows(index, rows)`, because the caller
+        may change them.
+        """
         if not parts:
-            raise ValueError("A message without parts was sent. It needs at least one tensor or payload. Pass one.")
+            raise ValueError("Cannot send a message without parts. Pass at least one tensor or payload.")
         plain = all(isinstance(part, _PLAIN_TYPES) for part in parts)
-        for number, part in enumerate(parts):
+        for index, part in enumerate(parts):
             if isinstance(part, Tensor) and part.layout != torch.strided:
                 raise TypeError(
-                    f"Part {number} of a message has layout {part.layout}. Parts are dense tensors or payloads. Send "
-                    "its to_dense(), or what a compressor such as gossip.TopK makes of it."
+                    f"Part {index} of a message has layout {part.layout}, but must be a dense tensor or a payload. Send "
+                    "its to_dense(), or compress it, for example with gossip.TopK."
                 )
         payloads = []
-        for number, part in enumerate(parts):
+        for index, part in enumerate(parts):
             if isinstance(part, Payload):
                 payloads.append(part)
             elif plain:
                 payloads.append(Dense(part))
             else:
-                payloads.append(Dense(copy_rows(number, part)))
+                payloads.append(Dense(copy_rows(index, part)))
         if plain:
             return cls(tuple(payloads), tuple(range(len(payloads))), plain=True)
         varies = [i for i, payload in enumerate(payloads) if payload.used is not None]
@@ -66,13 +70,14 @@ class MessageCodec(NamedTuple):
 
     @property
     def used(self) -> Tensor | None:
-        """(rows,) the number of used bytes of the last tensor, in main memory; None in a message of fixed length."""
+        """(rows,) on the CPU: the used bytes in each row of the last tensor, or None if the message has a fixed length."""
         used = self.payloads[self.order[-1]].used
         return None if used is None else used.cpu()
 
     def with_tensors(self, tensors: tuple[Tensor, ...]) -> "MessageCodec":
-        """The same parts with other tensors."""
-        payloads, start = list(self.payloads), 0
+        """Return a codec of the same form whose payloads hold the given tensors."""
+        payloads = list(self.payloads)
+        start = 0
         for i in self.order:
             stop = start + len(payloads[i].parts())
             payloads[i] = payloads[i].like(tensors[start:stop])
@@ -80,7 +85,7 @@ class MessageCodec(NamedTuple):
         return self._replace(payloads=tuple(payloads))
 
     def decode(self, message: Message, device: torch.device | None = None) -> "MessageCodec":
-        """The parts of a received message. It is copied to the device as it came, and decoded there."""
+        """Return a codec that holds a received message. The raw bytes are first copied to `device`, and are decoded there."""
         tensors = message.head.parts_on(device)
         received = self.with_tensors(tensors)
         if self.used is None:
@@ -90,12 +95,12 @@ class MessageCodec(NamedTuple):
 
 
 class PendingMessage(NamedTuple):
-    """A message between `send` and `receive`.
+    """A message that was sent but not yet received.
 
     Attributes:
         codec: its payloads; None for plain rows, which are in the route.
         route: None if the message stays in this process without a copy.
-        addressed: whether it differs by neighbour.
+        addressed: whether it has a separate row for each neighbour.
         versions: the version counters of rows that are sent without a copy.
     """
 
@@ -106,7 +111,7 @@ class PendingMessage(NamedTuple):
     versions: tuple[int, ...] | None = None
 
     def check_unchanged(self) -> None:
-        """Refuse rows without a copy that have changed since `send`."""
+        """Raise `RuntimeError` if rows that were sent without a copy have been modified since `send`."""
         if self.versions is None or self.codec is None:
             return
         if tensor_versions(self.codec.tensors) != self.versions:
@@ -117,12 +122,12 @@ class PendingMessage(NamedTuple):
 
 
 def tensor_versions(tensors: tuple[Tensor, ...]) -> tuple[int, ...]:
-    """torch's count of the writes to each tensor; 0 in inference mode, which has none."""
+    """Return each tensor's version counter, which counts in-place writes. Inference tensors have none, and give 0."""
     return tuple(0 if t.is_inference() else t._version for t in tensors)
 
 
 def check_none_in_flight(sent: object, round: int) -> None:
-    """Refuse a second message while `sent` is in flight."""
+    """Raise `RuntimeError` if a message is already in flight, that is, if `sent` is not None."""
     if sent is not None:
         raise RuntimeError(
             f"A second message was sent in round {round} before the first was received. A round has one message in "
@@ -131,24 +136,24 @@ def check_none_in_flight(sent: object, round: int) -> None:
 
 
 def check_buffer_count(sent: int, given: int) -> None:
-    """Refuse a number of buffers other than that of the message's parts."""
+    """Raise `ValueError` unless the number of receive buffers (`given`) equals the number of message parts (`sent`)."""
     if sent != given:
-        raise ValueError(
-            f"A message of {sent} parts is received into {given} buffers. Each part needs one. Pass {sent}."
-        )
+        raise ValueError(f"A message of {sent} parts is received into {given} buffers. Pass one buffer for each part.")
 
 
 def refuse_row_count(tensors: tuple[Tensor, ...], m: int, width: int | None) -> NoReturn:
-    """Raise the error for parts whose first axis is not the m hosted workers, or their m · width slots."""
+    """Raise the `ValueError` for a message that does not have one row per local worker, or m · width rows if it has slots."""
+    row_counts = [len(t) if t.ndim else 0 for t in tensors]
     slots = "" if width is None else f" with {width} slots each"
+    unit = "local worker" if width is None else "slot"
     raise ValueError(
-        f"The parts of a message have {[len(t) if t.ndim else 0 for t in tensors]} rows, but this process hosts {m} "
-        f"workers{slots}. The first axis is the hosted workers. Send one row for each{slots and ' slot'}."
+        f"The parts of a message have {row_counts} rows, but this process hosts {m} workers{slots}. "
+        f"Send one row for each {unit}."
     )
 
 
 def check_each_part(parts: tuple[Tensor | Payload, ...], m: int, check: Callable[[Tensor], None]) -> None:
-    """Call `check` with each tensor, in which all values of a worker are one row."""
+    """Call `check` on each uncompressed part of a message, reshaped to one row per worker."""
     for part in parts:
         rows = part.x if isinstance(part, Dense) else part  # compressors check their own rows
         if isinstance(rows, Tensor):

@@ -26,14 +26,14 @@ class DamagedMessage(RuntimeError):
 
 
 class Exchange:
-    """The exchanges of a network with other processes, one after another.
+    """Runs a network's exchanges with other processes, one at a time.
 
-    A message travels in steps, a chunk in each. `start` posts the first `WINDOW` steps. `run_steps` then waits for the oldest,
-    processes it, and posts the next; `receive_messages` does so for a message of one step.
+    A message is transferred in steps of one chunk each. `start` posts the first `WINDOW` steps. `run_steps` then waits for the
+    oldest, processes it, and posts the next. For a message with a single step, `receive_messages` can be used instead.
 
     Args:
         transport: None if all rows are in this process.
-        rank: this process.
+        rank: the rank of this process.
         meter: counts the bytes on the wire.
     """
 
@@ -41,18 +41,20 @@ class Exchange:
         self.transport = transport
         self.rank = rank
         self.meter = meter
-        self.round = self.sequence = 0
-        self.allows_nonfinite = (
-            False  # whether rows that are not finite may be sent; then all rows arrive before any is used
-        )
+        self.round = 0
+        self.sequence = 0
+        # Whether rows with NaN or infinities may be sent. If so, a step's rows must all arrive before any is used.
+        self.allows_nonfinite = False
         self.route: Route | None = None
-        self.relays = False  # whether the thread sends and receives all messages, so that their waits block no caller
+        # Whether the background thread sends and receives all messages, so that waiting for them does not block the caller.
+        self.relays = False
         self._background: Future | None = None
         self.deferred_checks = DeferredFiniteCheck()
 
     def begin_round(self, round: int, sequence: int) -> None:
         """Begin a round, whose messages are numbered from `sequence` on."""
-        self.round, self.sequence = round, sequence
+        self.round = round
+        self.sequence = sequence
 
     def start(self, route: Route) -> None:
         """Start the first steps of an exchange."""
@@ -65,7 +67,7 @@ class Exchange:
             self._start_step(number)
 
     def receive_messages(self) -> dict[int, Message]:
-        """The messages of the other processes, of an exchange of one step."""
+        """Wait for an exchange that has a single step, and return the other processes' messages by rank."""
         if self.route is None:  # compressed messages in a single process
             return {}
         incoming = self.route.incoming
@@ -76,11 +78,11 @@ class Exchange:
     def run_steps(
         self, on_own: StepHandler, on_received: StepHandler, *, wait_first: bool = False, background: bool = False
     ) -> None:
-        """Do all steps. In each, process the columns of the hosted rows, then wait for those of the others and process them.
+        """Run all steps of the exchange. Each calls `on_own` for the local rows, waits for the peers, and calls `on_received`.
 
         Args:
-            wait_first: process the hosted rows after the wait, because they are sent without a copy and this changes them.
-            background: whether a background thread does it, so that its waits are not counted.
+            wait_first: call `on_own` only after the wait, because it changes rows that are being sent without a copy.
+            background: whether this runs in a background thread, whose waiting time is not counted.
         """
         steps = cast("Route", self.route).steps
         wait_first = wait_first or self.allows_nonfinite
@@ -92,18 +94,18 @@ class Exchange:
                 on_own(step)  # while the chunks of the others are on their way
                 self._finish_step(number, background)
             on_received(step)
-            # Only now, as the step that is `WINDOW` later receives into the buffers of this one.
+            # This must come last, because the step that is `WINDOW` later receives into the buffers of this one.
             self._start_step(number + WINDOW)
         self._end_exchange()
 
     def run_steps_in_background(
         self, on_own: StepHandler, on_received: StepHandler, device: torch.device = CPU
     ) -> None:
-        """Do the same in a thread, whose kernels join the caller's stream on the device; `wait` waits for it."""
+        """Call `run_steps` in the background thread, on the caller's stream on `device`. Call `wait` to wait for it."""
         self._background = self.submit(lambda: self.run_steps(on_own, on_received, background=True), device)
 
     def submit(self, work: Callable[[], T], device: torch.device) -> Future[T]:
-        """Call `work` in the thread, in the caller's inference mode, and on the caller's stream on the device."""
+        """Run `work` in the background thread, with the caller's inference mode and stream on `device`. Return its future."""
         stream = None if device.type == "cpu" else torch.accelerator.current_stream(device)
         inference = torch.is_inference_mode_enabled()
 
@@ -117,24 +119,27 @@ class Exchange:
 
     @property
     def in_background(self) -> bool:
-        """Whether a thread does this exchange, and `wait` has not been called."""
+        """Whether the current exchange was handed to the background thread, and `wait` has not been called yet."""
         return self._background is not None
 
     def wait(self) -> None:
-        """Wait for the thread."""
+        """Wait until the background thread has finished the exchange."""
         future = cast("Future", self._background)
         self._background = None
         cast("Transport", self.transport).wait(future, self.round)
 
     def check_finite(self, rows: Tensor) -> None:
-        """Refuse rows that are not finite. On an accelerator with all rows in this process, the error comes some rounds later."""
+        """Raise `NotFinite` if a row contains NaN or an infinity.
+
+        On an accelerator with all workers in this process, the check is deferred, and the error comes some rounds later.
+        """
         if self.transport is None and not rows.is_cpu and (rows.is_meta or pins(rows.device)):
             self.deferred_checks.check(rows)
         else:
             refuse_in(rows)
 
     def _check_finite_on_device(self, parts: list[Tensor]) -> None:
-        """`check_finite` for all parts of a message on an accelerator, with at most one wait of the host."""
+        """Apply `check_finite` to all parts of a message on an accelerator, with at most one host synchronization."""
         parts = [part for part in parts if part.is_floating_point() and part.numel()]
         if self.transport is None or not math.isfinite(sum(part.sum(dtype=torch.float32) for part in parts)):
             for part in parts:
@@ -146,7 +151,7 @@ class Exchange:
             return
         step = route.steps[number]
         if not self.allows_nonfinite:
-            for _, part in step.own:  # now, as sending reads it in any case
+            for _, part in step.own:  # checking now is cheap, because sending reads the same memory
                 if part.is_cpu:
                     self.check_finite(part)
         if step.batch is not None:
@@ -177,7 +182,7 @@ class Exchange:
             if number < message.steps and not message.checksum_matches(number):
                 raise DamagedMessage(
                     f"A message from rank {peer} in round {self.round} was changed on its way, as the checksum of its chunk "
-                    f"{number} is wrong. It was not used. Look at the memory and the network of both hosts."
+                    f"{number} is wrong. It was not used. Check the memory and the network of both hosts."
                 )
 
     def _end_exchange(self) -> None:
@@ -187,12 +192,12 @@ class Exchange:
 
     @cached_property
     def pool(self) -> ThreadPoolExecutor:
-        """The thread of exchanges in the background."""
+        """The single-thread executor that runs exchanges in the background."""
         return ThreadPoolExecutor(1, "gossip")
 
 
 class DeferredFiniteCheck:
-    """Checks without a wait whether rows on an accelerator are finite: the host reads each result some rounds later.
+    """Checks that rows on an accelerator are finite without synchronizing: the host reads each result some rounds later.
 
     It is for rows that stay in this process. They are mixed before the result is known, so a run stops some rounds late.
     """
@@ -201,7 +206,7 @@ class DeferredFiniteCheck:
         self._results: deque[tuple[Tensor, torch.Event]] = deque()  # with the event after which each may be read
 
     def check(self, rows: Tensor) -> None:
-        """Start to check rows (m, …). Raises `NotFinite` if a former call had a row that is not finite."""
+        """Start to check rows (m, …). Raise `NotFinite` if an earlier check has meanwhile found a row that is not finite."""
         while self._results and self._results[0][1].query():
             self._read_oldest()
         if pins(rows.device) and rows.is_floating_point():  # not on the meta device, which has no values
@@ -211,7 +216,7 @@ class DeferredFiniteCheck:
             self._results.append((finite, event))
 
     def settle(self) -> None:
-        """Wait for all results, before the models are read."""
+        """Wait for all pending checks, and raise `NotFinite` if one fails. Call this before the models are read."""
         while self._results:
             self._results[0][1].synchronize()
             self._read_oldest()

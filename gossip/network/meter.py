@@ -1,4 +1,4 @@
-"""Counts sent messages and bits per directed edge of workers, which are the same in every placement, and the sent bytes."""
+"""Counts the messages and bits sent on each directed edge between workers, and the bytes sent between processes."""
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
@@ -14,12 +14,12 @@ from gossip.network.routing import Collective, Edges
 class Meter:
     """Counts the messages and bits that the workers in this process send.
 
-    `bits` counts the data of messages per edge of *workers*, also if both are in the same process. `wire_bytes` counts the bytes
-    between processes, with headers and padding, so it depends on the placement.
+    `bits` counts the data of messages per edge between *workers*, even if both are in the same process, so it is the same for
+    every placement. `wire_bytes` counts the bytes between processes, with headers and padding, so it depends on the placement.
 
     Attributes:
         log: None, or a list to which `record` appends its arguments.
-        varies: whether a message of variable length has been sent, whose size depends on the numbers in it.
+        varies: whether a message of variable length has been sent, whose size depends on its values.
         ids: the worker id of each of the n rows; they differ from 0…n − 1 once workers are absent.
         observer: None, or a function that `record` calls with the edges of each message.
     """
@@ -45,35 +45,40 @@ class Meter:
         self.add(edges, bits, messages)
 
     def add(self, edges: Edges, bits: int, messages: int) -> None:
-        """Change the counts as `record` does, but tell neither `log` nor `observer`. Negative numbers undo a `record`."""
+        """Add to the counts as `record` does, but without notifying `log` or `observer`. Negative counts undo a `record`."""
         entry = self._pending.setdefault(id(edges), [edges, 0, 0])
         entry[1] += messages
         entry[2] += bits
-        if len(self._pending) > 256:  # a schedule that never repeats
+        if len(self._pending) > 256:  # bounds the memory for a schedule that never repeats
             self._flush_pending()
 
     def _flush_pending(self) -> None:
-        pending, self._pending = self._pending, {}
-        codes, counts = [], []
+        """Merge the pending records into the counts per edge."""
+        pending = self._pending
+        self._pending = {}
+        codes = []
+        counts = []
         for edges, messages, bits in pending.values():
             code = edges.src * self.n + edges.dst
             count = torch.stack((torch.full_like(edges.size, messages), edges.size * bits))
-            if torch.equal(code, self._codes):  # as on a fixed graph, which thus needs no sorting
+            if torch.equal(code, self._codes):  # the usual case on a fixed graph, which needs no sorting
                 self._counts = self._counts + count
             elif not len(self._codes) and (code[1:] > code[:-1]).all():
-                self._codes, self._counts = code, count.long()
+                self._codes = code
+                self._counts = count.long()
             else:
                 codes.append(code)
                 counts.append(count)
         if not codes:
             return
-        codes, counts = [self._codes, *codes], [self._counts, *counts]
+        codes = [self._codes, *codes]
+        counts = [self._counts, *counts]
         self._codes, position = torch.cat(codes).unique(return_inverse=True)
         self._counts = torch.zeros(2, len(self._codes), dtype=torch.int64).index_add_(1, position, torch.cat(counts, 1))
 
     @property
     def edges(self) -> dict[tuple[int, int], tuple[int, int]]:
-        """(source, target) → (messages, bits) for every edge that was used."""
+        """A dict that maps each used edge (source, target) to its counts (messages, bits)."""
         self._flush_pending()
         counts = zip(self._codes.tolist(), *self._counts.tolist())
         return {divmod(code, self.n): (messages, bits) for code, messages, bits in counts if messages or bits}
@@ -84,54 +89,63 @@ class Meter:
 
     @property
     def messages(self) -> Tensor:
-        """(n,) int64: messages sent by each worker that this process hosts (0 for the others)."""
+        """(n,) int64: the number of messages that each local worker has sent, and 0 for the other workers."""
         return self._sum_per_worker(0)
 
     @property
     def bits(self) -> Tensor:
-        """(n,) int64: bits sent by each worker that this process hosts (0 for the others)."""
+        """(n,) int64: the number of bits that each local worker has sent, and 0 for the other workers."""
         return self._sum_per_worker(1)
 
     def continue_from(self, former: "Meter", ids: Sequence[int]) -> None:
-        """Start with the counts of the meter before a change of members, for the workers `ids`.
+        """Take over the counts of the meter `former` after a membership change. `ids` are the workers of the new network.
 
-        What a worker has sent to workers that are gone stays in its totals, on the edge to itself.
+        Traffic to workers that have left stays in the sender's totals, and is booked on the sender's edge to itself.
         """
         former._flush_pending()
         row_of = {worker: row for row, worker in enumerate(ids)}
         rows = torch.tensor([row_of.get(worker, -1) for worker in former.ids])
-        source, target = rows[former._codes // former.n], rows[former._codes % former.n]
+        source = rows[former._codes // former.n]
+        target = rows[former._codes % former.n]
         codes = source * self.n + torch.where(target < 0, source, target)
         kept = source >= 0
-        self.ids, self.wire_bytes = ids, former.wire_bytes
-        self._codes, self._counts = codes[kept], former._counts[:, kept]
+        self.ids = ids
+        self.wire_bytes = former.wire_bytes
+        self._codes = codes[kept]
+        self._counts = former._counts[:, kept]
 
     def state_dict(self) -> dict[str, Tensor]:
-        """The counts per edge, for a checkpoint."""
+        """Return the counts per edge, for a checkpoint."""
         self._flush_pending()
         return {"codes": self._codes, "counts": self._counts}
 
     def load_state_dict(self, state: dict[str, Tensor], owned: Tensor) -> None:
-        """Take over the counts of the edges that leave the workers `owned`."""
+        """Load the counts from a `state_dict`, keeping only the edges whose source is one of the workers in `owned`."""
         kept = torch.isin(state["codes"] // self.n, owned)
-        self._pending, self._codes, self._counts = {}, state["codes"][kept], state["counts"][:, kept]
+        self._pending = {}
+        self._codes = state["codes"][kept]
+        self._counts = state["counts"][:, kept]
 
 
 def server_edges(workers: Tensor, n: int, d: int) -> Edges:
-    """The messages if worker 0, as a parameter server, gathers d numbers from all others and sends as many back.
+    """Return the messages that `workers` send if worker 0, as a parameter server, gathers d elements from each and sends d back.
 
     >>> edges = server_edges(torch.arange(4), 4, 8)
     >>> list(zip(edges.src.tolist(), edges.dst.tolist()))
     [(0, 1), (0, 2), (0, 3), (1, 0), (2, 0), (3, 0)]
     """
-    others, serves = workers[workers > 0], bool((workers == 0).any())
+    others = workers[workers > 0]
+    serves = bool((workers == 0).any())
     target = torch.arange(1, n) if serves else others[:0]
-    source, target = torch.cat((torch.zeros_like(target), others)), torch.cat((target, torch.zeros_like(others)))
+    source = torch.cat((torch.zeros_like(target), others))
+    target = torch.cat((target, torch.zeros_like(others)))
     return Edges(source, target, torch.full_like(source, d), served=True)
 
 
 def ring_edges(workers: Tensor, n: int, d: int) -> Edges:
-    """The messages of a ring all-reduce of d numbers. Each worker sends two times all chunks but one: 2 (n − 1)/n · d numbers.
+    """Return the messages that `workers` send in a ring all-reduce of d elements.
+
+    Each worker sends all chunks but one twice, which is 2 (n − 1)/n · d elements.
 
     >>> ring_edges(torch.arange(4), 4, 8).size.tolist()
     [12, 12, 12, 12]
@@ -141,21 +155,24 @@ def ring_edges(workers: Tensor, n: int, d: int) -> Edges:
     return Edges(workers, (workers + 1) % n, sizes, summed=d)
 
 
-@lru_cache(maxsize=16)  # the meter adds up equal objects at no cost
+@lru_cache(maxsize=16)  # the meter counts a repeated `Edges` object at no cost
 def sum_edges(workers: tuple[int, ...], n: int, d: int, itemsize: int, by: str) -> Edges:
-    """The messages of a sum of d numbers by "doubling" or "direct", in numbers. An edge is listed once for each message.
+    """Return the messages that `workers` send in an all-reduce of d elements by "doubling" or "direct".
+
+    The sizes are in elements. An edge is listed once for each message.
 
     >>> edges = sum_edges((0,), 4, 8, 4, "doubling")
     >>> edges.dst.tolist(), edges.size.tolist()
     ([1, 2], [8, 8])
     """
-    return Edges(
-        *_transfers_from(workers, plan_sum(by, n, d, itemsize)), collective=Collective(by, False, d * itemsize)
-    )
+    source, target, size = _transfers_from(workers, plan_sum(by, n, d, itemsize))
+    return Edges(source, target, size, collective=Collective(by, False, d * itemsize))
 
 
 def gather_edges(workers: Tensor, n: int, bits: Tensor, by: str) -> Edges:
-    """The messages of an all-gather of (m,) bits. Each worker counts its own n − 1 times, also where others pass it on.
+    """Return the messages that `workers` send in an all-gather of messages with the given `bits` (m,).
+
+    Each worker is charged for its own message n − 1 times, even where other workers forward it.
 
     >>> gather_edges(torch.tensor([0]), 4, torch.tensor([8]), "doubling").size.tolist()
     [8, 16]
@@ -164,12 +181,12 @@ def gather_edges(workers: Tensor, n: int, bits: Tensor, by: str) -> Edges:
     if by == "ring":
         return Edges(workers, (workers + 1) % n, (n - 1) * bits, collective=collective)
     source, target, count = _transfers_from(workers.tolist(), plan_gather(by, n))
-    own = torch.zeros(n, dtype=torch.int64).index_copy_(0, workers, bits)
-    return Edges(source, target, count * own[source], collective=collective)
+    worker_bits = torch.zeros(n, dtype=torch.int64).index_copy_(0, workers, bits)
+    return Edges(source, target, count * worker_bits[source], collective=collective)
 
 
 def _transfers_from(workers: Sequence[int], steps: Sequence[Transfers]) -> tuple[Tensor, Tensor, Tensor]:
-    """Source, target and number of entries of the transfers that leave these workers."""
+    """Return the source, the target and the number of entries of each transfer that one of `workers` sends."""
     transfers = np.concatenate([np.stack((s.source, s.target, s.stop - s.start)) for s in steps], 1)
     source, target, size = torch.from_numpy(transfers[:, np.isin(transfers[0], workers)])
     return source, target, size

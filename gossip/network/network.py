@@ -1,4 +1,4 @@
-"""The only object through which rows exchange data: everything else in an algorithm is row-wise."""
+"""The network through which workers exchange data. Everything else in an algorithm acts on each worker's row separately."""
 
 import hashlib
 import math
@@ -39,43 +39,44 @@ from graphs.copies import MatrixCopies
 from graphs.subclasses import shadowable
 
 T = TypeVar("T")
-_CACHED_PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
+_CACHED_PLANS = 64  # the number of routing plans to keep, which exceeds the period of the usual schedules
 
 
 class Network:
     """Delivers messages between workers along the current mixing matrix, within and between processes.
 
-    A message is any mixture of tensors and compressed payloads whose first axis is the hosted workers, which are the workers that
-    run in this process. It is either the same for all neighbours (`send`) or has a slot for each (`send_each`). `receive` sums
-    the received messages with the weights of W. After `receive_each`, the algorithm must do that itself. `mix` combines `send`
-    and `receive`.
+    A message is any mixture of tensors and compressed payloads. Its first axis has one row for each of the m local workers, which
+    are the workers that run in this process. A worker sends either the same message to all neighbours (`send`) or a separate one
+    to each (`send_each`). `receive` sums the received messages with the weights of W. After `receive_each`, the algorithm must do
+    that itself. `mix` combines `send` and `receive`.
 
-    After the first round, no memory is allocated. The buffers are a copy of the hosted rows, and one message for each process
-    that sends to this one. For tensors above a few MB, two chunks of `chunk` bytes replace the message, and are summed when they
+    After the first round, no memory is allocated. The buffers are a copy of the local rows, and one message for each process
+    that sends to this one. For tensors above a few MB, two chunks of `chunk` bytes replace that message, and are summed when they
     arrive. `mix` needs no copy if all rows are in this process, or for a single large row.
 
-    Worker ids, neighbours, weights and keys are in main memory, wherever the rows are; see `gossip.devices`.
+    Worker ids, neighbours, weights and keys are always on the CPU, whichever device the rows are on; see `gossip.devices`.
 
     Args:
         schedule: the mixing matrix of each round.
-        placement: which rows this process hosts; all of them if None.
-        transport: connects the processes; needed unless the placement hosts all rows.
+        placement: which workers run in this process. By default, all of them do.
+        transport: connects the processes. It is required unless all workers are local.
         seed: for the random numbers of algorithms and compressors.
         chunk, integrity: the size in bytes of the chunks of a large tensor, and whether each chunk has a checksum. Both must be
             the same in every process.
 
     Attributes:
-        workers: (m,) int64, the hosted workers in the order of their rows.
+        workers: (m,) int64, the ids of the local workers in the order of their rows.
         meter: counts the sent messages.
-        channel: a number for each network on a transport, the same in every process. Messages of other networks are refused.
+        channel: identifies this network among those that share a transport, and is the same in every process. Receiving a
+            message of another network raises an error.
         at_once: whether sent rows do not change until they are received, so that a simulation need not copy them.
-        used_graph: whether the schedule, or the neighbours or weights of its W, were read or sent along since `begin`.
+        used_graph: whether, since `begin`, the algorithm has sent along the schedule or read it, its neighbours or its weights.
         used_own_links: whether messages were routed in another way since `begin`: by `follow`, or among all workers.
-            An algorithm's `init` may set either, to announce the links that it will use.
-        healed: whether the last exchange replaced a hosted worker's model by its neighbours' average; see `SkippingNetwork`.
-        background: whether a thread sums a large message while the caller computes between `send` and `receive` (overlap). It
+            An algorithm's `init` may set either flag, to announce the links that it will use.
+        healed: whether the last exchange replaced a local worker's model by its neighbours' average; see `SkippingNetwork`.
+        background: whether a thread sums a large message while the caller computes between `send` and `receive` (overlap). This
             needs memory for one more row. Small messages, and the first chunks of large ones, are always sent in the background.
-            NCCL needs no thread: it receives whole messages. Set it before the first message, alike in every process.
+            NCCL needs no thread: it receives whole messages. Set it before the first message, to the same value in every process.
 
     >>> import graphs
     >>> net, x = Network(graphs.as_schedule(graphs.path(3))), torch.tensor([[0.0], [3.0], [6.0]])
@@ -94,20 +95,22 @@ class Network:
     channel = 0
     healed = False
     at_once = False
-    used_graph = used_own_links = False
+    used_graph = False
+    used_own_links = False
     _scheduled: Tensor | None = None  # the schedule's W of this round
-    _on_schedule = True  # whether the plan is of that W
-    _averaged: tuple[Tensor, Callable[[], Tensor]] | None = None  # rows in flight, and a wait for their sum
-    # the own payload, and a wait for the parts of all processes
+    _on_schedule = True  # whether `plan` was compiled from the schedule's W
+    # During an average: the rows in flight, and a function that waits for their sum.
+    _averaged: tuple[Tensor, Callable[[], Tensor]] | None = None
+    # During an all-gather: the local payload, and a function that waits for the parts of all processes.
     _gathered: tuple[Payload, Callable[[], list[tuple[Tensor, ...]]]] | None = None
-    _relay: Future | None = None  # the result of the relay that a thread runs
-    _departed: tuple[Tensor, ...] = ()  # the message in flight during such a relay, or an overlapped all-gather
-    _uncounted: list[tuple[Edges, int]] | None = None  # during a relay: its messages, for the meter
+    _relay: Future | None = None  # the result of the relay that a thread runs; see `start_relay`
+    _departed: tuple[Tensor, ...] = ()  # the message in flight during such a relay, or during an overlapped all-gather
+    _uncounted: list[tuple[Edges, int]] | None = None  # a relay's messages, which the meter counts when the relay ends
     _attached: tuple[Tensor, ...] = ()  # see `attach`
-    _hops_by: str | None = None  # see `follow_all`
-    _forwarded: Callable[[], dict[int, Parts]] | None = None  # a wait for the messages that come along the graph
-    goes_on = False  # whether this network replaces one that has lost workers or links, see `common`
-    restarts_by = "ring"  # the way of that average
+    _hops_by: str | None = None  # the argument `by` of `follow_all`, while that call is in effect
+    _forwarded: Callable[[], dict[int, Parts]] | None = None  # waits for the messages forwarded along the graph
+    goes_on = False  # whether this network replaces one that has lost workers or links; see `common`
+    restarts_by = "ring"  # the all-reduce algorithm that `common` uses in that case
 
     def __init__(
         self,
@@ -121,8 +124,7 @@ class Network:
         placement = placement or Placement.here(schedule.n)
         if placement.n != schedule.n:
             raise ValueError(
-                f"The schedule connects {schedule.n} workers, but the placement hosts {placement.n}. Both must have the same n. "
-                "Give one of them another n."
+                f"The schedule connects {schedule.n} workers, but the placement hosts {placement.n}. Both must have the same n."
             )
         if not placement.alone and transport is None:
             raise ValueError(
@@ -146,7 +148,7 @@ class Network:
         self.begin(0)
 
     def settle(self) -> None:
-        """Wait for the checks that all sent rows are finite. Without an accelerator, they are immediate."""
+        """Wait for the pending checks that all sent rows are finite. Only checks on an accelerator can be pending."""
         self._exchange.deferred_checks.settle()
 
     # -- the round ---------------------------------------------------------------------------------------------------
@@ -163,7 +165,7 @@ class Network:
 
     @property
     def plan(self) -> RoutingPlan:
-        """The compiled W by which the next message is sent."""
+        """The routing plan for the next message, which is compiled from the current W."""
         if self._on_schedule:
             self.used_graph = True
         return self.__dict__["plan"]
@@ -189,19 +191,20 @@ class Network:
         self._exchange.meter = meter
 
     def begin(self, round: int) -> None:
-        """Begin a round, with its W and its random numbers."""
+        """Begin a round: select its mixing matrix, and restart the count of random draws."""
         self.round = round
         self._draws = 0
         self.at_once = False
-        self._exchange.begin_round(round, 1000 * self.channel)  # each network numbers its messages apart
+        self._exchange.begin_round(round, 1000 * self.channel)  # each network has its own range of sequence numbers
         self._scheduled = self.schedule(round)
         self._select_plan(self._scheduled)
-        self.used_graph = self.used_own_links = False
+        self.used_graph = False
+        self.used_own_links = False
 
     def follow(self, W: Tensor) -> None:
-        """Use this W in this round, in place of the schedule's. It must be the same in every process.
+        """Use the mixing matrix W in this round, in place of the schedule's. W must be the same in every process.
 
-        The present contents of W count, so one tensor may be overwritten from round to round.
+        The network uses the values that W has at this call, so one tensor may be overwritten from round to round.
 
         >>> import graphs, gossip
         >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(3))), torch.tensor([[1.0], [2.0], [3.0]])
@@ -211,7 +214,8 @@ class Network:
         ([1.0, 1.0, 3.0], 1)
         """
         if W is not self._scheduled:
-            W, self.used_own_links = self._followed.of(W), True
+            W = self._followed.of(W)
+            self.used_own_links = True
         self._select_plan(W)
 
     @cached_property
@@ -219,13 +223,14 @@ class Network:
         return MatrixCopies(_CACHED_PLANS)
 
     def follow_schedule(self) -> None:
-        """Return from `follow` or `follow_all` to the schedule's W of this round."""
+        """Switch back to the schedule's W of this round, after `follow` or `follow_all`."""
         self.follow(self.__dict__["schedule"](self.round))
 
     def follow_all(self, by: str = "ring") -> None:
-        """`follow` the complete graph, for a compressed average: `send_each` of segments, and then a relay with their means.
+        """Use the complete graph in this round, for the two hops of a compressed average.
 
-        By "graph", other workers pass these messages on along the edges of the schedule. Otherwise they are sent directly.
+        In the first hop, `send_each` sends one segment to each worker. In the second, a relay sends the segments' means to all.
+        With `by="graph"`, other workers forward these messages along the edges of the schedule. Otherwise they are sent directly.
 
         >>> import graphs
         >>> net = Network(graphs.as_schedule(graphs.path(3)))
@@ -244,7 +249,7 @@ class Network:
         return self._hops_by == "graph"
 
     def gathers_whole(self, bytes: int) -> bool:
-        """After `follow_all`: whether `send_to_all` of so many bytes from each worker is faster than the two hops."""
+        """Return whether `send_to_all` of `bytes` bytes per worker is faster than the two hops of `follow_all("graph")`."""
         return self._hops_by == "graph" and self._along_graph.paths.sends_whole(bytes, adds=False)
 
     @property
@@ -257,20 +262,23 @@ class Network:
         return AlongGraph(self.schedule, self.placement, self._exchange)
 
     def _select_plan(self, W: Tensor) -> None:
-        self._hops_by, self._on_schedule = None, W is self._scheduled
+        """Make the routing plan of W the current one, and compile it if it is not cached."""
+        self._hops_by = None
+        self._on_schedule = W is self._scheduled
         key = id(W), *tensor_versions((W,))  # an algorithm may have written to a W of the schedule
         plan = self._plans.get(key)
         if plan is None:
-            plan = self._plans[key] = RoutingPlan(W, self.placement)
+            plan = RoutingPlan(W, self.placement)
+            self._plans[key] = plan
             if len(self._plans) > _CACHED_PLANS:
                 self._plans.popitem(last=False)
         self.plan = plan
 
     @property
     def neighbours(self) -> Tensor:
-        """(m, K) int64: the workers that send to each hosted worker in this round, ascending, then −1.
+        """(m, K) int64: the workers that send to each local worker in this round, in ascending order and padded with −1.
 
-        K is their largest number in any round of the schedule and for any worker, so it is the same in every process.
+        K is the largest in-degree of any worker in any round of the schedule, so it is the same in every process.
         """
         return self._slots.neighbours
 
@@ -281,7 +289,7 @@ class Network:
 
     @shadowable
     def out_neighbours(self) -> Tensor:
-        """(m, K') int64: the workers to which each hosted worker sends in this round, ascending, then −1.
+        """(m, K') int64: the workers to which each local worker sends in this round, in ascending order and padded with −1.
 
         If every edge of W has its reverse, this is `neighbours`. K' is K unless a worker has more out-neighbours than that.
         """
@@ -307,15 +315,16 @@ class Network:
 
     @property
     def _slots(self) -> Slots:
-        """With more slots than K if a schedule without a period has more neighbours than in its first rounds."""
+        """The table of in-neighbours, with more than K slots if an aperiodic schedule exceeds its first rounds' degree."""
         return self.plan.slots(max(self._width, self.plan.degree))
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
     def send(self, *parts: Tensor | Payload) -> None:
-        """Send this round's message to every j with W[j, i] ≠ 0. It is copied, so the tensors may change at once.
+        """Send each local worker i's message to every worker j with W[j, i] ≠ 0.
 
-        All parts, tensors (m, …) and payloads of m rows in any mixture, are one message.
+        The parts form one message, and may be any mixture of tensors (m, …) and payloads of m rows. The message is copied, so
+        the caller may change the tensors right after the call.
         """
         self._send(parts, addressed=False)
 
@@ -331,18 +340,22 @@ class Network:
         >>> net.receive_each()[0].squeeze(-1).tolist()
         [[10.0, 0.0], [1.0, 21.0], [12.0, 0.0]]
         """
-        flat = tuple(p if isinstance(p, Payload) else p.flatten(0, 1) for p in parts)
+        flat = tuple(part if isinstance(part, Payload) else part.flatten(0, 1) for part in parts)
         self._send(flat, addressed=True)
 
     def _send(self, parts: tuple[Tensor | Payload, ...], addressed: bool) -> None:
+        """Check, count and start to send a message. An `addressed` message has a separate row for each neighbour."""
         check_none_in_flight(self._sent, self.round)
         codec = MessageCodec.from_parts(parts, self._staging.copy_rows)
         if self._replayed is not None:
             device = codec.tensors[0].device
             codec = codec.with_tensors(tuple(tensor.to(device) for tensor in self._replayed))
             self._replayed = None
-        tensors, used, plan = codec.tensors, codec.used, self.plan
-        specs, device = spec(tensors), tensors[0].device
+        tensors = codec.tensors
+        used = codec.used
+        plan = self.plan
+        specs = spec(tensors)
+        device = tensors[0].device
         width = self._out_slots.shape[1] if addressed else 1
         m = self.workers.shape[0]  # five times as fast as len(), which matters for small messages
         if any(not t.ndim or t.shape[0] != m * width for t in tensors):
@@ -359,12 +372,11 @@ class Network:
         plain = codec.plain
         if plain and self.placement.alone:
             plain = not (without_copy or all(isinstance(part, Payload) for part in parts))
-        if addressed or not plain:  # plain rows to all are checked when they are sent
+        if addressed or not plain:  # the exchange checks the other messages while it sends them
             check_each_part(parts, m, self._exchange.check_finite)
         if not plain and self.placement.alone:
-            self._sent = PendingMessage(
-                codec, None, addressed, device, tensor_versions(tensors) if without_copy else None
-            )
+            versions = tensor_versions(tensors) if without_copy else None
+            self._sent = PendingMessage(codec, None, addressed, device, versions)
             return
         if places is None:
             route = self._staging.route_to_all(plan, specs, m, device, payload=not plain, varies=used is not None)
@@ -384,31 +396,34 @@ class Network:
             self._exchange.run_steps_in_background(*self._make_sum_handlers(self._sums, 1.0), device)
 
     def _forward(self, codec: MessageCodec, addressed: bool) -> None:
-        """Send a message to all along the edges of the schedule."""
-        if codec.plain:  # the rows may change
+        """Send a message to all workers by forwarding it along the edges of the schedule."""
+        if codec.plain:  # the caller may change the rows while they are in flight
             codec = codec.with_tensors(tuple(tensor.clone() for tensor in codec.tensors))
-        tensors, used = codec.tensors, codec.used
+        tensors = codec.tensors
+        used = codec.used
         self.meter.varies |= used is not None
         hop = self._describe_hop(spec(tensors))
-        thread = self.background and self._uncounted is None  # a relay may be running in that thread already
-        self._forwarded = self._along_graph.start_message(tensors, used, self._meter_edges, thread, hop, addressed)
+        in_thread = self.background and self._uncounted is None  # a relay may be running in that thread already
+        self._forwarded = self._along_graph.start_message(tensors, used, self._meter_edges, in_thread, hop, addressed)
         self._sent = PendingMessage(codec, None, addressed, tensors[0].device)
 
     def _describe_hop(self, specs: tuple[Spec, ...]) -> Hop:
         return Hop(cast("str", self._hops_by), row_bits(specs) // 8, second=self._uncounted is not None)
 
     def _receive_remote(self, sent: PendingMessage) -> Iterator[tuple[int, MessageCodec]]:
-        """Each other process with its message, for one with payloads."""
-        own, wait, self._forwarded = cast("MessageCodec", sent.codec), self._forwarded, None
+        """Wait for the other processes' messages, and yield (rank, decoded message). The sent message must have a codec."""
+        local_codec = cast("MessageCodec", sent.codec)
+        wait = self._forwarded
+        self._forwarded = None
         if wait is None:
             for peer, message in self._exchange.receive_messages().items():
-                yield peer, own.decode(message, sent.device)
+                yield peer, local_codec.decode(message, sent.device)
             return
         for peer, parts in sorted(wait().items()):
-            if not sent.addressed:  # a plan has the rows of a message in the order of the workers
+            if not sent.addressed:  # a routing plan expects the rows of a message to be sorted by worker id
                 order = torch.tensor(self.placement.blocks[peer]).argsort()
                 parts = tuple(part[order] for part in parts)
-            yield peer, own.with_tensors(tuple(part.to(sent.device) for part in parts))
+            yield peer, local_codec.with_tensors(tuple(part.to(sent.device) for part in parts))
 
     # -- receiving -------------------------------------------------------------------------------------------------
 
@@ -420,8 +435,8 @@ class Network:
         sent = self._pop_pending()
         if sent.addressed:
             raise RuntimeError(
-                f"net.receive was called in round {self.round} after net.send_each. A message that differs by neighbour has no "
-                "own part to subtract. Call net.receive_each, and sum the messages with net.weights."
+                f"net.receive was called in round {self.round} after net.send_each. It subtracts the worker's own message, which "
+                "is undefined if it differs by neighbour. Call net.receive_each, and sum the messages with net.weights."
             )
         if sent.codec is not None:
             self._add_payloads(sent, into, scale)
@@ -446,7 +461,7 @@ class Network:
         [[1.0], [3.0]]
         """
         sent = self._sent
-        # a subclass with its own `receive` reads or changes the messages
+        # A subclass that overrides `receive` reads or changes the messages, so that method must be called.
         if type(self).receive is Network.receive and sent and sent.codec and not sent.addressed:
             self._add_payloads(self._pop_pending(), (total,), 1.0, updates)
             return
@@ -457,28 +472,28 @@ class Network:
     def _add_payloads(
         self, sent: PendingMessage, into: tuple[Tensor, ...], scale: float, updates: tuple[Update, ...] = ()
     ) -> None:
-        """`receive` for a message with payloads. Only one of a single part can have updates."""
-        own = cast("MessageCodec", sent.codec)
-        check_buffer_count(len(own.payloads), len(into))
+        """Implement `receive` for a message with payloads. `updates` are supported only if the message has a single part."""
+        local_codec = cast("MessageCodec", sent.codec)
+        check_buffer_count(len(local_codec.payloads), len(into))
 
         def decode_messages() -> Iterator[tuple[MessageCodec, Block]]:
-            yield own, self.plan.local  # may be added while the others are on their way
+            yield local_codec, self.plan.local  # first, so that it can be added while the others are in flight
             for peer, codec in self._receive_remote(sent):
                 yield codec, self.plan.remote[peer]
 
         if len(into) == 1:
             messages = ((codec.payloads[0], block) for codec, block in decode_messages())
-            own.payloads[0].add_messages(into[0], messages, scale, updates)
+            local_codec.payloads[0].add_messages(into[0], messages, scale, updates)
             return
         for codec, block in decode_messages():
             for payload, buffer in zip(codec.payloads, into):
                 payload.add_into(buffer, block, scale)
 
     def receive_each(self, *into: Tensor) -> tuple[Tensor, ...]:
-        """The message of each neighbour, without weights: (m, K, …) for each part, 0 in empty slots.
+        """Return each neighbour's message without weighting it: one tensor (m, K, …) per part, with zeros in empty slots.
 
         Args:
-            into: contiguous buffers (m, K, …), one per part. Without them, the network uses its own, which the next
+            into: contiguous output buffers (m, K, …), one per part. By default, the network uses internal buffers, which the next
                 `receive_each` overwrites.
         """
         if self._exchange.in_background:
@@ -487,7 +502,8 @@ class Network:
                 "message can only be received by net.receive. Set net.background = False for this algorithm."
             )
         sent = self._pop_pending()
-        neighbours, slots = self.neighbours, self._find_slots(sent)
+        neighbours = self.neighbours
+        slots = self._find_slots(sent)
         if sent.codec is not None:
             dense = [payload.dense() for payload in sent.codec.payloads]
             buffers = self._get_slot_buffers(into, spec(tuple(dense)), neighbours, sent.device)
@@ -497,9 +513,8 @@ class Network:
                 for part, payload in zip(buffers, codec.payloads):
                     copy_to_slots(part, slots.get(peer), payload.dense())
             return buffers
-        buffers = self._get_slot_buffers(
-            into, cast("Message", cast("Route", sent.route).own).specs, neighbours, sent.device
-        )
+        specs = cast("Message", cast("Route", sent.route).own).specs
+        buffers = self._get_slot_buffers(into, specs, neighbours, sent.device)
 
         def on_own(step: Step) -> None:
             for piece, rows in step.own:
@@ -513,27 +528,29 @@ class Network:
         return buffers
 
     def receive_each_compressed(self) -> Payload:
-        """`receive_each` for a message of one payload, which is not decoded: m · K rows, slot after slot of each worker.
+        """Return each neighbour's message without decompressing it, as one payload with slot k of worker i in row i · K + k.
 
-        The payload must be of a fixed length. Its parts are 0 in empty slots, and the next call overwrites them.
+        The message must be a single payload of fixed length. The result's parts are 0 in empty slots, and the next call
+        overwrites them.
         """
         sent = self._sent
-        # a subclass with its own `receive_each` reads or changes the messages
+        # A subclass that overrides `receive_each` reads or changes the messages, so that method must be called.
         if type(self).receive_each is not Network.receive_each or sent is None or sent.codec is None:
             return Dense(self.receive_each()[0].flatten(0, 1))
-        own, slots = sent.codec, self._find_slots(self._pop_pending())
-        check_buffer_count(len(own.payloads), 1)
-        buffers = self._get_slot_buffers((), spec(own.tensors), self.neighbours, sent.device)
-        for buffer, part in zip(buffers, own.tensors):
+        local_codec = sent.codec
+        slots = self._find_slots(self._pop_pending())
+        check_buffer_count(len(local_codec.payloads), 1)
+        buffers = self._get_slot_buffers((), spec(local_codec.tensors), self.neighbours, sent.device)
+        for buffer, part in zip(buffers, local_codec.tensors):
             copy_to_slots(buffer, slots.get(None), part)
         for peer, codec in self._receive_remote(sent):
             for buffer, part in zip(buffers, codec.tensors):
                 copy_to_slots(buffer, slots.get(peer), part)
-        return own.payloads[0].like(tuple(buffer.flatten(0, 1) for buffer in buffers))
+        return local_codec.payloads[0].like(tuple(buffer.flatten(0, 1) for buffer in buffers))
 
     @property
     def in_flight(self) -> tuple[Tensor, ...]:
-        """The tensors of the message between `send` and `receive`, then those of `attach`; none without such a message."""
+        """The tensors of the message that was sent but not yet received, if any, followed by the rows passed to `attach`."""
         return (*self._message_tensors(), *self._attached)
 
     def _message_tensors(self) -> tuple[Tensor, ...]:
@@ -549,30 +566,33 @@ class Network:
         return read_addressed_rows(cast("Route", sent.route), self._addressed_places, self._out_slots.numel())
 
     def replay(self, parts: tuple[Tensor, ...]) -> None:
-        """Replace the tensors of the next message by these, which were `in_flight` in a former run."""
+        """Send `parts` in place of the next message's tensors. A resumed run uses this to resend what was `in_flight`."""
         self._replayed = parts
 
     def attach(self, rows: Tensor) -> None:
-        """Keep rows until `detach`, with the message that is sent next. They are not sent, but saved and replayed with it."""
+        """Store `rows` with the next message until `detach`. They are not sent, but are checkpointed and replayed with it."""
         if self._replayed is not None:
-            rows, self._replayed = self._replayed[-1].to(rows.device), self._replayed[:-1]
+            rows = self._replayed[-1].to(rows.device)
+            self._replayed = self._replayed[:-1]
         self._attached = (rows,)
 
     def detach(self) -> Tensor:
-        """The rows of `attach`, which the network then forgets."""
+        """Return the rows that were passed to `attach`, and stop storing them."""
         if not self._attached:
             raise RuntimeError(f"No rows were attached in round {self.round}. Call net.attach before net.detach.")
-        (rows,), self._attached = self._attached, ()
+        (rows,) = self._attached
+        self._attached = ()
         return rows
 
     def start_relay(self, relay: Callable[[], object]) -> None:
-        """Let a thread receive the message in flight and exchange the further ones that depend on it, while the caller computes.
+        """Run `relay` in a background thread, so that the caller can compute while a multi-step exchange completes.
 
-        `relay` does this with the methods of this network, which the caller must not use until `finish_relay`. It must not write
-        to an algorithm's state, and returns the changes instead. A checkpoint that is saved in the meantime holds the first
-        message, and the state and the meter as they were when that message was sent. So a resumed run can repeat the whole relay.
+        `relay` receives the message in flight, and exchanges the further messages that depend on it. It uses the methods of this
+        network, which the caller must not use until `finish_relay`. It must not write to an algorithm's state, and returns the
+        changes instead. A checkpoint that is saved in the meantime holds the first message, and the state and the meter as they
+        were when that message was sent. So a resumed run can repeat the whole relay.
 
-        No thread starts without `background`, without other processes, or if NCCL carries the message.
+        No thread starts if `background` is off, if there are no other processes, or if NCCL carries the message.
         """
         if not self.background or self.transport is None or self.placement.alone or self._sent is None:
             return
@@ -580,12 +600,13 @@ class Network:
         if device.type != "cpu" and not self.transport.staged and self._hops_by != "graph":
             self.transport.note_blocking("the second hop of a compressed or rounded average")
             return
-        self._departed = self._message_tensors()  # before the thread takes it, and reuses its buffers
-        self._uncounted, self._exchange.relays = [], True
+        self._departed = self._message_tensors()  # read now, before the thread receives it and reuses its buffers
+        self._uncounted = []
+        self._exchange.relays = True
         self._relay = self._exchange.submit(relay, device)
 
     def finish_relay(self, relay: Callable[[], T]) -> T:
-        """The result of the relay that a thread has run. If none was started, `relay` is called now.
+        """Wait for the thread of `start_relay`, and return the relay's result. If no thread was started, call `relay` now.
 
         >>> import graphs
         >>> net, x = Network(graphs.as_schedule(graphs.complete(2))), torch.tensor([[0.0], [4.0]])
@@ -607,32 +628,37 @@ class Network:
         finally:
             for edges, bits in self._uncounted or ():
                 self.meter.record(edges, bits)
-            self._relay, self._uncounted, self._departed = None, None, ()
+            self._relay = None
+            self._uncounted = None
+            self._departed = ()
             self._exchange.relays = False
 
     def mix(self, *rows: Tensor) -> None:
-        """One exchange: each tensor x becomes W x in place. Several tensors are one message.
+        """Replace each tensor x by W x in place, in one exchange. Several tensors are sent as one message.
 
         A single large row is sent without a copy, and scaled and summed in chunks that fit the cache.
         """
         plan = self.plan
-        if type(self) is Network and self.placement.alone and not plan.idle:  # a subclass reads or changes the messages
+        # A subclass may read or change the messages, so only this class can skip them.
+        if type(self) is Network and self.placement.alone and not plan.idle:
             check_none_in_flight(self._sent, self.round)
             self._mix_locally(rows)
             return
-        route = self._staging.route_in_place(plan, rows) if plan.m == 1 and not plan.idle else None
+        route = None
+        if plan.m == 1 and not plan.idle:
+            route = self._staging.route_in_place(plan, rows)
         if route is not None or plan.idle:
             check_none_in_flight(self._sent, self.round)
             self._mix_single_row(rows, route)
         else:
-            before = self.at_once
+            was_at_once = self.at_once
             self.at_once = True
             self.send(*rows)
             self.receive(*rows)
-            self.at_once = before
+            self.at_once = was_at_once
 
     def _make_sum_handlers(self, into: tuple[Tensor, ...], scale: float) -> tuple[StepHandler, StepHandler]:
-        """Functions that add the columns of a step, weighted by W − I: those of the hosted rows, and the received ones."""
+        """Return the handlers for local and for received rows, which add a step's columns to `into`, weighted by W − I."""
 
         def on_own(step: Step) -> None:
             local, _ = self._weight_blocks()
@@ -647,7 +673,7 @@ class Network:
         return on_own, on_received
 
     def _mix_locally(self, rows: tuple[Tensor, ...]) -> None:
-        """`mix` if all rows are in this process, so that no message is needed."""
+        """Implement `mix` without building a message, for the case that all workers are in this process."""
         plan = self.plan
         if any(not x.ndim or x.shape[0] != plan.m for x in rows):
             refuse_row_count(rows, plan.m, None)
@@ -657,37 +683,37 @@ class Network:
             plan.local.add(x, x)
 
     def _mix_single_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
-        """`mix` for the only hosted row; without a route, it has no neighbours in this round."""
+        """Implement `mix` for a process with one worker. `route` is None if the worker has no neighbours in this round."""
         if route is None:
             if self.meter.log is not None and not self.placement.alone:  # a timeline needs the same entries everywhere
                 self.meter.record(self.plan.edges, row_bits(spec(rows)))
-            for r in rows:
-                self._scale_by_own_weight(r)
+            for part in rows:
+                self._scale_by_own_weight(part)
             return
         self.meter.record(self.plan.edges, route.bits)
         own = cast("Message", route.own)
         for piece, buffer in zip(own.small, own.head.parts):
             buffer.copy_(rows[piece.part])
         for _, copy in route.fills:
-            if copy is not own:  # in main memory, for a row on an accelerator
+            if copy is not own:  # a row on an accelerator is sent from a copy in CPU memory
                 copy.fill(rows)
         self._exchange.start(route)
         self._exchange.run_steps(*self._make_sum_handlers(rows, 1.0), wait_first=True)
 
     def _weight_blocks(self) -> tuple[Block, dict[int, Block]]:
-        """The blocks of W − I for the hosted rows and for those of each other process, after the messages have arrived."""
+        """Return the block of W − I for the local rows, and a block per sending process. Call it after the messages arrive."""
         return self.plan.local, self.plan.remote
 
     def _scale_by_own_weight(self, x: Tensor) -> None:
-        """x ← W_ii x for the only hosted row."""
-        own = 1 + sum(w for _, _, w in self._weight_blocks()[0].entries)
-        if own == 0:
+        """Compute x ← W_ii x in place, where i is the only local worker."""
+        self_weight = 1 + sum(w for _, _, w in self._weight_blocks()[0].entries)
+        if self_weight == 0:
             x.zero_()
-        elif own != 1:
-            x.mul_(own)
+        elif self_weight != 1:
+            x.mul_(self_weight)
 
     def _find_slots(self, sent: PendingMessage) -> dict[int | None, Places]:
-        """Process (None is this one) → the slots that its message fills."""
+        """Return the neighbour slots that each process's message fills, keyed by rank. The key None stands for this process."""
         if not sent.addressed:
             return {**self._slots.places}
         places = self._addressed_places
@@ -699,7 +725,7 @@ class Network:
         return found
 
     def _meter_message(self, specs: tuple[Spec, ...], used: Tensor | None, places: Addressed | None) -> None:
-        """Count one message on each edge from a hosted worker."""
+        """Count one message on each edge that leaves a local worker."""
         edges = self.plan.edges if self._uncounted is None else self.plan.relayed_edges
         if self._hops_by is not None:
             edges = self.plan.hop_edges(self._describe_hop(specs))
@@ -708,7 +734,7 @@ class Network:
             return
         self.meter.varies = True
         if places is None:
-            row = torch.full((self.n,), -1)  # a subset has different rows each time
+            row = torch.full((self.n,), -1)  # not cached, because the workers of a `SubsetNetwork` change
             row[self.workers] = torch.arange(len(self.workers))
             used = used[row[edges.src]]
         else:
@@ -716,6 +742,7 @@ class Network:
         self._meter_edges(replace(edges, size=row_bits(specs[:-1]) + 8 * used), 1)
 
     def _meter_edges(self, edges: Edges, bits: int) -> None:
+        """Record a message in the meter. During a relay, defer this until `finish_relay`."""
         if self._uncounted is None:
             self.meter.record(edges, bits)
         else:
@@ -739,12 +766,12 @@ class Network:
         return self._slot_buffers.get_buffers(into, specs, neighbours, device)
 
     def scratch(self, like: Tensor) -> Tensor:
-        """Scratch memory of this shape. Its contents are valid only until the next call."""
+        """Return a reusable scratch tensor with the shape of `like`. Its contents are valid only until the next call."""
         return self._slot_buffers.get_scratch(like)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all message buffers, and of the scratch memory."""
+        """The total size in bytes of the message buffers and the scratch memory."""
         return self._staging.nbytes + self._slot_buffers.nbytes
 
     # -- all workers -------------------------------------------------------------------------------------------------
@@ -752,9 +779,9 @@ class Network:
     def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
         """Replace every row by the exact average over all workers.
 
-        The meter counts it as an all-reduce `by` "ring", "doubling", "direct" or "graph"; see `gossip.AllReduce`. With `served`,
-        it counts rows that are sent to worker 0 and back. Each process first sums its own rows, and the processes then run the
-        all-reduce that `by` names.
+        The meter counts an all-reduce with the algorithm `by`: "ring", "doubling", "direct" or "graph"; see `gossip.AllReduce`.
+        With `served`, it counts rows that are sent to worker 0 and back, as with a parameter server. Each process first sums its
+        local rows, and the processes then run the all-reduce that `by` names.
         """
         self.start_average(x, served, by=by)
         self.finish_average(x)
@@ -762,7 +789,7 @@ class Network:
     def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
         """Start an average, so that the caller can compute meanwhile. Do not use the rows until `finish_average`.
 
-        `in_place`: the rows may be overwritten, which saves a process with one worker a copy.
+        With `in_place`, the rows may be overwritten. This saves a copy in a process with one worker.
         """
         check_none_in_flight(self._averaged, self.round)
         self.used_own_links = True
@@ -772,9 +799,9 @@ class Network:
             self._replayed = None
         if in_place and len(x) == 1 and x.is_contiguous():
             total = x
-        elif x.device.type == "cpu":  # a third of the time of x.sum(0)
+        elif x.device.type == "cpu":  # a product with ones takes a third of the time of x.sum(0)
             total = (x.new_ones(1, len(x)) @ x.reshape(len(x), -1)).view(1, *x.shape[1:])
-        else:  # a product may round its factors (TF32)
+        else:  # on an accelerator, a product may round its factors (TF32)
             total = x.sum(0, keepdim=True)
         if not total.sum().isfinite():  # the sum is one row, so it is faster to check than all rows
             refuse_in(x)
@@ -790,20 +817,21 @@ class Network:
             self._averaged = x, self.transport.sum_later(total, "average over all workers", self.round)
 
     def _meter_average(self, x: Tensor, served: bool, by: str) -> None:
-        """Count the messages that the hosted workers send in an average of rows like x."""
-        d, bits = x[0].numel(), 8 * x.element_size()
+        """Count the messages that the local workers send in an average of rows with the shape and dtype of x."""
+        d = x[0].numel()
+        bits = 8 * x.element_size()
         if served:
             self.meter.record(server_edges(self.workers, self.n, d), bits)
         elif self.n > 1 and by == "graph":
             self.meter.record(self._along_graph.sum_edges(d, x.element_size()), bits)
         elif self.n > 1 and by != "ring":
-            hosted = self.placement.blocks[self.placement.rank]
-            self.meter.record(sum_edges(tuple(hosted), self.n, d, x.element_size(), by), bits)
+            local_workers = self.placement.blocks[self.placement.rank]
+            self.meter.record(sum_edges(tuple(local_workers), self.n, d, x.element_size(), by), bits)
         elif self.n > 1:
             self.meter.record(ring_edges(self.workers, self.n, d), bits, messages=2 * (self.n - 1))
 
     def finish_average(self, into: Tensor) -> None:
-        """Write the average that `start_average` began into every row."""
+        """Wait for the average that `start_average` began, and write it to every row of `into`."""
         if self._averaged is None:
             raise RuntimeError(
                 f"No average was started in round {self.round}, so none can be finished. Call net.start_average first."
@@ -815,9 +843,9 @@ class Network:
     def send_to_all(self, payload: Payload, *, by: str = "ring", overlap: bool = False) -> None:
         """Send a compressed message to all workers.
 
-        This all-gather takes n − 1 steps `by` "ring", ⌈log₂ n⌉ by "doubling", one by "direct", and by "graph" as many as its
-        diameter, with the same bits in total.
-        With `overlap` it is the round's message `in_flight`, and with `background` too, a thread takes these steps.
+        The all-gather takes n − 1 steps with `by="ring"`, ⌈log₂ n⌉ with "doubling", one with "direct", and the graph's diameter
+        with "graph". The total number of bits is the same in each case.
+        With `overlap`, the payload becomes the round's `in_flight` message. If `background` is set too, a thread runs the steps.
         """
         check_none_in_flight(self._gathered, self.round)
         self.used_own_links = True
@@ -826,7 +854,8 @@ class Network:
             device = payload.parts()[0].device
             payload = payload.like(tuple(part.to(device) for part in self._replayed))
             self._replayed = None
-        parts, used = payload.parts(), payload.used
+        parts = payload.parts()
+        used = payload.used
         if overlap:
             self._departed = parts
         if self.n > 1 and by == "graph":
@@ -866,11 +895,14 @@ class Network:
         return self._gathered is not None
 
     def receive_from_all(self) -> Iterator[Tensor]:
-        """The decompressed message (1, d) of each worker in order, the same in every process."""
+        """Return an iterator over the decompressed `send_to_all` messages (1, d) of all workers, by id in every process."""
         return (rows[i : i + 1] for rows, i in self.decoded_from_all(lambda payload: payload.dense()))
 
     def decoded_from_all(self, decode: Callable[[Payload], Any]) -> Iterator[tuple[Any, int]]:
-        """For each worker in order, the result of `decode` on its process's payload, and the worker's row in that result."""
+        """Wait for the messages of `send_to_all`, and yield a pair (decoded, row) for each worker in the order of the ids.
+
+        `decoded` is the result of `decode` on the payload of the worker's process, and `row` is the worker's row in it.
+        """
         if self._gathered is None:
             raise RuntimeError(
                 f"Nothing was sent to all in round {self.round}, so nothing can be received. Call net.send_to_all first."
@@ -879,22 +911,23 @@ class Network:
         self._gathered = None
         processes = wait()
         self._departed = ()
-        place = {
+        location = {
             worker: (process, i)
             for process, block in enumerate(self.placement.blocks)
             for i, worker in enumerate(block)
         }
         device = payload.parts()[0].device
-        decoded_process, rows = -1, torch.empty(0)
+        decoded_process = -1
+        rows = torch.empty(0)
         for worker in range(self.n):
-            process, i = place[worker]
-            if process != decoded_process:  # one process at a time, as all may need too much memory
+            process, i = location[worker]
+            if process != decoded_process:  # decoding all processes at once could need too much memory
                 decoded_process = process
                 rows = decode(payload.like(tuple(part.to(device) for part in processes[process])))
             yield rows, i
 
     def together(self, x: Tensor) -> bool:
-        """Whether the rows (m, d) of all workers are equal, to the last bit. The meter does not count this check."""
+        """Return whether the rows of x (m, d) are exactly equal across all workers. The meter does not count this check."""
         equal = bool((x == x[:1]).all())
         if self.transport is None or self.placement.alone:
             return equal
@@ -903,9 +936,9 @@ class Network:
         return None not in digests and len(set(digests)) == 1
 
     def common(self, x: Tensor) -> Tensor:
-        """The common start (m, d) of public copies x̂, which all workers know: the models x (m, d) if they are equal, else 0.
+        """Return an initial value (m, d) for the public copies x̂ that all workers know: x if all models are equal, else zeros.
 
-        After a loss of workers, it is the average of their models, by an all-reduce.
+        If the models differ after workers or links have failed, the value is their average instead, computed by an all-reduce.
 
         >>> import gossip, graphs
         >>> net = gossip.Network(graphs.as_schedule(graphs.ring(3)))
@@ -921,7 +954,10 @@ class Network:
         return start
 
     def mean(self, x: Tensor, checked: bool = True) -> Tensor:
-        """The average row (1, …) over all workers, for metrics. The meter does not count it. `checked`: see `Transport.sum_`."""
+        """Return the average row (1, …) over all workers, for metrics. The meter does not count it.
+
+        For `checked`, see `Transport.sum_`.
+        """
         self.used_own_links = True
         total = x.sum(0, keepdim=True)
         if self.transport is not None and not self.placement.alone:
@@ -929,29 +965,32 @@ class Network:
         return total.div_(self.n)
 
     def gather(self, values: Tensor) -> Tensor:
-        """Collect the entries (n, …) of all workers in every process, for metrics. The meter does not count it."""
-        parts = [values] if self.transport is None or self.placement.alone else self.transport.gather(values)
+        """Collect the `values` (m, …) of all processes into one tensor (n, …), for metrics. The meter does not count it."""
+        if self.transport is None or self.placement.alone:
+            parts = [values]
+        else:
+            parts = self.transport.gather(values)
         entries = values.new_empty((self.n, *values.shape[1:]))
         for block, part in zip(self.placement.blocks, parts):
             entries[list(block)] = part.to(entries.device)
         return entries
 
     def keys(self, shared: bool = False) -> Tensor:
-        """(m,) int64: a new key per hosted row, from (seed, round, number of the draw, worker).
+        """Return a new random key per local worker, (m,) int64, derived from (seed, round, index of the draw, worker).
 
-        `shared`: without the worker, so that all workers get the same key.
+        With `shared`, the key does not depend on the worker, so all workers get the same key.
         """
         self._draws += 1
         workers = torch.full_like(self.workers, -1) if shared else self.workers
         return rng.key(self.seed, "network", self.round, self._draws, workers)
 
     def coin(self, p: float) -> bool:
-        """True with probability p, without communication: the same for all workers, and at every call in a round.
+        """Return True with probability p, without communication. All workers and all calls in a round use the same draw.
 
-        An algorithm that uses it sets `follows_rounds`.
+        An algorithm that calls this method must set `follows_rounds`.
         """
         return bool(rng.uniform(rng.key(self.seed, "coin", torch.tensor([self.round])), 1) < p)
 
     def uniform(self, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
-        """(m, d) random numbers in [0, 1), which do not depend on the placement."""
+        """Return uniform random numbers (m, d) in [0, 1). A worker's numbers do not depend on which process runs it."""
         return rng.uniform(self.keys(), d, dtype)

@@ -16,7 +16,10 @@ from gossip.network.message import row_bits, spec
 
 
 class Update(NamedTuple):
-    """target ← decay · (target + step · gain · total), for rows (m, d) and a running sum of messages; `gain` is (m, 1)."""
+    """An in-place update by a running sum of messages: target ← decay · (target + step · gain · total).
+
+    `target` and `total` have shape (m, d), and `gain` has shape (m, 1).
+    """
 
     target: Tensor
     step: float
@@ -35,26 +38,26 @@ class Update(NamedTuple):
 
 
 class Payload(ABC):
-    """The compressed form of m rows of d numbers. The first axis of every part is the rows.
+    """The compressed form of m rows of d elements. The first axis of every part indexes the rows.
 
-    The meter counts the sent data: `bits` follows from the parts' dtypes and shapes, and from `used`.
+    The meter counts the data that is actually sent: `bits` follows from the parts' dtypes and shapes, and from `used`.
     """
 
     @abstractmethod
     def parts(self) -> tuple[Tensor, ...]:
-        """The tensors (m, …) that are sent, in the dtypes in which they are sent."""
+        """Return the tensors (m, …) that are sent, in the dtypes in which they are sent."""
 
     @abstractmethod
     def like(self, parts: tuple[Tensor, ...]) -> Payload:
-        """The same kind of payload with received parts."""
+        """Return a payload of the same type and options that holds the given `parts`, such as received ones."""
 
     @abstractmethod
     def dense(self) -> Tensor:
-        """(m, d): the decompressed rows."""
+        """Return the decompressed rows (m, d)."""
 
     @property
     def used(self) -> Tensor | None:
-        """(m,) int64: the number of used bytes of the last part, in messages of variable length; else None.
+        """(m,) int64: the number of used bytes in each row of the last part, or None if the message has a fixed length.
 
         That part is uint8 (m, capacity). Its capacity must depend only on d and the options, and `used` only on the other parts,
         so that the receiver knows them.
@@ -63,18 +66,22 @@ class Payload(ABC):
 
     @property
     def bits(self) -> int:
-        """Bits per message (one row). For variable lengths, it is the mean, rounded up."""
-        specs, used = spec(self.parts()), self.used
-        return (
-            row_bits(specs) if used is None else row_bits(specs[:-1]) + math.ceil(8 * float(used.cpu().double().mean()))
-        )
+        """The size in bits of one worker's message. For variable lengths, it is the mean over the rows, rounded up."""
+        specs = spec(self.parts())
+        used = self.used
+        if used is None:
+            return row_bits(specs)
+        return row_bits(specs[:-1]) + math.ceil(8 * float(used.cpu().double().mean()))
 
     def add_into(self, into: Tensor, block: Block, scale: float = 1.0) -> None:
-        """into_i += scale · Σ_j block_ij · dense_j, in place; sparse payloads do not make dense rows."""
+        """Add weighted sums of the decompressed rows in place: into_i += scale · Σ_j block_ij · dense_j.
+
+        Sparse payloads do this without building dense rows.
+        """
         block.add(into, self.dense(), scale)
 
     def add_to(self, into: Tensor, scale: float = 1.0) -> None:
-        """into_i += scale · dense_i, in place."""
+        """Add the decompressed rows in place: into_i += scale · dense_i."""
         into.add_(self.dense(), alpha=scale)
 
     def add_messages(
@@ -84,7 +91,10 @@ class Payload(ABC):
         scale: float = 1.0,
         updates: Sequence[Update] = (),
     ) -> None:
-        """`add_into` for each of some payloads like this one, and then the updates. A subclass may do all in one pass."""
+        """Call `add_into` for each (payload, block) in `messages`, then apply `updates`.
+
+        The payloads are of the same type as this one, so a subclass may fuse all of this into one pass.
+        """
         for payload, block in messages:
             payload.add_into(into, block, scale)
         for update in updates:
@@ -108,7 +118,7 @@ class Dense(Payload):
 
 
 class NotFinite(ValueError):
-    """A row to send contains NaN or an infinity: the run has diverged. `row` is the first such row."""
+    """Raised if a row to send contains NaN or an infinity, which means that the run has diverged. `row` is the first such row."""
 
     def __init__(self, row: int, rows: int, bad: int, worker: int | None = None, where: str = "") -> None:
         name = f"Row {row}" if worker is None else f"The row of worker {worker}"
@@ -117,16 +127,18 @@ class NotFinite(ValueError):
             f"{name} holds NaN or an infinity{where}{others}. It is not sent, as it would spread to all workers. Use a smaller "
             "learning rate or a smaller gamma, and look at this worker's data."
         )
-        self.row, self.rows, self.bad = row, rows, bad
+        self.row = row
+        self.rows = rows
+        self.bad = bad
 
     def of(self, workers: Tensor, where: str = "") -> NotFinite:
-        """The same error with the name of the worker. `workers` are the ids of the rows; `where` describes the tensor."""
+        """Return a copy of this error that names the worker. `workers` are the rows' worker ids; `where` describes the tensor."""
         return NotFinite(self.row, self.rows, self.bad, int(workers[self.row]), where)
 
 
 @contextmanager
 def naming(workers: Tensor, where: Callable[[], str] = str) -> Generator[None]:
-    """Add the name of the worker to errors about a row; `workers` (m,) are the ids of the rows."""
+    """Add the worker's id to any `NotFinite` error raised in the context. `workers` (m,) are the worker ids of the rows."""
     try:
         yield
     except NotFinite as error:
@@ -134,19 +146,21 @@ def naming(workers: Tensor, where: Callable[[], str] = str) -> Generator[None]:
 
 
 def rows_finite(values: Tensor) -> Tensor:
-    """(m,) bool: whether all numbers of each row (m, …) are finite."""
+    """Return a mask (m,) that tells for each row of `values` (m, …) whether all its elements are finite."""
     return values.isfinite().reshape(len(values), -1).all(1)
 
 
 def refuse_non_finite(finite: Tensor) -> None:
-    """Refuse rows that are not `finite` (m,), because NaN and infinities would spread to all workers."""
+    """Raise `NotFinite` if the mask `finite` (m,) is False for any row, as NaN and infinities would spread to all workers."""
     if not finite.all():
         rows = (~finite).nonzero()[:, 0].tolist()
         raise NotFinite(rows[0], len(finite), len(rows))
 
 
 def refuse_in(values: Tensor) -> None:
-    """Refuse values (m, …) with a row that is not finite. Each number is checked only if their sum is not finite.
+    """Raise `NotFinite` if a row of `values` (m, …) contains NaN or an infinity.
+
+    For speed, the single elements are checked only if their sum is not finite.
 
     >>> import torch
     >>> refuse_in(torch.tensor([[3e38, 3e38]]))

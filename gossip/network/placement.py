@@ -23,50 +23,47 @@ class Placement:
     rank: int = 0
 
     def __post_init__(self) -> None:
-        hosted = sorted(w for block in self.blocks for w in block)
-        if hosted != list(range(len(hosted))):
+        workers = sorted(w for block in self.blocks for w in block)
+        if workers != list(range(len(workers))):
             raise ValueError(
-                f"blocks {self.blocks} do not host each of the workers 0…{len(hosted) - 1} exactly once. Every worker "
-                "belongs to one process. List it in one block."
+                f"blocks must contain each of the workers 0…{len(workers) - 1} exactly once, got {self.blocks}."
             )
         if not all(self.blocks):
             raise ValueError(
-                f"blocks {self.blocks} leave process {self.blocks.index(())} without a worker. Every process hosts at least "
+                f"blocks {self.blocks} leave process {self.blocks.index(())} without a worker. Every process needs at least "
                 "one. Use fewer processes."
             )
         if not 0 <= self.rank < len(self.blocks):
-            raise ValueError(
-                f"rank {self.rank} is outside 0…{len(self.blocks) - 1}. There is one rank for each block. Give one of these."
-            )
+            raise ValueError(f"rank {self.rank} is outside 0…{len(self.blocks) - 1}. There is one rank for each block.")
 
     @classmethod
     def here(cls, n: int) -> "Placement":
-        """All n rows in this process."""
+        """Return the placement with all n workers in this process."""
         return cls((tuple(range(n)),))
 
     @classmethod
     def even(cls, n: int, processes: int, rank: int) -> "Placement":
-        """Consecutive rows, as evenly as n allows."""
+        """Return the placement that splits n workers into consecutive blocks of nearly equal size, one per process."""
         if n < processes:
             raise ValueError(
-                f"n={n} workers cannot fill {processes} processes. Every process hosts at least one. Use at most {n} "
+                f"n={n} workers cannot fill {processes} processes. Every process needs at least one worker. Use at most {n} "
                 "processes, or more workers."
             )
         return cls(tuple(tuple(b.tolist()) for b in torch.arange(n).tensor_split(processes)), rank)
 
     @property
     def n(self) -> int:
-        """The number of all workers."""
+        """The total number of workers."""
         return sum(map(len, self.blocks))
 
     @cached_property
     def rows(self) -> Tensor:
-        """The workers hosted by this process, (m,) int64, in the order of its rows."""
+        """(m,) int64: the ids of the workers in this process, in the order of its rows."""
         return torch.tensor(self.blocks[self.rank])
 
     @cached_property
     def owner(self) -> Tensor:
-        """(n,) int64: the process that hosts each worker."""
+        """(n,) int64: the rank of the process that runs each worker."""
         workers = np.fromiter(chain.from_iterable(self.blocks), np.int64)
         owner = np.empty_like(workers)
         owner[workers] = np.arange(len(self.blocks)).repeat(list(map(len, self.blocks)))
@@ -74,5 +71,5 @@ class Placement:
 
     @property
     def alone(self) -> bool:
-        """Whether this process hosts every worker."""
+        """Whether all workers run in this process."""
         return len(self.blocks) == 1

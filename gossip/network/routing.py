@@ -1,4 +1,4 @@
-"""The W of a round, compiled for a placement: the rows to send to each process, and the blocks of W that mix the rows."""
+"""Compiles a round's mixing matrix W into a routing plan: the rows to send to each process, and the blocks of W that mix them."""
 
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
@@ -15,9 +15,13 @@ from graphs import Schedule
 
 
 class Collective(NamedTuple):
-    """An all-gather if `gathers`, else an average; `bytes`: of the message of each hosted worker, one number or (m,).
+    """Describes an all-gather or an all-reduce for the cost model.
 
-    `paths`: those that it takes by "graph".
+    Attributes:
+        by: the algorithm, such as "ring".
+        gathers: True for an all-gather, False for an average.
+        bytes: the size of each local worker's message, as one number or a tensor (m,).
+        paths: the routes that the messages take if `by` is "graph".
     """
 
     by: str
@@ -27,7 +31,7 @@ class Collective(NamedTuple):
 
 
 class Hop(NamedTuple):
-    """One of the two hops of a compressed average, see `Network.follow_all`. `capacity`: the most bytes of one segment."""
+    """One of the two hops of a compressed average; see `Network.follow_all`. `capacity` is a segment's maximum size in bytes."""
 
     by: str
     capacity: int
@@ -36,11 +40,17 @@ class Hop(NamedTuple):
 
 @dataclass
 class Edges:
-    """Directed edges for the meter: edge e has `size[e]` units of a message.
+    """The directed edges on which a message is sent, for the meter. Edge e carries `size[e]` units from `src[e]` to `dst[e]`.
 
-    The other fields tell a timeline what all workers do. served: they send to worker 0, and it sends back. W: they send along
-    this matrix. collective: they take its steps. relayed: they send as soon as the message before has arrived.
-    hop: they are part of a compressed average. summed: they average so many numbers along a ring.
+    The other fields tell a timeline the communication pattern of all workers.
+
+    Attributes:
+        served: whether the workers send to worker 0, which then sends back.
+        W: the mixing matrix along which the workers send.
+        collective: the collective whose steps the workers take.
+        relayed: whether a worker sends as soon as the previous message has arrived.
+        hop: the hop of a compressed average that the messages belong to.
+        summed: the number of elements, if the workers run a ring all-reduce.
     """
 
     src: Tensor
@@ -55,10 +65,12 @@ class Edges:
 
 
 class Slots(NamedTuple):
-    """Neighbours in slots, (m, K): slot k of hosted worker i is flat place i · K + k.
+    """A table (m, K) of the local workers' in-neighbours. Slot k of local worker i has the flat index i · K + k.
 
-    neighbours, weights: (m, K) the workers that send to each hosted one, ascending, −1 for none; and their weights in W.
-    places: process (None is this one) → (flat places, the rows of its message for them).
+    Attributes:
+        neighbours: (m, K) the workers that send to each local worker, in ascending order and padded with −1.
+        weights: (m, K) their weights in W.
+        places: for each process (None is this one), the flat indices that its message fills, and the message's row for each.
     """
 
     neighbours: Tensor
@@ -67,8 +79,14 @@ class Slots(NamedTuple):
 
 
 class Addressed(NamedTuple):
-    """Flat places of messages that differ by neighbour: of all out-edges (`leaves`); inside this process (from, to); to (`out`)
-    and from (`into`) each other process."""
+    """The flat slot indices for a message that has a separate row for each neighbour.
+
+    Attributes:
+        leaves: the sender's slot for each out-edge.
+        inside: the senders' slots and the receivers' slots of the edges within this process.
+        out: for each other process, the slots that are sent to it.
+        into: for each other process, the slots that its message fills.
+    """
 
     leaves: Tensor
     inside: tuple[Tensor, Tensor]
@@ -77,39 +95,47 @@ class Addressed(NamedTuple):
 
 
 class RoutingPlan:
-    """The messages and sums of one process in a round with mixing matrix W.
+    """What one process sends, receives and sums in a round with mixing matrix W.
 
     Attributes:
-        local: the block of W − I among hosted rows.
-        remote: for each process that sends to this one, the block of its rows, in the order of its message.
-        sends: for each process that receives some, the hosted rows to send.
-        edges: the directed edges from hosted workers, for the meter.
-        out_edges, in_edges: (2, E) worker ids of the edges from and to hosted workers, sorted by (source, target).
-        degree: the largest in-degree of a hosted worker.
-        m: the number of hosted rows; `idle`: whether it is one, without neighbours.
-        routes: the compiled routes, by the dtypes and shapes of messages.
+        local: the block of W − I among the local rows.
+        remote: for each process that sends to this one, the block for its rows, in the order of its message.
+        sends: for each process that this one sends to, the indices of the local rows to send.
+        edges: the directed edges that leave local workers, for the meter.
+        out_edges, in_edges: (2, E) worker ids of the edges from and to local workers, sorted by (source, target).
+        degree: the largest in-degree of a local worker.
+        m: the number of local rows.
+        idle: whether there is a single local worker, and it has no neighbours.
+        routes: the compiled routes, keyed by the dtypes and shapes of messages.
     """
 
     def __init__(self, W: Tensor, placement: Placement) -> None:
-        n, rank, owner = placement.n, placement.rank, placement.owner
-        self.W = W  # while it exists, no other matrix has its id, which is the plan's key
+        n = placement.n
+        rank = placement.rank
+        owner = placement.owner
+        self.W = W  # plans are cached by id(W), and this reference prevents another matrix from reusing that id
         self.routes: dict[tuple, Any] = {}
         self._slots: dict[int, Slots] = {}
         self._hop_edges: dict[Hop, Edges] = {}
-        self._n, self._owner, self._rank = n, owner, rank
-        # NumPy, as torch takes three times as long for operations on few numbers
-        receiver, sender, weight, own = _entries(W, n)
-        rows, host = placement.rows.numpy(), owner.numpy()
-        m = self.m = len(rows)
+        self._n = n
+        self._owner = owner
+        self._rank = rank
+        # NumPy is used because torch takes three times as long for operations on small arrays.
+        receiver, sender, weight, diagonal = _edge_list(W, n)
+        rows = placement.rows.numpy()
+        host = owner.numpy()
+        m = len(rows)
+        self.m = m
         position = np.full(n, -1)
         position[rows] = np.arange(m)
         self._position = torch.from_numpy(position)
-        to_here, from_here = host[receiver] == rank, host[sender] == rank
+        to_here = host[receiver] == rank
+        from_here = host[sender] == rank
         here = to_here & from_here
         self.local = _make_block(
             np.concatenate((np.arange(m), position[receiver[here]])),
             np.concatenate((np.arange(m), position[sender[here]])),
-            np.concatenate((own[rows], weight[here])),
+            np.concatenate((diagonal[rows], weight[here])),
             (m, m),
         )
         self.remote: dict[int, Block] = {}
@@ -132,18 +158,19 @@ class RoutingPlan:
         self.idle = m == 1 and not self.sends and not self.remote
         self.out_edges, out_weights = _sort_edges(sender, receiver, weight, from_here)
         if placement.alone:
-            self.in_edges, self._in_weights = self.out_edges, out_weights
+            self.in_edges = self.out_edges
+            self._in_weights = out_weights
         else:
             self.in_edges, self._in_weights = _sort_edges(sender, receiver, weight, to_here)
         self.edges = Edges(self.out_edges[0], self.out_edges[1], torch.ones_like(self.out_edges[0]), W=W)
 
     @cached_property
     def relayed_edges(self) -> Edges:
-        """`edges` for the messages of a relay."""
+        """A copy of `edges` that is marked as part of a relay."""
         return replace(self.edges, relayed=True)
 
     def hop_edges(self, hop: Hop) -> Edges:
-        """`edges` for a hop of a compressed average."""
+        """Return a cached copy of `edges` that is marked as the given hop of a compressed average."""
         if hop not in self._hop_edges:
             if len(self._hop_edges) > 64:
                 self._hop_edges.clear()
@@ -157,42 +184,45 @@ class RoutingPlan:
 
     @cached_property
     def _by_row(self) -> tuple[Tensor, Tensor]:
-        """The in-edges in the order of (receiver's row, sender), and the slot of each."""
-        source, row = self.in_edges[0], self._position[self.in_edges[1]]
+        """The permutation that sorts the in-edges by (receiver's row, sender), and the slot of each edge in that order."""
+        source = self.in_edges[0]
+        row = self._position[self.in_edges[1]]
         order = (row * self._n + source).argsort()
         count = torch.bincount(row, minlength=self.m)
         return order, torch.arange(len(order)) - (count.cumsum(0) - count)[row[order]]
 
     def slots(self, K: int) -> Slots:
-        """The hosted workers' neighbours in K slots, at least `degree`."""
+        """Return the table of the local workers' in-neighbours with K slots per worker. K must be at least `degree`."""
         if K not in self._slots:
             order, slot = self._by_row
-            source, row = self.in_edges[0][order], self._position[self.in_edges[1][order]]
+            source = self.in_edges[0][order]
+            row = self._position[self.in_edges[1][order]]
             neighbours = torch.full((self.m, K), -1)
             weights = torch.zeros(self.m, K, dtype=torch.float64)
-            neighbours[row, slot], weights[row, slot] = source, self._in_weights[order].double()
+            neighbours[row, slot] = source
+            weights[row, slot] = self._in_weights[order].double()
             place = row * K + slot
             sender_process = self._owner[source]
             places = {}
-            mine = sender_process == self._rank
-            if mine.any():
-                places[None] = place[mine], self._position[source[mine]]
+            is_local = sender_process == self._rank
+            if is_local.any():
+                places[None] = place[is_local], self._position[source[is_local]]
             for peer, senders in self._senders.items():
-                theirs = sender_process == peer
-                places[peer] = place[theirs], torch.searchsorted(senders, source[theirs])
+                from_peer = sender_process == peer
+                places[peer] = place[from_peer], torch.searchsorted(senders, source[from_peer])
             self._slots[K] = Slots(neighbours, weights, places)
         return self._slots[K]
 
     @cached_property
     def directed(self) -> bool:
-        """Whether an edge of W has no reverse, at any worker."""
-        receiver, sender, _, _ = _entries(self.W, self._n)
+        """Whether W has an edge without a reverse edge, at any worker, local or not."""
+        receiver, sender, _, _ = _edge_list(self.W, self._n)
         return not np.array_equal(receiver * self._n + sender, np.sort(sender * self._n + receiver))
 
     @cached_property
     def out_degree(self) -> int:
-        """The largest out-degree of all workers, hosted or not."""
-        return int(np.bincount(_entries(self.W, self._n)[1], minlength=1).max())
+        """The largest out-degree of any worker, local or not."""
+        return int(np.bincount(_edge_list(self.W, self._n)[1], minlength=1).max())
 
     @cached_property
     def _out_places(self) -> tuple[Tensor, Tensor]:
@@ -201,7 +231,7 @@ class RoutingPlan:
         return self._position[source], torch.arange(len(source)) - torch.searchsorted(source, source)
 
     def out_slots(self, K: int) -> Tensor:
-        """(m, K): the workers to which each hosted one sends, ascending, then −1."""
+        """Return the workers (m, K) to which each local worker sends, in ascending order and padded with −1."""
         if K not in self._out_slots:
             self._out_slots[K] = torch.full((self.m, K), -1).index_put_(self._out_places, self.out_edges[1])
         return self._out_slots[K]
@@ -211,7 +241,7 @@ class RoutingPlan:
         return {}
 
     def addressed(self, K_out: int, K: int) -> Addressed:
-        """The flat places of messages that differ by neighbour: in (m, K_out, …) when sent, and in (m, K, …) when received."""
+        """Return the flat slot indices for per-neighbour messages, which are sent as (m, K_out, …) and received as (m, K, …)."""
         if (K_out, K) not in self._addressed:
             self._addressed[K_out, K] = self._compute_addressed(K_out, K)
         return self._addressed[K_out, K]
@@ -221,14 +251,16 @@ class RoutingPlan:
         return {}
 
     def _compute_addressed(self, K_out: int, K: int) -> Addressed:
-        owner, target = self._owner, self.out_edges[1]
+        owner = self._owner
+        target = self.out_edges[1]
         row, out_slot = self._out_places
         leaves = row * K_out + out_slot
         order, slot = self._by_row
         arrives = torch.empty_like(order)
         arrives[order] = self._position[self.in_edges[1][order]] * K + slot
-        to_process, from_process = owner[target], owner[self.in_edges[0]]
-        # both in the order of (source, target)
+        to_process = owner[target]
+        from_process = owner[self.in_edges[0]]
+        # The two index tensors match, because both list the edges in the order of (source, target).
         inside = leaves[to_process == self._rank], arrives[from_process == self._rank]
         out = {peer: leaves[to_process == peer] for peer in self.sends}
         into = {peer: arrives[from_process == peer] for peer in self._senders}
@@ -237,19 +269,20 @@ class RoutingPlan:
 
 @lru_cache(maxsize=4)
 def everyone(n: int) -> Tensor:
-    """W = 11ᵀ/n, the same object at every call, so that the network compiles it once."""
+    """Return the complete graph's matrix W = 11ᵀ/n. The result is cached, so that the network compiles it only once."""
     return torch.full((n, n), 1 / n, dtype=torch.float64)
 
 
-def _entries(W: Tensor, n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """Receivers, senders and weights of the edges of W, sorted by (receiver, sender), and the diagonal of W − I."""
+def _edge_list(W: Tensor, n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+    """Return the receivers, senders and weights of W's edges, sorted by (receiver, sender), and the diagonal of W − I."""
     coo = (W if W.layout == torch.sparse_coo else W.to_sparse_coo()).coalesce()
-    (receiver, sender), weight = coo.indices().numpy(), coo.values().double().numpy()
-    own = np.full(n, -1.0)
-    diagonal = receiver == sender
-    own[receiver[diagonal]] += weight[diagonal]
-    keep = (weight != 0) & ~diagonal
-    return receiver[keep], sender[keep], weight[keep], own
+    receiver, sender = coo.indices().numpy()
+    weight = coo.values().double().numpy()
+    diagonal = np.full(n, -1.0)
+    on_diagonal = receiver == sender
+    diagonal[receiver[on_diagonal]] += weight[on_diagonal]
+    keep = (weight != 0) & ~on_diagonal
+    return receiver[keep], sender[keep], weight[keep], diagonal
 
 
 def _make_block(dst: np.ndarray, src: np.ndarray, weight: np.ndarray, shape: tuple[int, int]) -> Block:
@@ -259,31 +292,30 @@ def _make_block(dst: np.ndarray, src: np.ndarray, weight: np.ndarray, shape: tup
 def _sort_edges(
     sender: np.ndarray, receiver: np.ndarray, weight: np.ndarray, mask: np.ndarray
 ) -> tuple[Tensor, Tensor]:
-    """(2, E) edges of a mask in the order of (source, target), and their weights."""
-    sender, receiver = sender[mask], receiver[mask]
-    order = sender.argsort(kind="stable")  # the receivers ascend already
+    """Return the edges (2, E) that `mask` selects, sorted by (source, target), and their weights."""
+    sender = sender[mask]
+    receiver = receiver[mask]
+    order = sender.argsort(kind="stable")  # the edges are already sorted by receiver
     return torch.from_numpy(np.array((sender[order], receiver[order]))), torch.from_numpy(weight[mask][order])
 
 
 def out_degree(schedule: Schedule) -> int:
-    """The largest number of neighbours to which a worker sends in a round.
+    """Return the largest number of neighbours to which any worker sends in any round of the schedule.
 
     >>> import graphs
     >>> out_degree(graphs.as_schedule(graphs.ring(5, directed=True)))
     1
     """
-    senders = (_entries(schedule(k), schedule.n)[1] for k in schedule.rounds)
+    senders = (_edge_list(schedule(k), schedule.n)[1] for k in schedule.rounds)
     return max((int(np.bincount(each, minlength=1).max()) for each in senders), default=0)
 
 
 def in_degree(schedule: Schedule) -> int:
-    """The largest number of neighbours that send to a worker in a round: K of the slots.
+    """Return the largest number of neighbours that send to any worker in any round. This is K, the number of slots.
 
     >>> import graphs
     >>> in_degree(graphs.as_schedule(graphs.star(5))), in_degree(graphs.one_peer_exponential(8))
     (4, 1)
     """
-    return max(
-        (int(np.bincount(_entries(schedule(k), schedule.n)[0], minlength=1).max()) for k in schedule.rounds),
-        default=0,
-    )
+    receivers = (_edge_list(schedule(k), schedule.n)[0] for k in schedule.rounds)
+    return max((int(np.bincount(each, minlength=1).max()) for each in receivers), default=0)

@@ -10,21 +10,21 @@ import numpy as np
 import torch
 from torch import Tensor
 
-_SIZE = struct.Struct("=q")  # the length of the JSON head; then follow the head and the tensors
+_SIZE = struct.Struct("=q")  # the length of the JSON head, which is followed by the head and the tensors' bytes
 _DICTS = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}  # subclasses first
 _KINDS = {"list": list, "tuple": tuple, "set": set} | _DICTS
 _DTYPES = {str(kind).removeprefix("torch."): kind for kind in vars(torch).values() if isinstance(kind, torch.dtype)}
 
 
 def encode(value: Any) -> bytearray:
-    """The bytes of a value for `decode`, whose tensors are in main memory.
+    """Serialize a value to bytes. `decode` restores it, with all tensors on the CPU.
 
     Args:
-        value: None, bool, int, float, str, bytes, dtypes, strided tensors, and lists, tuples, sets and dicts of such. Numbers
-            of NumPy become Python's.
+        value: None, bool, int, float, str, bytes, a dtype or a strided tensor, or nested lists, tuples, sets and dicts of these.
+            NumPy scalars become Python numbers.
 
     Raises:
-        TypeError: it contains another type.
+        TypeError: the value contains another type.
 
     >>> decode(encode({"step": 3, (1, 2): [float("inf"), b"ab", None]}))
     {'step': 3, (1, 2): [inf, b'ab', None]}
@@ -45,7 +45,7 @@ def encode(value: Any) -> bytearray:
 
 
 def decode(data: bytearray | memoryview) -> Any:
-    """The value of `encode`. Later bytes are ignored.
+    """Restore a value from the bytes that `encode` returned. Trailing bytes are ignored.
 
     Raises:
         ValueError: the bytes are not from `encode`, or incomplete.
@@ -55,7 +55,7 @@ def decode(data: bytearray | memoryview) -> Any:
         start = _SIZE.size + size
         if not 0 < size <= len(data) - _SIZE.size:
             raise ValueError(f"a head of {size} bytes")
-        value, stop = _from_json(json.loads(bytes(data[_SIZE.size : start])), memoryview(data), start)
+        value, _ = _from_json(json.loads(bytes(data[_SIZE.size : start])), memoryview(data), start)
     except (
         ArithmeticError,
         KeyError,
@@ -67,14 +67,14 @@ def decode(data: bytearray | memoryview) -> Any:
         struct.error,
     ) as e:
         raise ValueError(
-            f"{len(data):,} bytes from another process cannot be read ({type(e).__name__}: {e}). They must be tensors and plain "
-            "Python types of this library. Run the same version of it at every rank, and let nobody else reach its ports."
+            f"{len(data):,} bytes from another process cannot be read ({type(e).__name__}: {e}). Expected tensors and plain "
+            "Python types encoded by this library. Run the same version at every rank, and let nobody else reach their ports."
         ) from e
     return value
 
 
 def _to_json(value: Any, tensors: list[Tensor]) -> Any:
-    """The value as JSON. Types that JSON lacks become lists [kind, …], and the tensors are added to `tensors`."""
+    """Convert a value to JSON data, with lists [kind, …] for types that JSON lacks. Append its tensors' bytes to `tensors`."""
     if isinstance(value, np.generic):
         value = value.item()
     if value is None or type(value) in (bool, int, float, str):
@@ -85,21 +85,24 @@ def _to_json(value: Any, tensors: list[Tensor]) -> Any:
         return ["dtype", str(value).removeprefix("torch.")]
     if isinstance(value, Tensor) and type(value) in (Tensor, torch.nn.Parameter) and value.layout == torch.strided:
         order = sorted(range(value.dim()), key=value.stride, reverse=True)  # the order of the axes in memory
-        own = value.detach().permute(order).cpu().contiguous()
-        tensors.append(own.as_strided((own.numel(),), (1,)).view(torch.uint8))  # as a single number may have any stride
-        return ["tensor", str(own.dtype).removeprefix("torch."), list(own.shape), order]
+        dense = value.detach().permute(order).cpu().contiguous()
+        # A contiguous tensor with one element may have any stride, but viewing it as bytes needs stride 1.
+        tensors.append(dense.as_strided((dense.numel(),), (1,)).view(torch.uint8))
+        return ["tensor", str(dense.dtype).removeprefix("torch."), list(dense.shape), order]
     kind = next((name for name, known in _KINDS.items() if isinstance(value, known)), None)
     if kind is None:
         raise TypeError(
-            f"A {type(value).__name__} cannot be sent to other processes. Tensors and plain Python types can. Give its "
-            "state_dict(), .item() or .tolist()."
+            f"A {type(value).__name__} cannot be sent to other processes. Only tensors and plain Python types can be sent. "
+            "Convert it with state_dict(), .item() or .tolist()."
         )
-    items = value if not isinstance(value, dict) else [each for pair in value.items() for each in pair]
+    items = value
+    if isinstance(value, dict):
+        items = [each for pair in value.items() for each in pair]
     return [kind, *(_to_json(each, tensors) for each in items)]
 
 
 def _from_json(description: Any, data: memoryview, offset: int) -> tuple[Any, int]:
-    """The value of a description, whose first tensor begins at byte `offset`, and the byte after its last tensor."""
+    """Undo `_to_json`, reading tensors from `data` at `offset`. Return the value and the offset after its last tensor."""
     if not isinstance(description, list):
         return description, offset
     kind, *items = description
@@ -108,7 +111,9 @@ def _from_json(description: Any, data: memoryview, offset: int) -> tuple[Any, in
     if kind == "dtype":
         return _DTYPES[items[0]], offset
     if kind == "tensor":
-        dtype, shape, order = _DTYPES[items[0]], items[1], items[2]
+        dtype = _DTYPES[items[0]]
+        shape = items[1]
+        order = items[2]
         if not all(type(size) is int and size >= 0 for size in shape):
             raise ValueError(f"a tensor of shape {shape}")
         size = math.prod(shape) * dtype.itemsize
@@ -117,8 +122,8 @@ def _from_json(description: Any, data: memoryview, offset: int) -> tuple[Any, in
         raw = torch.empty(size, dtype=torch.uint8)
         if size:
             raw.copy_(torch.frombuffer(data[offset : offset + size], dtype=torch.uint8))
-        back = [order.index(axis) for axis in range(len(shape))]
-        return raw.view(dtype).view(shape).permute(back), offset + size
+        inverse_order = [order.index(axis) for axis in range(len(shape))]
+        return raw.view(dtype).view(shape).permute(inverse_order), offset + size
     values = []
     for item in items:
         value, offset = _from_json(item, data, offset)

@@ -1,4 +1,4 @@
-"""Exchanges that leave out workers with NaN or an infinity: the others continue, and these get their neighbours' average."""
+"""Exchanges that skip workers with NaN or an infinity. The others continue, and a skipped worker gets its neighbours' average."""
 
 import contextlib
 import math
@@ -17,21 +17,21 @@ from gossip.network.staging import Route, Step
 
 
 class SkippingNetwork(Network):
-    """A network that leaves the workers S out of an exchange whose rows hold NaN or an infinity.
+    """A network that leaves out of each exchange the set S of workers whose rows contain NaN or an infinity.
 
     .. math::
         x_i ← Σ_{j ∉ S} W_{ij} x_j + x_i Σ_{j ∈ S} W_{ij} \\; (i ∉ S), \\quad
         x_i ← Σ_{j ∉ S} W_{ij} x_j / Σ_{j ∉ S} W_{ij} \\; (i ∈ S)
 
-    With a symmetric W, the average of the others is conserved. Push-sum (`push`) needs no other weights: x and w both lose the
-    mass of S. `average` is over the others. Such a row is all NaN when it is sent, so a receiver checks one number.
+    With a symmetric W, the average of the other workers is conserved. Push-sum (`push`) needs no reweighting: x and w both lose
+    the mass of S. `average` is over the other workers. A skipped row is sent as all NaN, so a receiver checks only one element.
 
     Args:
         push: whether the messages are parts of a sender's mass, as in push-sum.
 
     Attributes:
-        left_out: (m,) int64, the number of rounds without each hosted worker.
-        healed: whether a hosted worker got its neighbours' average in the last exchange.
+        left_out: (m,) int64, the number of rounds in which each local worker was left out.
+        healed: whether a local worker got its neighbours' average in the last exchange.
 
     >>> import graphs
     >>> net, x = SkippingNetwork(graphs.as_schedule(graphs.complete(4))), torch.tensor([[0.0], [3.0], [torch.nan], [6.0]])
@@ -45,14 +45,16 @@ class SkippingNetwork(Network):
         self.push = push
         self.healed = False
         self.left_out = torch.zeros(len(self.workers), dtype=torch.int64)
-        # Masks of the hosted rows. `_bad`: not finite; it is the object `_none` if there is no such row, which is fast to test.
-        # `_lost`: those of them that have received no finite row either.
-        self._none = self._bad = self._lost = torch.zeros(len(self.workers), dtype=torch.bool)
+        # Masks of the local rows. `_bad` marks the rows that are not finite. If there are none, it is the object `_none`, which
+        # is fast to test with `is`. `_lost` marks the bad rows that have not received a finite row either.
+        self._none = torch.zeros(len(self.workers), dtype=torch.bool)
+        self._bad = self._none
+        self._lost = self._none
         self._exchange_blocks: tuple[Block, dict[int, Block]] | None = None
         self._exchange.allows_nonfinite = True
 
     def begin(self, round: int) -> None:
-        """As `Network.begin`."""
+        """Begin a round as `Network.begin` does, and reset the record of which workers were left out in this round."""
         super().begin(round)
         self._counted = torch.zeros(len(self.workers), dtype=torch.bool)
 
@@ -75,13 +77,13 @@ class SkippingNetwork(Network):
         return on_own_finite, on_received
 
     def receive(self, *into: Tensor, scale: float = 1.0) -> None:
-        """As `Network.receive`."""
-        self._zero_nonfinite_rows(into)  # a sum of a background thread is added to them
+        """Apply the received messages as `Network.receive` does, but leave out the rows that are not finite."""
+        self._zero_nonfinite_rows(into)  # the background thread's sum may be added to these rows
         super().receive(*into, scale=scale)
         self._mark_unrepaired_rows(into)
 
     def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
-        """As `Network.average`, over the workers whose rows are finite.
+        """Replace every row by the average over the workers whose rows are finite. See `Network.average`.
 
         Raises:
             NotFinite: no worker has a finite row.
@@ -91,19 +93,19 @@ class SkippingNetwork(Network):
 
     @contextlib.contextmanager
     def leaving_out(self, x: Tensor) -> Generator[None]:
-        """Make an average of x in place, which is taken inside, one over the workers whose rows are finite."""
+        """Return a context in which an in-place average of x covers only the workers whose rows are finite."""
         self._mark_nonfinite_rows((x,))
         self._zero_nonfinite_rows((x,))
-        finite = self.mean((~self._bad).double()[:, None], checked=False)
-        if not finite:
+        finite_fraction = self.mean((~self._bad).double()[:, None], checked=False)
+        if not finite_fraction:
             raise NotFinite(0, len(x), len(x))
         healed = self._bad is not self._none
         yield
-        x.div_(finite.to(x))
+        x.div_(finite_fraction.to(x))
         self.healed = healed
 
     def _mark_nonfinite_rows(self, parts: tuple[Tensor | Payload, ...]) -> None:
-        """Find the hosted rows that are not finite, and fill them with NaN."""
+        """Find the local rows that are not finite, and fill them with NaN."""
         self._exchange_blocks = None
         self.healed = False
         self._bad = self._none
@@ -119,14 +121,14 @@ class SkippingNetwork(Network):
                 part[self._bad.to(part.device)] = torch.nan
 
     def _zero_nonfinite_rows(self, parts: Iterable[Tensor]) -> None:
-        """Set the hosted rows that are not finite to 0."""
+        """Set the local rows that are not finite to 0."""
         if self._bad is self._none:
             return
         for part in parts:
             part[self._bad.to(part.device)] = 0
 
     def _mark_unrepaired_rows(self, into: tuple[Tensor, ...]) -> None:
-        """Set rows that have received no finite row to NaN, until a later exchange."""
+        """Reset to NaN the skipped rows that received no finite row, so that a later exchange can repair them."""
         if self._bad is not self._none:
             bad = self._lost if self._exchange_blocks is not None else self._bad
             for buffer in into:
@@ -145,7 +147,7 @@ class SkippingNetwork(Network):
         return self._exchange_blocks
 
     def _reweight_blocks(self, first_values: list[tuple[int, Tensor]]) -> tuple[Block, dict[int, Block]]:
-        """The blocks of W − I for this exchange, from the first value of each row of the other processes."""
+        """Return the blocks of W − I without the skipped workers. `first_values` has the first element of each received row."""
         m = len(self.workers)
         local, remote = super()._weight_blocks()
         bad = {peer: torch.zeros(block.shape[1], dtype=torch.bool) for peer, block in remote.items()}
@@ -154,32 +156,35 @@ class SkippingNetwork(Network):
         inside = Block(local.dst[m:], local.src[m:], local.weight[m:], local.shape)  # the first m are the diagonal
         skipped, received = torch.zeros(2, m, dtype=torch.float64)
         for block, rows in [(inside, self._bad), *((remote[peer], bad[peer]) for peer in remote)]:
-            weight, out = block.weight.double(), rows[block.src]
+            weight = block.weight.double()
+            out = rows[block.src]
             skipped.index_add_(0, block.dst, weight * out)
             received.index_add_(0, block.dst, weight * ~out)
         self._lost = self._bad & (received == 0)
-        own = local.weight[:m].double().clone()
+        self_weights = local.weight[:m].double().clone()
         if self.push:
             factor = torch.ones(m, dtype=torch.float64)
-        else:  # the others keep the weight of what they skip, and a worker that is left out normalises what it receives
+        else:  # a worker adds the skipped weights to its own, and a skipped worker normalises the weights that it receives
             factor = torch.where(self._bad & ~self._lost, 1 / received, 1.0)
-            own += skipped
-        own[self._bad] = -1
-        here, diagonal = _MaskedBlock(inside, self._bad, factor), torch.arange(m)
-        here.dst, here.src = torch.cat((diagonal, here.dst)), torch.cat((diagonal, here.src))
-        here.weight = torch.cat((own, here.weight))
-        return here, {peer: _MaskedBlock(remote[peer], bad[peer], factor) for peer in remote}
+            self_weights += skipped
+        self_weights[self._bad] = -1
+        masked = _MaskedBlock(inside, self._bad, factor)
+        diagonal = torch.arange(m)
+        masked.dst = torch.cat((diagonal, masked.dst))
+        masked.src = torch.cat((diagonal, masked.src))
+        masked.weight = torch.cat((self_weights, masked.weight))
+        return masked, {peer: _MaskedBlock(remote[peer], bad[peer], factor) for peer in remote}
 
 
 def choose_network(nonfinite: str, algorithm: Any) -> Callable[..., Network]:
-    """The class of network for the option `nonfinite` and an algorithm."""
+    """Return the network constructor for the option `nonfinite`: a `SkippingNetwork` for "skip", and otherwise `Network`."""
     if nonfinite == "skip":
         return partial(SkippingNetwork, push="column_stochastic" in algorithm.requires)
     return Network
 
 
 class _MaskedBlock(Block):
-    """A block without the rows `out`, which are set to 0. Its weights are multiplied by the receiver's `factor`."""
+    """A block that ignores and zeroes the source rows in the mask `out`. Each weight is multiplied by its receiver's `factor`."""
 
     def __init__(self, block: Block, out: Tensor, factor: Tensor) -> None:
         kept = ~out[block.src]

@@ -1,4 +1,4 @@
-"""The buffers of a network: those that it sends and receives, the steps in which they travel, and the neighbours' slots."""
+"""The buffers of a network: send and receive buffers, the steps in which they are transferred, and the neighbours' slots."""
 
 import math
 from dataclasses import dataclass, replace
@@ -15,12 +15,12 @@ from gossip.network.routing import Addressed, RoutingPlan
 from gossip.network.transports.transport import HEAD_BYTES, Batch, Transport
 
 WINDOW = 2  # chunks of a large message in flight at the same time
-NCCL_CHUNK_FACTOR = 8  # NCCL's chunks are so many times as large: they only limit the memory, and need not fit a cache
-Places = tuple[Tensor, Tensor | None]  # flat places i · K + k, and the rows of a message for them (None: all in order)
+NCCL_CHUNK_FACTOR = 8  # NCCL's chunks are larger by this factor: they only limit the memory, and need not fit a cache
+Places = tuple[Tensor, Tensor | None]  # flat slot indices i · K + k, and the message's row for each (None: in order)
 
 
 class Memory(NamedTuple):
-    """Where buffers are allocated."""
+    """The device on which buffers are allocated, and whether they are pinned."""
 
     device: torch.device
     pinned: bool = False
@@ -31,7 +31,7 @@ class Step(NamedTuple):
 
     batch: Batch | None
     sent: int  # bytes
-    own: list[tuple[Piece, Tensor]]  # columns of the hosted rows
+    own: list[tuple[Piece, Tensor]]  # columns of the local rows
     others: list[tuple[int, Piece, Tensor]]  # received columns, with their process
 
 
@@ -48,24 +48,24 @@ class Route:
 
     @cached_property
     def leaving(self) -> list[Message]:
-        """The sent messages; one to several processes is listed once."""
+        """The distinct outgoing messages. A message that goes to several processes is listed once."""
         return list({id(message): message for message in self.outgoing.values()}.values())
 
     @cached_property
     def bits(self) -> int:
-        """The bits of one worker's plain rows."""
+        """The size in bits of one worker's uncompressed message."""
         return row_bits(cast("Message", self.own).specs)
 
 
 class Staging:
     """Persistent buffers of one network, and the routes that use them.
 
-    The hosted rows stay on their device. Messages to and from other processes are there too if NCCL carries them, and in main
-    memory if gloo does.
+    The local rows stay on their device. Messages to and from other processes are on that device too if NCCL carries them, and in
+    CPU memory if gloo does.
 
     Args:
         transport: None if all rows are in this process.
-        chunk: bytes of a chunk of a large tensor; infinite if all rows are in this process.
+        chunk: the size in bytes of a chunk of a large tensor. It is infinite if all rows are in this process.
         checked: whether messages have checksums.
 
     Attributes:
@@ -82,17 +82,20 @@ class Staging:
         self._sums: dict[tuple, tuple[Tensor, ...]] = {}
 
     def is_direct(self, device: torch.device) -> bool:
-        """Whether NCCL sends rows straight from this device."""
+        """Return whether NCCL sends rows directly from `device`, without a copy in CPU memory."""
         return self._direct and device.type != "cpu"
 
     def _chunk_bytes(self, device: torch.device) -> float:
-        """Bytes of a chunk of plain rows. Under NCCL no thread may start later chunks, so an overlapped message is whole."""
+        """Return the chunk size in bytes for uncompressed rows on `device`.
+
+        Under NCCL, no background thread may start the later chunks, so an overlapped message is not split.
+        """
         if not self.is_direct(device):
             return self.limit
         return math.inf if self.background else NCCL_CHUNK_FACTOR * self.limit
 
     def _transfer_memory(self, device: torch.device, varies: bool = False) -> Memory:
-        """Where the messages of rows on a device are while they travel."""
+        """Return the memory in which to allocate the send and receive buffers for rows on `device`."""
         if self.is_direct(device):
             if not varies:
                 return Memory(device)
@@ -110,7 +113,10 @@ class Staging:
         payload: bool,
         varies: bool = False,
     ) -> Route:
-        """The route of one message to all neighbours. Only plain rows may be cut into chunks, and are kept."""
+        """Return the cached route for a message that is the same for all neighbours.
+
+        Only uncompressed rows are split into chunks, and always have a local copy in `Route.own`.
+        """
         key = specs, device, "payload" if payload else "rows"
         if key not in plan.routes:
             limit = math.inf if payload else self._chunk_bytes(device)
@@ -118,7 +124,7 @@ class Staging:
             all_rows = tuple(range(m))
             own = None
             fills: list[tuple[Tensor | None, Message]] = []
-            messages = {}  # by their rows, so that processes that get the same rows share one
+            messages = {}  # keyed by the selected rows, so that processes that get the same rows share a buffer
             if not payload:
                 own = self._get_message("own", 0, specs, m, Memory(device), limit)
                 fills.append((None, own))
@@ -131,7 +137,7 @@ class Staging:
                     messages[selected] = self._get_message("out", len(messages), specs, len(rows), memory, limit)
                     fills.append((None if selected == all_rows else rows, messages[selected]))
                 outgoing[peer] = messages[selected]
-            if payload and memory.device == CPU:  # there its numbers can be checked once more without a wait
+            if payload and memory.device == CPU:  # on the CPU, another check for NaN needs no synchronization
                 own = messages.get(all_rows)
             plan.routes[key] = self._build_route(own, fills, outgoing, self._get_incoming(plan, specs, memory, limit))
         return plan.routes[key]
@@ -145,7 +151,7 @@ class Staging:
         payload: bool,
         varies: bool = False,
     ) -> Route:
-        """The route of a message that differs by neighbour, from rows (m · K, …)."""
+        """Return the cached route for a message (m · K, …) that has a separate row for each neighbour."""
         key = specs, device, "addressed payload" if payload else "addressed"
         if key not in plan.routes:
             limit = math.inf if payload else self._chunk_bytes(device)
@@ -156,7 +162,8 @@ class Staging:
             if not payload:
                 own = self._get_message("own", 1, specs, len(inside), Memory(device), limit)
                 fills.append((inside, own))
-            outgoing, incoming = {}, {}
+            outgoing = {}
+            incoming = {}
             for slot, (peer, rows) in enumerate(places.out.items()):
                 outgoing[peer] = self._get_message("addressed", slot, specs, len(rows), memory, limit)
                 fills.append((rows, outgoing[peer]))
@@ -166,22 +173,25 @@ class Staging:
         return plan.routes[key]
 
     def route_in_place(self, plan: RoutingPlan, rows: tuple[Tensor, ...]) -> Route | None:
-        """The route of the only hosted row, whose large parts are not copied on their device; None if that is impossible."""
+        """Return a route that sends a single local worker's large parts without copying them, or None if that is impossible."""
         key = tuple([(part.dtype, part.shape, part.is_cpu) for part in rows])
         has_chunks, known_addresses, route = plan.routes.get(key, (True, None, None))
         # Chunks are views of the rows, so their route is valid only while the rows stay at their addresses.
         addresses = [part.data_ptr() for part in rows if part.is_contiguous()] if has_chunks else []
         if addresses == known_addresses:
             return route
-        specs, device = spec(rows), rows[0].device
-        limit, memory = self._chunk_bytes(device), self._transfer_memory(device)
+        specs = spec(rows)
+        device = rows[0].device
+        limit = self._chunk_bytes(device)
+        memory = self._transfer_memory(device)
         _, chunks = split_parts(specs, 1, limit)
-        if any(part.shape[:1] != (1,) for part in rows):  # which `send` refuses
+        if any(part.shape[:1] != (1,) for part in rows):  # `send` raises the error for this case
             route = None
         elif not chunks:
             route = self.route_to_all(plan, specs, 1, device, payload=False)
         elif len(addresses) == len(rows):  # all are contiguous
-            own = sent = Message(specs, 1, limit, device=device, storage=rows, checked=self.checked)
+            own = Message(specs, 1, limit, device=device, storage=rows, checked=self.checked)
+            sent = own
             fills: list[tuple[Tensor | None, Message]] = []
             if memory.device != device:
                 sent = self._get_message("out", 0, specs, 1, memory, limit)
@@ -194,7 +204,7 @@ class Staging:
         return route
 
     def trim_route(self, route: Route) -> Route:
-        """The same route, which sends only the used part of the heads if the transport allows it."""
+        """Return the route for a message of variable length. It sends only the used bytes, if the transport supports that."""
         transport = cast("Transport", self.transport)
         (step,) = route.steps
         for message in route.incoming.values():
@@ -208,13 +218,13 @@ class Staging:
         return replace(route, steps=[step._replace(batch=batch, sent=sent)])
 
     def copy_rows(self, slot: int, x: Tensor) -> Tensor:
-        """A copy of rows in a persistent buffer."""
+        """Copy x into the persistent buffer with the index `slot`, and return the copy."""
         message = self._get_message("private", slot, spec((x,)), len(x), Memory(x.device))
         (copy,) = message.head.parts
         return copy.copy_(x)
 
     def zeroed_sums(self, specs: tuple[Spec, ...], like: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """Persistent buffers of zeros, one like each of these tensors, but of at least 32 bits."""
+        """Return persistent, zeroed accumulators with the shapes of the tensors in `like`, in at least float32 precision."""
         if specs not in self._sums:
             self._sums[specs] = tuple(
                 p.new_empty(p.shape, dtype=torch.promote_types(p.dtype, torch.float32)) for p in like
@@ -225,7 +235,7 @@ class Staging:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all buffers."""
+        """The total size in bytes of all buffers."""
         sums = sum(total.nbytes for totals in self._sums.values() for total in totals)
         messages = list(self._messages.values())  # a relay may add one meanwhile
         return sums + sum(message.nbytes for message in messages)
@@ -245,7 +255,7 @@ class Staging:
         outgoing: dict[int, Message],
         incoming: dict[int, Message],
     ) -> Route:
-        """The route in which step s sends and receives chunk s of every message."""
+        """Build the route in which step s sends and receives chunk s of every message."""
         exchanged_steps = max((message.steps for message in (*outgoing.values(), *incoming.values())), default=0)
         own_steps = 0 if own is None else own.steps
         steps = []
@@ -271,7 +281,7 @@ class Staging:
         limit: float = math.inf,
         chunk_buffers: int | None = None,
     ) -> Message:
-        """Persistent buffers, numbered by slot and not by peer, so that schedules with many peers need few."""
+        """Return a message's persistent buffers. They are cached by slot, not by peer, so that many peers need few buffers."""
         key = kind, slot, specs, rows, limit, memory
         if key not in self._messages:
             min_bytes = HEAD_BYTES if kind == "in" else 0
@@ -289,18 +299,18 @@ class Staging:
 
 
 def read_addressed_rows(route: Route, places: Addressed, rows: int) -> tuple[Tensor, ...]:
-    """The rows (m · K, …) of a message that differs by neighbour, copied together from its send buffers."""
+    """Reassemble the rows (m · K, …) of a per-neighbour message from its send buffers."""
     own = cast("Message", route.own).read()
-    rows_of_all = tuple(part.new_zeros(rows, *part.shape[1:]) for part in own)
+    assembled = tuple(part.new_zeros(rows, *part.shape[1:]) for part in own)
     outgoing = [(places.out[peer], message.read()) for peer, message in route.outgoing.items()]
     for where, parts in [(places.inside[0], own), *outgoing]:
-        for into, part in zip(rows_of_all, parts):
+        for into, part in zip(assembled, parts):
             into[where] = part.to(into.device)
-    return rows_of_all
+    return assembled
 
 
 class SlotBuffers:
-    """The messages of all neighbours in slots (m, K, …), and scratch memory. The caller may use them until the next call."""
+    """Reusable buffers (m, K, …) for the neighbours' messages, and scratch memory. Their contents last until the next call."""
 
     def __init__(self) -> None:
         self._buffers: dict[tuple, Tensor] = {}
@@ -309,7 +319,7 @@ class SlotBuffers:
     def get_buffers(
         self, given: tuple[Tensor, ...], specs: tuple[Spec, ...], neighbours: Tensor, device: torch.device
     ) -> tuple[Tensor, ...]:
-        """The given buffers (m, K, …), or persistent ones for parts of these dtypes and row shapes. Empty slots are 0."""
+        """Return the `given` buffers (m, K, …), or persistent ones for `specs` if none are given. Empty slots are set to 0."""
         shape = tuple(neighbours.shape)
         empty = upload((neighbours < 0).view(-1).nonzero()[:, 0], device)
         if not given:
@@ -324,42 +334,43 @@ class SlotBuffers:
         return given
 
     def get_scratch(self, like: Tensor) -> Tensor:
-        """Memory of this shape, whose content is lost at the next call."""
+        """Return a reusable tensor with the shape, dtype and device of `like`. Its contents are lost at the next call."""
         if (self._scratch.shape, self._scratch.dtype, self._scratch.device) != (like.shape, like.dtype, like.device):
             self._scratch = torch.empty_like(like, memory_format=torch.contiguous_format)
         return self._scratch
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the persistent buffers."""
+        """The total size in bytes of the persistent buffers."""
         return sum(buffer.nbytes for buffer in (self._scratch, *self._buffers.values()))
 
 
 def copy_to_slots(buffer: Tensor, where: Places | None, rows: Tensor, piece: Piece | None = None) -> None:
-    """Copy rows (r, …) of a message, or the columns `piece` of them, to their places in a buffer (m, K, …)."""
+    """Copy a message's rows (r, …) into their slots in `buffer` (m, K, …). With `piece`, fill only that range of columns."""
     if where is None:
         return
     flat = buffer.view(buffer.shape[0] * buffer.shape[1], math.prod(buffer.shape[2:]))
     if piece is not None:
         flat = flat[:, piece.start : piece.stop]
     rows = rows.reshape(len(rows), math.prod(rows.shape[1:])).to(buffer.device)
-    to, source = where
-    if 8 * rows[:1].nbytes > at_a_time(rows.device):  # long rows one by one: by their index they take twice as long
-        for i, j in zip(to.tolist(), range(len(to)) if source is None else source.tolist()):
+    slots, source = where
+    if 8 * rows[:1].nbytes > at_a_time(rows.device):  # for long rows, an indexed copy takes twice as long as a loop
+        source_rows = range(len(slots)) if source is None else source.tolist()
+        for i, j in zip(slots.tolist(), source_rows):
             flat[i].copy_(rows[j])
         return
-    to = upload(to, buffer.device)
+    slots = upload(slots, buffer.device)
     if source is None:
-        _put_rows(flat, to, rows)
+        _put_rows(flat, slots, rows)
         return
-    # what is picked is still in the cache when it is put in its place
-    few = max(1, at_a_time(rows.device) // max(1, rows[:1].nbytes))
-    for places, picked in zip(to.split(few), upload(source, buffer.device).split(few)):
+    # Copy a few rows at a time, so that the selected rows are still in the cache when they are written.
+    rows_per_copy = max(1, at_a_time(rows.device) // max(1, rows[:1].nbytes))
+    for places, picked in zip(slots.split(rows_per_copy), upload(source, buffer.device).split(rows_per_copy)):
         _put_rows(flat, places, rows.index_select(0, picked))
 
 
 def _put_rows(into: Tensor, index: Tensor, rows: Tensor) -> None:
-    """into[index] = rows. On a CPU torch copies number by number, which for bytes takes ten times as long as NumPy's rows."""
+    """Set `into[index] = rows`. Bytes on the CPU go through NumPy, as torch's elementwise copy takes ten times as long."""
     if into.is_cpu and into.dtype == rows.dtype and into.dtype in (torch.uint8, torch.int8):
         into.numpy()[index.numpy()] = rows.numpy()
     else:

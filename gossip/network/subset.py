@@ -1,4 +1,4 @@
-"""A network of some workers: those that exchange in simultaneous events of the asynchronous clock."""
+"""A network over a subset of the workers: those that exchange in simultaneous events of the asynchronous clock."""
 
 import copy
 from collections import defaultdict, deque
@@ -17,9 +17,9 @@ from gossip.network.routing import Edges, RoutingPlan
 from gossip.network.transports.transport import Transport
 from graphs import Incompatible, Schedule
 
-HALF = torch.tensor([[0.5, 0.5], [0.5, 0.5]], dtype=torch.float64)  # (i, j) average
+HALF = torch.tensor([[0.5, 0.5], [0.5, 0.5]], dtype=torch.float64)  # workers i and j average their rows
 PUSH = torch.tensor([[0.5, 0.0], [0.5, 1.0]], dtype=torch.float64)  # i gives half of its mass to j
-CACHED_PLANS = 256  # compiled subsets in memory
+CACHED_PLANS = 256  # the number of routing plans to keep
 
 
 class SubsetPlacement(NamedTuple):
@@ -70,15 +70,16 @@ class SubsetNetwork(Network):
         events: Sequence[int],
         pairs: Tensor | None = None,
     ) -> None:
-        """Begin the exchange number `number`.
+        """Begin an exchange among a subset of the workers. `number` takes the place of the round.
 
         Args:
-            workers: the subset; the hosted ones among them are the rows of messages, in this order.
-            weights: (W, places) of each group that mixes: rows and columns of W are `workers[p]` for p in places.
-            events: the number of each worker's event, from which its randomness is drawn.
+            workers: the ids of the subset. The local ones among them are the rows of messages, in this order.
+            weights: a pair (W, places) for each group that mixes. W's rows and columns are `workers[p]` for p in places.
+            events: the index of each worker's event, from which its random numbers are derived.
             pairs: the W of all groups, if worker p of the first half exchanges with worker p of the second half.
         """
-        self.round, self._draws = number, 0
+        self.round = number
+        self._draws = 0
         self._exchange.begin_round(number, 0)
         self._subset_ids = workers
         self._weights = weights
@@ -91,8 +92,9 @@ class SubsetNetwork(Network):
         self._entered = True
 
     def leave(self) -> None:
-        """End the exchange: all hosted workers are the rows again, and the meter is updated."""
-        self.workers, self._entered = self.placement.rows, False
+        """End the exchange: restore `workers` to all local workers, and update the meter."""
+        self.workers = self.placement.rows
+        self._entered = False
         for bits, pairs in self._traffic.items():
             source, target = torch.tensor(pairs).T
             self.meter.record(Edges(source, target, torch.ones_like(source)), bits)
@@ -100,17 +102,19 @@ class SubsetNetwork(Network):
 
     @property
     def plan(self) -> RoutingPlan:
-        """The compiled W of the exchange."""
+        """The routing plan of the current exchange."""
         if self._plan is None:
             subset = self._subset
-            where = None if self.placement.alone else tuple(self.placement.owner[subset].tolist())
-            key = tuple((id(W), *places) for W, places in self._weights), where
+            owners = None if self.placement.alone else tuple(self.placement.owner[subset].tolist())
+            key = tuple((id(W), *places) for W, places in self._weights), owners
             plan = self._plans.get(key)
             if plan is None:
-                plan = self._plans[key] = self._compile_plan()
+                plan = self._compile_plan()
+                self._plans[key] = plan
                 if len(self._plans) > CACHED_PLANS:
                     self._plans.popitem(last=False)
-            self._plan = plan = copy.copy(plan)
+            plan = copy.copy(plan)
+            self._plan = plan
             plan.edges = Edges(subset[plan.edges.src], subset[plan.edges.dst], plan.edges.size)
         return self._plan
 
@@ -120,7 +124,7 @@ class SubsetNetwork(Network):
 
     @property
     def neighbours(self) -> Tensor:
-        """(m, K) int64: the neighbours of the subset's hosted workers; −1 outside of an exchange.
+        """(m, K) int64: the workers that send to each local worker of the subset. All entries are −1 outside an exchange.
 
         K is 1 if all exchanges are between two workers.
         """
@@ -131,26 +135,28 @@ class SubsetNetwork(Network):
 
     @property
     def out_neighbours(self) -> Tensor:
-        """(m, K) int64: as `neighbours`, the workers to which they send."""
+        """(m, K) int64: the workers to which each local worker of the subset sends. All are −1 outside an exchange."""
         if not self._entered:
             return self.neighbours
         places = self._out_slots
         return torch.where(places < 0, places, self._subset[places])
 
     def _compile_plan(self) -> RoutingPlan:
-        """The plan of an exchange with these weights, which is the same for other workers."""
-        m, owners = len(self._subset), self.placement.owner[self._subset]
-        here, blocks = self._is_hosted(self._subset).nonzero()[:, 0], range(len(self.placement.blocks))
-        part = SubsetPlacement(m, self.placement.rank, owners, here, blocks, self.placement.alone)
-        plan = RoutingPlan(_join_groups(self._weights, m), cast("Placement", part))
-        self._weights_in_use.append([W for W, _ in self._weights])  # their ids are in the plan's key
+        """Compile the current exchange's plan. It refers to positions in the subset, so other workers can reuse it."""
+        m = len(self._subset)
+        owners = self.placement.owner[self._subset]
+        local_rows = self._is_hosted(self._subset).nonzero()[:, 0]
+        blocks = range(len(self.placement.blocks))
+        placement = SubsetPlacement(m, self.placement.rank, owners, local_rows, blocks, self.placement.alone)
+        plan = RoutingPlan(_join_groups(self._weights, m), cast("Placement", placement))
+        self._weights_in_use.append([W for W, _ in self._weights])  # keep them alive, as the cache key has their ids
         return plan
 
     def _is_hosted(self, workers: Tensor) -> Tensor:
         return self.placement.owner[workers] == self.placement.rank
 
     def mix(self, *rows: Tensor) -> None:
-        """One exchange: each tensor x becomes W x in place; pairs in one process need no copy."""
+        """Replace each tensor x by W x in place. Pairs of workers in a single process are mixed without a copy."""
         if self._pairs is None or not self.placement.alone:
             super().mix(*rows)
             return
@@ -158,7 +164,8 @@ class SubsetNetwork(Network):
         k = len(self.workers) // 2
         push = self._pairs is PUSH
         for x in rows:
-            first, second = x[:k], x[k:]
+            first = x[:k]
+            second = x[k:]
             if push:
                 second.add_(first.mul_(0.5))
             else:
@@ -169,9 +176,9 @@ class SubsetNetwork(Network):
         self._traffic[row_bits(spec(rows))] += edges
 
     def keys(self, shared: bool = False) -> Tensor:
-        """(m,) int64: a new key per row, from (seed, its event, number of the draw, worker).
+        """Return a new random key per row, (m,) int64, derived from (seed, the row's event, index of the draw, worker).
 
-        `shared`: without the worker, so that all workers of an event get the same key.
+        With `shared`, the key does not depend on the worker, so all workers of an event get the same key.
         """
         self._draws += 1
         events = torch.tensor(self._events)
@@ -181,14 +188,14 @@ class SubsetNetwork(Network):
         return rng.key(self.seed, "meeting", events, self._draws, workers)
 
     def follow(self, W: Tensor) -> None:
-        """Refused, because the clock chooses who meets."""
+        """Raise `Incompatible`, because the asynchronous clock chooses which workers exchange."""
         raise Incompatible(
-            "net.follow under an asynchronous clock. The clock chooses which workers exchange, so an algorithm cannot choose its "
-            "own W. Use clock=lockstep, or send by the W of the network."
+            "Cannot call net.follow under an asynchronous clock. The clock chooses which workers exchange, so an algorithm "
+            "cannot choose its own W. Use clock=lockstep, or send with the network's W."
         )
 
     def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
-        """Refused, because all workers never exchange at one moment."""
+        """Raise `Incompatible`, because the asynchronous clock never has all workers exchange at the same time."""
         raise Incompatible(
             "The asynchronous clock has no average over all workers. It would need all workers at once. Use clock=lockstep, or "
             "DPSGD, SGP or Choco."
@@ -196,12 +203,13 @@ class SubsetNetwork(Network):
 
 
 def _join_groups(weights: Sequence[tuple[Tensor, Sequence[int]]], m: int) -> Tensor:
-    """One W (m, m) of separate groups; the identity for all other workers."""
-    places, values = [], []
+    """Combine the matrices of disjoint groups into one sparse W (m, m). Workers outside all groups get identity rows."""
+    places = []
+    values = []
     idle = torch.ones(m, dtype=torch.bool)
-    for W, at in weights:
+    for W, positions in weights:
         coo = (W if W.is_sparse else W.to_sparse_coo()).coalesce()
-        index = torch.tensor(at)
+        index = torch.tensor(positions)
         places.append(index[coo.indices()])
         values.append(coo.values().double())
         idle[index] = False

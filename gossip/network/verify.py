@@ -22,13 +22,14 @@ def verify(
 ) -> int:
     """Check that every message of a schedule is received, and that the processes cannot deadlock.
 
-    It simulates the rounds of one period. Every process starts `window` chunks per peer, waits for the oldest, starts the next.
+    It simulates the rounds of one period. Each process starts `window` chunks per peer, waits for the oldest, and starts
+    the next.
 
     Args:
         schedule: the mixing matrices.
         blocks: the workers of each process.
         specs: dtype and row shape of each tensor in a message.
-        chunk: bytes of a chunk of a large part.
+        chunk: the size in bytes of a chunk of a large part.
         window: the number of chunks in flight.
         plans: limit for the number of rounds times the number of processes; at least one round is checked.
 
@@ -53,8 +54,8 @@ def verify(
             p, q = min(pair for pair, _ in sent.items() ^ awaited.items())
             raise ValueError(
                 f"In round {k} process {p} sends {sent.get((p, q), 0)} rows to process {q}, which awaits "
-                f"{awaited.get((p, q), 0)}. schedule(k) must be the same matrix at every call and in every process. Draw it "
-                "from k and a seed alone."
+                f"{awaited.get((p, q), 0)}. schedule(k) must be the same matrix at every call and in every process. Compute a "
+                "random matrix only from k and a seed."
             )
         sizes = [
             (
@@ -73,7 +74,7 @@ def verify(
 
 
 def _step_sizes(specs: tuple[Spec, ...], rows: int, chunk: int) -> list[int]:
-    """The sent bytes of each step, without the header."""
+    """Return the number of bytes that each step of a message sends, without the header."""
     small, chunks = (
         [rows * specs[p.part][0].itemsize * (p.stop - p.start) for p in pieces]
         for pieces in split_parts(specs, rows, chunk)
@@ -82,17 +83,19 @@ def _step_sizes(specs: tuple[Spec, ...], rows: int, chunk: int) -> list[int]:
 
 
 def _simulate_processes(work: list[list[_Step]], window: int) -> None:
-    """Simulate all processes until they have finished or none can continue.
+    """Simulate all processes until they have finished, and raise `ValueError` if they deadlock.
 
-    A step ends when both ends of each of its transfers have started. The transfers of a pair of processes match in their order. A
-    round starts after the former one has ended.
+    A step ends when both ends of each of its transfers have started. The transfers of a pair of processes are matched in order. A
+    round starts after the previous one has ended.
     """
-    started, ended = [0] * len(work), [0] * len(work)  # the steps of each process
+    # The number of steps that each process has started and ended.
+    started = [0] * len(work)
+    ended = [0] * len(work)
     posted: _Posted = {}
     needs: list[list[list[tuple[_Queue, int]]]] = [[] for _ in work]  # by process and step: what the peers must post
 
     def find_missing(p: int) -> list[_Queue]:
-        """The queues in which the oldest running step of a process still waits for a transfer."""
+        """Return the queues in which the oldest running step of process p still waits for a transfer."""
         running = needs[p][ended[p]] if ended[p] < started[p] else []
         return [queue for queue, position in running if len(posted.get(queue, [])) <= position]
 
@@ -101,8 +104,9 @@ def _simulate_processes(work: list[list[_Step]], window: int) -> None:
         progress = False
         for p, steps in enumerate(work):
             while started[p] < len(steps) and started[p] < ended[p] + window:
-                step, oldest = steps[started[p]], steps[ended[p]]
-                if step[0] != oldest[0]:  # of a later round
+                step = steps[started[p]]
+                oldest = steps[ended[p]]
+                if step[0] != oldest[0]:  # the step belongs to a later round
                     break
                 needs[p].append(_post_step(p, step, posted))
                 started[p] += 1
@@ -114,20 +118,22 @@ def _simulate_processes(work: list[list[_Step]], window: int) -> None:
     for p, steps in enumerate(work):
         if ended[p] < len(steps):
             k, s, out, into = steps[ended[p]]
-            on = sorted({sender if receiver == p else receiver for sender, receiver, _ in find_missing(p)})
-            stuck.append(f"process {p} waits for {on} in round {k}, chunk {s} ({sum({**out, **into}.values())} bytes)")
+            peers = sorted({sender if receiver == p else receiver for sender, receiver, _ in find_missing(p)})
+            size = sum({**out, **into}.values())
+            stuck.append(f"process {p} waits for {peers} in round {k}, chunk {s} ({size} bytes)")
     if stuck:
         raise ValueError("the exchange would deadlock: " + "; ".join(stuck))
 
 
 def _post_step(p: int, step: _Step, posted: _Posted) -> list[tuple[_Queue, int]]:
-    """Post the transfers of a step of process p. Returns the queue and the position of the other end of each."""
+    """Post the transfers of one step of process p. Return the queue and position at which each one's peer must post."""
     k, s, out, into = step
     transfers = [(q, size, (p, q, "out"), (p, q, "in")) for q, size in out.items()]
     transfers += [(q, size, (q, p, "in"), (q, p, "out")) for q, size in into.items()]
     needs = []
     for q, size, own_queue, other_queue in transfers:
-        own, others = posted.setdefault(own_queue, []), posted.get(other_queue, [])
+        own = posted.setdefault(own_queue, [])
+        others = posted.get(other_queue, [])
         position = len(own)
         own.append((k, s, size))
         needs.append((other_queue, position))

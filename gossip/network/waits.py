@@ -10,15 +10,16 @@ from gossip.network.progress import RunProgress
 from gossip.network.transports.errors import PeerError
 
 logger = logging.getLogger("gossip")
-MAX_NAMED = 8  # ranks that a message lists
+MAX_NAMED = 8  # the maximum number of ranks that an error message lists
 LONGEST_PAUSE = 0.25  # seconds between two reads of a store
-IDLE, CIRCLE = "waits for nobody", "a circle"
+IDLE = "waits for nobody"
+CIRCLE = "a circle"
 
 
 class Operation(NamedTuple):
     """What a rank may wait for: a buffer that it sends or receives, or (without `peer`) a collective of all ranks.
 
-    `header`: whether it is a received buffer that begins with the header of a message.
+    `header` tells whether the operation receives a buffer that begins with the header of a message.
     """
 
     what: str
@@ -38,15 +39,15 @@ class Waiting(NamedTuple):
 
 
 class WaitBoard:
-    """One note per rank in a store that all ranks can access: the operation for which it has waited for long.
+    """A board in a shared store, on which each rank posts a note about the operation that has blocked it for a long time.
 
     Args:
-        store: has `set`, `check` and `multi_get`, such as the store of the process group; None if there is none. Its
-            requests need a short deadline, as errors wait for them.
-        name: the same for all ranks of a group.
-        rank: this process.
-        size: of the group.
-        timeout: seconds after which a wait is given up.
+        store: a store with `set`, `check` and `multi_get`, such as that of the process group, or None. Its requests must have a
+            short timeout, because error messages wait for them.
+        name: a prefix for the keys, which is the same for all ranks of a group.
+        rank: the rank of this process.
+        size: the number of ranks in the group.
+        timeout: the seconds after which a wait fails.
 
     >>> class Store(dict):
     ...     set, check = dict.__setitem__, lambda self, keys: all(k in self for k in keys)
@@ -71,30 +72,33 @@ class WaitBoard:
         self.final = False  # whether the last note has been written
 
     def publish(self, waiting: Waiting | None) -> None:
-        """Write what this rank waits for; None if it waits for nothing, which every rank writes at its start."""
+        """Post what this rank waits for. None means that it waits for nothing, which every rank posts when it starts."""
         if self.final:
             return
         text = "/" if waiting is None else f"{waiting.operation.peer}/in round {waiting.round} to {waiting.operation}"
         try:
             if self.store is not None:
                 self.store.set(self._key(self.rank), text)
-        except PeerError:  # the store is silent, and may answer later
+        except PeerError:  # the store did not answer in time, but may answer later
             pass
-        except Exception:  # the host of the store has ended
+        except Exception:  # the process that serves the store has exited
             self.store = None
 
     def give_up(self, waiting: Waiting) -> None:
-        """Write the last note of a rank that ends. It stays, so that the others see that this rank was not the late one."""
+        """Post this rank's final note when its wait fails. The note stays, so that the others see that this rank was not late."""
         self.publish(waiting)
         self.final = True
 
     def explain_wait(self, operation: Operation) -> tuple[str, str]:
-        """The ranks for which an operation waits, and their notes: the peer, or those that have not joined the collective."""
+        """Return two phrases for an error message: the ranks that `operation` waits for, and what those ranks are doing.
+
+        The ranks are the operation's peer, or for a collective, the ranks that have not joined it.
+        """
         notes = self._read_notes()
         if operation.peer is not None:
             return f"rank {operation.peer}", self._describe_chain(operation.peer, notes)
-        same = f" to {operation}"
-        late = {rank: note for rank, note in notes.items() if rank != self.rank and not note.endswith(same)}
+        same_operation = f" to {operation}"
+        late = {rank: note for rank, note in notes.items() if rank != self.rank and not note.endswith(same_operation)}
         if not late:
             return "another rank", ""
         others = [f"and {len(late) - MAX_NAMED} more"] if len(late) > MAX_NAMED else []
@@ -106,7 +110,7 @@ class WaitBoard:
         return f"{noun} {names}", notes_of_late
 
     def _describe_chain(self, rank: int | None, notes: dict[int, str]) -> str:
-        """Which rank waits for which, from `rank` on, as far as the notes say."""
+        """Describe which rank waits for which, starting at `rank` and following the notes as far as they go."""
         chain: list[str] = []
         visited = set()
         while rank is not None:
@@ -129,7 +133,7 @@ class WaitBoard:
         return f"gossip/{self.name}/{rank}"
 
     def _read_notes(self) -> dict[int, str]:
-        """The notes of all ranks, by two requests; none if the store cannot be reached, or some rank has not started."""
+        """Read the notes of all ranks in two requests. Return {} if the store is unreachable or a rank has not started."""
         keys = [self._key(rank) for rank in range(self.size)]
         try:
             if self.store is not None and self.store.check(keys):
@@ -142,21 +146,21 @@ class WaitBoard:
 
 
 def _describe_note(note: str) -> str:
-    """A note as the predicate of a sentence about its rank."""
+    """Turn a rank's note into a phrase such as "waits in round 7 to …"."""
     what = note.partition("/")[2]
     return f"waits {what}" if what else f"{IDLE}: it computes, is stopped, or has ended"
 
 
 def pause(began: float, shortest: float) -> None:
-    """Sleep between two reads of a wait that began at this `time.monotonic()`.
+    """Sleep between two polls of a store. `began` is the `time.monotonic()` at which the wait started.
 
-    The pauses grow with the wait, which they prolong by a fifth at most. So waiting for many processes takes few more requests.
+    The pauses grow with the wait, and prolong it by at most a fifth. So waiting for many processes takes few more requests.
     """
     time.sleep(min(LONGEST_PAUSE, max(shortest, (time.monotonic() - began) / 5)))
 
 
 def suggest_remedy(why: str) -> str:
-    """What the user can do after a failed wait, from the explanation of `WaitBoard.explain_wait`.
+    """Return advice for the user after a failed wait, given the explanation `why` from `WaitBoard.explain_wait`.
 
     >>> suggest_remedy("rank 0 waits in round 39 to save")
     'These ranks make different calls. Let every rank call step, save and average_model equally often, in the same order.'
@@ -169,11 +173,13 @@ def suggest_remedy(why: str) -> str:
 def watch_waits(
     waiting: list[Waiting | None], board: WaitBoard, progress: RunProgress, closed: threading.Event
 ) -> None:
-    """Write a note for each wait that takes a tenth of the timeout, and warn once, with the notes of the others.
+    """Run the watchdog loop until `closed` is set: post a note for each wait that lasts a tenth of the timeout, and warn once.
 
-    In a run with idle workers it also keeps `progress` up to date, and a wait counts from the last step of any rank.
+    The warning includes the other ranks' notes. In a run with idle workers, the loop also updates `progress`, and a wait is timed
+    from the last step of any rank.
     """
-    noted = warned = None
+    noted = None
+    warned = None
     updated_at = -math.inf
     while not closed.wait(min(1.0, board.timeout / 50)):
         now = time.perf_counter()
@@ -181,15 +187,15 @@ def watch_waits(
         if progress.followed and now - updated_at >= board.timeout / 50:
             progress.update(is_waiting=any(w.since < updated_at for w in waits))
             updated_at = now
-        long = next((w for w in waits if progress.is_quiet_for(board.timeout / 10, w.since)), None)
-        if long is not noted:
-            board.publish(long)  # the warning follows later, when the others have written theirs
-            noted = long
-        elif long is not None and long is not warned:
-            warned = long
-            whom, why = board.explain_wait(long.operation)
+        long_wait = next((w for w in waits if progress.is_quiet_for(board.timeout / 10, w.since)), None)
+        if long_wait is not noted:
+            board.publish(long_wait)  # the warning follows later, when the others have written theirs
+            noted = long_wait
+        elif long_wait is not None and long_wait is not warned:
+            warned = long_wait
+            whom, why = board.explain_wait(long_wait.operation)
             logger.warning(
                 "rank %d has waited %.3g s for %s in round %d, to %s. It gives up after %g s%s.",
-                *(board.rank, now - long.since, whom, long.round, long.operation),
+                *(board.rank, now - long_wait.since, whom, long_wait.round, long_wait.operation),
                 *(board.timeout, f" ({why})" if why else ""),
             )

@@ -128,7 +128,7 @@ def test_absent_workers_take_no_steps():
     "cls", [gossip.AllReduce, gossip.PowerSGD, gossip.DiLoCo, gossip.SlowMo, gossip.SparseLoCo, gossip.DeMo]
 )
 def test_an_unknown_way_is_refused(cls):
-    with pytest.raises(ValueError, match="by='tree' is no way .* ring, doubling, direct"):
+    with pytest.raises(ValueError, match="(?=.*'tree').*one of ring, doubling, direct"):
         cls(by="tree")
 
 

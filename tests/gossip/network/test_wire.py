@@ -100,6 +100,6 @@ def test_a_message_that_says_more_than_arrived_is_refused(used):
         [100, 101, 102, 103, 104],
     ]
     with pytest.raises(
-        RuntimeError, match=r"of 88 bytes says that \[.*\] bytes of its last part are in use. There are 8"
+        RuntimeError, match=r"of 88 bytes says that \[.*\] bytes of its last part are in use, but it has 8"
     ):
         got.unpack(torch.tensor(used))

@@ -62,7 +62,7 @@ def test_tensors_arrive_as_they_were(dtype, shape):
 @pytest.mark.parametrize("value", [print, [object()], {"a": {1: os.stat(".")}} | {2: 1j}, torch.eye(2).to_sparse()])
 def test_what_is_not_plain_is_refused_with_its_type(value):
     with pytest.raises(
-        TypeError, match=r"^A \w+ cannot be sent to other processes. Tensors and plain Python types can. Give"
+        TypeError, match=r"^A \w+ cannot be sent to other processes. Only tensors and plain Python types can be sent. Convert"
     ):
         encode(value)
 
