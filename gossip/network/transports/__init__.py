@@ -1,1 +1,1 @@
-"""Moves bytes between processes by `torch.distributed`, and connects the processes."""
+"""Connects the processes, and moves bytes between them with `torch.distributed`."""

@@ -9,31 +9,32 @@ import sys
 from pathlib import Path
 
 INTERFACE = "GLOO_SOCKET_IFNAME"
-ELSEWHERE = "192.0.2.1"  # an address of no host (RFC 5737), reached like any other in the Internet
+ELSEWHERE = "192.0.2.1"  # an address that no host has (RFC 5737), but that is routed like any other on the Internet
 _LISTENING = "0A"  # the state of a socket in /proc/net/tcp
 
 _chosen: str | None = None  # the interface that this module has put into the variable
 
 
 def interfaces() -> list[str]:
-    """The network interfaces of gloo; one without a name if gloo chooses."""
+    """Return the network interfaces in GLOO_SOCKET_IFNAME, or [""] if gloo chooses the interface itself."""
     names = os.environ.get(INTERFACE, "")
     return names.split(",") if len(names) > 1 else [""]
 
 
 def addresses() -> list[str]:
-    """The addresses at which gloo listens: the first of each interface, or else that of the host's name."""
-    names, known = interfaces(), _addresses_by_interface()
+    """Return the addresses at which gloo listens: the first of each interface, or else that of the host name."""
+    names = interfaces()
+    known = _addresses_by_interface()
     return [known[name][0] for name in names if name in known] or [address_of_host_name()]
 
 
 def address() -> str:
-    """This host's address at the first network interface that gloo uses."""
+    """Return this host's address on the first network interface that gloo uses."""
     return addresses()[0]
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only this host can reach an address.
+    """Return whether an address is a loopback address, which only this host can reach.
 
     >>> is_loopback("127.0.1.1"), is_loopback("::1"), is_loopback("10.0.0.1")
     (True, True, False)
@@ -42,7 +43,10 @@ def is_loopback(address: str) -> bool:
 
 
 def host_identity() -> str:
-    """Equal for processes on one host. Names do not tell: containers and machines from one image may share theirs."""
+    """Return an id that is equal for all processes on one host.
+
+    The host name is not enough, because containers and machines from one image may share theirs.
+    """
     parts = [socket.gethostname()]
     with contextlib.suppress(OSError):
         parts += [Path("/proc/sys/kernel/random/boot_id").read_text(), os.readlink("/proc/self/ns/net")]
@@ -50,13 +54,13 @@ def host_identity() -> str:
 
 
 def listen_at(address: str, backlog: int) -> socket.socket:
-    """A socket that listens at a free port of this IPv4 or IPv6 address."""
-    family, *_, place = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]
-    return socket.create_server(place, family=family, backlog=backlog)
+    """Return a socket that listens at a free port of the given IPv4 or IPv6 address."""
+    family, *_, socket_address = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]
+    return socket.create_server(socket_address, family=family, backlog=backlog)
 
 
 def unreachable_advice(address: str) -> str:
-    """What the user can do about a process that other hosts cannot reach at this address."""
+    """Return advice for the user about a process that other hosts cannot reach at `address`."""
     setting = f"Set {INTERFACE} there to the interface that reaches the other hosts (`ip route get ADDRESS` names it)"
     if is_loopback(address):
         return f"{address} is a loopback address, which only its own host reaches. {setting}."
@@ -64,17 +68,20 @@ def unreachable_advice(address: str) -> str:
 
 
 def use_interface_to(host: str) -> None:
-    """Let gloo use the interface that leads to a host, unless one is set. By itself, it uses the address of this host's name."""
+    """Make gloo use the interface that leads to `host`, unless GLOO_SOCKET_IFNAME is set.
+
+    By default, gloo would use the address of this host's name.
+    """
     if os.environ.get(INTERFACE):
         return
     name = interface(host)
     if name is None and is_loopback(address_of_host_name()):
-        name = _interface_of(_source_address(host))  # by IPv6, or from a further address of an interface
+        name = _interface_of(_source_address(host))  # the route uses IPv6, or a secondary address of an interface
     _choose(name)
 
 
 def open_to_other_hosts(store_host: str, peer: str = ELSEWHERE) -> None:
-    """If the route to the store is loopback, take the interface that leads to a peer instead, unless the user has chosen."""
+    """If the store is reached by loopback, switch gloo to the interface that leads to `peer`, unless the user has set one."""
     source = _source_address(store_host)
     if source is None or not is_loopback(source) or os.environ.get(INTERFACE) not in (None, "", _chosen):
         return
@@ -82,7 +89,7 @@ def open_to_other_hosts(store_host: str, peer: str = ELSEWHERE) -> None:
 
 
 def listens_everywhere(port: int) -> bool:
-    """Whether a server on this host listens at this port of all interfaces; False on other systems than Linux."""
+    """Return whether a server on this host listens at `port` on all interfaces. This is always False except on Linux."""
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError):
             for line in Path("/proc/net", table).read_text().splitlines()[1:]:
@@ -93,7 +100,7 @@ def listens_everywhere(port: int) -> bool:
 
 
 def interface(host: str) -> str | None:
-    """The network interface by which this machine reaches a host, or None if it cannot be determined.
+    """Return the network interface by which this machine reaches `host`, or None if it cannot be determined.
 
     >>> interface("localhost") in ("lo", "lo0", None)
     True
@@ -104,9 +111,8 @@ def interface(host: str) -> str | None:
     if source is None or ":" in source:
         return None
     if is_loopback(source) and os.environ.get("LOCAL_WORLD_SIZE", "many") != os.environ.get("WORLD_SIZE", "many"):
-        return _outward_interface(
-            ELSEWHERE
-        )  # a host's own name is often 127.0.1.1, where the other hosts cannot reach it
+        # A host's own name often resolves to 127.0.1.1, where the other hosts cannot reach it.
+        return _outward_interface(ELSEWHERE)
     name = _interface_of(source)
     is_published = name is not None and _addresses_by_interface()[name][0] == source
     return name if is_published else None
@@ -115,11 +121,12 @@ def interface(host: str) -> str | None:
 def _choose(name: str | None) -> None:
     global _chosen
     if name is not None:
-        os.environ[INTERFACE] = _chosen = name
+        os.environ[INTERFACE] = name
+        _chosen = name
 
 
 def forget_interface() -> None:
-    """Remove the variable with the interface, if this module has set it."""
+    """Remove GLOO_SOCKET_IFNAME from the environment, if this module has set it."""
     global _chosen
     if _chosen is not None and os.environ.get(INTERFACE) == _chosen:
         del os.environ[INTERFACE]
@@ -127,7 +134,7 @@ def forget_interface() -> None:
 
 
 def _outward_interface(peer: str) -> str | None:
-    """The interface that leads to a peer. Without a route to it, the only one besides loopback, if there is just one."""
+    """Return the interface that leads to `peer`. Without a route, return the only non-loopback interface, or else None."""
     source = _source_address(peer)
     if source is not None:
         return _interface_of(source)
@@ -136,7 +143,7 @@ def _outward_interface(peer: str) -> str | None:
 
 
 def _source_address(host: str) -> str | None:
-    """This host's address on the route to another; by IPv4 if there is such a route."""
+    """Return this host's source address on the route to `host`, preferring IPv4, or None if there is no route."""
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(OSError, UnicodeError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, 9))  # finds the route and sends nothing
@@ -147,11 +154,11 @@ def _source_address(host: str) -> str | None:
 def _interface_of(address: str | None) -> str | None:
     if sys.platform != "linux":  # elsewhere gloo chooses
         return None
-    return next((name for name, own in _addresses_by_interface().items() if address in own), None)
+    return next((name for name, its_addresses in _addresses_by_interface().items() if address in its_addresses), None)
 
 
 def _addresses_by_interface() -> dict[str, list[str]]:
-    """The addresses of each interface that has some, IPv4 first."""
+    """Return the IP addresses of each interface that has any, with IPv4 addresses first."""
     import psutil
 
     found: dict[str, list[str]] = {}
@@ -164,9 +171,9 @@ def _addresses_by_interface() -> dict[str, list[str]]:
 
 
 def address_of_host_name() -> str:
-    """As gloo finds it: the first address of the name at which this host can listen, or else loopback."""
+    """Return the address that gloo uses by default: the host name's first address that can be bound, or else loopback."""
     with contextlib.suppress(OSError, UnicodeError):
-        for *_, place in socket.getaddrinfo(socket.gethostname(), 0, type=socket.SOCK_STREAM):
-            with contextlib.suppress(OSError), listen_at(str(place[0]), 1):
-                return str(place[0])
+        for *_, socket_address in socket.getaddrinfo(socket.gethostname(), 0, type=socket.SOCK_STREAM):
+            with contextlib.suppress(OSError), listen_at(str(socket_address[0]), 1):
+                return str(socket_address[0])
     return "127.0.0.1"

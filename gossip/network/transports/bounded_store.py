@@ -1,4 +1,4 @@
-"""The one way to torch's stores: every request has a deadline, so a frozen or vanished host ends in a `PeerError`."""
+"""Wraps all access to torch's stores so that every request has a deadline. A frozen or vanished host raises a `PeerError`."""
 
 from __future__ import annotations
 
@@ -20,24 +20,25 @@ SHORTEST_PAUSE = 0.002  # seconds between two checks for a key
 
 
 class RequestQueue:
-    """Makes the requests of one connection in turn, so a silent store holds up one thread and gets no backlog of requests."""
+    """Runs the requests of one connection one at a time, so that a hung store blocks one thread and gets no backlog."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # a signal handler may make a request, too
         self._latest: BackgroundCall | None = None
 
     def execute(self, request: Callable[[], T], limit: float) -> T:
-        """The result of a request.
+        """Run a request after the earlier ones have ended, and return its result.
 
         Raises:
-            TimeoutError: it, or an earlier one, has had no answer for `limit` seconds. The store may still carry that one out.
+            TimeoutError: this request or an earlier one had no answer for `limit` seconds. The store may still execute it.
         """
         while True:
             with self._lock:
                 call = self._latest
                 is_own = False
                 if call is None or call.ended:
-                    call = self._latest = BackgroundCall(request)
+                    call = BackgroundCall(request)
+                    self._latest = call
                     is_own = True
             # Wait outside the lock, so that all threads behind an unanswered request fail at its deadline.
             if not call.ends_within(limit):
@@ -47,15 +48,15 @@ class RequestQueue:
 
 
 class BoundedStore(getattr(dist, "Store", object)):  # a torch may be built without stores
-    """A store whose requests raise a `PeerError` once it has been silent for `limit` seconds.
+    """A store wrapper whose requests raise a `PeerError` once the store has not answered for `limit` seconds.
 
-    The silence counts from the oldest request without an answer, so further requests fail at once, until that answer comes.
-    Threads can share it, as it polls for missing keys, for as long as the timeout of the given store.
+    The time counts from the oldest unanswered request, so further requests fail at once until that answer comes. Threads can
+    share the wrapper, because it polls for missing keys. It polls for as long as the timeout of the wrapped store.
 
     Args:
         store: a `torch.distributed.Store`.
-        limit: seconds.
-        requests: of another `BoundedStore` that has the same connection.
+        limit: the deadline of a request, in seconds.
+        requests: the request queue of another `BoundedStore` that uses the same connection.
 
     >>> import torch.distributed as dist
     >>> store = BoundedStore(dist.HashStore(), limit=60)
@@ -74,7 +75,7 @@ class BoundedStore(getattr(dist, "Store", object)):  # a torch may be built with
         self.set_timeout(store.timeout)
 
     def view(self, prefix: str, limit: float | None = None) -> BoundedStore:
-        """The keys with this prefix, and another deadline if one is given."""
+        """Return a store for the keys with the given prefix. It has the deadline `limit`, or by default this store's."""
         view = BoundedStore(dist.PrefixStore(prefix, self._store), limit or self.limit, self._requests)
         view._parent = self  # torch keeps no reference to a store that is written in Python
         return view
@@ -87,7 +88,8 @@ class BoundedStore(getattr(dist, "Store", object)):  # a torch may be built with
 
     def wait(self, keys: list[str], timeout: datetime.timedelta | None = None) -> None:
         """Wait until all keys are set."""
-        began, seconds = time.monotonic(), (timeout or self.timeout).total_seconds()
+        began = time.monotonic()
+        seconds = (timeout or self.timeout).total_seconds()
         while not self.check(keys):
             if 0 < seconds < time.monotonic() - began:
                 raise dist.DistStoreError(f"nobody has set {', '.join(keys[:8])} within {seconds:g} s")
@@ -144,35 +146,37 @@ class BoundedStore(getattr(dist, "Store", object)):  # a torch may be built with
                 if not block:
                     raise
 
-    deleteKey, getNumKeys = delete_key, num_keys  # the names by which torch's own stores call them
+    # The names by which torch's own stores call these methods.
+    deleteKey = delete_key
+    getNumKeys = num_keys
 
     def clone(self) -> BoundedStore:
-        """This store, which threads can share."""
+        """Return this store itself, because threads can share it."""
         return self
 
 
 def with_deadlines(store: Any, limit: float) -> Any:
-    """A `BoundedStore` of a store of torch, unless its requests go through one already."""
+    """Wrap a torch store in a `BoundedStore`, unless its requests have deadlines already. Return other objects unchanged."""
     if not isinstance(store, dist.Store) or has_deadlines(store):
         return store
     return BoundedStore(store, limit)
 
 
 def has_deadlines(store: Any) -> bool:
-    """Whether all requests to a store go through a `BoundedStore`."""
+    """Return whether all requests to a store go through a `BoundedStore`."""
     return getattr(without_prefixes(store), "has_deadlines", False)
 
 
 def open_file_store(path: str, limit: float) -> BoundedStore:
-    """The store in a file, for any number of processes."""
+    """Open the file store at `path` for any number of processes, with a deadline of `limit` seconds per request."""
     return BoundedStore(call_store(lambda: dist.FileStore(path, -1), limit, f"The store in {path}"), limit)
 
 
 def call_store(function: Callable[[], T], limit: float, name: str) -> T:
-    """Call a function in which torch itself talks to the store of this name, as when it opens one.
+    """Call a function in which torch itself talks to a store, as when it opens one, with a deadline. `name` is for the error.
 
     Raises:
-        PeerError: it has not returned within `limit` seconds.
+        PeerError: the function has not returned within `limit` seconds.
     """
     call = BackgroundCall(function)
     if not call.ends_within(limit):
@@ -181,14 +185,14 @@ def call_store(function: Callable[[], T], limit: float, name: str) -> T:
 
 
 def without_prefixes(store: Any) -> Any:
-    """The store below all `PrefixStore`s."""
+    """Return the underlying store, with all `PrefixStore` wrappers removed."""
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     return store
 
 
 def describe_store(store: Any) -> str:
-    """A store's name in messages."""
+    """Return a phrase that names a store in error messages, such as "The store at HOST:PORT"."""
     store = without_prefixes(store)
     if isinstance(store, dist.TCPStore):
         return f"The store at {store.host}:{store.port}"
@@ -196,8 +200,8 @@ def describe_store(store: Any) -> str:
 
 
 def silence_error(name: str, limit: float) -> PeerError:
-    """The error for a store that has not answered."""
+    """Return the `PeerError` for a store that has not answered for `limit` seconds."""
     return PeerError(
         f"{name} has not answered for {limit:g} s. Its host or process is stopped, or this host is cut off from it. "
-        "Look at that host and at the network."
+        "Check that host and the network."
     )

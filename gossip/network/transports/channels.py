@@ -3,7 +3,7 @@
 gloo can connect a pair on its first use. But that use blocks until the peer makes one too, it does not notice if the peer has
 died, and it needs the store. So each process has a listener, a port that a thread serves. In a handshake with the peer's
 listener, a process sends its gloo addresses and gets the peer's. Then a thread at each end makes the first use. Neither depends
-on what the peer's program is doing, so no order of first contacts can deadlock. The port of a dead peer refuses at once.
+on what the peer's program is doing, so no order of first contacts can deadlock. A dead peer's port refuses connections at once.
 
 What this assumes about gloo is listed in `gloo.py`.
 """
@@ -46,17 +46,17 @@ _HANDSHAKE = struct.Struct("!16sBI")  # the name of the transport, the channel, 
 _LENGTH = struct.Struct("!H")
 _READ_INTERVAL = 0.2  # seconds after which a read in a handshake checks whether the connections were closed
 _SPARE_FILES = 8
-_NEVER = datetime.timedelta(days=20)  # a timeout of gloo, whose milliseconds fit into 32 bits
+_NEVER = datetime.timedelta(days=20)  # a practically infinite timeout for gloo, whose milliseconds fit into 32 bits
 
 
 class Channel:
-    """One gloo group.
+    """One gloo group, with the state of its connections.
 
     Attributes:
-        group: None after `close`.
-        connected: the peers to which it has a connection.
-        sockets: of these connections.
-        addresses: what gloo has published, one for each network interface. A lazy group knows only its own.
+        group: the gloo group, or None after `close`.
+        connected: the peers to which the group has a connection.
+        sockets: the sockets of these connections.
+        addresses: the addresses that gloo has published, one for each network interface. A lazy group knows only its own.
     """
 
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: float, lazy: bool) -> None:
@@ -64,16 +64,16 @@ class Channel:
         self.size = size
         self.lazy = lazy
         self.sockets = Sockets()
-        self._interface_count = len(interfaces())  # gloo connects each pair once by each interface
+        self._interface_count = len(interfaces())  # gloo connects each pair once per interface
         self._store = dist.HashStore() if lazy else store  # a lazy group gets its peers' addresses from `connect_peer`
-        self._lock = threading.Lock()  # guards the next three
+        self._lock = threading.Lock()  # guards the next three attributes
         self._attempts: dict[int, Future[str]] = {}  # by peer
         self._running_attempts = 0
         self._aborted = False
         self._is_stalled: Callable[[float], bool] | None = None
         self.group: Any = make_group(self._store, rank, size, timeout, lazy)
         self.connected = set() if lazy else set(range(size)) - {rank}
-        self._collectives: list[dist.Work] = []  # of gloo, which may be running
+        self._collectives: list[dist.Work] = []  # gloo's collectives that may still be running
         self._force_timeout = ForcedTimeout()
         self.addresses = published_addresses(self._store, [rank] if lazy else range(size))
         for address in self.addresses:
@@ -82,7 +82,7 @@ class Channel:
         self._recognises_sockets = lazy or self.sockets.has_listener()
 
     def connect_peer(self, peer: int, addresses: list[bytes]) -> Future[str]:
-        """Start to connect to a peer that has these gloo addresses, and is about to do the same.
+        """Start to connect to a peer that has the given gloo addresses. The peer must be about to do the same.
 
         Returns:
             A future of the error's text, which is empty after a success. If both processes begin a handshake at once, each
@@ -102,13 +102,13 @@ class Channel:
             return self._attempts[peer]
 
     def _run_attempt(self, group_holder: list[Any], peer: int, attempt: Future[str]) -> None:
-        """The thread of `connect_peer`. It gets the group in a list, so that it can drop its reference before it ends."""
+        """Connect to a peer in the thread of `connect_peer`. The group is in a list, so that the thread can drop it early."""
         failure = ""
         try:
             use_pair_first(group_holder[0], peer, self._interface_count)
             self.sockets.close_on_exec()
             self.connected.add(peer)
-        except (AttributeError, RuntimeError) as error:  # the first, if the channel was closed before
+        except (AttributeError, RuntimeError) as error:  # AttributeError if the channel was already closed
             failure = str(error)
         # Count down first and read `_aborted` then. `_abort_group` sets that flag and reads the count under the same lock, so
         # at least one of the two forces the timeout, and neither does while a pair still connects.
@@ -116,19 +116,19 @@ class Channel:
             self._running_attempts -= 1
         if self._aborted:
             self._abort_group(group_holder[0])
-        # Drop the group before the caller goes on: a thread that frees it while the interpreter ends would crash the process.
+        # Drop the group before the caller continues: a thread that frees it during interpreter exit would crash the process.
         group_holder.clear()
         attempt.set_result(failure)
 
     @property
     def broken(self) -> bool:
-        """Whether a connection has ended. gloo closes its socket then. False if the sockets cannot be recognised."""
+        """Whether a connection has ended, which shows as a socket that gloo closed. False if the sockets are not recognised."""
         # Read before the sockets are counted: a peer that connects in between must not seem to be missing.
         expected = len(self.connected) * self._interface_count
         return self._recognises_sockets and self.sockets.count_connections() < expected
 
     def wait_each(self, works: Sequence[dist.Work], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:
-        """Yield once for each operation when it is complete, or raise a RuntimeError. `peers`: those that each one needs."""
+        """Yield once as each operation completes, or raise `RuntimeError`. `peers[i]` are the ranks that operation i needs."""
         is_stalled = self._is_stalled
         began: dict[int, float] = {}  # by position
 
@@ -142,7 +142,7 @@ class Channel:
         return wait_each(works, limit, find_failure, keep_alive=self.group, cancel=self.abort_connections)
 
     def replace_timeout(self, is_stalled: Callable[[float], bool]) -> None:
-        """From now on, a wait fails once `is_stalled` of its start is true, because gloo cannot prolong a timeout of its own."""
+        """Replace gloo's timeout, which cannot be extended: from now on, a wait fails once `is_stalled(start_time)` is true."""
         self._is_stalled = is_stalled
         self.group.set_timeout(_NEVER)
 
@@ -159,7 +159,7 @@ class Channel:
         return work
 
     def _find_failure(self, peers: Collection[int]) -> str:
-        """Why the connection to one of these peers has ended; empty if none has."""
+        """Return why the connection to one of `peers` has ended, or an empty string if none has."""
         group = self.group  # read once, as another thread may close the channel
         if group is None or self._aborted:
             return "connection closed"
@@ -176,7 +176,7 @@ class Channel:
         self._abort_group(self.group)
 
     def close(self, abort: bool) -> None:
-        """Drop the group. `abort`: end the connections now, even if messages in flight still hold them."""
+        """Release the group. With `abort`, end the connections now, even if messages are still in flight on them."""
         if abort or self.lazy:
             self.abort_connections()
         # Freeing the group blocks until its collectives have ended, so await them here, where a lost peer ends the wait.
@@ -192,7 +192,7 @@ class Channel:
             self._aborted = True
             running_attempts = self._running_attempts
         self.sockets.shut_down()
-        if group is not None and not running_attempts:  # otherwise the last `_run_attempt` comes here again
+        if group is not None and not running_attempts:  # otherwise the last `_run_attempt` calls this method again
             self._force_timeout(group, list(self.connected))
 
     def __del__(self) -> None:
@@ -202,12 +202,12 @@ class Channel:
 
 
 class Connections:
-    """The channels of one process to the others of its transport, and the listener at which these make their first contact.
+    """One process's channels to the other ranks of its transport, and the listener at which those ranks first contact it.
 
     Args:
-        store: has keys of this transport only. It is needed until `set_listener_addresses`.
-        name: of the transport, the same at all its ranks.
-        rank, size: this process, and the number of all.
+        store: a store with only this transport's keys. It is needed until `set_listener_addresses`.
+        name: the name of the transport, which is the same at all its ranks.
+        rank, size: the rank of this process, and the number of ranks.
         timeout: the longest wait for a peer, in seconds.
         connect_timeout: the longest wait for the network to make a connection.
 
@@ -231,7 +231,8 @@ class Connections:
         lazy = size > 1 and connects_lazily()
         stores = [dist.PrefixStore(f"channel {i}", store) for i in (EXCHANGES, COLLECTIVES)]
         self.channels = [Channel(each, rank, size, connect_timeout, lazy) for each in stores]
-        for channel in self.channels:  # of the collectives; a connection keeps the timeout with which it was made
+        # This sets the timeout of collectives. A connection keeps the timeout with which it was made.
+        for channel in self.channels:
             channel.group.set_timeout(datetime.timedelta(seconds=timeout))
         if lazy:
             self._start_listener()
@@ -243,7 +244,7 @@ class Connections:
             channel.replace_timeout(lambda since: progress.is_quiet_for(connections.timeout, since))
 
     def _start_listener(self) -> None:
-        """Listen at a free port of gloo's address, and publish it."""
+        """Listen at a free port of gloo's address, and publish the listener's address in the store."""
         family, (host, _, *scope) = self.channels[COLLECTIVES].sockets.find_listener()
         listener = socket.create_server((host, 0, *scope), family=family, backlog=2 * self.size + 16)
         self._listener_sockets.add(pack_address(listener.getsockname()))
@@ -253,11 +254,11 @@ class Connections:
         self._store.set(_listener_key(self.rank), self.listener_address)  # type: ignore[arg-type]
 
     def set_listener_addresses(self, addresses: Sequence[bytes]) -> None:
-        """Take the `listener_address` of every rank. From now on, a first contact works without the store, which may end."""
+        """Remember the `listener_address` of every rank, so that first contacts work even after the store has ended."""
         self._listener_addresses = addresses
 
     def connect(self, channel_index: int, peer: int) -> None:
-        """Connect to a peer, unless that is done. It takes a few round trips, whatever the peer's program is doing.
+        """Connect to a peer, unless it is connected already. This takes a few round trips, whatever the peer's program does.
 
         Raises:
             RuntimeError: the peer has ended or aborted its connections, or has not answered within the timeout.
@@ -266,7 +267,7 @@ class Connections:
         if peer in channel.connected:
             return
         if peer == self.rank or not 0 <= peer < self.size:
-            raise ValueError(f"Rank {peer} is none of the other ranks of {self.size}.")
+            raise ValueError(f"peer must be another rank from 0 to {self.size - 1}, got {peer}.")
         check_file_limit(
             _SPARE_FILES, f"Rank {self.rank} has {len(channel.connected)} neighbours so far, and the next needs"
         )
@@ -278,7 +279,7 @@ class Connections:
                 addresses = self._read_addresses(connection, len(channel.addresses), deadline)
                 attempt = channel.connect_peer(peer, addresses)
                 # The peer confirms with one byte once it is connected. If it dies, this read fails at once, whereas gloo
-                # would go on waiting. So the attempt is awaited only afterwards.
+                # would keep waiting. So the attempt is awaited only afterwards.
                 self._read_bytes(connection, 1, deadline)
             failure = attempt.result(max(0.0, deadline - time.monotonic()))
         except OSError as error:
@@ -287,7 +288,7 @@ class Connections:
             raise RuntimeError(failure)
 
     def _answer_handshake(self, connection: socket.socket) -> None:
-        """The other side of `connect`. Whoever does not identify itself as a rank of this transport is dropped."""
+        """Answer a peer's `connect`. A client that does not identify itself as a rank of this transport is dropped."""
         deadline = time.monotonic() + self.timeout
         with connection, contextlib.suppress(OSError):
             name, channel_index, peer = _HANDSHAKE.unpack(self._read_bytes(connection, _HANDSHAKE.size, deadline))
@@ -304,7 +305,7 @@ class Connections:
                 connection.sendall(b"!")
 
     def close(self, abort: bool) -> None:
-        """Drop the groups. `abort`: end the connections now, even if messages in flight still hold them."""
+        """Stop the listener and release the groups. With `abort`, end the connections now, even if messages are in flight."""
         self.closed = True
         if self.listener_address:
             self._stop_listener()
@@ -346,12 +347,12 @@ class Connections:
 
 
 def _listener_key(rank: int) -> str:
-    """The key in the store under which a rank publishes its listener."""
+    """Return the store key under which a rank publishes its listener's address."""
     return f"door of {rank}"
 
 
 def _accept_peers(listener: socket.socket, reference: weakref.ref[Connections]) -> None:
-    """The thread of a listener. It answers each peer in another thread, as one may be stopped in its handshake."""
+    """Accept connections until the listener shuts down. Each peer gets its own thread, as one may stall in its handshake."""
     with listener:
         while True:
             try:
@@ -369,7 +370,7 @@ def _accept_peers(listener: socket.socket, reference: weakref.ref[Connections]) 
 
 
 def _shut_down_listener(listener: socket.socket, owner_pid: int) -> None:
-    if os.getpid() == owner_pid:  # and not a forked child that ends
+    if os.getpid() == owner_pid:  # a forked child that exits must not shut down its parent's listener
         with contextlib.suppress(OSError):
             listener.shutdown(socket.SHUT_RDWR)
 

@@ -15,10 +15,10 @@ from gossip.network.transports.transport import Transport
 def start_sum(
     transport: Transport, x: Tensor, by: str, round: int, thread: Executor | None = None
 ) -> Callable[[], Tensor]:
-    """Start to sum a contiguous tensor over all processes, in place; the result has the same bits in all of them.
+    """Start to sum a contiguous tensor over all processes, in place. The result is bitwise identical in all of them.
 
-    The returned function waits for the sum and returns it. Only the first step is in flight before, unless a `thread` does the
-    others. NCCL allows no such thread.
+    The returned function waits for the sum and returns it. Until it is called, only the first step is in flight, unless a
+    `thread` runs the other steps. Under NCCL, the thread is not used.
     """
     buffer = download(x.detach()) if transport.staged and not x.is_cpu else x.detach()
     flat = buffer.view(-1)
@@ -49,11 +49,11 @@ def start_sum(
 
 
 def _start_step(transport: Transport, flat: Tensor, step: Transfers, round: int) -> Callable[[bool], None]:
-    """Start the transfers of this process; the returned function waits for them and adds what has arrived."""
+    """Start this process's transfers of one step. The returned function waits for them and adds what has arrived."""
     sends, receives = _transfers_of_rank(step, transport.rank)
     sent = {peer: [flat[start:stop].view(torch.uint8)] for peer, start, stop in sends}
-    own = {peer: flat[start:stop] for peer, start, stop in receives}  # the slices that this step changes
-    incoming = {peer: torch.empty_like(part) for peer, part in own.items()} if step.adds else own
+    targets = {peer: flat[start:stop] for peer, start, stop in receives}  # the slices that this step changes
+    incoming = {peer: torch.empty_like(part) for peer, part in targets.items()} if step.adds else targets
     received = {peer: [part.view(torch.uint8)] for peer, part in incoming.items()}
     if not flat.is_cpu:  # NCCL does not notice a lost peer, so a byte goes through gloo as well
         for buffers in (*sent.values(), *received.values()):
@@ -62,14 +62,14 @@ def _start_step(transport: Transport, flat: Tensor, step: Transfers, round: int)
 
     def finish(background: bool) -> None:
         transport.finish(background)  # also waits for what is sent, which the sum overwrites
-        if step.adds and own:
-            mine = next(iter(own.values()))
-            # in the order of the ranks, so that all who compute this sum round alike
-            total, *others = (part for _, part in sorted((incoming | {transport.rank: mine}).items()))
+        if step.adds and targets:
+            local = next(iter(targets.values()))
+            # Add in rank order, so that all processes that compute this sum round in the same way.
+            total, *others = (part for _, part in sorted((incoming | {transport.rank: local}).items()))
             for part in others:
                 total.add_(part)
-            if total is not mine:
-                mine.copy_(total)
+            if total is not local:
+                local.copy_(total)
 
     return finish
 
@@ -82,13 +82,13 @@ def start_gather(
     round: int,
     thread: Executor | None = None,
 ) -> Callable[[], list[tuple[Tensor, ...]]]:
-    """Start an all-gather. The returned function waits for the parts of every process, in main memory.
+    """Start an all-gather. The returned function waits for the parts of every process, and returns them in CPU memory.
 
-    Process q has `rows[q]` rows in each part, with the same shapes as these. Without a `thread`, all steps are taken at once.
+    Process q has `rows[q]` rows in each part, with the same row shapes as `parts`. Without a `thread`, all steps run immediately.
     """
     packets = [Packet(spec(parts), count, CPU) for count in rows]
-    for own, part in zip(packets[transport.rank].parts, parts):
-        own.copy_(part)
+    for buffer, part in zip(packets[transport.rank].parts, parts):
+        buffer.copy_(part)
 
     def take_steps(background: bool) -> None:
         for step in plan_gather(by, len(rows)):
@@ -114,9 +114,9 @@ def start_gather(
 
 
 def _transfers_of_rank(step: Transfers, rank: int) -> list[list[tuple[int, int, int]]]:
-    """(peer, start, stop) of what a process sends, and of what it receives, without empty transfers."""
+    """Return two lists of (peer, start, stop): what `rank` sends in a step, and what it receives. Empty transfers are omitted."""
     sides = []
     for here, there in ((step.source, step.target), (step.target, step.source)):
-        own = (here == rank) & (step.start < step.stop)
-        sides.append(list(zip(there[own].tolist(), step.start[own].tolist(), step.stop[own].tolist())))
+        selected = (here == rank) & (step.start < step.stop)
+        sides.append(list(zip(there[selected].tolist(), step.start[selected].tolist(), step.stop[selected].tolist())))
     return sides

@@ -23,14 +23,14 @@ import torch
 import torch.distributed as dist
 
 from gossip.devices import host_as_default, local_device, local_rank
-from gossip.network.transports.addresses import address as address  # its former place
+from gossip.network.transports.addresses import address as address  # re-exported for backward compatibility
 from gossip.network.transports.addresses import (
     forget_interface,
     listens_everywhere,
     open_to_other_hosts,
     use_interface_to,
 )
-from gossip.network.transports.addresses import interface as interface  # its former place
+from gossip.network.transports.addresses import interface as interface  # re-exported for backward compatibility
 from gossip.network.transports.bounded_store import BoundedStore, call_store, open_file_store, with_deadlines
 from gossip.network.transports.deadlines import BackgroundCall, end_idle_threads
 from gossip.network.transports.default_group import (
@@ -48,16 +48,16 @@ from gossip.network.transports.transport import OPEN_TRANSPORTS, TIMEOUT, PeerEr
 from gossip.network.waits import logger
 
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
-AFTER_DISCONNECT = (
-    contextlib.ExitStack()
-)  # undoes changes to the process, also if `disconnect` fails or follows an error
+# Undoes changes to the process, even if `disconnect` fails or follows an error.
+AFTER_DISCONNECT = contextlib.ExitStack()
 # Kept until `disconnect`: if only some ranks had garbage-collected a transport, they would end with different barriers.
 _connected: weakref.WeakKeyDictionary[Any, list[Transport]] = weakref.WeakKeyDictionary()  # by default group
-_STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
-_timeout: float = TIMEOUT  # seconds, of the first `connect`
+# Maps a store's address to (store, rank, size) and the number of its previous uses.
+_STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}
+_timeout: float = TIMEOUT  # the timeout of the first `connect`, in seconds
 _elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
 START_AFTER = 10.0  # seconds
-MARGIN = 5.0  # seconds beyond the timeout, in which torch reports a failure in its own words
+MARGIN = 5.0  # seconds added to a timeout, so that torch can first report a failure with its own message
 
 
 @host_as_default()
@@ -80,13 +80,13 @@ def connect(
     Under `torchrun`, `mpirun` and `srun`, no argument is needed. On several hosts, `mpirun` and `srun` need the variable
     MASTER_ADDR, an address of the first host. MPICH's `mpirun` always needs MASTER_PORT. `connect` uses the network interface
     that leads to the master, unless GLOO_SOCKET_IFNAME names others. All ephemeral TCP ports must be open between the hosts;
-    `connect` tests one at each address.
+    `connect` tests one port at each address.
 
     Under plain `python`, the process is a single worker, and a warning says so; `connect(0, 1)` does the same silently. If only
     some of a launcher's variables are set, `connect()` raises an error instead. Under `torch.multiprocessing.spawn`, set
     MASTER_ADDR and MASTER_PORT, and pass `rank` and `size`, as for `init_process_group`.
 
-    Processes on one machine can also find each other through a file, which opens no port for the store: give
+    Processes on one machine can also find each other through a file, which opens no port for the store: pass
     `store="/tmp/store"`, `rank` and `size`. If a process group exists already, `connect` uses it. `timeout` is the longest wait
     in seconds, also for the store. Its default is the value of the first call, or 300.
 
@@ -101,12 +101,12 @@ def connect(
 
     Each process takes the GPU of its local rank, unless it has already set or used one. `device` names another GPU, or "cpu" for
     none (see `gossip.local_device`). `backend="nccl"` sends models straight from GPU to GPU, and needs one GPU for each process.
-    "auto" takes NCCL if every process has its own GPU. "gloo" works everywhere, through main memory.
+    "auto" takes NCCL if every process has its own GPU. "gloo" works everywhere, through CPU memory.
 
     With `elastic=True`, workers may start late, leave and return. `rank` is then a stable worker id, and `size` is the number of
-    nodes of the graph. `store` must outlive the workers: give the "tcp://HOST:PORT" of `gossip-sgd store`, or a file if all run
+    nodes of the graph. `store` must outlive the workers: pass the "tcp://HOST:PORT" of `gossip-sgd store`, or a file if all run
     on one machine. The workers find each other in `wrap(…, on_loss="continue")`. The run starts when all n have arrived, or when
-    at least `min_workers` have and no other has come for `start_after` seconds. A worker whose `run` has another name is refused.
+    at least `min_workers` have and no other has come for `start_after` seconds. A worker with a different `run` name is rejected.
 
     There is no encryption and no authentication. Gloo and torch's store accept everybody who can reach their ports, and
     torchrun's store listens at all interfaces of its host. So use a private network or a firewall. The toolkit does not unpickle
@@ -128,7 +128,11 @@ def connect(
         )
     timeout = _timeout if timeout is None else timeout
     check_timeout(timeout)
-    rank, size = (None if given is None else int(given) for given in (rank, size))  # text, if from os.environ
+    # The values are strings if the caller took them from os.environ.
+    if rank is not None:
+        rank = int(rank)
+    if size is not None:
+        size = int(size)
     if store is not None and not re.match(r"\w\w+:/", str(store)):  # a path, perhaps with a drive letter
         store = Path(store).absolute().as_uri()
     if store is None and not dist.is_initialized():
@@ -140,24 +144,25 @@ def connect(
                 )
             return connect(0, 1, make_private_store(), backend, timeout, group, device=device)
         set_variables(rank, size)
-    refuse_few_files(size or int(os.environ.get("WORLD_SIZE") or 1), not elastic and _will_host_store(store, rank))
+    expected_size = size or int(os.environ.get("WORLD_SIZE") or 1)
+    refuse_few_files(expected_size, serves_all=not elastic and _will_host_store(store, rank))
     if not dist.is_initialized():
-        _timeout, device = timeout, local_device(device, local_rank(rank or 0))
-        own, count = argument_or_variable(rank, "RANK"), argument_or_variable(size, "WORLD_SIZE")
-        if own is not None and count is not None and not 0 <= own < count:
-            raise ValueError(
-                f"There is no rank={own} of size={count}. Ranks count from 0 to {count - 1}, each once. Give one of these."
-            )
+        _timeout = timeout
+        device = local_device(device, local_rank(rank or 0))
+        own_rank = argument_or_variable(rank, "RANK")
+        world_size = argument_or_variable(size, "WORLD_SIZE")
+        if own_rank is not None and world_size is not None and not 0 <= own_rank < world_size:
+            raise ValueError(f"rank must be from 0 to {world_size - 1} for size={world_size}, got {own_rank}.")
         host = _store_host(store)
         use_interface_to(host)
         if elastic:
             if backend not in ("gloo", "auto"):
                 logger.warning(
-                    "Messages go through gloo instead of %s: elastic=True must outlive a failed exchange.", backend
+                    "Messages go through gloo instead of %s: elastic=True must survive a failed exchange.", backend
                 )
-            _elastic = ElasticTransport(own, count, store, timeout, run, min_workers, start_after)
-            # Workers of other hosts may come at any time, if the store admits them.
-            on_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(count)
+            _elastic = ElasticTransport(own_rank, world_size, store, timeout, run, min_workers, start_after)
+            # Workers on other hosts may join at any time, if they can reach the store.
+            on_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(world_size)
             if _elastic.port is not None and not on_one_host and listens_everywhere(_elastic.port):
                 open_to_other_hosts(host)
             return cast("Transport", _elastic)
@@ -167,18 +172,19 @@ def connect(
         except (NcclUnavailable, Unreachable):
             raise
         except (RuntimeError, ValueError) as error:
-            start = f"Start all {count} processes within {timeout:g} s, each with a rank of its own"
+            start_advice = f"Start all {world_size} processes within {timeout:g} s, each with a rank of its own"
+            location = store or host or "MASTER_ADDR, which is not set,"
+            interface_name = os.environ.get("GLOO_SOCKET_IFNAME", "of its host name")
             raise RuntimeError(
-                f"rank {own} of {count} could not meet the others at {store or host or 'MASTER_ADDR, which is not set,'} by "
-                f"the network interface {os.environ.get('GLOO_SOCKET_IFNAME', 'of its own name')}. "
-                f"{_suggest_remedy(store, start, host, error)}. {error}"
+                f"rank {own_rank} of {world_size} could not meet the others at {location} by the network interface "
+                f"{interface_name}. {_suggest_remedy(store, start_advice, host, error)}. {error}"
             ) from error
     elif rank not in (None, dist.get_rank()) or size not in (None, dist.get_world_size()):
         raise ValueError(
-            f"connect got rank={rank} and size={size}, and this process is rank {dist.get_rank()} of {dist.get_world_size()} "
-            "already. It stays in this group. Call gossip.disconnect() first, or leave out rank and size."
+            f"connect got rank={rank} and size={size}, but this process is already rank {dist.get_rank()} of "
+            f"{dist.get_world_size()}. Call gossip.disconnect() first, or leave out rank and size."
         )
-    elif not uses_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group is of NCCL, so gloo is not set up yet
+    elif not uses_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group uses NCCL, so gloo is not set up yet
         use_interface_to(os.environ["MASTER_ADDR"])
     transport = Transport(group, timeout)
     _connected.setdefault(dist.group.WORLD, []).append(transport)
@@ -186,21 +192,21 @@ def connect(
 
 
 def make_private_store() -> str:
-    """The path of a file store for a single worker. Its folder is removed when the process exits."""
+    """Return the path for a single worker's file store, in a new temporary folder that is removed when the process exits."""
     folder = tempfile.mkdtemp(prefix="gossip-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return os.path.join(folder, "store")
 
 
 def _store_host(store: str | None) -> str:
-    """The host of the store at a URL, or of the launcher's."""
+    """Return the host name in the URL `store`, or MASTER_ADDR if `store` is None."""
     if store is None:
         return os.environ.get("MASTER_ADDR", "")
     return urlparse(store).hostname or "localhost"
 
 
 def _will_host_store(store: str | None, rank: int | None) -> bool:
-    """Whether this process is about to run the server of a TCP store, to which all others connect."""
+    """Return whether this process is about to run the server of a TCP store, to which all others connect."""
     if dist.is_initialized() or str(store).startswith("file:") or _torchrun_hosts_store():
         return False
     return argument_or_variable(rank, "RANK") == 0
@@ -211,10 +217,10 @@ def _torchrun_hosts_store() -> bool:
 
 
 def report_ready(failure: str = "", timeout: float = 60.0) -> None:
-    """Under torchrun, before `connect`: report that this process is ready, or its `failure`, and wait for the others.
+    """Report to torchrun's store that this process is ready and wait for the others, or report its `failure` and return.
 
-    `connect` waits in a call that no signal interrupts, so torchrun would kill a process there without a message. This works on
-    one host only: on several hosts, the processes have no common number of the attempt after a restart.
+    Call this before `connect`, which waits in a call that no signal interrupts, so that torchrun would kill the process there
+    without a message. It works only under torchrun on one host: on several hosts, the processes' restart counts differ.
 
     Raises:
         RuntimeError: the failure that another process has reported.
@@ -222,16 +228,17 @@ def report_ready(failure: str = "", timeout: float = 60.0) -> None:
     on_one_host = os.environ.get("LOCAL_WORLD_SIZE") == os.environ.get("WORLD_SIZE")
     if not on_one_host or not _torchrun_hosts_store():  # then there is no store yet
         return
-    address, size = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), int(os.environ["WORLD_SIZE"])
+    address = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+    size = int(os.environ["WORLD_SIZE"])
     limit = datetime.timedelta(seconds=timeout)
-    agents = call_store(lambda: dist.TCPStore(*address, size, False, limit), timeout + MARGIN, "torchrun's store")
-    store = BoundedStore(agents, timeout).view(f"ready {os.environ.get('TORCHELASTIC_RESTART_COUNT')}")
+    agent_store = call_store(lambda: dist.TCPStore(*address, size, False, limit), timeout + MARGIN, "torchrun's store")
+    store = BoundedStore(agent_store, timeout).view(f"ready {os.environ.get('TORCHELASTIC_RESTART_COUNT')}")
     if failure:
         store.set("failure", failure)
         return
     store.add("count", 1)
-    end = time.monotonic() + timeout
-    while store.add("count", 0) < size and time.monotonic() < end:  # `connect` names the late ones
+    deadline = time.monotonic() + timeout
+    while store.add("count", 0) < size and time.monotonic() < deadline:  # `connect` names the late ones
         if store.check(["failure"]):
             raise RuntimeError(store.get("failure").decode())
         time.sleep(0.05)
@@ -246,89 +253,98 @@ def _initialise_group(
     limit: datetime.timedelta,
     device: torch.device,
 ) -> None:
-    """Initialise the process group with a store that this process reuses, each time with new names for the keys.
+    """Initialise the default process group. The store is reused across calls, each time with a new prefix for its keys.
 
-    With the old names, gloo would use the addresses of a former group, which are still in the store.
+    With the old prefix, gloo would use the addresses of a previous group, which are still in the store.
     """
     attempt = ""  # torchrun also reuses its store after a failure; on several hosts, the numbers of attempts differ
     if store is None and os.environ.get("LOCAL_WORLD_SIZE", "many") == os.environ.get("WORLD_SIZE"):
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-    place = (store or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}", attempt, rank, size)
-    former, uses = _STORES.get(place, (None, 0))
-    timeout, name = limit.total_seconds(), f"The store at {place[0]}"
-    if former is not None:
-        base, own, count = former
+    location = store or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
+    key = (location, attempt, rank, size)
+    cached, uses = _STORES.get(key, (None, 0))
+    timeout = limit.total_seconds()
+    name = f"The store at {location}"
+    if cached is not None:
+        base, own_rank, world_size = cached
         uses += 1
     else:
-        base, own, count = call_store(lambda: _open_store(store, rank, size, limit), timeout + MARGIN, name)
+        base, own_rank, world_size = call_store(lambda: _open_store(store, rank, size, limit), timeout + MARGIN, name)
     base.set_timeout(limit)
-    assert own is not None  # given to the store
-    assert count is not None
-    names = dist.PrefixStore(f"attempt {attempt}, meeting {uses}", base)
-    shared = BoundedStore(names, timeout)
+    assert own_rank is not None  # opening the store has required both values
+    assert world_size is not None
+    prefixed = dist.PrefixStore(f"attempt {attempt}, meeting {uses}", base)
+    shared = BoundedStore(prefixed, timeout)
     try:
-        if count > 1:
-            check_addresses(shared, own, count, host, timeout)
-        backend = agree_on_backend(backend, device, shared, own, count)
+        if world_size > 1:
+            check_addresses(shared, own_rank, world_size, host, timeout)
+        backend = agree_on_backend(backend, device, shared, own_rank, world_size)
     except (NcclUnavailable, Unreachable):
-        _STORES[place] = (base, own, count), uses  # the others may still read it, and all may try again
+        _STORES[key] = (
+            (base, own_rank, world_size),
+            uses,
+        )  # keep the store: the others may still read it, and all may try again
         raise
     if backend == backend_of(device):
         limit *= 2  # NCCL's own timeout ends the process, so the transport's must come first
-    few_files = backend == "gloo" and not has_files_for_all_pairs(shared, own, count)
+    few_files = backend == "gloo" and not has_files_for_all_pairs(shared, own_rank, world_size)
     excepthook = sys.excepthook
     with lazy_groups() if few_files else contextlib.nullcontext(False) as lazy:
         # The group gets torch's own store: the user's program and NCCL's threads use it, too.
-        initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=limit)
+        initialise = partial(
+            dist.init_process_group, backend, store=prefixed, rank=own_rank, world_size=world_size, timeout=limit
+        )
         if backend is None or "gloo" in backend.lower():
             call = BackgroundCall(initialise)
             seconds = 2 * timeout + MARGIN  # gloo waits for the others' addresses, and then for their connections
             if not call.ends_within(seconds):
                 raise RuntimeError(
-                    f"gloo has not connected them within {seconds:g} s: a process or the store has stopped"
+                    f"gloo has not connected the processes within {seconds:g} s: a process or the store has stopped"
                 )
             call.result()
         else:
             initialise()
-    _STORES[place] = (base, own, count), uses
+    _STORES[key] = (base, own_rank, world_size), uses
     AFTER_DISCONNECT.callback(_restore_excepthook, excepthook, sys.excepthook)
     if lazy:
-        connect_ring(own, count)
+        connect_ring(own_rank, world_size)
 
 
-def _restore_excepthook(former: Any, torch_hook: Any) -> None:
+def _restore_excepthook(previous_hook: Any, torch_hook: Any) -> None:
     """Remove torch's hook, which prefixes tracebacks with the rank, unless it may still have an exception to print."""
     if sys.excepthook is torch_hook and sys.exc_info()[0] is None:
-        sys.excepthook = former
+        sys.excepthook = previous_hook
 
 
 def _open_store(
     store: str | None, rank: int | None, size: int | None, limit: datetime.timedelta
 ) -> tuple[dist.Store, int | None, int | None]:
-    """The store at a URL, or the launcher's, with this process's rank and the number of all."""
+    """Open the store at a URL, or the launcher's store if the URL is None. Return (store, rank, world size)."""
     if store is not None and store.startswith("file:"):
         return _open_file_url(store, rank, size), rank, size
     hosted = _host_store(store, rank, size, limit)
     if hosted is not None:
         return hosted
-    numbers = (-1 if number is None else number for number in (rank, size))
-    return next(dist.rendezvous(store or "env://", *numbers, timeout=limit))
+    rank_and_size = (-1 if number is None else number for number in (rank, size))
+    return next(dist.rendezvous(store or "env://", *rank_and_size, timeout=limit))
 
 
 def _host_store(
     store: str | None, rank: int | None, size: int | None, limit: datetime.timedelta
 ) -> tuple[dist.Store, int, int] | None:
-    """Start the store at rank 0, which listens only at the address that the others use. torch's own listens at all interfaces.
+    """At rank 0, start a TCP store that listens only at the address that the others use. Return (store, rank, world size).
 
-    None at other ranks, if torchrun has the store, and if only this host knows the address, as Debian's 127.0.1.1.
+    torch's own store would listen at all interfaces. The result is None at other ranks, if torchrun hosts the store, or if the
+    host name resolves to a loopback address, such as Debian's 127.0.1.1.
     """
-    place = urlparse(store or f"tcp://{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}")
-    own = os.environ.get("RANK") if rank is None else rank
-    count = os.environ.get("WORLD_SIZE") if size is None else size
-    if place.scheme != "tcp" or str(own) != "0" or not count or _torchrun_hosts_store():
+    url = urlparse(store or f"tcp://{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}")
+    own_rank = os.environ.get("RANK") if rank is None else rank
+    world_size = os.environ.get("WORLD_SIZE") if size is None else size
+    if url.scheme != "tcp" or str(own_rank) != "0" or not world_size or _torchrun_hosts_store():
         return None
     try:
-        host, port = place.hostname or "", place.port or 0
+        host = url.hostname or ""
+        port = url.port or 0
         address = socket.gethostbyname(host)
         if address.startswith("127.") and host not in ("localhost", address):
             return None
@@ -336,36 +352,37 @@ def _host_store(
     except (OSError, ValueError):  # torch reports the mistake
         return None
     options = {"multi_tenant": True, **server_options(listener)}
-    return dist.TCPStore(host, port, int(count), True, limit, **options), 0, int(count)
+    return dist.TCPStore(host, port, int(world_size), True, limit, **options), 0, int(world_size)
 
 
 def server_options(descriptor: int) -> dict[str, Any]:
-    """The options with which a TCPStore serves an open socket. Builds of torch for Windows may lack libuv."""
+    """Return the options with which a TCPStore serves an open socket. Builds of torch for Windows may lack libuv."""
     libuv = sys.platform != "win32" and os.environ.get("USE_LIBUV", "1") == "1"
     return {"master_listen_fd": descriptor, "use_libuv": libuv}
 
 
-def _suggest_remedy(store: str | None, start: str, host: str, error: Exception) -> str:
+def _suggest_remedy(store: str | None, start_advice: str, host: str, error: Exception) -> str:
+    """Return advice for a failed rendezvous. `start_advice` is the general advice on how to start the processes."""
     if store is not None and store.startswith("file:"):
-        return f"{start}, and with a file that no former run has left there"
+        return f"{start_advice}, and with a file that no previous run has left there"
     if "already in use" in str(error):
         port = os.environ.get("MASTER_PORT") if store is None else urlparse(store).port
-        return f"Another run listens at port {port}. Give torchrun --standalone, or another port (--master-port, MASTER_PORT)"
-    if isinstance(error, ValueError):  # one of them is missing or no number
-        return "Start it by torchrun, or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in each process"
+        return f"Another run listens at port {port}. Use torchrun --standalone, or another port (--master-port, MASTER_PORT)"
+    if isinstance(error, ValueError):  # an environment variable is missing or is not a number
+        return "Start the script with torchrun, or set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in each process"
     try:
         socket.getaddrinfo(host, None)
     except OSError:
-        return f"{host} has no address here. Correct the name, or give the address itself"
+        return f"The host name {host} cannot be resolved. Correct the name, or use the IP address"
     return (
-        f"{start} and all with the same MASTER_ADDR. On several hosts set GLOO_SOCKET_IFNAME on each to the interface "
+        f"{start_advice} and all with the same MASTER_ADDR. On several hosts set GLOO_SOCKET_IFNAME on each to the interface "
         "that reaches the others (`ip route get ADDRESS` names it), and open the ports above 1024 between them. If "
         "torchrun is to restart processes, set TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"
     )
 
 
 def _path_of(url: str) -> str:
-    """The path in a file URL. On Windows it may begin with a drive or a server."""
+    """Return the path in a file URL. On Windows it may begin with a drive or a server."""
     parts = urlparse(url)
     if sys.platform != "win32":
         return unquote(parts.path)
@@ -374,18 +391,21 @@ def _path_of(url: str) -> str:
 
 
 def _open_file_url(url: str, rank: int | None, size: int | None) -> dist.Store:
-    """A store in a file, whose URL may be quoted. If its folder does not exist, torch would wait for minutes."""
+    """Open the file store at a URL, which may be percent-encoded. A missing folder raises, as torch would wait for minutes."""
     path = Path(_path_of(url))
     if rank is None or size is None or not path.parent.is_dir():
-        wrong = "needs rank and size as well" if rank is None or size is None else f"has no folder {path.parent}"
+        problem = "needs rank and size as well" if rank is None or size is None else f"has no folder {path.parent}"
         raise ValueError(
-            f'store="{url}" {wrong}. Give connect(rank, size, "file:///folder/file") with a folder that exists.'
+            f'store="{url}" {problem}. Call connect(rank, size, "file:///folder/file") with a folder that exists.'
         )
     return dist.FileStore(str(path), size)
 
 
 def refuse_few_files(size: int, serves_all: bool = True) -> None:
-    """Refuse a limit of open files that is too low for a start. `serves_all`: it hosts the store, or starts the others."""
+    """Raise `OSError` if the limit of open files is too low to connect `size` processes.
+
+    `serves_all` means that this process hosts the store or starts the others, which takes one more file for each.
+    """
     needed = 2 * size.bit_length() + 16 if sys.platform == "linux" else 3 * size  # elsewhere gloo connects all pairs
     if serves_all:
         needed += size
@@ -393,7 +413,7 @@ def refuse_few_files(size: int, serves_all: bool = True) -> None:
 
 
 def as_store(store: Any, timeout: float = TIMEOUT) -> Any:
-    """A key-value store, which may be given by its path. Its requests fail once it has been silent for `timeout` seconds."""
+    """Return a store whose requests fail after `timeout` seconds without an answer. `store` is a store or a file's path."""
     if not isinstance(store, str | os.PathLike):
         return with_deadlines(store, timeout)
     use_interface_to("localhost")
@@ -404,7 +424,7 @@ def as_store(store: Any, timeout: float = TIMEOUT) -> Any:
 def disconnect() -> None:
     """Leave the process group, after a barrier, so that no rank ends while another one waits for its message.
 
-    Live optimizers that have not finished are finished first. If they have lost a worker, there is no barrier. There is also no
+    Live optimizers that have not finished are finished first. If a worker has failed, there is no barrier. There is also no
     barrier while an exception is being handled, so `finally: gossip.disconnect()` does not hide the exception. The same processes
     can `connect` again afterwards.
     """
@@ -416,7 +436,8 @@ def disconnect() -> None:
 
 def _leave_group() -> None:
     global _elastic
-    connection, _elastic = _elastic, None
+    connection = _elastic
+    _elastic = None
     if sys.exc_info()[0] is not None:
         if connection is not None:
             connection.on_close()
@@ -428,9 +449,9 @@ def _leave_group() -> None:
     if not all(transport.ends_with_barrier for transport in OPEN_TRANSPORTS):
         abort_connections()
     if dist.is_initialized():
-        # All ranks must choose the same transport for the barrier. Each has made those of all ranks in the same order.
-        of_all_ranks = [transport for transport in OPEN_TRANSPORTS if transport.size == dist.get_world_size()]
-        oldest = min(of_all_ranks, key=lambda transport: transport.order, default=None)
+        # All ranks must choose the same transport for the barrier. They have created those that span all ranks in the same order.
+        world_transports = [transport for transport in OPEN_TRANSPORTS if transport.size == dist.get_world_size()]
+        oldest = min(world_transports, key=lambda transport: transport.order, default=None)
         try:
             for transport in list(OPEN_TRANSPORTS):
                 transport.settle()
@@ -447,7 +468,7 @@ def _leave_group() -> None:
 
 
 def abort_connections() -> None:
-    """Leave without a barrier, because a process is lost. All connections end, so whoever waits for this one notices at once."""
+    """Close all connections without a barrier, after a process has failed. Ranks that wait for this one notice at once."""
     _close_connections(abort=True)
 
 

@@ -1,7 +1,7 @@
-"""Gives a deadline to a call that has none, by making it in another thread.
+"""Adds a deadline to a blocking call that has none, by running the call in another thread.
 
-A client of torch's store waits for ever if the server's host freezes or vanishes, whatever its timeout, and nothing interrupts
-it. The same holds for a file store whose lock a stopped process has. Such a call is left behind in a daemon thread.
+A client of torch's store waits forever if the server's host freezes or vanishes, whatever its timeout, and nothing interrupts
+it. The same holds for a file store whose lock is held by a stopped process. Such a call is abandoned in a daemon thread.
 """
 
 import atexit
@@ -14,16 +14,16 @@ from collections.abc import Callable
 from typing import Generic, TypeVar, cast
 
 T = TypeVar("T")
-GRACE_WAITS = 5  # further waits after the deadline
-GRACE_SECONDS = 0.1  # of each
+GRACE_WAITS = 5  # the number of extra waits after the deadline
+GRACE_SECONDS = 0.1  # the length of each extra wait
 EXIT_WAIT = 0.5  # seconds for which the interpreter waits for running calls when it ends
 
-_idle: list[queue.SimpleQueue] = []  # the inboxes of threads
+_idle: list[queue.SimpleQueue] = []  # the inboxes of the idle threads
 _running: set["BackgroundCall"] = set()
 
 
 class BackgroundCall(Generic[T]):
-    """A function that runs in another thread from now on.
+    """A function call that starts in another thread as soon as this object is created.
 
     >>> call = BackgroundCall(lambda: 6 * 7)
     >>> call.ends_within(60), call.result()
@@ -47,7 +47,7 @@ class BackgroundCall(Generic[T]):
             try:
                 threading.Thread(target=_serve_calls, args=(inbox,), name="gossip requests", daemon=True).start()
             except RuntimeError:
-                # Python 3.12 starts no thread after the main one has ended, as for a last background save.
+                # Python 3.12 cannot start a thread after the main thread has ended, as during a last background save.
                 self._run()
                 self._ended.set()
                 return
@@ -60,26 +60,28 @@ class BackgroundCall(Generic[T]):
         return self._ended.is_set()
 
     def ends_within(self, seconds: float) -> bool:
-        """Wait for the end, until so many seconds after the call began. Any thread may ask."""
+        """Wait until `seconds` after the call began, at most, and return whether it has ended. Any thread may call this."""
         if self._ended.wait(self._began + seconds - time.monotonic()):
             return True
-        # The time may have passed while this process itself was stopped. Counted waits do not depend on the clock.
+        # The time may have passed while this process itself was suspended. A fixed number of waits is not affected by that.
         if not self._overdue and any(self._ended.wait(GRACE_SECONDS) for _ in range(GRACE_WAITS)):
             return True
         self._overdue = True
         return False
 
     def result(self) -> T:
-        """After the end: return the function's value, or raise its error. Only one thread may ask, once."""
+        """Return the finished function's value, or raise its error. This may be called only once, by one thread."""
         try:
             if self._error is not None:
                 raise self._error
             return cast("T", self._value)
         finally:
-            self._value = self._error = None  # whose frames would keep connections open
+            self._value = None
+            self._error = None  # the frames of its traceback would keep connections open
 
     def _run(self) -> None:
-        function, self._function = self._function, None
+        function = self._function
+        self._function = None
         try:
             self._value = cast("Callable[[], T]", function)()
         except BaseException as error:
@@ -91,13 +93,13 @@ def _serve_calls(inbox: queue.SimpleQueue) -> None:
         call._run()
         ended = call._ended
         _running.discard(call)
-        del call  # before the caller goes on: a thread that frees a store while the interpreter ends would crash it
+        del call  # before the caller continues: a thread that frees a store during interpreter exit would crash it
         _idle.append(inbox)
         ended.set()
 
 
 def end_idle_threads() -> None:
-    """Let the threads that wait for a call end."""
+    """Tell all idle threads to exit."""
     with contextlib.suppress(IndexError):
         while True:
             _idle.pop().put(None)
@@ -105,7 +107,10 @@ def end_idle_threads() -> None:
 
 @atexit.register
 def _await_running_calls() -> None:
-    """A thread that returns from torch while the interpreter ends would crash it, too. One that never returns does no harm."""
+    """At exit, wait briefly for the running calls that are not overdue.
+
+    A thread that returns from torch during interpreter exit would crash the process. One that never returns does no harm.
+    """
     deadline = time.monotonic() + EXIT_WAIT
     for call in list(_running):
         if not call._overdue:

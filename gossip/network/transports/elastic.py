@@ -20,18 +20,19 @@ COLLECTIVES = ("sum_", "broadcast_", "gather", "collect", "deal", "barrier")
 
 
 class ElasticTransport:
-    """A worker's place in an elastic run. It meets the others in `wrap`, and then has the collectives of `optimizer.transport`.
+    """A worker's connection to an elastic run. After `wrap` has joined the run, it offers `optimizer.transport`'s collectives.
 
     See `connect` for the arguments.
 
     Attributes:
         rank: the worker id, which never changes.
-        size: the graph's n. The number of present workers is `optimizer.transport.size`.
+        size: the number of nodes of the graph. The current number of workers is `optimizer.transport.size`.
         members: `optimizer.transport`, once this worker has joined.
         on_close: called by `disconnect`.
     """
 
-    backend, staged = "gloo", True
+    backend = "gloo"
+    staged = True
 
     def __init__(
         self,
@@ -65,7 +66,7 @@ class ElasticTransport:
         self._store = _open_store(url, timeout)
 
     def store(self, name: str) -> Any:
-        """The store, with a separate set of keys for each name."""
+        """Return a view of the store, with a separate set of keys for each `name`."""
         return dist.PrefixStore(f"gossip/{name}", self._store)
 
     @property
@@ -75,21 +76,21 @@ class ElasticTransport:
 
     @property
     def port(self) -> int | None:
-        """Of the store's server; None for a file."""
+        """The port of the store's server, or None for a file store."""
         return self._store.port if self.restartable else None
 
     def server_id(self) -> str | None:
-        """Identifies the store's current server; None while there is none."""
+        """Return a string that identifies the store's current server, or None while no server is reachable."""
         if self.restartable:
             return self._store.server.decode() if self._store.is_reachable() else None
         try:
             self.current_store("server").check(["server"])
-        except PeerError:  # a stopped process has the file's lock, or its disk is gone
+        except PeerError:  # a stopped process holds the file's lock, or the file's disk is gone
             return None
         return "file"
 
     def current_store(self, name: str) -> Any:
-        """Like `store`, but its requests fail when the current server ends or goes silent."""
+        """Return a view of the store as `store` does, but one whose requests fail when the current server ends or hangs."""
         client = self._store.client if self.restartable else self._store
         return client.view(f"gossip/{name}", silence_limit(self.timeout))
 
@@ -116,16 +117,16 @@ class ElasticTransport:
 
 
 def _open_store(address: str, timeout: float) -> Any:
-    """A client of the store at a URL. A store that starts later is awaited."""
+    """Return a client of the store at a URL. If its server has not started yet, wait for it for up to `timeout` seconds."""
     url = urlparse(address)
     if url.scheme == "file" and Path(unquote(url.path)).parent.is_dir():
         return open_file_store(unquote(url.path), timeout)
     if url.scheme != "tcp" or not url.hostname or not url.port:
         raise ValueError(
-            f'store="{address}" cannot be used. Give "tcp://HOST:PORT" of `gossip-sgd store`, or a file in an existing folder.'
+            f'store must be the "tcp://HOST:PORT" of `gossip-sgd store`, or a file in an existing folder, got "{address}".'
         )
     deadline = time.monotonic() + timeout
-    while True:  # torch would wait as well, but longer than the timeout and deaf to signals
+    while True:  # torch would wait as well, but for longer than the timeout, and it would ignore signals
         try:
             return ReconnectingStore(url.hostname, url.port, timeout)
         except (OSError, PeerError) as error:

@@ -2,4 +2,4 @@
 
 
 class PeerError(RuntimeError):
-    """An exchange has failed. The text names the rank, the peer, the round and the message."""
+    """An exchange with another process has failed. The error message names the rank, the peer, the round and the operation."""

@@ -1,4 +1,4 @@
-"""Carries out the steps of `gossip.network.paths` between processes, in main memory. Each talks only to its neighbours."""
+"""Runs the steps of `gossip.network.paths` between processes, in CPU memory. Each process talks only to its neighbours."""
 
 from collections.abc import Callable
 from functools import cached_property
@@ -15,55 +15,59 @@ ByPeer = dict[int, list[int]]  # peer → the roots of the items in the message 
 
 
 class Forwarder:
-    """The part of one process in collectives along `paths`, which join the ranks of a transport.
+    """Runs one process's part of the collectives along `paths`, which connect the ranks of a transport.
 
-    All methods return when this process has its result. `background`: see `Transport.finish`.
+    All methods return when this process has its result. For their argument `background`, see `Transport.finish`.
     """
 
     def __init__(self, transport: Transport, paths: Paths) -> None:
-        self.transport, self.paths, self.rank = transport, paths, transport.rank
+        self.transport = transport
+        self.paths = paths
+        self.rank = transport.rank
 
     def gather(self, own: Tensor, sizes: np.ndarray, round: int, background: bool) -> list[Tensor]:
-        """The bytes of every process, whose numbers are `sizes` (n,)."""
+        """Gather the byte tensor `own` from every process, and return the tensors by rank. `sizes` (n,) are their lengths."""
         items = {self.rank: own}
-        for down, up in self._outwards:
-            outgoing = {peer: [items[root] for root in roots] for peer, roots in down.items()}
-            incoming = {peer: sizes[roots].tolist() for peer, roots in up.items()}
+        for children, parents in self._outwards:
+            outgoing = {peer: [items[root] for root in roots] for peer, roots in children.items()}
+            incoming = {peer: sizes[roots].tolist() for peer, roots in parents.items()}
             for peer, pieces in self._exchange(outgoing, incoming, round, background).items():
-                items.update(zip(up[peer], pieces))
+                items.update(zip(parents[peer], pieces))
         return [items[root] for root in range(self.paths.n)]
 
     def scatter(self, own: dict[int, Tensor], sizes: np.ndarray, round: int, background: bool) -> dict[int, Tensor]:
-        """Send bytes to each other process, and return theirs; p sends `sizes[p, q]` bytes to q."""
-        items, below = {(self.rank, peer): item for peer, item in own.items()}, self._receivers
-        for down, up in self._outwards:
+        """Send `own[q]` to each other process q, and return the received bytes by rank. p sends `sizes[p, q]` bytes to q."""
+        items = {(self.rank, peer): item for peer, item in own.items()}
+        below = self._receivers
+        for children, parents in self._outwards:
             outgoing = {
-                peer: [items.pop((root, last)) for root in roots for last in below(root, peer)]
-                for peer, roots in down.items()
+                peer: [items.pop((root, receiver)) for root in roots for receiver in below(root, peer)]
+                for peer, roots in children.items()
             }
             pairs = {
-                peer: [(root, last) for root in roots for last in below(root, self.rank)] for peer, roots in up.items()
+                peer: [(root, receiver) for root in roots for receiver in below(root, self.rank)]
+                for peer, roots in parents.items()
             }
-            incoming = {peer: [int(sizes[pair]) for pair in some] for peer, some in pairs.items()}
+            incoming = {peer: [int(sizes[pair]) for pair in peer_pairs] for peer, peer_pairs in pairs.items()}
             for peer, pieces in self._exchange(outgoing, incoming, round, background).items():
                 items.update(zip(pairs[peer], pieces))
         return {root: item for (root, _), item in items.items()}
 
     def sum_(self, flat: Tensor, round: int, background: bool) -> None:
-        """Sum contiguous numbers (d,) over all processes, in place. The result has the same bits in all of them."""
+        """Sum a contiguous vector (d,) over all processes, in place. The result is bitwise identical in all of them."""
         if not len(flat):
             return
         if self.paths.sends_whole(flat.nbytes, adds=True):
-            each = self.gather(flat.view(torch.uint8).clone(), np.full(self.paths.n, flat.nbytes), round, background)
+            vectors = self.gather(flat.view(torch.uint8).clone(), np.full(self.paths.n, flat.nbytes), round, background)
             flat.zero_()
-            for item in each:
+            for item in vectors:
                 flat.add_(item.view(flat.dtype))
             return
         segments = flat.tensor_split(self.paths.cuts(len(flat))[1:-1].tolist())
-        for down, up in reversed(self._inwards):
-            self._pass_segments(segments, up, down, Tensor.add_, round, background)
-        for down, up in self._outwards:
-            self._pass_segments(segments, down, up, Tensor.copy_, round, background)
+        for children, parents in reversed(self._inwards):
+            self._pass_segments(segments, parents, children, Tensor.add_, round, background)
+        for children, parents in self._outwards:
+            self._pass_segments(segments, children, parents, Tensor.copy_, round, background)
 
     def _pass_segments(
         self,
@@ -84,7 +88,7 @@ class Forwarder:
     def _exchange(
         self, outgoing: dict[int, list[Tensor]], incoming: dict[int, list[int]], round: int, background: bool
     ) -> dict[int, tuple[Tensor, ...]]:
-        """One step: send the pieces for each peer as one message, and receive pieces of these sizes."""
+        """Run one step: send each peer's `outgoing` pieces as one message, and return received pieces of the `incoming` sizes."""
         sent = {peer: pieces[0] if len(pieces) == 1 else torch.cat(pieces) for peer, pieces in outgoing.items()}
         received = {peer: torch.empty(sum(sizes), dtype=torch.uint8, device=CPU) for peer, sizes in incoming.items()}
         sides = [{peer: [message] for peer, message in side.items() if len(message)} for side in (sent, received)]
@@ -101,7 +105,7 @@ class Forwarder:
         return [self._find_neighbours(level) for level in self.paths.inwards.levels]
 
     def _find_neighbours(self, level: Level) -> tuple[ByPeer, ByPeer]:
-        """The children of this process at a level, and its parents."""
+        """Return this process's children and its parents at a level. Each maps a peer to the roots of the trees they share."""
         sides = []
         for here, there in ((level.parent, level.child), (level.child, level.parent)):
             (edges,) = np.nonzero(here == self.rank)
@@ -109,15 +113,15 @@ class Forwarder:
         return sides[0], sides[1]
 
     def _receivers(self, root: int, top: int) -> list[int]:
-        """The processes whose path from the root leads through `top`."""
+        """Return the processes in the subtree of `top` in the tree of `root`, including `top` itself."""
         found = [top]
-        for process in found:  # which grows
+        for process in found:  # a breadth-first search: the list grows during the loop
             found += self._children[root].get(process, ())
         return found
 
     @cached_property
     def _children(self) -> list[ByPeer]:
-        """In the tree of each root, the children of each process."""
+        """For each root, a dict that maps each process to its children in that root's tree."""
         trees: list[ByPeer] = [{} for _ in range(self.paths.n)]
         for root, parents in enumerate(self.paths.outwards.parent.tolist()):
             for child, parent in enumerate(parents):

@@ -1,6 +1,6 @@
 """All that the transports assume about gloo beyond torch's documented interface. `test_gloo.py` tests each assumption.
 
-`connects_lazily` tries the first three in each process. If one fails, all pairs connect at the start, as is torch's default.
+`connects_lazily` checks the first three in each process. If one fails, all pairs connect at the start, as is torch's default.
 
 1. `ProcessGroupGloo._Options` takes devices with `lazy_init`, and such a group is made without its peers.
 2. A group sets its address for interface i under the key "i/rank" of its store, and reads those of its peers there.
@@ -26,22 +26,23 @@ import torch.distributed as dist
 from gossip.network.transports.addresses import interfaces
 from gossip.network.transports.sockets import Sockets
 
-_FIRST_USE = (1 << 31) - 1  # this tag and the few below it belong to no message
+_FIRST_USE = (1 << 31) - 1  # this tag and the few below it are reserved for connecting pairs
 UNUSED_TAG = _FIRST_USE - 64
 
 
 def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> Any:
-    """A gloo group that torch does not register, so the names and numbers of the user's groups stay as they are."""
+    """Create a gloo group that torch does not register, so that the names and numbers of the user's groups do not change."""
     gloo: Any = dist.ProcessGroupGloo
     limit = datetime.timedelta(seconds=timeout)
     try:
-        # Only devices of its own keep a group from following TORCH_GLOO_LAZY_INIT.
+        # A group follows TORCH_GLOO_LAZY_INIT unless it is given explicit devices.
         options = gloo._Options()
         options._devices = [
             gloo.create_device(interface=name, lazy_init=lazy) if name else gloo.create_default_device(lazy_init=lazy)
             for name in interfaces()
         ]
-        options._timeout, options._threads = limit, 2 * len(options._devices)
+        options._timeout = limit
+        options._threads = 2 * len(options._devices)
     except (AttributeError, TypeError) as error:
         if lazy:
             raise RuntimeError(f"This torch has no options for a lazy gloo group: {error}") from error
@@ -50,38 +51,39 @@ def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> 
 
 
 def address_keys(ranks: Iterable[int]) -> list[str]:
-    """The keys under which these ranks of a group publish their addresses."""
+    """Return the store keys under which the given ranks of a gloo group publish their addresses."""
     return [f"{interface}/{rank}" for rank in ranks for interface in range(len(interfaces()))]
 
 
 def published_addresses(store: Any, ranks: Iterable[int]) -> list[bytes]:
-    """What these ranks of a group have set in its store; nothing if gloo has used other keys."""
+    """Return the addresses that the given ranks have published in a group's store, or [] if gloo has used other keys."""
     keys = address_keys(ranks)
     return store.multi_get(keys) if store.check(keys) else []
 
 
 @functools.cache
 def connects_lazily() -> bool:
-    """Whether gloo can connect pairs on their first use. On macOS and Windows, and with TLS, it connects all at the start.
+    """Return whether gloo can connect pairs on first use. On macOS and Windows, and with TLS, it connects all at the start.
 
     The answer must be the same in all processes, so nothing here depends on time or on the network.
     """
     if not hasattr(dist, "HashStore"):  # torch has none on Windows
         return False
-    store, sockets = dist.HashStore(), Sockets()
+    store = dist.HashStore()
+    sockets = Sockets()
     try:
-        group = make_group(store, 0, 2, 0.1, lazy=True)  # one that is not lazy would wait for rank 1 in vain
+        group = make_group(store, 0, 2, 0.1, lazy=True)  # a group that is not lazy would time out waiting for rank 1
         for address in published_addresses(store, [0]):
             sockets.add(address)
         sockets.find_listener()
-        del group  # which has listened until here
+        del group  # it had to stay alive until here, so that its listener could be found
     except RuntimeError:
         return False
     return True
 
 
 def use_pair_first(group: Any, peer: int, interfaces: int) -> None:
-    """Connect a pair of a lazy group, by a message each way. It blocks until the peer does the same."""
+    """Connect to a peer in a lazy group by sending one message each way. This blocks until the peer does the same."""
     for tag in range(_FIRST_USE, _FIRST_USE - interfaces, -1):  # gloo chooses the interface by the tag
         # Both are posted before either is awaited, as the peer does the same in the same order.
         receive = group.recv([torch.zeros(1, device="cpu")], peer, tag)
@@ -91,13 +93,15 @@ def use_pair_first(group: Any, peer: int, interfaces: int) -> None:
 
 
 class ForcedTimeout:
-    """Lets a wait time out, after which gloo closes a group's connections. A pair that still connects would end the process.
+    """Makes gloo close a group's connections, by letting a wait on them time out.
 
-    To end the sockets is not enough. gloo leaves a message unread if its handle was dropped, as after a failed exchange, and a
-    lazy group with unread data blocks for ever when it is freed.
+    It must not be called while a pair is still connecting, which would abort the process. Shutting down the sockets is not
+    enough: gloo leaves a message unread if its handle was dropped, as after a failed exchange, and a lazy group with unread data
+    blocks forever when it is freed.
     """
 
-    def __init__(self) -> None:  # it keeps all that it needs, for a call while the interpreter ends
+    def __init__(self) -> None:
+        # Keep references to everything that a call needs, because it may happen during interpreter exit.
         self._buffer = torch.empty(1, device="cpu")
         self._tags = [UNUSED_TAG - interface for interface in range(len(interfaces()))]
         self._moment = datetime.timedelta(milliseconds=1)

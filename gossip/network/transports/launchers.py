@@ -1,9 +1,9 @@
-"""Reads who started this process: torchrun, mpirun, srun, or none of them."""
+"""Detects which launcher started this process (torchrun, mpirun, srun, or none), and reads its environment variables."""
 
 import os
 import zlib
 
-# The variables with the rank, the size, the number of processes on this host, and something that only this job has.
+# Each launcher's variables for the rank, the size, the number of processes on this host, and a value that identifies the job.
 LAUNCHERS = (
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "PMIX_NAMESPACE"),  # Open MPI
     ("PMI_RANK", "PMI_SIZE", "MPI_LOCALNRANKS", "PMI_PORT"),  # MPICH, Intel MPI
@@ -13,7 +13,7 @@ TORCH_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MAST
 
 
 def launcher_variables() -> dict[str, str]:
-    """torchrun's variables, if mpirun or srun started this process with others; else an empty dict.
+    """Translate the environment variables of mpirun or srun to torchrun's. Return {} if neither started several processes.
 
     On several hosts there is no MASTER_ADDR, as only the user knows which address the others can reach. Under MPICH there is no
     MASTER_PORT, because its processes have nothing that distinguishes two jobs.
@@ -30,7 +30,9 @@ def launcher_variables() -> dict[str, str]:
             found |= {"LOCAL_WORLD_SIZE": os.environ[size], "MASTER_ADDR": "127.0.0.1"}
         if job in os.environ:
             found["MASTER_PORT"] = str(20_000 + zlib.crc32(os.environ[job].encode()) % 10_000)
-        return {name: os.environ.get(name, value) for name, value in found.items()}  # the user's own go first
+        return {
+            name: os.environ.get(name, value) for name, value in found.items()
+        }  # the user's settings take precedence
     return {}
 
 
@@ -39,14 +41,14 @@ def _is_slurm_task(rank: str, size: str) -> bool:
 
 
 def is_single_worker(rank: int | None, size: int | None) -> bool:
-    """Whether neither the arguments of `connect` nor the environment mention other processes."""
+    """Return whether neither the arguments of `connect` nor the environment mention other processes."""
     if (rank, size) == (0, 1):  # as under `mp.spawn(nprocs=1)`
         return "RANK" not in os.environ and not launcher_variables()
     return rank in (None, 0) and size in (None, 1) and not _find_launcher_settings()
 
 
 def _find_launcher_settings() -> list[str]:
-    """The variables that are set and show that this process is meant to be one of several."""
+    """Return the names of the environment variables that show that this process is meant to be one of several."""
     found = [name for name in TORCH_VARIABLES if name in os.environ]
     for rank, size, _, _ in LAUNCHERS:
         is_batch_script = rank == "SLURM_PROCID" and os.environ.get(rank) == "0" and size not in os.environ
@@ -83,6 +85,8 @@ def set_variables(rank: int | None = None, size: int | None = None) -> None:
 
 
 def argument_or_variable(number: int | None, name: str) -> int | None:
-    """A number that was passed, or else that of the launcher's environment variable."""
+    """Return `number`, or if it is None, the integer in the environment variable `name`. Return None if there is neither."""
     text = os.environ.get(name, "")
-    return int(text) if number is None and text.isdecimal() else number
+    if number is None and text.isdecimal():
+        return int(text)
+    return number

@@ -1,8 +1,8 @@
-"""Moves tensors between accelerators by NCCL, or by the like backend of another vendor.
+"""Moves tensors between accelerators by NCCL, or by another vendor's equivalent backend.
 
 NCCL only queues a call on the device. Its `wait` blocks the stream and not the host, a call whose peer is missing never ends, and
-its timeout ends the process. So it carries nothing but the numbers: `Transport` learns through gloo that the peers are alive and
-in step, and the host sees a call completed before any kernel depends on it.
+its timeout ends the process. So it carries only the tensor data: `Transport` learns through gloo that the peers are alive and
+in step, and the host waits for a call to complete before any kernel depends on it.
 """
 
 from __future__ import annotations
@@ -20,28 +20,30 @@ from torch import Tensor
 
 from gossip.devices import TAKE_OWN_GPU, identity
 
-_SPIN, _PAUSE = 0.002, 0.0001  # seconds: of polling without pauses, and of each pause afterwards
+_SPIN = 0.002  # seconds for which a wait polls without sleeping
+_PAUSE = 0.0001  # seconds of sleep between two polls afterwards
 
 
 class Nccl:
-    """The calls of a transport on a process group of accelerators.
+    """Makes a transport's NCCL calls on a process group of accelerators.
 
     It uses the given group itself, or the default one for None. Calls of two groups must not be in flight together, whereas
-    those of one group, the user's too, run in their order.
+    the calls of one group, including the user's, run in order.
 
     Attributes:
         device: the accelerator of this process.
-        connected: (peer, whether it receives) of all former transfers. NCCL connects a pair at its first one.
+        connected: (peer, whether this rank receives) of all previous transfers. NCCL connects a pair at its first transfer.
         in_flight: the number of calls that were not awaited yet.
     """
 
     def __init__(self, group: Any, device: torch.device) -> None:
-        self.group, self.device = group, device
+        self.group = group
+        self.device = device
         self.connected: set[tuple[int, bool]] = set()
         self.in_flight = 0
 
     def exchange(self, transfers: Sequence[tuple[int, bool, Tensor]]) -> list[dist.Work]:
-        """Start a batch of (peer, whether it is received, buffer)."""
+        """Start a batch of point-to-point transfers, each given as (peer, whether the buffer is received, buffer)."""
         operations = [
             dist.P2POp(dist.irecv if received else dist.isend, buffer, group=self.group, group_peer=peer)
             for peer, received, buffer in transfers
@@ -55,12 +57,12 @@ class Nccl:
         return [dist.all_reduce(x, group=self.group, async_op=True)]
 
     def broadcast_(self, x: Tensor, source: int) -> list[Any]:
-        """Start to overwrite a contiguous tensor with that of a rank."""
+        """Start to overwrite a contiguous tensor with that of rank `source`."""
         self.in_flight += 1
         return [dist.broadcast(x, group=self.group, group_src=source, async_op=True)]
 
     def wait(self, works: list[dist.Work], timeout: float) -> None:
-        """Block the host until a call has ended; `RuntimeError` after `timeout` seconds."""
+        """Block the host until a call has completed, or raise `RuntimeError` after `timeout` seconds."""
         begun = time.monotonic()
         for work in works:
             while not work.is_completed():
@@ -72,7 +74,7 @@ class Nccl:
         self.in_flight -= 1
 
     def abort(self) -> None:
-        """End the calls in flight, which would block the device and the end of the process. The group is lost."""
+        """Abort the calls in flight, which would block the device and the process's exit. The group is unusable afterwards."""
         self.in_flight = 0
         group: Any = self.group or dist.group.WORLD
         if hasattr(group, "abort"):  # older versions of torch leave it to their watchdog
@@ -80,13 +82,13 @@ class Nccl:
 
 
 def backend_of(device: torch.device) -> str | None:
-    """The name of the backend that sends straight from such a device, "nccl" for CUDA; None if this torch has none."""
+    """Return the name of the backend that sends directly from `device`, such as "nccl" for CUDA, or None if torch has none."""
     name = dist.Backend.default_device_backend_map.get(device.type, "gloo")
     return name if name != "gloo" and dist.is_backend_available(name) else None
 
 
 def find_obstacle(devices: list[str]) -> str:
-    """Why processes with these devices (see `_usable_identity`) cannot use NCCL; empty if they can.
+    """Return why ranks with the given device identities cannot use NCCL, or "" if they can. See `_usable_identity`.
 
     >>> find_obstacle(["a 0", "a 1", "b 0"]), find_obstacle(["a 0", "a 1", "a 0"]), find_obstacle(["a 0", ""])
     ('', 'ranks 0 and 2 share a GPU', 'rank 1 has no GPU with NCCL')
@@ -101,16 +103,16 @@ def find_obstacle(devices: list[str]) -> str:
 
 
 def _usable_identity(device: torch.device) -> str:
-    """The identity of a device that NCCL can use, else an empty string."""
+    """Return the identity of a device if NCCL can use it, and otherwise an empty string."""
     return identity(device) if backend_of(device) else ""
 
 
 class NcclUnavailable(ValueError):
-    """NCCL was asked for, and these processes cannot use it."""
+    """NCCL was requested, but the processes cannot use it."""
 
 
 def agree_on_backend(wanted: str, device: torch.device, store: dist.Store, rank: int, size: int) -> str:
-    """Torch's name of the backend for "auto" or "nccl", the same at every rank. Other names are returned as they are.
+    """Resolve "auto" or "nccl" to torch's name of a backend, the same at every rank. Other names are returned unchanged.
 
     Raises:
         NcclUnavailable: "nccl" is wanted, but not every process has a GPU of its own.
@@ -132,6 +134,6 @@ def agree_on_backend(wanted: str, device: torch.device, store: dist.Store, rank:
 
 
 def _has_idle_gpus(devices: list[str]) -> bool:
-    """Whether the ranks on this host use fewer GPUs than this process sees."""
-    here = {each for each in devices if each.startswith(f"{socket.gethostname()} ")}
-    return len(here) < torch.accelerator.device_count()
+    """Return whether the ranks on this host use fewer GPUs than this process sees."""
+    used_devices = {each for each in devices if each.startswith(f"{socket.gethostname()} ")}
+    return len(used_devices) < torch.accelerator.device_count()

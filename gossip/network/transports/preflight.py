@@ -17,7 +17,10 @@ class Unreachable(RuntimeError):
 
 
 def gather_in_store(store: Any, name: str, rank: int, size: int, value: Any) -> list[Any]:
-    """The values of all ranks, of JSON's types. A rank makes the same number of requests however many there are."""
+    """Gather a JSON-serializable value from every rank through the store, and return the values in rank order.
+
+    The number of requests that a rank makes does not depend on the number of ranks.
+    """
     turn = (store.add(f"{name}/arrived", 1) - 1) // size  # torchrun keeps its store when it restarts the processes
     store.append(f"{name}/{turn}", json.dumps([rank, value]) + "\n")
     if store.add(f"{name}/{turn}/written", 1) == size:
@@ -25,31 +28,31 @@ def gather_in_store(store: Any, name: str, rank: int, size: int, value: Any) -> 
     store.wait([f"{name}/{turn}/complete"])
     values = dict(map(json.loads, store.get(f"{name}/{turn}").splitlines()))
     if missing := sorted(set(range(size)) - set(values)):
-        raise RuntimeError(f"{size} processes came, but none with the rank {missing[0]}")
+        raise RuntimeError(f"{size} processes joined, but none with the rank {missing[0]}")
     return [values[other] for other in range(size)]
 
 
 def check_addresses(store: Any, rank: int, size: int, store_host: str, timeout: float) -> None:
-    """Make sure that another host reaches each process at all its addresses. Every rank must call it.
+    """Check that each process can be reached from another host at all its addresses. Every rank must call this.
 
     Processes on the store's host first take the interface that leads to the other hosts.
 
     Raises:
         Unreachable: at every rank.
     """
-    own = addresses.host_identity()
-    hosts, firsts = zip(*gather_in_store(store, "hosts", rank, size, [own, addresses.address()]))
+    own_host = addresses.host_identity()
+    hosts, host_addresses = zip(*gather_in_store(store, "hosts", rank, size, [own_host, addresses.address()]))
     if len(set(hosts)) == 1:
         return
-    outside = [first for host, first in zip(hosts, firsts) if host != own and not addresses.is_loopback(first)]
+    outside = [ip for host, ip in zip(hosts, host_addresses) if host != own_host and not addresses.is_loopback(ip)]
     if outside:
         addresses.open_to_other_hosts(store_host, outside[0])
     with contextlib.ExitStack() as stack:  # the ports stay open until all ranks have tried them
-        places = []
+        endpoints = []
         for address in addresses.addresses():
             listener = stack.enter_context(addresses.listen_at(address, 4))
-            places.append([address, listener.getsockname()[1]])
-        published = gather_in_store(store, "ports", rank, size, [socket.gethostname(), places])
+            endpoints.append([address, listener.getsockname()[1]])
+        published = gather_in_store(store, "ports", rank, size, [socket.gethostname(), endpoints])
         # The others wait for the result, so the attempts must end well before their timeout.
         failure = _try_ports(rank, hosts, published, min(CONNECT_TIMEOUT, timeout / 2))
         failures = [text for text in gather_in_store(store, "failures", rank, size, failure) if text]
@@ -60,13 +63,16 @@ def check_addresses(store: Any, rank: int, size: int, store_host: str, timeout: 
 
 
 def _try_ports(rank: int, hosts: tuple[str, ...], published: list[Any], timeout: float) -> str:
-    """If the next rank is on another host, try it and those that follow it there. Returns the first failure, or ""."""
+    """Try to connect to the ports of the next rank, if it is on another host, and of the ranks that follow it on that host.
+
+    Return a description of the first failure, or an empty string.
+    """
     size = len(hosts)
     for other in ((rank + step) % size for step in range(1, size)):
         if hosts[other] != hosts[(rank + 1) % size] or hosts[other] == hosts[rank]:
             break
-        name, places = published[other]
-        for address, port in places:
+        name, endpoints = published[other]
+        for address, port in endpoints:
             try:
                 socket.create_connection((address, port), timeout).close()
             except OSError as error:
@@ -78,7 +84,7 @@ def _try_ports(rank: int, hosts: tuple[str, ...], published: list[Any], timeout:
 
 
 def _await_readers(store: Any, rank: int, size: int) -> None:
-    """Rank 0 raises last, as its process may host the store."""
+    """Let rank 0 wait until all ranks have read the failure, because its process may host the store."""
     deadline = time.monotonic() + LINGER
     with contextlib.suppress(RuntimeError):
         store.add("told", 1)

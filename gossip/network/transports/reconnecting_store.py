@@ -17,13 +17,15 @@ from gossip.network.transports.errors import PeerError
 
 T = TypeVar("T")
 RETRY_INTERVAL = 0.25  # seconds between two attempts to reach the server
-JOURNAL_KEYS = 1024  # at most, in each journal
-PINNED_KEYS = 64  # the first ones stay, as they name the process and its run; the others are its recent decisions
-VOLATILE = "fleeting"  # the end of a key that is never restored
+JOURNAL_KEYS = 1024  # the maximum number of keys in each journal
+PINNED_KEYS = (
+    64  # the first keys are never evicted, as they name the process and its run; later ones are recent decisions
+)
+VOLATILE = "fleeting"  # keys with this suffix are never restored
 
 
 def silence_limit(timeout: float) -> float:
-    """The seconds of silence after which an elastic run goes on without its store.
+    """Return the number of seconds without an answer after which an elastic run continues without its store.
 
     That is well before the timeout, because the other workers may be waiting for this one meanwhile.
     """
@@ -31,15 +33,15 @@ def silence_limit(timeout: float) -> float:
 
 
 class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built without stores
-    """Keeps a journal of what this process has written and read, and replays it when it finds a new server.
+    """A store client that keeps a journal of what this process has written and read, and replays it to a restarted server.
 
-    Values are restored where they are missing, and what was appended or added is so again. So lists may get duplicates. While
-    no server answers, a request waits for the timeout, and then raises a `PeerError`. One of a daemon thread fails at once, as
-    such threads poll.
+    Missing values are restored, and appends and additions are repeated, so lists may get duplicates. While no server answers, a
+    request waits for the timeout, and then raises a `PeerError`. A request from a daemon thread fails at once, as such threads
+    poll.
 
     Attributes:
-        client: of the present server. It remembers nothing, and fails for good when that server ends.
-        server: names the present server.
+        client: the client of the current server. It keeps no journal, and fails permanently when that server ends.
+        server: a unique id of the current server.
     """
 
     has_deadlines = True
@@ -51,7 +53,7 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
         self._name = f"The store at {host}:{port}"
         self._limit = timeout
         self._silence_limit = silence_limit(timeout)
-        # the journals, by key
+        # The journals, indexed by store key.
         self._values: dict[str, str | bytes] = {}
         self._appended: dict[str, list[bytes]] = {}
         self._added: dict[str, int] = {}
@@ -62,7 +64,7 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
         self.client, self.server = self._connect()
 
     def is_reachable(self) -> bool:
-        """Whether a server answers now. It waits only if the server has just gone silent."""
+        """Return whether a server answers now. This blocks only if the server has just stopped answering."""
         try:
             self._request_once(lambda client: client.check(["server"]))
         except RuntimeError:
@@ -70,6 +72,7 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
         return True
 
     def _connect(self) -> tuple[BoundedStore, bytes]:
+        """Connect to the server, and return a client and the server's id."""
         # The host of a stopped server accepts connections too, but only a running one closes them in reply. torch would try a
         # closed port for the whole timeout, and each attempt at a stopped server would cost a thread.
         with socket.create_connection(self._address, self._silence_limit) as probe:
@@ -83,7 +86,10 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
         return client, client.compare_set("server", "", uuid.uuid4().hex)
 
     def _reconnect(self) -> None:
-        """Runs in the background. Until it succeeds, all requests fail without using the client or changing the journal."""
+        """Try to reconnect, and replay the journal if the server is a new one. This runs in the background.
+
+        Until it succeeds, all requests fail without using the client or changing the journal.
+        """
         try:
             client, server = self._connect()
             if server != self.server:
@@ -92,12 +98,17 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
             self._last_attempt = time.monotonic()
             return
         with self._lock:
-            self.client, self.server, self._failure = client, server, ""
+            self.client = client
+            self.server = server
+            self._failure = ""
 
     def _replay_journal(self, client: BoundedStore) -> None:
         with self._lock:
-            values, appended, added = dict(self._values), dict(self._appended), dict(self._added)
-        for key, value in values.items():  # decisions first: nobody makes one anew before this process arrives
+            values = dict(self._values)
+            appended = dict(self._appended)
+            added = dict(self._added)
+        # Values come first, as they hold decisions. Nobody makes one anew before the appends and counts show this process.
+        for key, value in values.items():
             client.compare_set(key, "", value)
         for key, parts in appended.items():
             client.append(key, b"".join(parts))
@@ -127,7 +138,7 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
             except RuntimeError as error:
                 if time.monotonic() >= deadline:
                     raise PeerError(
-                        f"{self._name} could not be reached for {self._limit:g} s. Workers need it to join and after a loss. "
+                        f"{self._name} could not be reached for {self._limit:g} s. Workers need it to join and after a failure. "
                         "Check this host's network, or start `gossip-sgd store` at that address again."
                     ) from error
             time.sleep(RETRY_INTERVAL / 5)
@@ -188,7 +199,7 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
         return self._request(lambda client: client.check(keys))
 
     def wait(self, keys: list[str], timeout: datetime.timedelta | None = None) -> None:
-        """Poll for the keys: a blocking wait would lock the store against the other threads."""
+        """Wait until all keys are set. This polls, because a blocking wait would lock the store against the other threads."""
         deadline = time.monotonic() + self._limit
         while not self.check(keys):
             if time.monotonic() > deadline:
@@ -204,5 +215,5 @@ class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built
     deleteKey = delete_key  # the name by which torch's own stores call it
 
     def clone(self) -> "ReconnectingStore":
-        """This store, which threads can share."""
+        """Return this store itself, because threads can share it."""
         return self

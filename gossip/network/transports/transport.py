@@ -1,11 +1,11 @@
-"""Sends byte buffers to other processes and receives theirs, by `torch.distributed`.
+"""Sends byte buffers to other processes and receives theirs, using `torch.distributed`.
 
 Before every collective, except the sums of a round, each rank announces in a message of fixed size which collective
-follows, and with how many bytes. Without that, gloo would end a process whose collective differs from that of the others. The
+follows, and with how many bytes. Without that, gloo would abort a process whose collective differs from that of the others. The
 sizes are also checked before any memory is allocated.
 
-A rank connects only to those with which it exchanges, to its neighbours in the tree of the collectives, and to the ranks before
-and after it, with which it forms the ring of large sums and gathers.
+A rank connects only to the ranks that it exchanges with, to its neighbours in the tree of the collectives, and to the previous
+and the next rank, which form the ring for large sums and gathers.
 """
 
 from __future__ import annotations
@@ -41,21 +41,19 @@ from gossip.network.transports.sockets import Sockets
 from gossip.network.transports.tree import Tree, path
 from gossip.network.waits import Operation, WaitBoard, Waiting, logger, suggest_remedy, watch_waits
 
-TIMEOUT = 300.0  # seconds; so long that a slow worker is not taken for a dead one
-HEAD_BYTES = 1 << 16  # bytes; every receive buffer is at least as long
-MAX_VALUE_BYTES = 1 << 38  # bytes, the limit for the value of one rank
+TIMEOUT = 300.0  # seconds; long enough that a slow worker is not mistaken for a dead one
+HEAD_BYTES = 1 << 16  # the minimum size of a receive buffer
+MAX_VALUE_BYTES = 1 << 38  # the maximum size of one rank's value in a collective
 SUMMABLE_DTYPES = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
 SUMMABLE_DTYPES |= {torch.int32, torch.int64}  # gloo does not know the others, or their sums would overflow
-_SMALL_COLLECTIVE = (
-    1 << 16
-)  # bytes; collectives of no more go through gloo, which is faster than to agree on NCCL first
-_SMALL_GATHER = 1 << 11  # bytes of each rank; so few are gathered sooner by the tree than around the ring
+_SMALL_COLLECTIVE = 1 << 16  # bytes; up to this size, using gloo is faster than first agreeing on NCCL
+_SMALL_GATHER = 1 << 11  # bytes per rank; up to this size, gathering along the tree is faster than around the ring
 _HANDSHAKE_TAG = (1 << 30) + 1  # a tag that no message has
 _ANNOUNCEMENT = struct.Struct("=q120s")  # the number of bytes that follow, and the name of the collective
 _CLOSED_PATTERN = re.compile(r"connection (was )?(closed|reset|refused)|broken pipe|pair closure", re.IGNORECASE)
 
 _TRANSPORT_NUMBERS = itertools.count()
-_IN_EXCHANGE, _IN_COLLECTIVE = range(2)  # the places in `Transport._waiting`
+_IN_EXCHANGE, _IN_COLLECTIVE = range(2)  # indices into `Transport._waiting`
 _POST = Operation("post an exchange")
 OPEN_TRANSPORTS: weakref.WeakSet[Transport] = weakref.WeakSet()
 
@@ -65,7 +63,7 @@ class OutOfStep(RuntimeError):
 
 
 class Batch(NamedTuple):
-    """The buffers of an exchange. `Transport.prepare` makes it once, and `start` uses it in every round."""
+    """The buffers of an exchange. `Transport.prepare` builds a batch once, and `Transport.start` reuses it in every round."""
 
     operations: list[Operation]
     buffers: list[list[Tensor]]
@@ -79,11 +77,11 @@ class Transport:
     """Point-to-point messages between the processes of a group, and the few collectives that metrics need.
 
     Exchanges and collectives have separate process groups, so an average can be taken while an exchange is in flight.
-    Every wait ends at the timeout. One that takes a tenth of it is reported by a warning of the logger `gossip`.
+    Every wait ends at the timeout. After a tenth of the timeout, the logger `gossip` warns about the wait.
     In a run with idle workers, both times count from the last local step of any rank.
 
-    Everything in main memory travels by gloo, also if the given group is one of NCCL: headers, announcements and small sums. So
-    lost, late and mismatched ranks are reported alike on every backend. NCCL carries the buffers that are on the accelerator.
+    Everything in CPU memory is sent by gloo, even if the given group uses NCCL: headers, announcements and small sums. So lost,
+    late and mismatched ranks are reported in the same way on every backend. NCCL carries the buffers on the accelerator.
 
     Args:
         group: the processes that take part; the default group if None. It must be initialised.
@@ -98,12 +96,12 @@ class Transport:
         waited_for: peer → seconds of `waited` that its messages took. Peers are awaited in the order of their ranks. If two are
             late, the second one counts only for the time after the first one's message.
         exchanging: seconds during which an exchange was in flight.
-        staged: whether messages must be in main memory, as all of them go through gloo.
-        stretches: whether a message in main memory may be shorter than the buffer in which it is received.
+        staged: whether messages must be in CPU memory, because all of them go through gloo.
+        stretches: whether a message in CPU memory may be shorter than the buffer in which it is received.
         spans: (name, start, end, round, `waited_for` at the end) of every exchange and wait, while a timeline is recorded.
         agreements: the number of calls of `agree`.
         ends_with_barrier: whether `disconnect` waits for all ranks; False after a live run has lost a worker.
-        order: the number of this transport among those that the process has made.
+        order: the index of this transport among those that the process has created.
     """
 
     def __init__(
@@ -116,18 +114,22 @@ class Transport:
             )
         check_timeout(timeout)
         self.group = group
-        self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
         if self.rank < 0:
             raise ValueError(
                 f"rank {dist.get_rank()} is not in the process group that was given. Only members of a group exchange in it. "
                 "Call wrap or Transport at its members only, or give each rank its own group, as DeviceMesh.get_group does."
             )
         self.timeout = timeout
-        self.messages = self.bytes = self.rounds = 0
-        self.waited = self.exchanging = 0.0
+        self.messages = 0
+        self.bytes = 0
+        self.rounds = 0
+        self.waited = 0.0
+        self.exchanging = 0.0
         self.waited_for: dict[int, float] = {}
         self._waited_before: dict[int, float] = {}  # `waited_for` at the start of the timeline
-        self._blocked_since = math.inf  # the time since which the caller waits for a background thread
+        self._blocked_since = math.inf  # when the caller began to wait for a background thread
         self.spans: list[tuple[str, float, float, int, dict[int, float]]] | None = None
         self.ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
         device = _collective_device(group)
@@ -149,13 +151,15 @@ class Transport:
         self.staged = self._nccl is None
         self.stretches = True
         self._staging_reasons: set[str] = set()
-        # the exchanges in flight, oldest first: (round, batch, gloo's handles, NCCL's handles)
+        # The exchanges in flight, oldest first, as (round, batch, gloo's handles, NCCL's handles).
         self._pending: deque[tuple[int, Batch, list[dist.Work], list[dist.Work]]] = deque()
-        self._in_flight_since = self._timeline_start = 0.0
+        self._in_flight_since = 0.0
+        self._timeline_start = 0.0
         self._round = -1
         self._waiting: list[Waiting | None] = [None, None]  # shared with the watchdog
         self._start_watchdog()
-        self.unfinished: dict[int, Callable[[], None]] = {}  # owner's id → completes its exchange in flight
+        # Maps the id of an object with an exchange in flight to a function that completes that exchange.
+        self.unfinished: dict[int, Callable[[], None]] = {}
         OPEN_TRANSPORTS.add(self)  # before the first collective, so that it is closed even if that fails
         if self._connections.listener_address:
             self._share_listener_addresses()
@@ -164,19 +168,19 @@ class Transport:
         elif reason := find_obstacle(self.gather(identity(device), "compare the devices")):
             self.stage(reason)
         else:
-            with self._collective("connect by NCCL"):  # the first call of its group needs all ranks
+            with self._collective("connect by NCCL"):  # all ranks must take part in an NCCL group's first call
                 self._nccl.wait(self._nccl.sum_(torch.zeros(1, device=device)), timeout)
 
     def _start_watchdog(self) -> None:
         """Start the thread that reports long waits. It ends when this transport is freed."""
         closed = threading.Event()
         weakref.finalize(self, closed.set)
-        # No process group is among them, as a thread that frees one at exit crashes.
+        # The thread must not hold a process group, because a thread that frees one at exit crashes.
         arguments = self._waiting, self._board, self._progress, closed
         threading.Thread(target=watch_waits, args=arguments, name="gossip watchdog", daemon=True).start()
 
     def follow_progress(self, stepped: bool = False) -> None:
-        """Let every wait last for as long as any rank takes steps. All ranks must call it before the same exchange.
+        """Count timeouts from the last local step of any rank. All ranks must call this before the same exchange.
 
         Call it again with `stepped` after each local step of this rank.
         """
@@ -187,15 +191,15 @@ class Transport:
             self._progress.unreported = True
 
     def _share_listener_addresses(self) -> None:
-        """Tell all ranks where the others listen, so that later first contacts need no store. Collective."""
+        """Gather the listener addresses of all ranks, so that later connections need no store. All ranks must call this."""
         with self._collective("connect"):
-            own = torch.frombuffer(bytearray(self._connections.listener_address), dtype=torch.uint8)
-            addresses = self._tree.all_gather(own)
+            local_address = torch.frombuffer(bytearray(self._connections.listener_address), dtype=torch.uint8)
+            addresses = self._tree.all_gather(local_address)
         self._connections.set_listener_addresses([address.tobytes() for address in addresses.numpy()])
 
     @property
     def backend(self) -> str:
-        """What carries the messages of models on an accelerator: "nccl", or "gloo" through main memory."""
+        """The backend for models on an accelerator: "nccl", or "gloo" if messages are staged through CPU memory."""
         return "gloo" if self.staged else "nccl"
 
     @property
@@ -215,7 +219,7 @@ class Transport:
             logger.warning("Messages go through gloo instead of NCCL: %s.", reason)
 
     def note_blocking(self, what: str) -> None:
-        """Log once that overlap cannot hide these messages, because all ranks must call NCCL in one order, without a thread."""
+        """Warn once that overlap cannot hide the messages `what`. All ranks must call NCCL in one order, so no thread is used."""
         if self.rank == 0 and what not in self._staging_reasons:
             self._staging_reasons.add(what)
             logger.warning(
@@ -236,12 +240,14 @@ class Transport:
     def prepare(
         self, outgoing: dict[int, list[Tensor]], incoming: dict[int, list[Tensor]], headers: bool = True
     ) -> Batch:
-        """Compile an exchange of contiguous byte buffers, given by peer. Receives come first, and peers in rank order.
+        """Return the `Batch` for an exchange of contiguous byte buffers, which are given as lists keyed by peer.
 
-        `headers`: each peer's first buffer begins with the header of a message.
+        Receives come first, and peers are in rank order. With `headers`, each peer's first buffer begins with a message header.
         """
         operations: list[Operation] = []
-        buffers, tags, direct = [], [], []
+        buffers = []
+        tags = []
+        direct = []
         receives = 0
         for received, side in ((True, incoming), (False, outgoing)):
             text = "receive {:,} bytes from rank {}" if received else "send {:,} bytes to rank {}"
@@ -267,11 +273,11 @@ class Transport:
         return Batch(operations, buffers, tags, receives, sent, direct)
 
     def _check_device(self, device: torch.device) -> None:
-        own = CPU if self._nccl is None else self._nccl.device
-        if device != own:
+        expected = CPU if self._nccl is None else self._nccl.device
+        if device != expected:
             raise ValueError(
-                f"Rank {self.rank} has a message on {device}, but sends from {own}. A process uses the device that was current "
-                "when it connected. Move the rows there, or set the device before gossip.connect()."
+                f"Rank {self.rank} has a message on {device}, but sends from {expected}. A process uses the device that was "
+                "current when it connected. Move the rows there, or set the device before gossip.connect()."
             )
 
     def start(self, batch: Batch, round: int) -> None:
@@ -290,7 +296,7 @@ class Transport:
         self.bytes += batch.sent
 
     def _post_gloo(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
-        """Hand the buffers in main memory to gloo, one by one, so that an error names the buffer."""
+        """Post the batch's CPU buffers to gloo, and return the handles. They are posted singly, so an error names the buffer."""
         works: list[dist.Work] = []
         channel = self._connections.channels[EXCHANGES]
         group = channel.group
@@ -305,33 +311,33 @@ class Transport:
         return works
 
     def _connect_peer(self, operation: Operation, round: int, begun: float) -> None:
-        """Make the first contact with the peer of an operation."""
-        before = self._waiting[_IN_EXCHANGE]
+        """Connect to the peer of an operation for the first time, and show this wait to the watchdog."""
+        previous_wait = self._waiting[_IN_EXCHANGE]
         self._waiting[_IN_EXCHANGE] = Waiting(begun, round, operation)
         try:
             self._connections.connect(EXCHANGES, cast("int", operation.peer))
         except (RuntimeError, ValueError) as error:
             raise self._make_peer_error(operation, round, begun, error) from error
-        self._waiting[_IN_EXCHANGE] = before
+        self._waiting[_IN_EXCHANGE] = previous_wait
 
     def _post_nccl(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
-        """Hand the buffers on the accelerator to NCCL.
+        """Post the batch's accelerator buffers to NCCL, and return the handles.
 
-        It blocks without a limit while it connects to a new peer, so such a peer must first answer through gloo. With idle
-        workers every peer must, because it may be many rounds behind, and NCCL's own timeout cannot be prolonged.
+        NCCL blocks without a limit while it connects to a new peer, so such a peer must first answer through gloo. With idle
+        workers every peer must do so, because it may be many rounds behind, and NCCL's own timeout cannot be extended.
         """
         nccl = cast("Nccl", self._nccl)
         needed = dict.fromkeys((peer, received) for peer, received, _ in batch.direct)
-        new = [link for link in needed if link not in nccl.connected or self._progress.followed]
-        if new:
-            operations = [Operation(f"connect to rank {peer} by NCCL", peer) for peer, _ in new]
-            buffers = [[torch.zeros(1, device=CPU)] for _ in new]
-            receives = sum(received for _, received in new)
-            handshake = Batch(operations, buffers, [_HANDSHAKE_TAG] * len(new), receives, sent=0)
+        new_links = [link for link in needed if link not in nccl.connected or self._progress.followed]
+        if new_links:
+            operations = [Operation(f"connect to rank {peer} by NCCL", peer) for peer, _ in new_links]
+            buffers = [[torch.zeros(1, device=CPU)] for _ in new_links]
+            receives = sum(received for _, received in new_links)
+            handshake = Batch(operations, buffers, [_HANDSHAKE_TAG] * len(new_links), receives, sent=0)
             works = self._post_gloo(handshake, round, begun)
             now = self._await_gloo(works, operations, round, begun)
             self._record_wait("wait", begun, now, round)
-            nccl.connected.update(new)
+            nccl.connected.update(new_links)
         self.messages += sum(not received for _, received, _ in batch.direct)
         try:
             return nccl.exchange(batch.direct)
@@ -342,7 +348,7 @@ class Transport:
         """Wait until all buffers of the oldest exchange in flight have arrived or left.
 
         Args:
-            background: whether a background thread waits, so that the seconds do not count as waited.
+            background: whether the caller is a background thread, whose waiting time does not count towards `waited`.
             on_header: called with each peer when its first buffer has arrived, so that its header is checked before the rest.
         """
         round, batch, works, transfers = self._pending.popleft()
@@ -372,7 +378,7 @@ class Transport:
         background: bool = False,
         on_header: Callable[[int], Any] | None = None,
     ) -> float:
-        """Wait for gloo's operations in their order; returns the time at the end."""
+        """Wait for gloo's operations in order, and return the `time.perf_counter()` at which the last one ended."""
         now = begun
         peers = [(cast("int", operation.peer),) for operation in operations]
         completed = self._connections.channels[EXCHANGES].wait_each(works, peers, self.timeout)
@@ -385,7 +391,7 @@ class Transport:
                 raise self._make_peer_error(operation, round, begun, error) from error
             now = time.perf_counter()
             if (peer := operation.peer) is not None:
-                if background:  # only the time counts in which the caller was blocked in `wait`
+                if background:  # count only the time during which the main thread was blocked in `wait`
                     since = max(since, self._blocked_since)
                 self.waited_for[peer] = self.waited_for.get(peer, 0.0) + max(0.0, now - since)
                 if operation.header and on_header is not None:
@@ -394,7 +400,7 @@ class Transport:
         return now
 
     def _await_nccl(self, transfers: list[dist.Work], batch: Batch, round: int, begun: float) -> float:
-        """Wait for NCCL's part of an exchange, which ends for all peers at once; returns the time at the end."""
+        """Wait for NCCL's part of an exchange, which ends for all peers at once. Return the time at which it ended."""
         peers = sorted({peer for peer, _, _ in batch.direct})
         operation = Operation(f"exchange with ranks {peers} by NCCL", peers[0] if len(peers) == 1 else None)
         self._waiting[_IN_EXCHANGE] = Waiting(begun, round, operation)
@@ -410,40 +416,49 @@ class Transport:
             self._nccl.abort()
 
     def wait(self, future: Future, round: int) -> None:
-        """Wait for an exchange that a background thread finishes."""
-        begun = self._blocked_since = time.perf_counter()
+        """Wait for an exchange that runs in a background thread, and add the time to `waited`."""
+        begun = time.perf_counter()
+        self._blocked_since = begun
         future.result()
         self._blocked_since = math.inf
         self._record_wait("wait", begun, time.perf_counter(), round)
 
     def record(self) -> None:
-        """Start a timeline, at the same moment on every rank."""
+        """Start to record a timeline, at the same moment on every rank."""
         self.barrier()
-        self._timeline_start, self._waited_before = time.perf_counter(), self.waited_for.copy()
+        self._timeline_start = time.perf_counter()
+        self._waited_before = self.waited_for.copy()
         self.spans = []
 
     def timeline(self) -> list[dict[str, Any]]:
         """End the timeline and return all ranks' events in Chrome's trace format. Time between two waits counts as computing."""
-        spans, zero = self.spans or [], self._timeline_start
+        spans = self.spans or []
+        origin = self._timeline_start
         self.spans = None
         events: list[dict[str, Any]] = [
             {"name": "process_name", "ph": "M", "pid": self.rank, "args": {"name": f"rank {self.rank}"}}
         ]
 
         def add_event(name: str, begin: float, end: float, track: int, **details: float) -> None:
-            times = {"ts": (begin - zero) * 1e6, "dur": (end - begin) * 1e6}
+            times = {"ts": (begin - origin) * 1e6, "dur": (end - begin) * 1e6}
             events.append({"name": name, "ph": "X", "pid": self.rank, "tid": track, "args": details, **times})
 
-        free, before = zero, self._waited_before
+        last_wait_end = origin
+        waited_before = self._waited_before
         for name, begin, end, round, waited in spans:
             if name == "exchange":
-                add_event(name, max(begin, zero), end, 0, round=round)
+                add_event(name, max(begin, origin), end, 0, round=round)
             else:
-                add_event("compute", free, max(begin, free), 1, round=round)
-                each = {f"seconds for {peer}": total - before.get(peer, 0.0) for peer, total in waited.items()}
-                add_event(name, max(begin, free), end, 1, round=round, **{what: s for what, s in each.items() if s})
-                free, before = end, waited
-        return [event for of_rank in self.gather(events) for event in of_rank]
+                wait_begin = max(begin, last_wait_end)
+                add_event("compute", last_wait_end, wait_begin, 1, round=round)
+                by_peer = {
+                    f"seconds for {peer}": total - waited_before.get(peer, 0.0) for peer, total in waited.items()
+                }
+                nonzero = {label: seconds for label, seconds in by_peer.items() if seconds}
+                add_event(name, wait_begin, end, 1, round=round, **nonzero)
+                last_wait_end = end
+                waited_before = waited
+        return [event for rank_events in self.gather(events) for event in rank_events]
 
     def _record_wait(self, name: str, begun: float, now: float, round: int) -> None:
         self.waited += now - begun
@@ -459,21 +474,21 @@ class Transport:
     # -- collectives: all ranks make the same calls in the same order; `what` names a call in errors -----------------
 
     def sum_(self, x: Tensor, what: str = "sum", *, checked: bool = True) -> Tensor:
-        """Sum a tensor of any device over all processes, in place.
+        """Sum a tensor over all processes, in place, and return it. The tensor may be on any device.
 
         Args:
-            checked: first compare shapes and dtypes, by one more exchange of small messages.
+            checked: whether to compare shapes and dtypes first, which takes one more exchange of small messages.
         """
         if not isinstance(x, Tensor) or x.dtype not in SUMMABLE_DTYPES:
             raise TypeError(
-                f"sum_ got {x!r}. It sums a tensor in place, and small types would overflow. Pass torch.tensor(value), "
-                "or convert it by .long() or .float()."
+                f"sum_ got {x!r}, but needs a tensor of a floating-point, complex, int32 or int64 dtype, which it sums in "
+                "place. Smaller types would overflow. Pass torch.tensor(value), or convert it with .long() or .float()."
             )
         dense = x.contiguous()  # gloo would also sum the gaps of other layouts
         with self._collective(f"{what} {tuple(x.shape)} {x.dtype}".replace("torch.", "")) as operation:
             if checked:
                 self._announce(operation, x.nbytes)
-            # gloo must never match an unchecked sum with an announcement
+            # An unchecked sum uses the other channel, so that gloo never matches it with an announcement.
             wait = self._start_sum(dense, COLLECTIVES if checked else EXCHANGES)
             wait()
         return x if dense is x else x.copy_(dense)
@@ -481,7 +496,7 @@ class Transport:
     def sum_later(self, x: Tensor, what: str, round: int) -> Callable[[], Tensor]:
         """Start to sum a contiguous tensor over all processes, in place, as the exchange of a round.
 
-        The returned function waits for the sum and returns it. Do not use the tensor before.
+        The returned function waits for the sum and returns it. Do not use the tensor until then.
         """
         self._round = round
         text = f"{what} {tuple(x.shape)} {x.dtype}".replace("torch.", "")
@@ -496,7 +511,7 @@ class Transport:
         return wait
 
     def _start_sum(self, x: Tensor, channel: int) -> Callable[[], Any]:
-        """Start to sum a contiguous tensor by NCCL or in this channel of gloo; returns the function that waits for it."""
+        """Start to sum a contiguous tensor, by NCCL if possible and otherwise in gloo's `channel`. Return a wait function."""
         if (nccl := self._agree_on_nccl(x, channel)) is not None:
             return partial(nccl.wait, nccl.sum_(x), self.timeout)
         host = x if x.is_cpu else download(x.detach())
@@ -515,17 +530,21 @@ class Transport:
         return self._start_ring_collective(channel, "allreduce", [torch.view_as_real(x) if x.is_complex() else x])
 
     def _start_ring_collective(self, channel: int, collective: str, *buffers: Any) -> Callable[[], None]:
-        """Start gloo's all-reduce or all-gather, which pass their data around the ring of ranks; returns what waits for it."""
+        """Start gloo's all-reduce or all-gather, which passes data around the ring of ranks. Return a wait function."""
         peers = {(self.rank + step) % self.size for step in (-1, 1)} - {self.rank}
         for peer in peers:
             self._connections.connect(channel, peer)
-        own = self._connections.channels[channel]
-        work = own.start_collective(collective, *buffers)
-        # Each message of it has the timeout, and the whole has none.
-        return partial(own.wait, [work], [peers], 0)
+        gloo_channel = self._connections.channels[channel]
+        work = gloo_channel.start_collective(collective, *buffers)
+        # gloo applies the timeout to each message, so the collective as a whole gets none.
+        return partial(gloo_channel.wait, [work], [peers], 0)
 
     def _agree_on_nccl(self, x: Tensor, channel: int) -> Nccl | None:
-        """NCCL, if all ranks are alive, have this tensor on their accelerator, and have nothing in flight there."""
+        """Return the NCCL backend if all ranks agree to use it for a collective on x, and otherwise None.
+
+        They agree if x is large and on every rank's accelerator, and no NCCL call is in flight. Agreeing also shows that all
+        ranks are alive.
+        """
         if self.staged or x.nbytes <= _SMALL_COLLECTIVE:
             return None
         busy = any(other._nccl is not None and other._nccl.in_flight for other in OPEN_TRANSPORTS)
@@ -535,16 +554,14 @@ class Transport:
         return None if objections else self._nccl
 
     def broadcast_(self, x: Tensor, source: int = 0, what: str = "broadcast") -> Tensor:
-        """Overwrite a tensor with that of rank `source`."""
+        """Overwrite x in place with the tensor of rank `source`, and return it."""
         if not 0 <= source < self.size:
-            raise ValueError(
-                f"broadcast_ got source={source} of {self.size} ranks. Give one from 0 to {self.size - 1}."
-            )
+            raise ValueError(f"source must be a rank from 0 to {self.size - 1}, got {source}.")
         dense = x.contiguous()
         text = f"{what} from rank {source}, {tuple(x.shape)} {x.dtype}".replace("torch.", "")
-        with self._collective(text) as operation:  # as bytes, whatever the dtype
+        with self._collective(text) as operation:
             self._announce(operation, x.nbytes)
-            data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+            data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)  # as bytes, so that any dtype works
             if (nccl := self._agree_on_nccl(data, COLLECTIVES)) is not None:
                 nccl.wait(nccl.broadcast_(data, source), self.timeout)
             else:
@@ -555,35 +572,35 @@ class Transport:
         return x if dense is x else x.copy_(dense)
 
     def gather(self, item: Any, what: str = "gather") -> list[Any]:
-        """The values of all ranks, in rank order: tensors and plain Python types. Received tensors are in main memory.
+        """Return the `item` of every rank, in rank order. Items hold tensors and plain Python types; tensors arrive on the CPU.
 
         Raises:
-            TypeError: at every rank, if one value contains another type.
+            TypeError: at every rank, if any rank's item contains another type.
         """
         with self._collective(what) as operation:
-            own, longest = self._encode_padded(operation, [item])
+            encoded, longest = self._encode_padded(operation, [item])
             if longest <= _SMALL_GATHER:
-                parts = list(self._tree.all_gather(own[0]))
+                parts = list(self._tree.all_gather(encoded[0]))
             else:
-                parts = [torch.empty_like(own[0]) for _ in range(self.size)]
-                wait = self._start_ring_collective(COLLECTIVES, "allgather", [parts], own)
+                parts = [torch.empty_like(encoded[0]) for _ in range(self.size)]
+                wait = self._start_ring_collective(COLLECTIVES, "allgather", [parts], encoded)
                 wait()
         return [_decode_tensor(part) for part in parts]
 
     def collect(self, item: Any, what: str = "collect") -> list[Any]:
-        """Like `gather`, but only for rank 0; other ranks get an empty list."""
+        """Return the `item` of every rank at rank 0, as `gather` does. The other ranks get an empty list."""
         with self._collective(what) as operation:
-            own, _ = self._encode_padded(operation, [item])
-            parts = self._tree.collect(own[0])
+            encoded, _ = self._encode_padded(operation, [item])
+            parts = self._tree.collect(encoded[0])
         return [_decode_tensor(part) for part in parts]
 
     def deal(self, items: list[Any], what: str = "deal") -> Any:
-        """Send each rank its own value of the list `items` at rank 0."""
+        """Scatter rank 0's list `items`, which has one value per rank, and return this rank's value."""
         if self.rank == 0 and len(items) != self.size:
-            refused = f"{what} {len(items)} values to {self.size} ranks"
-            with self._collective(refused) as operation, contextlib.suppress(OutOfStep):
-                self._announce(operation, 0)  # which the others refuse, too, so that they do not wait
-            raise ValueError(f"Rank 0 was about to {refused}. Each gets one. Give a list with as many values as ranks.")
+            invalid_call = f"{what} {len(items)} values to {self.size} ranks"
+            with self._collective(invalid_call) as operation, contextlib.suppress(OutOfStep):
+                self._announce(operation, 0)  # this mismatch makes the other ranks raise too, instead of waiting
+            raise ValueError(f"Rank 0 cannot {invalid_call}. Pass a list with one value for each rank.")
         with self._collective(what) as operation:
             parts, longest = self._encode_padded(operation, items if self.rank == 0 else [])
             item = self._tree.deal(parts, longest)
@@ -595,50 +612,50 @@ class Transport:
             staged = x.to(CPU)
             peer = target if self.rank == source else source
             self._connections.connect(COLLECTIVES, peer)
-            own = self._connections.channels[COLLECTIVES]
-            post = own.group.send if self.rank == source else own.group.recv
+            channel = self._connections.channels[COLLECTIVES]
+            post = channel.group.send if self.rank == source else channel.group.recv
             work = post([staged], peer, _tag_for_size(x.nbytes))
-            own.wait([work], [(peer,)], self.timeout)
+            channel.wait([work], [(peer,)], self.timeout)
         if staged is not x and self.rank != source:
             x.copy_(staged)
         return x
 
     def relay_(self, x: Tensor, source: int, target: int, what: str = "relay") -> Tensor:
-        """Like `pass_` for main memory, but over existing connections. All ranks of `route` call it, and get the tensor."""
+        """Send a CPU tensor from `source` to `target` over the tree's connections. All ranks of `route` call this and get it."""
         with self._collective(what):
             return self._tree.relay(x, source, target)
 
     @staticmethod
     def route(source: int, target: int) -> list[int]:
-        """The ranks by which `relay_` sends, with both ends."""
+        """Return the ranks through which `relay_` sends, including `source` and `target`."""
         return path(source, target)
 
     @property
     def closed(self) -> bool:
-        """Whether the connections were closed, by `disconnect` or after a loss."""
+        """Whether the connections were closed, by `disconnect` or after a worker failure."""
         return self._connections.closed
 
     def lost(self) -> bool:
-        """Whether this rank or one to which it is connected has ended or aborted. Any thread may ask; it needs no store."""
+        """Return whether this rank or a connected peer has exited or aborted. Any thread may call this; it needs no store."""
         return self.closed or any(channel.broken for channel in self._connections.channels)
 
     def store(self, name: str, timeout: float | None = None) -> Any:
-        """The key-value store of the process group, with a separate set of keys for each name.
+        """Return a view of the process group's key-value store, with a separate set of keys for each `name`.
 
-        A request raises a `PeerError` once the store has been silent for `timeout` seconds, by default those of the transport.
+        A request raises `PeerError` if the store does not answer for `timeout` seconds, by default the transport's timeout.
         """
         if timeout is None and has_deadlines(store := _default_store()):
-            return dist.PrefixStore(name, store)  # after a regrouping; its waits also end when a member dies
+            return dist.PrefixStore(name, store)  # the case after a regrouping, where waits also end when a member dies
         key = name, timeout or self.timeout
-        if key not in self._store_views:  # kept, because a `PrefixStore` of a view does not keep it
+        if key not in self._store_views:  # cached, because a `PrefixStore` does not keep the view below it alive
             self._store_views[key] = self._store.view(*key)
         return self._store_views[key]
 
     def claimed(self, name: str) -> str | None:
-        """Reserve a name for this group on this host. Returns None, or the ranks of the group that reserved it before."""
-        own = str(self.ranks)
-        holder = self.store(f"claims/{socket.gethostname()}").compare_set(name, "", own).decode()
-        return None if holder == own else holder
+        """Reserve a name for this group on this host. Return None on success, or else the ranks of the group that holds it."""
+        our_ranks = str(self.ranks)
+        holder = self.store(f"claims/{socket.gethostname()}").compare_set(name, "", our_ranks).decode()
+        return None if holder == our_ranks else holder
 
     def barrier(self, what: str = "barrier") -> None:
         """Wait for all ranks."""
@@ -646,11 +663,12 @@ class Transport:
             self._announce(operation, 0)
 
     def agree(self, facts: dict[str, Any]) -> None:
-        """Refuse to start unless all ranks pass the same facts. The error names both ranks and the first difference."""
+        """Raise `ValueError` unless all ranks pass equal `facts`. The error names two ranks and their first difference."""
         all_facts = self.gather(facts, "compare what the ranks have built")
         for rank, other in enumerate(all_facts):
             for name in all_facts[0] | other:
-                first, second = (f.get(name, "nothing") for f in (all_facts[0], other))
+                first = all_facts[0].get(name, "nothing")
+                second = other.get(name, "nothing")
                 if first != second:
                     raise ValueError(
                         f"ranks 0 and {rank} differ in {name}: {first} at rank 0, {second} at rank {rank}. Every rank "
@@ -661,7 +679,7 @@ class Transport:
     # -- announcements -----------------------------------------------------------------------------------------------
 
     def _announce(self, operation: Operation, nbytes: int, same_size: bool = True) -> int:
-        """Tell all ranks that a collective of `nbytes` follows; returns the largest number of bytes of any rank.
+        """Tell all ranks that a collective of `nbytes` bytes follows, and return the largest size that any rank announced.
 
         Args:
             nbytes: -1 if this rank could not encode its value.
@@ -671,8 +689,8 @@ class Transport:
             OutOfStep: another rank is in a different collective, or its number of bytes is impossible.
         """
         text = str(operation).encode()[:120].ljust(120, b"\0")
-        own = torch.frombuffer(bytearray(_ANNOUNCEMENT.pack(nbytes, text)), dtype=torch.uint8)
-        announcements = self._tree.all_gather(own).numpy().tobytes()
+        announcement = torch.frombuffer(bytearray(_ANNOUNCEMENT.pack(nbytes, text)), dtype=torch.uint8)
+        announcements = self._tree.all_gather(announcement).numpy().tobytes()
         longest = 0
         for rank, (announced, purpose) in enumerate(_ANNOUNCEMENT.iter_unpack(announcements)):
             if purpose != text or (same_size and announced != nbytes):
@@ -685,18 +703,18 @@ class Transport:
             if not -1 <= announced <= MAX_VALUE_BYTES:
                 raise OutOfStep(
                     f"Rank {rank} says that {announced:,} bytes follow to {operation}. At most {MAX_VALUE_BYTES:,} are allowed. "
-                    "Give less at once, or see who else reaches the ports of this run."
+                    "Send less data at once, or check who else can reach the ports of this run."
                 )
             if announced < 0:
                 raise TypeError(
-                    f"Rank {rank} could not {operation}, as what it gave holds more than tensors and plain Python types. Nothing "
-                    "else is sent to other processes. Give its state_dict(), .item() or .tolist()."
+                    f"Rank {rank} could not {operation}, because its value holds more than tensors and plain Python types, which "
+                    "are all that can be sent to other processes. Convert it with state_dict(), .item() or .tolist()."
                 )
             longest = max(longest, announced)
         return longest
 
     def _encode_padded(self, operation: Operation, items: list[Any]) -> tuple[list[Tensor], int]:
-        """The items as bytes, padded to the longest item of all ranks, and this length."""
+        """Encode the items as byte tensors, padded to the longest item of any rank. Return the tensors and that length."""
         try:
             data = [encode(item) for item in items]
         except TypeError:
@@ -711,9 +729,10 @@ class Transport:
 
     @contextlib.contextmanager
     def _collective(self, what: str) -> Iterator[Operation]:
-        """Show a collective to the watchdog, and turn gloo's errors in it into a `PeerError`."""
+        """Run a collective in this context: the watchdog sees the wait, and gloo's errors become a `PeerError`."""
         self._check_open()
-        begun, operation = time.perf_counter(), Operation(what)
+        begun = time.perf_counter()
+        operation = Operation(what)
         self._waiting[_IN_COLLECTIVE] = Waiting(begun, self._round, operation)
         try:
             with host_as_default():
@@ -722,9 +741,8 @@ class Transport:
             raise
         except (RuntimeError, ValueError) as error:
             explained = self._make_peer_error(operation, self._round, begun, error)
-            self._connections.channels[
-                COLLECTIVES
-            ].abort_connections()  # the ranks beyond this one in the tree wait for it
+            # Other ranks in the tree wait for this one, and the abort ends their waits.
+            self._connections.channels[COLLECTIVES].abort_connections()
             raise explained from error
         finally:
             self._waiting[_IN_COLLECTIVE] = None
@@ -732,12 +750,15 @@ class Transport:
     def _check_open(self) -> None:
         if self._connections.closed:
             raise RuntimeError(
-                'This transport is closed, by disconnect() or because a worker was lost. After a loss, on_loss="continue" '
-                "goes on with one optimizer, and with optimizer.transport for your own sums. Use these."
+                'This transport is closed, by disconnect() or because a worker was lost. With on_loss="continue", training '
+                "continues after a failure with a single optimizer. Use optimizer.transport for your own sums then."
             )
 
     def _make_peer_error(self, operation: Operation, round: int, begun: float, error: Exception) -> PeerError:
-        """The error for a failed wait. After the whole timeout, the peer is slow; after less, its process has ended."""
+        """Give up on a failed wait, and return the `PeerError` that explains it.
+
+        If the wait lasted the whole timeout, the peer is slow. If it failed earlier, the peer's process has ended.
+        """
         timed_out = self._progress.is_quiet_for(0.9 * self.timeout, begun)
         when = f"in round {round}" if round >= 0 else "before the first round"
         self._abort_nccl()
@@ -745,31 +766,33 @@ class Transport:
         self._waiting[_IN_EXCHANGE] = None
         if timed_out:
             whom, why = self._board.explain_wait(operation)
+            details = f" ({why})" if why else ""
             return PeerError(
                 f"rank {self.rank} could not {operation} {when}: no answer from {whom} within {self.timeout:g} s"
-                f"{f' ({why})' if why else ''}. {suggest_remedy(why)} {error}"
+                f"{details}. {suggest_remedy(why)} {error}"
             )
-        closed = "connection closed" if _CLOSED_PATTERN.search(str(error)) else "the exchange failed"
+        cause = "connection closed" if _CLOSED_PATTERN.search(str(error)) else "the exchange failed"
         if operation.peer is None:
             whom = "another rank"
             _, why = self._board.explain_wait(operation)
         else:
-            whom, why = f"rank {operation.peer}", ""
+            whom = f"rank {operation.peer}"
+            why = ""
+        details = f" ({why})" if why else ""
         return PeerError(
-            f"rank {self.rank} lost {whom} {when} ({closed}) and could not {operation}. That process ended "
-            f"or gave up{f' ({why})' if why else ''}. Look at its log first. {error}"
+            f"rank {self.rank} lost {whom} {when} ({cause}) and could not {operation}. That process ended "
+            f"or gave up{details}. Look at its log first. {error}"
         )
 
 
 def _split_first_buffer(buffer: Tensor, received: bool) -> list[tuple[Tensor, int]]:
-    """The parts in which the first buffer of a message is sent, each with its tag.
+    """Split the first buffer of a message into the pieces that are transferred, and return them as (piece, tag) pairs.
 
-    gloo ends the process if a message is longer than its buffer. So the first `HEAD_BYTES` bytes are sent separately, into a
+    gloo aborts the process if a message is longer than its buffer. So the first `HEAD_BYTES` bytes are sent separately, into a
     buffer of this length. The tag of the rest is its size, so that it is never received in a buffer of another size.
     """
-    capacity = int(
-        buffer.untyped_storage().nbytes() - buffer.storage_offset()
-    )  # a message of varying length may be shorter
+    # A message of variable length may be shorter than the memory that was allocated for it.
+    capacity = int(buffer.untyped_storage().nbytes() - buffer.storage_offset())
     head = buffer.as_strided((min(HEAD_BYTES, capacity),), (1,)) if received else buffer[:HEAD_BYTES]
     if capacity <= HEAD_BYTES:
         return [(head, 0)]
@@ -781,14 +804,18 @@ def _tag_for_size(size: int) -> int:
 
 
 def _next_name(store: Any, ranks: list[int], rank: int) -> str:
-    """A name for the next transport of these processes: the same in each, and that of no former one in their store."""
+    """Return a name for the next transport of these ranks. It is the same at each rank, and was not used before in the store."""
     group = hashlib.blake2b(str(ranks).encode(), digest_size=8).hexdigest()
     return f"{group}-{store.add(f'transports of {group}/{rank}', 1)}"
 
 
 def _find_store_sockets() -> Sockets:
-    """The server's sockets, if this process may host the store. In a child they would accept requests that nobody answers."""
-    sockets, store = Sockets(), without_prefixes(_default_store())
+    """Return the sockets of the store's server, if this process may host it.
+
+    They must be kept out of child processes, where they would accept requests that nobody answers.
+    """
+    sockets = Sockets()
+    store = without_prefixes(_default_store())
     if isinstance(store, dist.TCPStore) and dist.get_rank() == 0:
         sockets.add_port(store.port)
         sockets.close_on_exec()
@@ -797,14 +824,11 @@ def _find_store_sockets() -> Sockets:
 
 def check_timeout(timeout: float) -> None:
     if not isinstance(timeout, int | float) or not 0 < timeout < 1e9:
-        raise ValueError(
-            f"timeout={timeout!r} is no positive number of seconds. It bounds every wait for another process. Give 300, "
-            "say."
-        )
+        raise ValueError(f"timeout must be a positive number of seconds below 1e9, got {timeout!r}.")
 
 
 def uses_gloo(group: dist.ProcessGroup | None) -> bool:
-    """Whether messages pass through gloo. If no backend was named, torch has one for each kind of device."""
+    """Return whether the group sends this process's tensors by gloo. By default, torch has one backend per device type."""
     if dist.get_backend(group) == "gloo":
         return True
     backends = dict(entry.split(":") for entry in dist.get_backend_config(group).split(","))
@@ -812,7 +836,7 @@ def uses_gloo(group: dist.ProcessGroup | None) -> bool:
 
 
 def _collective_device(group: dist.ProcessGroup | None) -> torch.device:
-    """The device on which a group's collectives need their tensors."""
+    """Return the device on which a group's collectives need their tensors."""
     return CPU if uses_gloo(group) else local_device()
 
 
@@ -821,7 +845,7 @@ def _decode_tensor(part: Tensor) -> Any:
 
 
 def _default_store() -> Any:
-    """The key-value store of the process group; None if this version of torch does not expose it."""
+    """Return the default process group's key-value store, or None if this version of torch does not expose it."""
     try:
         return dist.distributed_c10d._get_default_store()
     except (AttributeError, ValueError):
@@ -829,5 +853,5 @@ def _default_store() -> Any:
 
 
 def ranks_of(group: dist.ProcessGroup | None) -> set[int]:
-    """The global ranks of a process group, or of all processes for None."""
+    """Return the global ranks of a process group, or of all processes if `group` is None."""
     return set(dist.get_process_group_ranks(group or dist.group.WORLD))

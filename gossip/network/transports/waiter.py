@@ -19,9 +19,9 @@ import torch.distributed as dist
 CHECK_INTERVAL = 0.25  # seconds between two checks of the connection
 GRACE = 0.75  # seconds for the thread to report an operation that was completed just before the connection ended
 
-_idle: list[queue.SimpleQueue] = []  # the inboxes of threads
-_busy: dict[queue.SimpleQueue, Callable[[], None]] = {}  # inbox → what ends its thread's wait
-_inherited: list[Callable[[], None]] = []  # in a forked child, which must not free the groups of its parent
+_idle: list[queue.SimpleQueue] = []  # the inboxes of the idle threads
+_busy: dict[queue.SimpleQueue, Callable[[], None]] = {}  # inbox → the function that cancels its thread's wait
+_inherited: list[Callable[[], None]] = []  # keeps the parent's groups alive in a forked child, which must not free them
 
 
 def wait_each(
@@ -31,13 +31,13 @@ def wait_each(
     keep_alive: object,
     cancel: Callable[[], None],
 ) -> Iterator[None]:
-    """Yield once for each operation, in their order, when it is complete.
+    """Wait for gloo's operations in order, and yield once as each one completes.
 
     Args:
         works: gloo's handles.
-        timeout: of each one.
+        timeout: the timeout of each operation.
         find_failure: given the position of an operation, returns why its connection has ended; empty while it has not.
-        keep_alive: is kept until gloo's wait returns. To free a group would block until then.
+        keep_alive: an object to keep alive until gloo's wait returns, because freeing a group would block until then.
         cancel: makes gloo's wait fail. It is called if the process ends meanwhile, as after Ctrl-C.
 
     Raises:
@@ -70,7 +70,10 @@ def wait_each(
 
 
 def _serve_waits(inbox: queue.SimpleQueue) -> None:
-    """The loop of a thread. `held` has the handles and then `keep_alive`; no variable may refer to one of them."""
+    """Run a waiter thread: take lists of operations from `inbox`, wait for them, and report each result.
+
+    `held` contains the handles, followed by `keep_alive`. No variable may refer to one of them, so that `held.clear()` drops all.
+    """
     while True:
         held, timeout, reports = inbox.get()
         failure = None
@@ -81,7 +84,7 @@ def _serve_waits(inbox: queue.SimpleQueue) -> None:
                 held[position].wait(timeout)
         except Exception as error:
             failure = str(error)
-        # The last report lets the caller go on, so it comes last. The caller may end the interpreter, and a thread that frees
+        # The last report lets the caller continue, so it comes last. The caller may end the interpreter, and a thread that frees
         # a group meanwhile would crash it. Or it may wait again, and then it finds this thread idle and starts no new one.
         held.clear()
         del _busy[inbox]
@@ -91,7 +94,7 @@ def _serve_waits(inbox: queue.SimpleQueue) -> None:
 
 @atexit.register
 def _cancel_waits() -> None:
-    """A thread that returns from gloo while the interpreter ends would crash it, too."""
+    """At exit, cancel the running waits. A thread that returns from gloo during interpreter exit would crash the process."""
     for cancel in list(_busy.values()):
         cancel()
     deadline = time.monotonic() + GRACE

@@ -11,23 +11,25 @@ from gossip.network.waits import pause
 
 CONNECT_TIMEOUT = 10.0  # seconds, the limit for connections between processes that are ready
 POLL_INTERVAL = 0.01  # seconds between two reads of the store
-Incidents = tuple[list[int], list[int]]  # the workers that died, and those that were restarted; some several times
+Incidents = tuple[list[int], list[int]]  # the workers that died, and those that were restarted; ids may repeat
 
 
 class WatchedStore(getattr(dist, "Store", object)):  # a torch may be built without stores
     """A store whose waits end as soon as it is known that no process will set the key.
 
     Args:
-        store: contains the keys.
+        store: the underlying store.
         failure: returns the reason why the keys will not be set, or an empty string.
-        timeout: the longest wait in seconds, also if a wait asks for more.
+        timeout: the longest wait in seconds, even if a wait asks for more.
     """
 
     has_deadlines = True
 
     def __init__(self, store: Any, failure: Callable[[], str], timeout: float) -> None:
         super().__init__()
-        self.store, self.failure, self.limit = with_deadlines(store, timeout), failure, timeout
+        self.store = with_deadlines(store, timeout)
+        self.failure = failure
+        self.limit = timeout
 
     def wait(self, keys: list[str], timeout: Any = None) -> None:
         """Wait until all keys are set."""
@@ -40,12 +42,12 @@ class WatchedStore(getattr(dist, "Store", object)):  # a torch may be built with
             pause(began, POLL_INTERVAL / 2)
 
     def get(self, key: str) -> bytes:
-        """Wait for the value of a key."""
+        """Wait until a key is set, and return its value."""
         self.wait([key])
         return self.store.get(key)
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
-        """Wait for the values of several keys; torch would ask for each by itself."""
+        """Wait until all keys are set, and return their values. torch's default would request each key separately."""
         self.wait(keys)
         return self.store.multi_get(keys)
 
@@ -70,4 +72,4 @@ class WatchedStore(getattr(dist, "Store", object)):  # a torch may be built with
         self.store.append(key, value)
 
     def set_timeout(self, timeout: Any) -> None:
-        """Ignored: the waits of this store have their own limit."""
+        """Do nothing, because the waits of this store have their own time limit."""

@@ -398,7 +398,7 @@ def test_a_low_limit_of_open_files_is_refused_before_any_process_starts():
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/proc/self/fd")) + 100, limits[1]))
     try:
-        with pytest.raises(OSError, match="60 processes needs about .* open files.*Raise the limit by `ulimit -n"):
+        with pytest.raises(OSError, match="60 processes needs about .* open files.*Raise the limit with `ulimit -n"):
             launch.count_processes(_config("workers", n=60))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)

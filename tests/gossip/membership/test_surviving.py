@@ -33,7 +33,7 @@ def _trains(rank, size, store, algorithm, mixing, deaths, path):
             distances.append(optimizer.consensus_distance())
             gossip.save(path, optimizer, step=step)
             assert optimizer.transport.sum_(torch.ones(())) == optimizer.report()["workers"]
-    with pytest.raises(RuntimeError, match="This transport is closed.*with optimizer.transport for your own sums"):
+    with pytest.raises(RuntimeError, match="This transport is closed.*Use optimizer.transport for your own sums"):
         transport.sum_(torch.ones(()))
     with optimizer.average_model():
         average = model.weight.detach().clone()

@@ -62,7 +62,8 @@ def test_tensors_arrive_as_they_were(dtype, shape):
 @pytest.mark.parametrize("value", [print, [object()], {"a": {1: os.stat(".")}} | {2: 1j}, torch.eye(2).to_sparse()])
 def test_what_is_not_plain_is_refused_with_its_type(value):
     with pytest.raises(
-        TypeError, match=r"^A \w+ cannot be sent to other processes. Only tensors and plain Python types can be sent. Convert"
+        TypeError,
+        match=r"^A \w+ cannot be sent to other processes. Only tensors and plain Python types can be sent. Convert",
     ):
         encode(value)
 
@@ -321,7 +322,7 @@ def test_sums_that_would_be_wrong_are_refused(tmp_path):
     for value in (0.5, torch.tensor(True), torch.tensor(200, dtype=torch.uint8), torch.ones(2).to(torch.float8_e4m3fn)):
         with pytest.raises(TypeError, match=r"Pass torch.tensor\(value\)"):
             transport.sum_(value)
-    with pytest.raises(ValueError, match="source=1 of 1 ranks"):
+    with pytest.raises(ValueError, match="source must be a rank from 0 to 0, got 1"):
         transport.broadcast_(torch.ones(1), source=1)
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
     with pytest.raises(ValueError, match="transport= together with"):

@@ -477,7 +477,7 @@ def test_processes_of_mpirun_and_srun_find_each_other(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("timeout", [0, -1, "5", float("nan"), float("inf")])
 def test_a_bound_of_waits_is_a_positive_number(timeout, tmp_path):
-    with pytest.raises(ValueError, match=r"timeout=.* is no positive number of seconds"):
+    with pytest.raises(ValueError, match=r"timeout must be a positive number of seconds.*, got"):
         gossip.connect(0, 1, f"file://{tmp_path / 'store'}", timeout=timeout)
 
 
@@ -488,7 +488,7 @@ def test_a_store_in_a_folder_of_any_name(way, tmp_path):
     ways = {"quoted": path.as_uri(), "not quoted": f"file://{str(path).replace('%', '%25')}", "path": str(path)}
     gossip.connect(0, 1, ways[way])
     assert path.exists()
-    with pytest.raises(ValueError, match=r"size=2, and this process is rank 0 of 1 already"):
+    with pytest.raises(ValueError, match=r"size=2, but this process is already rank 0 of 1"):
         gossip.connect(0, 2, ways[way])
     gossip.disconnect()
 
@@ -553,13 +553,13 @@ def test_connections_need_open_files(tmp_path):
 
 
 def test_processes_that_do_not_meet_are_told_why(tmp_path, monkeypatch):
-    with pytest.raises(ValueError, match=r"rank=2 of size=2. Ranks count from 0 to 1"):
+    with pytest.raises(ValueError, match=r"rank must be from 0 to 1 for size=2, got 2"):
         gossip.connect(2, 2, f"file://{tmp_path / 'store'}")
     with pytest.raises(
         RuntimeError, match=r"rank 0 of 2 could not meet the others at file://.*Start all 2 processes within 1 s"
     ):
         gossip.connect(0, 2, f"file://{tmp_path / 'store'}", timeout=1)
-    with pytest.raises(RuntimeError, match=r"has no folder .*none. Give connect\(rank, size, .*a folder that exists"):
+    with pytest.raises(RuntimeError, match=r"has no folder .*none. Call connect\(rank, size, .*a folder that exists"):
         gossip.connect(0, 1, f"file://{tmp_path / 'none' / 'store'}")
     with pytest.raises(RuntimeError, match=r"needs rank and size as well"):
         gossip.connect(0, store=f"file://{tmp_path / 'store'}")
@@ -571,13 +571,13 @@ def test_processes_that_do_not_meet_are_told_why(tmp_path, monkeypatch):
     ):
         gossip.connect()
     monkeypatch.setenv("RANK", "2")
-    with pytest.raises(ValueError, match=r"rank=2 of size=2"):
+    with pytest.raises(ValueError, match=r"for size=2, got 2"):
         gossip.connect()
     monkeypatch.setenv("RANK", "0")
     with socket.create_server(("localhost", 0)) as taken:
         monkeypatch.setenv("MASTER_ADDR", "localhost")
         monkeypatch.setenv("MASTER_PORT", str(taken.getsockname()[1]))
-        with pytest.raises(RuntimeError, match=r"Another run listens at port \d+. Give torchrun --standalone"):
+        with pytest.raises(RuntimeError, match=r"Another run listens at port \d+. Use torchrun --standalone"):
             gossip.connect(timeout=2)
         with pytest.raises(RuntimeError, match=r"Another run listens at port \d+"):
             gossip.connect(0, 2, f"tcp://localhost:{taken.getsockname()[1]}", timeout=2)
