@@ -1,4 +1,4 @@
-"""Network cards: all messages of a host in a round share its card, and wait for each other there."""
+"""Queueing at network cards, each of which is shared by all messages of its host."""
 
 import numpy as np
 
@@ -18,21 +18,26 @@ class Cards:
         self.card, first, count = np.unique(card[order], return_index=True, return_counts=True)
         self.crowded = (1 + links.crowding * (count - 1))[:, None]
         self._card_of = card
-        self.rate, self.burst = np.append(rate, 1.0), links.burst
+        self.rate = np.append(rate, 1.0)
+        self.burst = links.burst
         self.place = np.full((len(count), count.max()), len(card))
         for row, begin, size in zip(self.place, first, count):
             row[:size] = order[begin : begin + size]
 
     def __call__(self, begin: np.ndarray, bytes: np.ndarray, busy: np.ndarray) -> np.ndarray:
-        """(E,) begins and bytes of messages to their ends; `busy` holds when each card becomes free, and is updated."""
-        b, w = np.append(begin, np.inf)[self.place], (np.append(bytes, 0.0) / self.rate)[self.place] * self.crowded
-        if (
-            (b == b[:, :1]) | (b == np.inf)
-        ).all() and not self.burst:  # those of each card begin together, so nothing is sorted
+        """Return the times (E,) at which messages have passed their cards, given their start times and sizes (E,).
+
+        `busy` holds the time at which each card becomes free, and is updated in place.
+        """
+        b = np.append(begin, np.inf)[self.place]
+        w = (np.append(bytes, 0.0) / self.rate)[self.place] * self.crowded
+        begin_together = ((b == b[:, :1]) | (b == np.inf)).all()
+        if begin_together and not self.burst:  # Each card's messages end together, so they need no sorting.
             busy[self.card] = np.cumsum(w, axis=1)[:, -1] + np.maximum(b[:, 0], busy[self.card])
             return busy[self._card_of]
         order = np.argsort(b, axis=1, kind="stable")
-        b, w = np.take_along_axis(b, order, 1), np.take_along_axis(w, order, 1)
+        b = np.take_along_axis(b, order, 1)
+        w = np.take_along_axis(w, order, 1)
         credit = self.burst / np.take_along_axis(self.rate[self.place], order, 1)
         total = np.cumsum(w, axis=1)
         offset = np.maximum.accumulate(b - credit - (total - w), axis=1)

@@ -1,4 +1,4 @@
-"""The seconds of exact averages and all-gathers, and which way to take them is the fastest."""
+"""The simulated duration of all-reduces and all-gathers, and the choice of the fastest algorithm for them."""
 
 import math
 from collections.abc import Callable
@@ -16,10 +16,9 @@ from graphs import Schedule, Topology, as_schedule
 from graphs.numbers import whole
 from graphs.routed_links import RoutedLinks
 
-MOST_DIRECT = 1024  # workers up to which "direct", with its n (n − 1) messages, is considered
-Trial = Callable[
-    [str, np.ndarray, Busy], np.ndarray
-]  # a way, the times at which workers begin, and `busy` → those of their end
+MOST_DIRECT = 1024  # the most workers for which "direct", with its n (n − 1) messages, is considered
+# Maps the name of an algorithm, the workers' start times and `busy` to the workers' end times.
+Trial = Callable[[str, np.ndarray, Busy], np.ndarray]
 
 
 class Collectives:
@@ -27,12 +26,14 @@ class Collectives:
 
     A message is described as in `gossip.Sent`: by the (n,) bytes that the workers would send in each of the `steps` of a ring.
 
-    "graph" competes for the fastest way on routed links, along their lines. On other links it does so only if every other way
-    needs a link that is missing.
+    On routed links, "graph" is a candidate for the fastest algorithm, and uses the physical links. On other links it is a
+    candidate only if every other algorithm needs a link that is missing.
     """
 
     def __init__(self, cost: Cost, n: int, workers: np.ndarray) -> None:
-        self.cost, self.n, self.workers = cost, n, workers
+        self.cost = cost
+        self.n = n
+        self.workers = workers
         self._exchanges: dict[tuple[bytes, bytes], TimedExchange] = {}
         self._chosen: dict[tuple, str] = {}
 
@@ -47,15 +48,16 @@ class Collectives:
         paths: Paths | None = None,
         held: np.ndarray | None = None,
     ) -> np.ndarray:
-        """The (n,) times at which workers that begin at `time` have the result; `busy`: see `TimedExchange`.
+        """Simulate an all-reduce or all-gather that the workers start at `time` (n,), and return when each has the result.
 
         Args:
-            paths: for "graph"; those of the links if None.
-            held: (n,) times before which only the first step of a sum by "doubling" or "direct" is taken.
+            busy: the occupancy of cards and links, which is updated. See `TimedExchange`.
+            paths: the paths for "graph". The default is `link_paths`.
+            held: the earliest times (n,) for all steps but the first of a sum by "doubling" or "direct".
         """
-        own = size[self.workers]
+        worker_bytes = size[self.workers]
         if by == "fastest":
-            by = self.fastest(round(own.sum()), gathers)
+            by = self.fastest(round(worker_bytes.sum()), gathers)
         if by == "ring":
             exchange = self._exchange(self.workers, np.roll(self.workers, -1))
             for step in range(steps):
@@ -63,8 +65,9 @@ class Collectives:
             return time
         if by == "graph":
             paths = paths or self.link_paths
-            return self._take(paths.gather(own) if gathers else paths.sum(round(own.sum()), 1), time, busy)
-        for number, (step, bytes) in enumerate(self._steps(by, own, gathers)):
+            messages = paths.gather(worker_bytes) if gathers else paths.sum(round(worker_bytes.sum()), 1)
+            return self._time_steps(messages, time, busy)
+        for number, (step, bytes) in enumerate(self._plan_steps(by, worker_bytes, gathers)):
             if number == 1 and held is not None and not gathers:
                 time = np.maximum(time, held)
             time = self._exchange(self.workers[step.source], self.workers[step.target]).by_edge(time, bytes, busy)
@@ -73,19 +76,23 @@ class Collectives:
     def forward(
         self, time: np.ndarray, busy: Busy, size: np.ndarray, capacity: int, second: bool, paths: Paths | None = None
     ) -> np.ndarray:
-        """The same for a hop of a compressed average by "graph", with segments of (n,) bytes, and of `capacity` at most."""
-        steps = (paths or self.link_paths).hop(size[self.workers], capacity, second)
-        return self._take(steps, time, busy)
+        """Simulate one hop of a compressed average by "graph", and return the workers' end times (n,).
 
-    def _take(self, steps: list[Messages], time: np.ndarray, busy: Busy) -> np.ndarray:
+        `size` (n,) holds the bytes of each worker's segments, and `capacity` is the largest size of a segment.
+        """
+        steps = (paths or self.link_paths).hop(size[self.workers], capacity, second)
+        return self._time_steps(steps, time, busy)
+
+    def _time_steps(self, steps: list[Messages], time: np.ndarray, busy: Busy) -> np.ndarray:
         for source, target, bytes in steps:
             time = self._exchange(self.workers[source], self.workers[target]).by_edge(time, bytes, busy)
         return time
 
     @cached_property
     def link_paths(self) -> Paths:
-        """The paths along the lines or links that join two of the workers."""
-        links, m = self.cost.links, len(self.workers)
+        """The paths between the workers along the cost model's direct links."""
+        links = self.cost.links
+        m = len(self.workers)
         if isinstance(links, RoutedLinks):
             joined = np.zeros((self.n, self.n), dtype=bool)
             joined[links.lines.source, links.lines.target] = True
@@ -97,18 +104,20 @@ class Collectives:
 
     @cached_property
     def _joins_all(self) -> bool:
-        """Whether any two workers have a link of their own."""
+        """Whether every pair of workers has a dedicated link."""
         latency = self.cost.links.tables[0]
         if np.ndim(latency):
             latency = latency[np.ix_(self.workers, self.workers)]
         return not isinstance(self.cost.links, RoutedLinks) and bool(np.isfinite(latency).all())
 
-    def _steps(self, by: str, own: np.ndarray, gathers: bool) -> list[tuple[Transfers, np.ndarray]]:
-        """Each step with the bytes of its transfers."""
+    def _plan_steps(self, by: str, worker_bytes: np.ndarray, gathers: bool) -> list[tuple[Transfers, np.ndarray]]:
+        """Return the steps of the all-reduce or all-gather algorithm `by`, each with the sizes of its transfers in bytes."""
         if not gathers:
-            return [(step, step.stop - step.start) for step in plan_sum(by, len(own), round(own.sum()), 1)]
-        before = np.concatenate(([0], own, own)).cumsum()
-        return [(step, before[step.stop] - before[step.start]) for step in plan_gather(by, len(own))]
+            return [
+                (step, step.stop - step.start) for step in plan_sum(by, len(worker_bytes), round(worker_bytes.sum()), 1)
+            ]
+        before = np.concatenate(([0], worker_bytes, worker_bytes)).cumsum()
+        return [(step, before[step.stop] - before[step.start]) for step in plan_gather(by, len(worker_bytes))]
 
     def _exchange(self, source: np.ndarray, target: np.ndarray) -> TimedExchange:
         key = source.tobytes(), target.tobytes()
@@ -117,9 +126,13 @@ class Collectives:
         return self._exchanges[key]
 
     def fastest(self, total: int, gathers: bool, paths: Paths | None = None) -> str:
-        """The way that ends first if all begin at once, for a result of `total` bytes. "graph" competes along given `paths`."""
+        """Return the fastest all-reduce or all-gather algorithm for a result of `total` bytes, if all workers start together.
+
+        If `paths` is given, "graph" along these paths is a candidate too.
+        """
         m = len(self.workers)
-        size, steps = np.full(self.n, total / m), (m - 1) * (1 if gathers else 2)
+        size = np.full(self.n, total / m)
+        steps = (m - 1) * (1 if gathers else 2)
 
         def trial(by: str, time: np.ndarray, busy: Busy) -> np.ndarray:
             return self.advance(time, busy, by, size, steps, gathers, paths)
@@ -128,7 +141,10 @@ class Collectives:
         return self._choose(("all", total, gathers, paths), ways, trial, paths)
 
     def fastest_hops(self, total: int, capacity: int, paths: Paths | None = None) -> str:
-        """The same for a compressed average, "direct" or "graph", if one segment of each worker makes `total` bytes."""
+        """Return the faster algorithm for a compressed average, "direct" or "graph".
+
+        `total` is the size in bytes of one segment from each worker, summed over the workers.
+        """
         if self._joins_all and paths is None:
             return "direct"
         size = np.full(self.n, total / len(self.workers))
@@ -145,20 +161,20 @@ class Collectives:
         return self._choose(("hops", total, capacity, paths), ["direct"], trial, paths)
 
     def _choose(self, key: tuple, ways: list[str], trial: Trial, paths: Paths | None) -> str:
-        """The fastest of these ways and perhaps "graph"; on a tie the earlier one.
+        """Return the fastest algorithm among `ways` and, where it applies, "graph". The earlier one wins a tie.
 
-        If all need a missing link, it is the first, whose error is raised when it is used.
+        If all of them need a missing link, return the first, which raises the error when it is used.
         """
         if key not in self._chosen:
-            if len(self._chosen) > 64:  # messages of variable length
+            if len(self._chosen) > 64:  # Messages of variable length would let the cache grow without bound.
                 self._chosen.clear()
-            seconds = {by: self._try(trial, by) for by in ways}
+            seconds = {by: self._time_trial(trial, by) for by in ways}
             if paths is not None or isinstance(self.cost.links, RoutedLinks) or min(seconds.values()) == math.inf:
-                seconds["graph"] = self._try(trial, "graph")
+                seconds["graph"] = self._time_trial(trial, "graph")
             self._chosen[key] = next(by for by in seconds if seconds[by] <= min(seconds.values()) * (1 + 1e-9))
         return self._chosen[key]
 
-    def _try(self, trial: Trial, by: str) -> float:
+    def _time_trial(self, trial: Trial, by: str) -> float:
         try:
             return float(trial(by, np.zeros(self.n), free_cards(self.cost, self.n)).max())
         except ValueError:  # it needs a link that is missing
@@ -166,7 +182,7 @@ class Collectives:
 
 
 def graph_of_links(cost: Cost, n: int) -> Topology:
-    """The graph of the lines or links among n workers, for which `fastest_average` may name the way "graph"."""
+    """Return the topology of the cost model's direct links among n workers, which `fastest_average` assumes for "graph"."""
     paths = Collectives(cost, n, np.arange(n)).link_paths
     return Topology(n, torch.from_numpy(np.stack((paths.source, paths.target))))
 
@@ -180,7 +196,7 @@ def fastest_average(
     compressed: bool = False,
     graph: Schedule | Tensor | Topology | None = None,
 ) -> str:
-    """The fastest all-reduce algorithm, as a value for the option `by`: "ring", "doubling", "direct" or "graph".
+    """Return the fastest all-reduce algorithm, as a value for the option `by`: "ring", "doubling", "direct" or "graph".
 
     All workers begin at the same time, and are arranged in the order of their ids. An algorithm that needs a missing link is left
     out, and so is an exact "direct" above 1,024 workers.
@@ -189,9 +205,9 @@ def fastest_average(
         cost: the cost model, of which only the links are used.
         n: number of workers.
         bytes: the size of the tensor that is averaged.
-        gathers: compare all-gathers, as of `SparseLoCo`, in which each worker has a message of so many bytes.
-        compressed: compare compressed or rounded averages, as of `DiLoCo`, of a tensor that is compressed to so many bytes. They
-            are "direct" or by "graph".
+        gathers: compare all-gathers, as in `SparseLoCo`. Then `bytes` is the size of each worker's message.
+        compressed: compare compressed or rounded averages, as in `DiLoCo`. Then `bytes` is the size of the compressed tensor, and
+            the result is "direct" or "graph".
         graph: the run's graph, along which "graph" sends. If None, "graph" uses the physical links of `gossip.routed`, which must
             then be the run's graph. It uses other kinds of links only if every other algorithm needs a link that is missing.
 
@@ -210,15 +226,16 @@ def fastest_average(
     """
     cost.check(whole("n", n, 1))
     if not 0 <= bytes < math.inf:
-        raise ValueError(f"bytes={bytes!r} is no size of a message. Give a finite number of at least 0.")
+        raise ValueError(f"bytes must be a finite number >= 0, got {bytes!r}.")
     if gathers and compressed:
-        raise ValueError(
-            "gathers=True with compressed=True. An all-gather is no average in two hops. Give one of them."
-        )
+        raise ValueError("gathers=True cannot be combined with compressed=True, which applies to averages only.")
     paths = None if graph is None else paths_of(as_schedule(graph))
     if paths is not None and paths.n != n:
-        raise ValueError(f"The graph has {paths.n} workers, and n={n}. It is the graph of the run. Give n={paths.n}.")
+        raise ValueError(f"The graph has {paths.n} workers, but n={n}. Pass the run's graph and its number of workers.")
     collectives = Collectives(cost, n, np.arange(n))
     if compressed:
-        return "direct" if n == 1 else collectives.fastest_hops(round(bytes), math.ceil(bytes / n), paths)
-    return collectives.fastest(round(bytes * n if gathers else bytes), gathers, paths if n > 1 else None)
+        if n == 1:
+            return "direct"
+        return collectives.fastest_hops(round(bytes), math.ceil(bytes / n), paths)
+    total = round(bytes * n if gathers else bytes)
+    return collectives.fastest(total, gathers, paths if n > 1 else None)

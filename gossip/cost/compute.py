@@ -17,7 +17,8 @@ from graphs import delimited
 from graphs.delimited.units import TIME
 from graphs.numbers import NUMBER, floats, several
 
-_COUNTERS = ("", "step", "round", "index", "iteration", "iter", "epoch", "batch", "timestamp", "id")  # in a trace
+# Columns of a trace with these names count the steps, and hold no durations.
+_COUNTERS = ("", "step", "round", "index", "iteration", "iter", "epoch", "batch", "timestamp", "id")
 
 
 class Work(Protocol):
@@ -29,15 +30,15 @@ class Work(Protocol):
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor: ...
 
 
-def _at_least_zero(name: str, value: float, what: str = "It is in seconds") -> None:
+def _check_nonnegative(name: str, value: float, what: str = "It is in seconds") -> None:
     """Raise `ValueError` unless the value is a finite number of at least 0."""
     if not (isinstance(value, NUMBER) and 0 <= value < math.inf):
-        raise ValueError(f"{name}={value!r} is not a finite number of at least 0. {what}.")
+        raise ValueError(f"{name} must be a finite number >= 0, got {value!r}. {what}.")
 
 
 @dataclass(frozen=True)
 class Constant:
-    """Every step takes the same time, or each worker its own.
+    """Constant step times: one duration for all workers, or one for each worker.
 
     .. math:: T_i^t = s_i
 
@@ -52,11 +53,13 @@ class Constant:
 
     def __post_init__(self) -> None:
         for value in torch.atleast_1d(self._table).tolist():
-            _at_least_zero("seconds", value)
+            _check_nonnegative("seconds", value)
 
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor:
         table = self._table
-        return _column(table, workers, "Constant has seconds of") if table.ndim else table.repeat(workers.shape)
+        if table.ndim:
+            return _select_workers(table, workers, "Constant has seconds for")
+        return table.repeat(workers.shape)
 
     @cached_property
     def _table(self) -> Tensor:
@@ -74,7 +77,7 @@ class Exponential:
     Args:
         seconds: the mean s.
         least: the minimum s₀ ≤ s (a shifted exponential distribution).
-        seed: of the draws.
+        seed: the seed of the random times.
 
     >>> n, T = 16, Exponential(2.0)
     >>> draws = torch.stack([T(torch.arange(n), torch.full((n,), t)) for t in range(2000)])
@@ -87,11 +90,11 @@ class Exponential:
     seed: int = 0
 
     def __post_init__(self) -> None:
-        _at_least_zero("least", self.least)
+        _check_nonnegative("least", self.least)
         if not self.least <= self.seconds < math.inf:
             raise ValueError(
-                f"seconds={self.seconds!r} is below least={self.least!r}, or not finite. It is the mean time of a step, and "
-                f"least its minimum. Give at least {self.least!r}."
+                f"seconds must be finite and >= least={self.least!r}, got {self.seconds!r}. seconds is the mean time of a step, "
+                "and least is its minimum."
             )
 
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor:
@@ -108,7 +111,7 @@ class LogNormal:
     Args:
         seconds: the mean s.
         sigma: the standard deviation σ of the logarithm; for σ = 0.5, one step in a hundred takes at least 2.8 s.
-        seed: of the draws.
+        seed: the seed of the random times.
 
     >>> T = LogNormal(3.0, sigma=0.5)(torch.zeros(20_000, dtype=torch.int64), torch.arange(20_000))
     >>> bool(abs(T.mean() - 3) < 0.05), bool(abs(T.log().std() - 0.5) < 0.01), bool(abs(T.quantile(0.99) / 3 - 2.8) < 0.1)
@@ -120,8 +123,8 @@ class LogNormal:
     seed: int = 0
 
     def __post_init__(self) -> None:
-        _at_least_zero("seconds", self.seconds)
-        _at_least_zero("sigma", self.sigma, "It is the spread of the times' logarithm, such as 0.5")
+        _check_nonnegative("seconds", self.seconds)
+        _check_nonnegative("sigma", self.sigma, "It is the standard deviation of the logarithm of the times")
 
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor:
         z = rng.normal(rng.key(self.seed, "work", workers, steps), 1)[:, 0]
@@ -149,14 +152,10 @@ class Slow:
 
     def __post_init__(self) -> None:
         if not 0 < self.factor < math.inf:
-            raise ValueError(
-                f"factor={self.factor!r} is not a positive number. It says how many times slower a worker is. Give 10, say."
-            )
+            raise ValueError(f"factor must be a positive finite number, got {self.factor!r}.")
         object.__setattr__(self, "workers", several(self.workers))
         if any(w < 0 for w in self.workers):
-            raise ValueError(
-                f"workers={list(self.workers)} holds a negative number. Workers are numbered 0 … n − 1. Give such numbers."
-            )
+            raise ValueError(f"workers must be worker ids >= 0, got {list(self.workers)}.")
 
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor:
         times = self.work(workers, steps)
@@ -214,14 +213,14 @@ class Trace:
     encoding: str | None = None
 
     def __post_init__(self) -> None:
-        self._table  # noqa: B018  so that a wrong file is refused now
+        self._table  # noqa: B018  Load the file now, so that an invalid one fails at construction.
 
     @cached_property
     def _table(self) -> Tensor:
         path = Path(self.path)
         if not path.is_file():
             raise ValueError(
-                f"path={str(path)!r} is no file. A trace has a line per step and a column per worker. Give the path of one."
+                f"path must be an existing file with a line per step and a column per worker, got {str(path)!r}."
             )
         try:
             if path.suffix == ".npy":
@@ -235,13 +234,14 @@ class Trace:
             times = torch.from_numpy(np.asarray(table, dtype=np.float64))
         except ValueError as error:
             raise ValueError(
-                f"{path.name} is no table of seconds ({error}). Give equally many numbers in every line, a column per worker."
+                f"Cannot read {path.name} as a table of seconds ({error}). Every line must have one number per worker."
             ) from error
-        times = times[:, None] if times.ndim == 1 else times
+        if times.ndim == 1:
+            times = times[:, None]
         if times.ndim != 2 or not times.numel() or not bool((times.isfinite() & (times >= 0)).all()):
             raise ValueError(
-                f"{path.name} holds a table of shape {tuple(times.shape)} that is empty or has a number below 0. A trace "
-                "holds seconds, a line per step and a column per worker. Mend the file."
+                f"{path.name} must hold a non-empty table of finite seconds >= 0, with a line per step and a column per worker. "
+                f"It holds a table of shape {tuple(times.shape)}."
             )
         return times
 
@@ -250,35 +250,40 @@ class Trace:
         line = torch.as_tensor(steps).remainder(len(table))
         if table.shape[1] == 1:
             return table[line, 0].expand(workers.shape).clone()
-        return _column(table.T, workers, f"{Path(self.path).name} has columns of", line)
+        return _select_workers(table.T, workers, f"{Path(self.path).name} has columns for", line)
 
 
 def _read_steps(sheet: delimited.Sheet) -> np.ndarray:
-    """(steps, workers) seconds, from a column per worker, or from a column of times beside one that names the worker."""
+    """Return a trace's durations as an array (steps, workers).
+
+    The sheet has either one column per worker, or one column of times and one that names the worker.
+    """
     names = [delimited.fold(name) for name in sheet.names] or [None] * sheet.width
     columns = [k for k, name in enumerate(names) if name not in _COUNTERS]
-    owners = [k for k in columns if names[k] in ("worker", "workerid", "rank")]
-    if not owners or len(columns) == 1:
+    worker_columns = [k for k in columns if names[k] in ("worker", "workerid", "rank")]
+    if not worker_columns or len(columns) == 1:
         numbered = [re.fullmatch(r"(\D*)(\d+)(\D*)", names[k] or "") for k in columns]
-        if len({found and (found[1], found[3]) for found in numbered}) == 1 and all(
-            numbered
-        ):  # such as w0, w1, w10, w2
+        patterns = {found and (found[1], found[3]) for found in numbered}
+        if len(patterns) == 1 and all(numbered):  # Sort names such as w0, w1, w10, w2 by their numbers.
             columns = [k for _, k in sorted((int(found[2]), k) for found, k in zip(numbered, columns) if found)]
         return np.array([sheet.quantity(k, "time", TIME) for k in columns]).T
-    others = [k for k in columns if k != owners[0]]
-    workers, counts = np.unique(owner := sheet.quantity(owners[0], "worker"), return_counts=True)
-    if len(others) > 1 or len(set(counts)) != 1:
+    worker_column = worker_columns[0]
+    time_columns = [k for k in columns if k != worker_column]
+    worker_of_line = sheet.quantity(worker_column, "worker")
+    workers, counts = np.unique(worker_of_line, return_counts=True)
+    if len(time_columns) > 1 or len(set(counts)) != 1:
         raise ValueError(
-            f"line {sheet.header_line}: beside the column {sheet.name(owners[0])} there must be one column of times, with "
+            f"line {sheet.header_line}: beside the column {sheet.name(worker_column)} there must be one column of times, with "
             "equally many lines for each worker"
         )
-    return sheet.quantity(others[0], "time", TIME)[owner.argsort(kind="stable")].reshape(len(workers), -1).T
+    times = sheet.quantity(time_columns[0], "time", TIME)
+    return times[worker_of_line.argsort(kind="stable")].reshape(len(workers), -1).T
 
 
-def _column(table: Tensor, workers: Tensor, what: str, *index: Tensor) -> Tensor:
+def _select_workers(table: Tensor, workers: Tensor, what: str, *index: Tensor) -> Tensor:
     if len(workers) and int(workers.max()) >= len(table):
         raise ValueError(
-            f"{what} {len(table)} workers, and worker {int(workers.max())} takes a step. Every worker needs one. Give one "
-            f"for each, or n={len(table)}."
+            f"{what} {len(table)} workers, but worker {int(workers.max())} takes a step. Provide times for every worker, "
+            f"or set n={len(table)}."
         )
     return table[(workers, *index)]

@@ -1,4 +1,4 @@
-"""The seconds of messages that are sent at once, over the links, cards and shared lines of a cost model."""
+"""The simulated duration of one exchange of messages over a cost model's links, network cards and shared physical links."""
 
 from typing import Any
 
@@ -10,20 +10,23 @@ from gossip.cost.lines import Bookings, Routes
 from gossip.cost.model import Cost
 from graphs.routed_links import RoutedLinks
 
-Busy = np.ndarray | Bookings  # what earlier messages occupy, see `free_cards`
+Busy = np.ndarray | Bookings  # when cards and physical links are occupied by earlier messages, see `free_cards`
 
 
 class TimedExchange:
-    """The directed edges of one W, compiled. A call maps the (n,) times at which workers begin to those at which they end.
+    """Times an exchange along fixed directed edges. A call maps the workers' start times (n,) to their end times.
 
-    On routed links, each message follows its path and shares the lines with all others that `busy` has seen.
+    On routed links, each message follows its path, and shares the physical links with the messages recorded in `busy`.
     """
 
     routes: Routes | None = None
 
     def __init__(self, cost: Cost, n: int, source: np.ndarray, target: np.ndarray, W: Tensor | None = None) -> None:
-        self.order = order = np.lexsort((source, target))
-        self.source, self.target, self.links = source[order], target[order], cost.links
+        order = np.lexsort((source, target))
+        self.order = order
+        self.source = source[order]
+        self.target = target[order]
+        self.links = cost.links
         self.W = W  # keeps W alive, because the cache uses its id as key
         self.links.refuse_gaps(self.source, self.target)
         self.latency, self.bandwidth = self.links.of(self.source, self.target)
@@ -34,30 +37,32 @@ class TimedExchange:
         counts = np.bincount(self.source, minlength=n) + np.bincount(self.target, minlength=n)
         self.overhead = counts * self.links.per_message
         host = np.arange(n) if self.links.hosts is None else np.asarray(list(self.links.hosts))[:n]
-        out, into = host[self.source], host[self.target]
-        self.outside: Any = out != into
+        source_card = host[self.source]
+        target_card = host[self.target]
+        self.outside: Any = source_card != target_card
         self.cards = None
         sends, receives = self.links.cards(n)
         if self.outside.any() and min(sends.min(), receives.min()) < np.inf:
-            out, into = out[self.outside], into[self.outside]
+            source_card = source_card[self.outside]
+            target_card = target_card[self.outside]
             if self.links.full_duplex:
-                into = into + 1 + host.max()  # a separate queue
+                target_card = target_card + 1 + host.max()  # a separate queue
             rates = sends[self.source[self.outside]], receives[self.target[self.outside]]
             if self.outside.all():
                 self.outside = slice(None)  # which selects without a copy
-            self.cards = Cards(np.concatenate((out, into)), np.concatenate(rates), self.links)
+            self.cards = Cards(np.concatenate((source_card, target_card)), np.concatenate(rates), self.links)
         if isinstance(self.links, RoutedLinks) and len(source):
             self.routes = Routes(self.links.lines, self.source, self.target, together=not self.links.handshake)
 
     def __call__(self, leave: np.ndarray, size: np.ndarray, busy: Busy, with_overhead: bool = True) -> np.ndarray:
-        """Each worker sends (n,) bytes along each of its edges; `busy` is updated."""
-        return self._pass(leave, size[self.source], busy, with_overhead)
+        """Return the workers' end times (n,) if worker i sends `size[i]` bytes along each edge at `leave[i]`. Update `busy`."""
+        return self._compute_end_times(leave, size[self.source], busy, with_overhead)
 
     def by_edge(self, leave: np.ndarray, size: np.ndarray, busy: Busy) -> np.ndarray:
-        """The same with (E,) bytes for the edges, in the order in which they were given."""
-        return self._pass(leave, size[self.order], busy, True)
+        """Return the workers' end times (n,) if edge e carries `size[e]` bytes. Edges are in the constructor's order."""
+        return self._compute_end_times(leave, size[self.order], busy, True)
 
-    def _pass(self, leave: np.ndarray, size: np.ndarray, busy: Busy, with_overhead: bool) -> np.ndarray:
+    def _compute_end_times(self, leave: np.ndarray, size: np.ndarray, busy: Busy, with_overhead: bool) -> np.ndarray:
         if not len(self.source):
             return leave
         begin = leave[self.source]
@@ -70,11 +75,13 @@ class TimedExchange:
             left, passed = self.routes(begin, size, busy)
             arrived = np.maximum(arrived, passed)
         if self.cards is not None:
-            b, bytes, latency = (values[self.outside] for values in (begin, size, self.latency))
-            over = self.cards(np.concatenate((b, b + latency)), np.concatenate((bytes, bytes)), get_cards(busy))
-            out, into = np.split(over, 2)
-            left[self.outside] = np.maximum(left[self.outside], out)
-            arrived[self.outside] = np.maximum(arrived[self.outside], np.maximum(out + latency, into))
+            start, bytes, latency = (values[self.outside] for values in (begin, size, self.latency))
+            # Each message passes its sender's card, and one latency later its receiver's card.
+            card_starts = np.concatenate((start, start + latency))
+            card_ends = self.cards(card_starts, np.concatenate((bytes, bytes)), get_cards(busy))
+            sent, received = np.split(card_ends, 2)
+            left[self.outside] = np.maximum(left[self.outside], sent)
+            arrived[self.outside] = np.maximum(arrived[self.outside], np.maximum(sent + latency, received))
         end = leave.copy()
         last_arrived = np.maximum.reduceat(arrived, self.first)
         end[self.receivers] = np.maximum(end[self.receivers], last_arrived)
@@ -84,9 +91,9 @@ class TimedExchange:
 
 
 def free_cards(cost: Cost, n: int) -> Busy:
-    """When the card of each host becomes free before any message: first for sending, then for receiving.
+    """Return the occupancy of an idle network, in which every card has been free since time −∞.
 
-    On routed links, these times are the `cards` of the lines' `Bookings`.
+    The array holds the hosts' sending queues, then their receiving queues. On routed links, it is wrapped in a `Bookings`.
     """
     hosts = n if cost.links.hosts is None else 1 + max(list(cost.links.hosts)[:n])
     cards = np.full(2 * hosts, -np.inf)
@@ -94,5 +101,5 @@ def free_cards(cost: Cost, n: int) -> Busy:
 
 
 def get_cards(busy: Busy) -> np.ndarray:
-    """When each card becomes free."""
+    """Return the array of times at which each network card becomes free."""
     return busy.cards if isinstance(busy, Bookings) else busy

@@ -7,12 +7,12 @@ from torch import Tensor
 from gossip.cost.compute import Work
 
 TOLERANCE = 1e-9  # relative; ten steps of 0.1 s complete an interval of 1 s, although their sum is rounded down
-MAX_STEPS = 100_000  # of a worker in a round
-DRAWN_AT_ONCE = 4096  # step times of all workers; a call of `work` for each round would take longer than the rest
+MAX_STEPS = 100_000  # the most local steps of one worker in one round
+DRAWN_AT_ONCE = 4096  # step times per call of `work`, over all workers; one call per round would dominate the cost
 
 
 class Intervals:
-    """The local steps of rounds that last `interval` seconds: a worker's first step that does not end earlier is its last.
+    """Counts the local steps in rounds of `interval` seconds. A worker takes steps until their total time reaches the interval.
 
     .. math:: H_i^k = \\min \\{H ≥ 1 : Σ_{t = s}^{s + H − 1} T_i^t ≥ \\mathrm{interval}\\}, \\quad s = Σ_{l < k} H_i^l
 
@@ -33,11 +33,14 @@ class Intervals:
     """
 
     def __init__(self, work: Work, n: int, interval: float) -> None:
-        self.work, self.n, self.interval = work, n, interval
-        self._steps = [np.zeros(n, dtype=np.int64)]  # of each worker before each round
-        self._seconds: list[np.ndarray] = []  # that each worker computes in each round
-        self._lookahead = 8  # steps in which the end of a round is sought
-        self._first_drawn, self._drawn = self._steps[0], np.empty((0, n))
+        self.work = work
+        self.n = n
+        self.interval = interval
+        self._steps = [np.zeros(n, dtype=np.int64)]  # each worker's step count before each round
+        self._seconds: list[np.ndarray] = []  # each worker's compute time in each round
+        self._lookahead = 8  # the number of steps that are searched for the end of a round
+        self._first_drawn = self._steps[0]
+        self._drawn = np.empty((0, n))
 
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor:
         rounds = steps.tolist()
@@ -46,13 +49,13 @@ class Intervals:
         return torch.tensor(seconds, dtype=torch.float64)
 
     def count_steps(self, rounds: int) -> np.ndarray:
-        """(n,) the local steps of each worker in the first so many rounds."""
+        """Return each worker's total number of local steps (n,) in the first `rounds` rounds."""
         while len(self._steps) <= rounds:
             self._add_round()
         return self._steps[rounds]
 
     def count_rounds(self, steps: float) -> int:
-        """The first number of rounds after which the workers' mean number of steps is at least `steps`."""
+        """Return the smallest number of rounds after which the workers' mean step count is at least `steps`."""
         rounds = 1
         while self.count_steps(rounds).mean() < steps * (1 - TOLERANCE):
             rounds += 1
@@ -69,8 +72,8 @@ class Intervals:
                 worker = int(is_over[-1].argmin())
                 raise ValueError(
                     f"interval={self.interval:g}, but {MAX_STEPS:,} local steps of worker {worker} take only "
-                    f"{ends[-1, worker]:g} s. A round has at most so many. Give a shorter interval, or a cost whose steps "
-                    "take time."
+                    f"{ends[-1, worker]:g} s, and a round cannot have more steps. Use a shorter interval, or a cost model with "
+                    "longer steps."
                 )
             self._lookahead = min(2 * self._lookahead, MAX_STEPS)
         last = is_over.argmax(0)
@@ -78,11 +81,12 @@ class Intervals:
         self._steps.append(first + last + 1)
 
     def _draw_seconds(self, first: np.ndarray) -> np.ndarray:
-        """(lookahead, n) the seconds of each worker's steps from number `first` (n,) on."""
+        """Return the durations (lookahead, n) of each worker's next steps, starting at the step numbers `first` (n,)."""
         steps = first + np.arange(self._lookahead)[:, None]
         if (steps[-1] >= self._first_drawn + len(self._drawn)).any():
             count = max(self._lookahead, DRAWN_AT_ONCE // self.n)
             numbers = torch.from_numpy(first) + torch.arange(count)[:, None]
             seconds = self.work(torch.arange(self.n).repeat(count), numbers.flatten())
-            self._first_drawn, self._drawn = first, seconds.view(count, self.n).numpy()
+            self._drawn = seconds.view(count, self.n).numpy()
+            self._first_drawn = first
         return self._drawn[steps - self._first_drawn, np.arange(self.n)]

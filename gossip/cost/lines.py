@@ -1,4 +1,4 @@
-"""Shared lines: messages that are sent together queue on each line, in the time that earlier ones have left free.
+"""Queueing on shared physical links ("lines"). Messages that are sent together use the time that earlier ones have left free.
 
 A point in time on a line is the complex number line + i · seconds. NumPy orders these by line, and then by time, so one
 call sorts, searches or accumulates on all lines.
@@ -8,12 +8,12 @@ import numpy as np
 
 from graphs.lines import PACKET, Lines
 
-ROUNDING = 1e-12  # relative; a message that ends so little after a booking begins does not wait for it
-CACHED = 4096  # compiled routes of a `Traffic`
+ROUNDING = 1e-12  # relative tolerance; a message that overlaps a busy period by less than this does not wait for it
+CACHED = 4096  # the most `Routes` that a `Traffic` caches
 
 
 class Bookings:
-    """When the lines are busy with the messages that have been timed so far.
+    """The periods in which each physical link is occupied by the messages that have been timed so far.
 
     Attributes:
         cards: when each network card becomes free, see `free_cards`.
@@ -22,16 +22,19 @@ class Bookings:
     """
 
     def __init__(self, cards: np.ndarray, n: int) -> None:
-        self.cards, self.spans, self.present = cards, np.zeros((3, 0)), np.ones(n, dtype=bool)
+        self.cards = cards
+        self.spans = np.zeros((3, 0))
+        self.present = np.ones(n, dtype=bool)
 
     def forget(self, clock: np.ndarray) -> None:
-        """Drop the periods that no message can meet, if no worker sends before its time in `clock` (n,)."""
+        """Drop the busy periods that end by the earliest time in `clock` (n,), before which no worker will send."""
         self.spans = self.spans[:, self.spans[2] > clock[self.present].min()]
 
     def book(self, line: np.ndarray, head: np.ndarray, seconds: np.ndarray) -> np.ndarray:
-        """(m,) transfers that reach their lines at `head` and need so many seconds of them → the times at which they end.
+        """Reserve time on the lines for m transfers, and return the times (m,) at which they end.
 
-        They queue in the free time of the line, that is, on a clock that stands still during its busy periods.
+        Transfer k reaches `line[k]` at the time `head[k]`, and occupies it for `seconds[k]`. The transfers queue in the free time
+        of the line, that is, on a clock that stands still during its busy periods.
         """
         if not self.spans.size:
             end = _queue(line, head, seconds)
@@ -60,7 +63,7 @@ class Bookings:
 
 
 def _queue(line: np.ndarray, head: np.ndarray, seconds: np.ndarray) -> np.ndarray:
-    """(m,) the ends of transfers on lines that are first in, first out. Each flows in at the line's rate, from `head` on.
+    """Return the end times (m,) of transfers on first-in, first-out lines. Each flows in at the line's rate, from `head` on.
 
     While f of them flow in, the queue grows by f − 1 seconds a second, but not below 0 (Lindley 1952). A transfer ends when its
     last byte has waited for the queue that it meets.
@@ -78,7 +81,7 @@ def _queue(line: np.ndarray, head: np.ndarray, seconds: np.ndarray) -> np.ndarra
 
 
 class Routes:
-    """The paths of some messages, compiled. A call maps their begins and bytes to the times at which they leave and arrive.
+    """The precomputed paths of some messages. A call maps their start times and sizes to their departure and arrival times.
 
     The messages of one sender that cross a line count as one transfer there, so n senders make at most n² transfers. The head
     of a transfer reaches a line after the latencies, and a packet's time, of the lines before. It ends when it has passed the
@@ -87,14 +90,18 @@ class Routes:
 
     Args:
         lines: the network.
-        source, target: (E,) of the messages, which must differ.
+        source, target: the sender and the receiver (E,) of each message, which must differ.
         together: whether all messages of a sender begin at the same time.
     """
 
     def __init__(self, lines: Lines, source: np.ndarray, target: np.ndarray, together: bool = True) -> None:
-        n, paths = lines.n, lines.paths
-        _, leader, group = np.unique(source if together else np.arange(len(source)), True, True)
-        ends, hops = group * n + target, paths.hops[source, target]
+        n = lines.n
+        paths = lines.paths
+        # Messages that begin together form a group, and `leader` holds the first message of each group.
+        labels = source if together else np.arange(len(source))
+        _, leader, group = np.unique(labels, return_index=True, return_inverse=True)
+        ends = group * n + target
+        hops = paths.hops[source, target]
 
         def last_line(keys: np.ndarray) -> np.ndarray:
             return paths.last[source[leader[keys // n]], keys % n]
@@ -107,11 +114,13 @@ class Routes:
         for depth in range(hops.max() - 1, 0, -1):
             levels.append(np.union1d(ends[hops == depth], shorten(levels[-1])))
         keys = np.sort(np.concatenate(levels))
-        count, line = len(keys), last_line(keys)
+        count = len(keys)
+        line = last_line(keys)
         self._line = (lines.source * n + lines.target)[line].astype(np.float64)
-        self._latency, self._rate = lines.latency[line], lines.bandwidth[line]
-        self._leader = leader[keys // n]  # a message that begins when the transfer's do
-        self._last = np.searchsorted(keys, ends)  # of each message
+        self._latency = lines.latency[line]
+        self._rate = lines.bandwidth[line]
+        self._leader = leader[keys // n]  # for each transfer, one of its messages, which gives its start time
+        self._last = np.searchsorted(keys, ends)  # each message's last transfer
         is_first = lines.source[line] == source[self._leader]
         before = np.where(is_first, count, np.searchsorted(keys, shorten(keys)))
         first = np.where(is_first, np.arange(count), before)
@@ -119,13 +128,17 @@ class Routes:
         jump = np.append(before, count)
         while (jump < count).any():
             self._jumps.append(jump)
-            jump, first = jump[jump], first[first]
-        self._first = first[self._last]  # of each message
-        self._messages = self._add_up(np.ones(len(source)))
+            jump = jump[jump]
+            first = first[first]
+        self._first = first[self._last]  # each message's first transfer
+        self._messages = self._sum_per_transfer(np.ones(len(source)))
 
     def __call__(self, begin: np.ndarray, size: np.ndarray, bookings: Bookings) -> tuple[np.ndarray, np.ndarray]:
-        """(E,) begins and bytes → when each message has left its sender's line, and when it has arrived; books the lines."""
-        bytes = self._add_up(size)
+        """Reserve the lines for messages with start times and sizes (E,), and return their departure and arrival times.
+
+        A message has departed when it has passed the first line of its path.
+        """
+        bytes = self._sum_per_transfer(size)
         packet = np.minimum(bytes / self._messages, PACKET) / self._rate
         hop = self._latency + packet
         passed = self._along_paths(np.add, hop, 0.0)  # from its begin until its first packet has crossed the line
@@ -133,15 +146,15 @@ class Routes:
         arrived = self._along_paths(np.maximum, end + self._latency - passed, -np.inf) + passed
         return end[self._first], arrived[self._last]
 
-    def _add_up(self, values: np.ndarray) -> np.ndarray:
-        """(E,) values of the messages → their sum for each transfer."""
+    def _sum_per_transfer(self, values: np.ndarray) -> np.ndarray:
+        """Return, for each transfer, the sum of `values` (E,) over the messages that it carries."""
         sums = np.bincount(self._last, values, len(self._line) + 1)
         for jump in self._jumps:
             sums += np.bincount(jump, sums)
         return sums[:-1]
 
     def _along_paths(self, operation: np.ufunc, values: np.ndarray, neutral: float) -> np.ndarray:
-        """Reduce the value of each transfer with those of all before it."""
+        """Return the cumulative reduction of the transfers' `values` along each path, from the sender on."""
         values = np.append(values, neutral)
         for jump in self._jumps:
             values = operation(values, values[jump])
@@ -149,7 +162,7 @@ class Routes:
 
 
 class Traffic:
-    """Shared lines without rounds: messages of one size, which are sent in the order of their times.
+    """Times the messages of an asynchronous run on shared physical links. All have one size, and are sent in time order.
 
     Args:
         lines: the network.
@@ -157,11 +170,13 @@ class Traffic:
     """
 
     def __init__(self, lines: Lines, size: float) -> None:
-        self.lines, self.size, self.bookings = lines, size, Bookings(np.zeros(0), 1)
+        self.lines = lines
+        self.size = size
+        self.bookings = Bookings(np.zeros(0), 1)
         self._routes: dict[tuple[tuple[int, int], ...], Routes] = {}
 
     def send(self, pairs: tuple[tuple[int, int], ...], now: float) -> float:
-        """Seconds until messages between these (source, target) have arrived, which are all sent now."""
+        """Send a message for each (source, target) pair at the time `now`, and return the seconds until the last arrives."""
         if pairs not in self._routes:
             if len(self._routes) >= CACHED:
                 self._routes.clear()

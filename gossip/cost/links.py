@@ -18,7 +18,7 @@ def two_level(
     inside: float = 5e10,
     nic: float = 3.125e9,
 ) -> Links:
-    """The links of a data centre: fast between consecutive workers, which share a host and its network card, and slow otherwise.
+    """Return the links of a data centre: fast within a host, whose consecutive workers share a network card, and slow otherwise.
 
     Args:
         n: number of workers.
@@ -32,12 +32,9 @@ def two_level(
     (0.100002, 4.00002)
     """
     if per_host < 1:
-        raise ValueError(
-            f"per_host={per_host} is below 1. It is the number of workers that share a host. Give 1 or more."
-        )
+        raise ValueError(f"per_host must be >= 1, got {per_host}.")
     host = torch.arange(n) // per_host
-    same = host[:, None] == host
-    latency, bandwidth = (
-        torch.full((n, n), b, dtype=torch.float64).masked_fill_(same, a) for a, b in ((near, far), (inside, math.inf))
-    )
+    same_host = host[:, None] == host
+    latency = torch.full((n, n), far, dtype=torch.float64).masked_fill_(same_host, near)
+    bandwidth = torch.full((n, n), math.inf, dtype=torch.float64).masked_fill_(same_host, inside)
     return Links(latency, bandwidth, nic=nic, hosts=tuple(host.tolist()))

@@ -38,7 +38,7 @@ class Measured(NamedTuple):
 
 
 def links(measured: Measured) -> Links:
-    """The link model that fits these exchanges. Its numbers are solved for one after the other.
+    """Fit a link model to measured exchange times, by solving these equations for one parameter after the other.
 
     | exchange | seconds |
     |---|---|
@@ -56,13 +56,15 @@ def links(measured: Measured) -> Links:
     [0.01, 0.001, 100.0, 0.1, 0.0]
     """
     bare, empty, full = (torch.tensor(t, dtype=torch.float64) for t in (measured.bare, measured.empty, measured.full))
-    n, M = len(bare), measured.bytes
+    n = len(bare)
+    M = measured.bytes
     pairs = ~torch.eye(n, dtype=torch.bool)
     overhead = max(0.0, float((empty - bare)[pairs].median()) / 2)
-    gap, credit = empty[pairs], 0.0  # a bucket fills during the gap of an exchange
+    gap = empty[pairs]  # A token bucket fills during the gap of an exchange.
+    credit = 0.0
     for _ in range(50):
         rate = M / (full[pairs] - (gap - credit).clamp(min=0)).clamp(min=1e-9)
-        nic = float(rate.median() if _alike(rate) else rate.max())
+        nic = float(rate.median() if _are_similar(rate) else rate.max())
         burst = M / 10 - nic * (measured.rested - float(gap.max()))
         burst = burst if burst > 0.2 * M / 10 else 0.0
         credit = burst / nic
@@ -72,8 +74,8 @@ def links(measured: Measured) -> Links:
     if n > 2 and together > 1.25 * M / float(rate.min()):  # else the slowest link alone takes as long
         crowding = max(0.0, together / ((n - 1) * M / nic) - 1) / (n - 2)
     return Links(
-        latency=_one_or_all(torch.minimum(bare, empty) / 2, pairs, 1e-3),
-        bandwidth=float("inf") if _alike(rate) else bandwidth.tolist(),
+        latency=_median_or_table(torch.minimum(bare, empty) / 2, pairs, 1e-3),
+        bandwidth=float("inf") if _are_similar(rate) else bandwidth.tolist(),
         nic=nic,
         crowding=crowding,
         burst=burst,
@@ -82,37 +84,41 @@ def links(measured: Measured) -> Links:
     )
 
 
-def _alike(values: torch.Tensor, noise: float = 0.0) -> bool:
-    """Whether the values differ by at most a quarter of the least, or by `noise`."""
+def _are_similar(values: torch.Tensor, noise: float = 0.0) -> bool:
+    """Return whether the range of the values is at most a quarter of their minimum, or at most `noise`."""
     return float(values.max() - values.min()) <= max(noise, 0.25 * float(values.min()))
 
 
-def _one_or_all(table: torch.Tensor, pairs: torch.Tensor, noise: float) -> Any:
-    return float(table[pairs].median()) if _alike(table[pairs], noise) else table.tolist()
+def _median_or_table(table: torch.Tensor, pairs: torch.Tensor, noise: float) -> Any:
+    """Return the median of `table[pairs]` if these entries are similar, and otherwise the whole table as lists."""
+    if _are_similar(table[pairs], noise):
+        return float(table[pairs].median())
+    return table.tolist()
 
 
 def exchanges(transport: Transport, seconds: float = 1.0) -> Measured:
-    """Time exchanges between the processes. Every process must call it; `ValueError` if there is only one."""
-    n, rank = transport.size, transport.rank
+    """Time exchanges between the processes, all of which must call this. Raise `ValueError` if there is only one."""
+    n = transport.size
+    rank = transport.rank
     if n < 2:
-        raise ValueError("There is one process. Links need two. Give n=2 or more.")
+        raise ValueError("Measuring links needs at least two processes, got one. Set n=2 or more.")
 
     def timed(exchange: Callable[[], None], pause: float = 0.0) -> float:
-        """Median seconds of an exchange at this process, after a warm-up."""
+        """Return the median seconds of an exchange in this process, after a warm-up."""
         exchange()
-        first = max(transport.gather(_seconds(exchange, 1)))
+        first = max(transport.gather(_mean_seconds(exchange, 1)))
         exchange()  # so that all processes start together
         samples = []
         for _ in range(max(3, min(50, int(seconds / (first + pause) / 2)))):
             time.sleep(pause)
-            samples.append(_seconds(exchange, 1))
+            samples.append(_mean_seconds(exchange, 1))
         return median(samples)
 
     average = torch.full((n, n), 1 / n, dtype=torch.float64)
-    first = max(transport.gather(_seconds(_network_exchange(transport, average, LARGE // 40), 2)))
+    first = max(transport.gather(_mean_seconds(_network_exchange(transport, average, LARGE // 40), 2)))
     bytes = LARGE if first < 0.1 * seconds else LARGE // 10
     pairings = _pairings(n)
-    matrices = [_pairs(partner) for partner in pairings]
+    matrices = [_pairing_matrix(partner) for partner in pairings]
     own_times = [[timed(_bare_exchange(transport, partner[rank])) for partner in pairings]]
     own_times += [[timed(_network_exchange(transport, W, size)) for W in matrices] for size in (0, bytes)]
     own_times += [[timed(_network_exchange(transport, matrices[0], bytes // 10), pause=0.1)]]
@@ -122,17 +128,19 @@ def exchanges(transport: Transport, seconds: float = 1.0) -> Measured:
         for m, partner in enumerate(pairings):
             for i, j in enumerate(partner):
                 table[i, j] = max(times[i][t][m], times[j][t][m]) if i != j else 0.0
-    all_empty, all_full = (
-        max(transport.gather(timed(_network_exchange(transport, average, size)))) for size in (0, bytes)
-    )
+    all_empty = max(transport.gather(timed(_network_exchange(transport, average, 0))))
+    all_full = max(transport.gather(timed(_network_exchange(transport, average, bytes))))
     bare, empty, full = (table.tolist() for table in tables)
     return Measured(bare, empty, full, all_empty, all_full, max(t[3][0] for t in times), bytes)
 
 
 def _bare_exchange(transport: Transport, partner: int) -> Callable[[], None]:
-    """A function that exchanges eight bytes with a partner, without a `Network`."""
-    sent, received = (torch.zeros(8, dtype=torch.uint8, device=transport.device) for _ in range(2))
-    sends, receives = ({partner: [b]} if partner != transport.rank else {} for b in (sent, received))
+    """Return a function that exchanges eight bytes with a partner directly on the transport, without a `Network`."""
+    sent = torch.zeros(8, dtype=torch.uint8, device=transport.device)
+    received = torch.zeros(8, dtype=torch.uint8, device=transport.device)
+    has_partner = partner != transport.rank
+    sends = {partner: [sent]} if has_partner else {}
+    receives = {partner: [received]} if has_partner else {}
     batch = transport.prepare(sends, receives)
 
     def exchange() -> None:
@@ -144,7 +152,7 @@ def _bare_exchange(transport: Transport, partner: int) -> Callable[[], None]:
 
 
 def _network_exchange(transport: Transport, weights: torch.Tensor, bytes: int) -> Callable[[], None]:
-    """A function that makes an exchange of a `Network` with these weights."""
+    """Return a function that mixes a tensor of `bytes` bytes on a `Network` with the mixing matrix `weights`."""
     n = transport.size
     placement = Placement.even(n, n, transport.rank)
     net = Network(graphs.static(weights), placement, transport)
@@ -160,19 +168,19 @@ def _network_exchange(transport: Transport, weights: torch.Tensor, bytes: int) -
 
 
 def settle(x: torch.Tensor) -> None:
-    """Wait for an accelerator, on which an exchange returns before it has ended."""
+    """Synchronize the accelerator of x, if it is on one, because an exchange there returns before it has finished."""
     if x.device.type != "cpu":
         torch.accelerator.synchronize(x.device)
 
 
-def _pairs(partner: list[int]) -> torch.Tensor:
-    """W for averaging each worker with its partner."""
+def _pairing_matrix(partner: list[int]) -> torch.Tensor:
+    """Return the mixing matrix that averages each worker with its partner."""
     identity = torch.eye(len(partner), dtype=torch.float64)
     return (identity + identity[partner]) / 2
 
 
 def _pairings(n: int) -> list[list[int]]:
-    """Rounds in which every two workers are paired once: for each round the partner of every worker, or the worker itself.
+    """Return a round-robin tournament: for each round, every worker's partner, or the worker itself if it has none.
 
     >>> _pairings(3)
     [[0, 2, 1], [2, 1, 0], [1, 0, 2]]
@@ -185,7 +193,7 @@ def _pairings(n: int) -> list[list[int]]:
     return rounds
 
 
-def _seconds(f: Callable[[], object], repeat: int) -> float:
+def _mean_seconds(f: Callable[[], object], repeat: int) -> float:
     start = time.perf_counter()
     for _ in range(repeat):
         f()

@@ -1,7 +1,7 @@
-"""The messages of an average by the way that a cost model has timed, so that a run's seconds and bits belong together.
+"""Lists the messages of the all-reduce algorithm that a cost model has timed, so that a run's bits match its seconds.
 
-An algorithm with `by="ring"` leaves the way to `Cost.average`. The network meters the ring, and a `Watch` then exchanges those
-messages for the ones from here.
+An algorithm with `by="ring"` lets `Cost.average` choose the all-reduce. The network meters a ring, and a `Watch` then replaces
+the ring's messages by the ones from this module.
 """
 
 from collections.abc import Sequence
@@ -19,9 +19,9 @@ Hosted = tuple[int, ...]  # the workers of this process; only what they send is 
 
 @lru_cache(maxsize=16)  # the meter adds up equal objects at no cost
 def make_sum_edges(hosted: Hosted, n: int, way: str, paths: Paths | None, d: int, itemsize: int) -> Edges:
-    """The messages of an average of d numbers, in numbers. `paths` are those of the way "graph"."""
+    """Return the messages that local workers send to average d elements, with sizes in elements. `paths` is for "graph"."""
     if paths is not None:
-        return _select(hosted, paths.sum(d, itemsize))
+        return _select_local_messages(hosted, paths.sum(d, itemsize))
     if way == "server":
         return _to_server(hosted, np.full(n, d))
     return sum_edges(hosted, n, d, itemsize, way)
@@ -29,28 +29,33 @@ def make_sum_edges(hosted: Hosted, n: int, way: str, paths: Paths | None, d: int
 
 @lru_cache(maxsize=16)
 def make_gather_edges(hosted: Hosted, way: str, paths: Paths | None, bits: tuple[float, ...]) -> Edges:
-    """The messages of an all-gather to which each worker contributes so many bits, in bits."""
-    own = np.array(bits)
+    """Return the messages that local workers send in an all-gather of `bits[i]` bits from each worker i, with sizes in bits."""
+    worker_bits = np.array(bits)
     if paths is not None:
-        return _select(hosted, paths.gather(own))
+        return _select_local_messages(hosted, paths.gather(worker_bits))
     if way == "server":
-        return _to_server(hosted, own)
-    return gather_edges(torch.tensor(hosted), len(own), torch.from_numpy(own[list(hosted)]).round().long(), way)
+        return _to_server(hosted, worker_bits)
+    return gather_edges(
+        torch.tensor(hosted), len(worker_bits), torch.from_numpy(worker_bits[list(hosted)]).round().long(), way
+    )
 
 
 @lru_cache(maxsize=16)
 def make_hop_edges(hosted: Hosted, paths: Paths, hop: Hop, bits: tuple[float, ...]) -> Edges:
-    """The messages of a hop of a compressed average along a graph, in bits. `bits` is the mean of each worker's segments."""
-    return _select(hosted, paths.hop(np.array(bits), hop.capacity, hop.second))
+    """Return the messages that local workers send in one hop of a compressed average along a graph, with sizes in bits.
+
+    `bits` holds the mean size of each worker's segments.
+    """
+    return _select_local_messages(hosted, paths.hop(np.array(bits), hop.capacity, hop.second))
 
 
 def _to_server(hosted: Hosted, sizes: np.ndarray) -> Edges:
-    """The server is no worker, so each message to it is counted on the edge from its sender to itself."""
+    """Return the local workers' messages to a parameter server, as self-loops, because the server has no worker id."""
     workers = np.arange(len(sizes))
-    return _select(hosted, [Messages(workers, workers, sizes)])
+    return _select_local_messages(hosted, [Messages(workers, workers, sizes)])
 
 
-def _select(hosted: Hosted, steps: Sequence[Messages]) -> Edges:
+def _select_local_messages(hosted: Hosted, steps: Sequence[Messages]) -> Edges:
     messages = np.concatenate([np.empty((3, 0)), *(np.stack(step) for step in steps)], 1).round().astype(np.int64)
     source, target, size = torch.from_numpy(messages[:, np.isin(messages[0], hosted)])
     return Edges(source, target, size)

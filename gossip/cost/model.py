@@ -1,4 +1,4 @@
-"""The seconds that a run would take: a model of local steps, of messages, and of exact averages."""
+"""The cost model, which assigns simulated seconds to local steps, messages and all-reduces, and closed forms for such times."""
 
 import math
 import reprlib
@@ -53,67 +53,66 @@ class Cost:
         is_number = isinstance(self.processing, NUMBER) and not isinstance(self.processing, bool)
         if not (is_number and 0 <= self.processing < math.inf):
             raise ValueError(
-                f"processing={self.processing!r} is not a finite number of at least 0. It is the processor time of an "
-                "exchange in seconds. Give 0, or the result of gossip.measure_processing."
+                f"processing must be a finite number >= 0, got {self.processing!r}. It is the processor time of an "
+                "exchange in seconds, which gossip.measure_processing measures."
             )
         if not isinstance(self.relay, bool) and not is_redefined(type(self), "relay"):
-            raise ValueError(f"relay={self.relay!r} is neither true nor false. Give True for gloo, and False for NCCL.")
+            raise ValueError(f"relay must be True (for gloo) or False (for NCCL), got {self.relay!r}.")
         if not callable(self.work) or not isinstance(self.links, Links):
             raise ValueError(
-                f"work is {self.work!r} and links {reprlib.repr(self.links)}. They are models of times. Give "
-                "gossip.work.Constant(0.1) for steps of 0.1 s, and gossip.Links()."
+                "work must be callable, such as gossip.work.Constant(0.1), and links must be a gossip.Links, got "
+                f"work={self.work!r} and links={reprlib.repr(self.links)}."
             )
         if self.average not in AVERAGES:
-            raise ValueError(
-                f"average={self.average!r} is neither an all-reduce nor a parameter server. Give one of {', '.join(AVERAGES)}."
-            )
+            raise ValueError(f"average must be one of {', '.join(AVERAGES)}, got {self.average!r}.")
         is_routed = isinstance(self.links, RoutedLinks)
         if self.average == "server" and not is_routed and not np.isfinite(self.links.tables[0]).all():
             raise ValueError(
-                "average='server' with links that do not join all workers. The server is as far away as the two farthest of "
-                "them are apart. Give every two a link, or take average='ring' with a link from each worker to the next."
+                "average='server' needs a link between every two workers, because the server is modelled by the worst link. "
+                "Add the missing links, or use average='ring' with a link from each worker to the next."
             )
 
     def check(self, n: int) -> None:
-        """Raise `ValueError` unless the models fit n workers."""
-        known, slow = self.links.n, max(getattr(self.work, "workers", ()), default=0)
+        """Raise `ValueError` unless the models of compute times and links cover n workers."""
+        known = self.links.n
+        slow = max(getattr(self.work, "workers", ()), default=0)
         if isinstance(self.links, RoutedLinks) and known != n:
             raise ValueError(
-                f"The routed network has {known} sites, and there are {n} workers. Each site has one. Give n={known}, or a "
-                f"network of {n} sites."
+                f"The routed network has {known} sites, and there are {n} workers, but each site must have exactly one. Set "
+                f"n={known}, or use a network of {n} sites."
             )
         if known is not None and known < n:
             raise ValueError(
-                f"The cost has links for {known} workers, and there are {n}. Give tables for all of them, or n={known}."
+                f"The cost has links for {known} workers, and there are {n}. Provide links for all workers, or set n={known}."
             )
         if slow >= n:
-            raise ValueError(f"worker {slow} is to be slow, and the workers are 0…{n - 1}. Name one of them.")
-        self.first_steps(n)  # refuses a table of fewer workers
+            raise ValueError(f"The slow workers must be among the workers 0…{n - 1}, got worker {slow}.")
+        self.first_steps(n)  # This raises if `work` has times for fewer than n workers.
 
     def compute(self, workers: Tensor, steps: Tensor) -> Tensor:
-        """The seconds (m,) that these workers take for these local steps. Each is a function of (seed, worker, step)."""
+        """Return the seconds (m,) that `workers` take for their local steps `steps`, a function of (seed, worker, step)."""
         return self.work(workers, steps)
 
     def with_batches(self, batches: int) -> "Cost":
-        """The cost of local steps that accumulate so many batches, if `work` gives the seconds of one."""
+        """Return a cost model in which a local step accumulates `batches` batches, each of which takes one step of `work`."""
         return self if batches == 1 else replace(self, work=Summed(self.work, batches))
 
     def first_steps(self, n: int) -> Tensor:
-        """The seconds (n,) that each of n workers takes for its first local step."""
+        """Return the seconds (n,) that each of n workers takes for its first local step."""
         return self.compute(torch.arange(n), torch.zeros(n, dtype=torch.int64))
 
     def message(self, source: int, target: int, bytes: float) -> float:
-        """Seconds until a message arrives if it is alone on the network: ℓ + 2 o + M / min(B, N), see `gossip.Links`."""
+        """Return the seconds that a message takes if it is alone on the network: ℓ + 2 o + M / min(B, N), see `gossip.Links`."""
         return self.links.message(source, target, bytes)
 
 
 def hides_all_steps(cost: Cost) -> bool:
-    """The cost's `relay`. It is true, too, if a subclass uses that name for a value of another kind."""
+    """Return whether overlap hides all steps of an average (`cost.relay`). A subclass's non-boolean `relay` counts as True."""
     return cost.relay is not False
 
 
 def all_reduce_seconds(n: int, bytes: float, latency: float, bandwidth: float) -> float:
-    """A ring all-reduce among n equal workers: each sends and receives 2 (n − 1) chunks of M/n bytes in turn.
+    """Return the seconds of a ring all-reduce among n equal workers, which each send and receive 2 (n − 1) chunks of M/n bytes.
 
     .. math:: 2 (n − 1) ℓ + 2 \\frac{n − 1}{n} \\frac{M}{B}
 
@@ -126,7 +125,7 @@ def all_reduce_seconds(n: int, bytes: float, latency: float, bandwidth: float) -
 
 
 def server_seconds(n: int, bytes: float, latency: float, bandwidth: float) -> float:
-    """The seconds in which n equal workers each send M bytes to a parameter server and get M bytes, over its one network card.
+    """Return the seconds in which n equal workers each exchange M bytes with a parameter server that has one network card.
 
     .. math:: 2 (ℓ + n M / B)
 
@@ -137,7 +136,7 @@ def server_seconds(n: int, bytes: float, latency: float, bandwidth: float) -> fl
 
 
 def gossip_seconds(neighbours: int, bytes: float, latency: float, bandwidth: float) -> float:
-    """The seconds in which a worker exchanges M bytes with each neighbour (2 on a ring), over its one network card.
+    """Return the seconds in which a worker exchanges M bytes with each neighbour (2 on a ring), over its one network card.
 
     .. math:: ℓ + d M / B
 
@@ -148,7 +147,7 @@ def gossip_seconds(neighbours: int, bytes: float, latency: float, bandwidth: flo
 
 
 def best_local_steps(steps: float, further: float, compute: float, exchange: float) -> tuple[int, float]:
-    """The best number H of local steps per round, and the seconds that training then takes.
+    """Return the number H of local steps per round that minimizes the training time, and that time in seconds.
 
     Training takes A + B H steps in total, and a round takes H c + m seconds. So the total time is
 
@@ -165,11 +164,11 @@ def best_local_steps(steps: float, further: float, compute: float, exchange: flo
     """
     for name, value in (("steps", steps), ("further", further), ("compute", compute), ("exchange", exchange)):
         if not 0 <= value < math.inf or (value == 0 and name in ("further", "compute")):
-            raise ValueError(f"{name}={value!r} is no positive number. H = √(A m / (B c)) needs all four. Measure it.")
+            raise ValueError(f"{name} must be a positive finite number, got {value!r}.")
 
     def seconds(H: int) -> float:
         return (compute + exchange / H) * (steps + further * H)
 
-    near = math.sqrt(steps * exchange / (further * compute))
-    H = min((max(1, math.floor(near)), math.ceil(near) or 1), key=seconds)
+    optimum = math.sqrt(steps * exchange / (further * compute))
+    H = min((max(1, math.floor(optimum)), math.ceil(optimum) or 1), key=seconds)
     return H, seconds(H)

@@ -1,6 +1,6 @@
-"""A parameter server on shared lines, where its place decides how long it takes.
+"""The timing of a parameter server on routed links, which depends on the server's site.
 
-With `cost.average=server`, it stands at the site where it is fastest.
+With `cost.average=server`, the server is placed at the site where it is fastest.
 """
 
 import numpy as np
@@ -10,12 +10,12 @@ from gossip.cost.model import Cost
 
 
 class RoutedServer:
-    """A server beside one of the workers, at the site where an exchange on idle lines ends first.
+    """A parameter server at the site of one of the workers, chosen so that an exchange on an idle network is fastest.
 
     Args:
-        cost: with routed links.
+        cost: a cost model with routed links.
         n: number of workers.
-        workers: those that take part.
+        workers: the workers that take part.
         up, down: (n,) bytes that each worker sends and receives; the site is chosen for these.
     """
 
@@ -25,16 +25,18 @@ class RoutedServer:
             others = workers[workers != site]
             here = np.full(len(others), site)
             exchanges = TimedExchange(cost, n, others, here), TimedExchange(cost, n, here, others)
-            seconds = _run(exchanges, others, np.zeros(n), up, down, free_cards(cost, n)).max()
+            seconds = _time_round_trip(exchanges, others, np.zeros(n), up, down, free_cards(cost, n)).max()
             if seconds < best * (1 - 1e-9):
-                best, self._exchanges, self._others = seconds, exchanges, others
+                best = seconds
+                self._exchanges = exchanges
+                self._others = others
 
     def __call__(self, leave: np.ndarray, up: np.ndarray, down: np.ndarray, busy: Busy) -> np.ndarray:
-        """The (n,) times at which workers that begin at `leave` have the server's answer."""
-        return _run(self._exchanges, self._others, leave, up, down, busy)
+        """Return the times (n,) at which workers that start sending at `leave` have received the server's answer."""
+        return _time_round_trip(self._exchanges, self._others, leave, up, down, busy)
 
 
-def _run(
+def _time_round_trip(
     exchanges: tuple[TimedExchange, TimedExchange],
     others: np.ndarray,
     leave: np.ndarray,
@@ -43,4 +45,5 @@ def _run(
     busy: Busy,
 ) -> np.ndarray:
     inward, outward = exchanges
-    return outward.by_edge(inward.by_edge(leave, up[others], busy), down[others], busy)
+    uploaded = inward.by_edge(leave, up[others], busy)
+    return outward.by_edge(uploaded, down[others], busy)

@@ -1,4 +1,4 @@
-"""The seconds that synchronous rounds would take, by a max-plus recursion. A straggler first slows its neighbours.
+"""Simulates the duration of synchronous rounds by a max-plus recursion, in which a straggler first slows its neighbours.
 
 Baccelli, Cohen, Olsder and Quadrat 1992, Synchronization and Linearity.
 """
@@ -30,8 +30,10 @@ _CACHED = 64  # compiled exchanges, as in `gossip.network.network`
 
 
 class Sent(NamedTuple):
-    """One message of a round: (n,) bytes that each worker sends to each of its neighbours. If `steps` is above 1, they are sent
-    in each step of a ring all-reduce. If `steps` is 0, they are sent to worker 0 and back.
+    """A message of a round, described by the bytes (n,) that each worker sends to each of its neighbours.
+
+    If `steps` is above 1, these bytes are sent in each step of a ring all-reduce. If `steps` is 0, they are sent to worker 0
+    and back.
 
     Attributes:
         by: for an all-reduce, "doubling", "direct", "graph" or "fastest" to take their steps in place of the ring's.
@@ -53,7 +55,7 @@ class Sent(NamedTuple):
 
 
 class Timeline:
-    """When each worker finishes each round, if local steps and messages take the seconds of `cost`.
+    """Tracks when each worker finishes each round, if local steps and messages take the seconds of `cost`.
 
     .. math::
         c_i = Σ_τ T_i^τ, \\quad l_i = t_i + c_i, \\quad t_i' = \\max(l_i, \\max_{j → i} a_{ji}, \\max_{i → j} d_{ij})
@@ -102,29 +104,38 @@ class Timeline:
 
     def __init__(self, cost: Cost, n: int, local_steps: int = 1, overlap: bool | int = False) -> None:
         cost.check(n)
-        self.cost, self.n, self.local_steps, self.overlap = cost, n, local_steps, overlap
-        self.clock, self.idle = torch.zeros(n, dtype=torch.float64), torch.zeros(n, dtype=torch.float64)
+        self.cost = cost
+        self.n = n
+        self.local_steps = local_steps
+        self.overlap = overlap
+        self.clock = torch.zeros(n, dtype=torch.float64)
+        self.idle = torch.zeros(n, dtype=torch.float64)
         self._exchanges: OrderedDict[tuple[int, ...], TimedExchange] = OrderedDict()
         self._collectives = Collectives(cost, n, np.arange(n))
         self._server_transfers: tuple[TimedExchange, ...] = ()
         self._present = torch.ones(n, dtype=torch.bool)
         self._busy = free_cards(cost, n)
-        self._routed_servers, self._repeats = {}, Repeats()
+        self._routed_servers = {}
+        self._repeats = Repeats()
 
     @property
     def seconds(self) -> float:
-        """When the last worker ended its last round."""
+        """The simulated time at which the slowest present worker ended its last round."""
         return float(self.clock[self._present].max())
 
     def only(self, workers: Sequence[int]) -> None:
-        """From now on, only these workers take part. A worker that returns starts when all others have ended their round."""
-        present, now = torch.zeros(self.n, dtype=torch.bool), self.seconds
+        """Restrict the following rounds to `workers`. A worker that returns starts when all others have ended their round."""
+        present = torch.zeros(self.n, dtype=torch.bool)
+        now = self.seconds
         present[list(workers)] = True
         self.clock[present & ~self._present] = now
-        self._present, self._server_transfers, self._routed_servers = present, (), {}
+        self._present = present
+        self._server_transfers = ()
+        self._routed_servers = {}
         self._collectives = Collectives(self._message_cost, self.n, present.nonzero()[:, 0].numpy())
         if isinstance(self._busy, Bookings):
-            self._busy.present, self._repeats = present.numpy(), Repeats()
+            self._busy.present = present.numpy()
+            self._repeats = Repeats()
 
     def cut_lines(self, cut: Collection[tuple[int, int]]) -> None:
         """From now on, route messages around the links between exactly these pairs of sites. For routed links only."""
@@ -146,19 +157,22 @@ class Timeline:
     def round(
         self, k: int, W: Tensor, *messages: Sent, steps: range | None = None, active: Tensor | None = None
     ) -> None:
-        """Round k: local steps, then the messages along W, one after the other (see `Sent` for all-reduces).
+        """Advance the clocks by round k: its local steps, then its messages along W in order (see `Sent` for all-reduces).
 
-        `steps`: the numbers of its local steps, if rounds have different numbers of steps. `active`: (steps, n) bool, who
-        takes each of them, if not all do.
+        Args:
+            steps: the numbers of the round's local steps, if rounds have different numbers of steps.
+            active: a mask (steps, n) of the workers that take each step, if some are idle.
         """
         steps = steps or range(k * self.local_steps, (k + 1) * self.local_steps)
-        workers, step_numbers = torch.arange(self.n).repeat(len(steps)), torch.tensor(steps).repeat_interleave(self.n)
+        workers = torch.arange(self.n).repeat(len(steps))
+        step_numbers = torch.tensor(steps).repeat_interleave(self.n)
         seconds = self.cost.compute(workers, step_numbers).view(len(steps), self.n)
         if active is not None:
             seconds = seconds * active
         start = self.clock.numpy()
         computed = start + seconds.sum(0).numpy()
-        steps_before = len(steps) - (len(steps) if self.overlap is True else self.overlap)
+        overlapped_steps = len(steps) if self.overlap is True else self.overlap
+        steps_before = len(steps) - overlapped_steps
         time = start + seconds[:steps_before].sum(0).numpy()
         sent = [m._replace(bytes=np.broadcast_to(np.asarray(m.bytes, dtype=np.float64), (self.n,))) for m in messages]
         if sent and isinstance(self._busy, Bookings) and self._busy.present.all():
@@ -173,10 +187,11 @@ class Timeline:
         self.clock = torch.where(self._present, torch.from_numpy(end), self.clock)
 
     def _send(self, W: Tensor, messages: Sequence[Sent], time: np.ndarray, computed: np.ndarray) -> np.ndarray:
-        """The (n,) ends of a round's messages, of which the first begins at `time`. Local steps end at `computed`."""
+        """Return the times (n,) at which a round's messages end, if the first starts at `time` and steps end at `computed`."""
         held = None if hides_all_steps(self.cost) else computed
         for number, (message, (by, paths)) in enumerate(zip(messages, choose_ways(self, messages))):
-            size, forwards = message.bytes, message.segment is not None and by == "graph"
+            size = message.bytes
+            forwards = message.segment is not None and by == "graph"
             if number > 0 and not (message.relayed and (hides_all_steps(self.cost) or forwards)):
                 time = np.maximum(time, computed)  # it is sent by `receive`, which follows the last step
             if forwards and message.segment is not None:
@@ -187,9 +202,9 @@ class Timeline:
                 for transfer in self._through_worker_0:
                     time = transfer(time, size, self._busy)
             elif by == "server" and isinstance(self._busy, Bookings):
-                time = self._routed_server(time, size, message.gathers)
+                time = self._time_routed_server(time, size, message.gathers)
             elif by == "server":
-                time = self._server(time, int(self._present.sum()) * float(size.sum()))
+                time = self._time_server(time, int(self._present.sum()) * float(size.sum()))
             elif self.n > 1:
                 time = self._collectives.advance(
                     time, self._busy, by, size, message.steps, message.gathers, paths, held
@@ -197,12 +212,12 @@ class Timeline:
         return time
 
     def report(self) -> str:
-        """Comma-separated values, a line per worker: the end of its last round, its idle seconds, and their share."""
+        """Return CSV text with a line per worker: the end of its last round, its idle seconds, and its idle fraction."""
         lines = [f"{i},{t:.6g},{w:.6g},{w / t if t else 0:.4f}" for i, (t, w) in enumerate(zip(self.clock, self.idle))]
         return "\n".join(["worker,seconds,idle,share", *lines, ""])
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Clocks and idle seconds, for a checkpoint."""
+        """Return the workers' clocks and idle seconds and the occupancy of the network, for a checkpoint."""
         state = {"clock": self.clock, "idle": self.idle, "busy": torch.from_numpy(get_cards(self._busy))}
         if isinstance(self._busy, Bookings):
             self._busy.forget(self.clock.numpy())
@@ -212,7 +227,8 @@ class Timeline:
     def load_state_dict(self, state: dict[str, Tensor]) -> None:
         """Continue from a saved state. If the number of workers has changed, all start at the latest saved clock."""
         if len(state["clock"]) == self.n:
-            self.clock, self.idle = state["clock"].clone(), state["idle"].clone()
+            self.clock = state["clock"].clone()
+            self.idle = state["idle"].clone()
             get_cards(self._busy)[:] = state["busy"].numpy()
             if isinstance(self._busy, Bookings) and "lines" in state:
                 self._busy.spans = state["lines"].numpy().copy()
@@ -226,7 +242,8 @@ class Timeline:
         if exchange is None:
             coo = W.to_sparse_coo().coalesce()
             i, j = coo.indices()[:, coo.values() != 0].numpy()
-            exchange = self._exchanges[key] = TimedExchange(self._message_cost, self.n, j[i != j], i[i != j], W)
+            exchange = TimedExchange(self._message_cost, self.n, j[i != j], i[i != j], W)
+            self._exchanges[key] = exchange
             if len(self._exchanges) > _CACHED:
                 self._exchanges.popitem(last=False)
         return exchange
@@ -235,19 +252,24 @@ class Timeline:
     def _through_worker_0(self) -> tuple[TimedExchange, ...]:
         if not self._server_transfers:
             first, *others = self._present.nonzero()[:, 0].tolist()
-            i, zero = np.array(others, dtype=np.int64), np.full(len(others), first)
+            clients = np.array(others, dtype=np.int64)
+            server = np.full(len(others), first)
             self._server_transfers = (
-                TimedExchange(self._message_cost, self.n, i, zero, None),
-                TimedExchange(self._message_cost, self.n, zero, i, None),
+                TimedExchange(self._message_cost, self.n, clients, server, None),
+                TimedExchange(self._message_cost, self.n, server, clients, None),
             )
         return self._server_transfers
 
-    def _routed_server(self, leave: np.ndarray, size: np.ndarray, gathers: bool) -> np.ndarray:
-        """The exchange with a server on routed links. Its site is chosen once for sizes within a factor of 2."""
+    def _time_routed_server(self, leave: np.ndarray, size: np.ndarray, gathers: bool) -> np.ndarray:
+        """Return the end times (n,) of an exchange with a parameter server on routed links.
+
+        The server's site is chosen once for all message sizes within a factor of 2.
+        """
         workers = self._present.nonzero()[:, 0].numpy()
         up = down = np.full(self.n, size[workers].sum())
         if gathers:
-            up, down = size, down - size
+            up = size
+            down = down - size
         key = gathers, int(size[workers].sum()).bit_length()
         if key not in self._routed_servers:
             typical = np.full(self.n, 2.0 ** key[1])
@@ -255,21 +277,25 @@ class Timeline:
             self._routed_servers[key] = RoutedServer(self._message_cost, self.n, workers, sent, typical)
         return self._routed_servers[key](leave, up, down, self._busy)
 
-    def _server(self, leave: np.ndarray, bytes: float) -> np.ndarray:
-        """The exchange with a separate server, which ends 2 (ℓ + n M / B) after the last worker begins to send."""
+    def _time_server(self, leave: np.ndarray, bytes: float) -> np.ndarray:
+        """Return the end times (n,) of an exchange with a separate server: 2 (ℓ + n M / B) after the last worker starts."""
         links = self.cost.links
-        latency, bandwidth = float(np.max(links.tables[0])), float(np.min(links.tables[1]))
+        latency = float(np.max(links.tables[0]))
+        bandwidth = float(np.min(links.tables[1]))
         slowest = min(bandwidth, *(float(card.min()) for card in links.cards(self.n)))
         exchange = 2 * (latency + bytes / slowest) + 4 * links.per_message
         return np.full_like(leave, float(leave.max()) + exchange)
 
 
 def choose_ways(timeline: Timeline, messages: Sequence[Sent]) -> list[tuple[str, Paths | None]]:
-    """For each message of a round, with bytes (n,): the way by which it is timed, and the paths if that is "graph".
+    """Return, for each message of a round, the all-reduce algorithm by which it is timed, and its paths if that is "graph".
 
-    The way has no meaning for a message that is not part of an average or an all-gather.
+    Each message's `bytes` must have the shape (n,). The algorithm has no meaning for a message that is not part of an average or
+    an all-gather.
     """
-    collectives, ways, hops_by = timeline._collectives, [], "direct"
+    collectives = timeline._collectives
+    ways = []
+    hops_by = "direct"
     for message in messages:
         by = timeline.cost.average if message.by == "ring" else message.by
         is_collective = timeline.n > 1 and (message.steps > 1 or message.gathers)
@@ -278,12 +304,16 @@ def choose_ways(timeline: Timeline, messages: Sequence[Sent]) -> list[tuple[str,
         elif message.segment is not None:
             if by == "fastest":
                 by = collectives.fastest_hops(round(message.bytes[collectives.workers].sum()), message.segment)
-            by = hops_by = "graph" if by == "graph" else "direct"
+            hops_by = "graph" if by == "graph" else "direct"
+            by = hops_by
         elif not is_collective:
             by = "direct"
         elif by == "fastest":
             by = collectives.fastest(round(message.bytes[collectives.workers].sum()), message.gathers)
-        ways.append((by, (message.paths or collectives.link_paths) if by == "graph" else None))
+        paths = None
+        if by == "graph":
+            paths = message.paths or collectives.link_paths
+        ways.append((by, paths))
     return ways
 
 
@@ -296,7 +326,7 @@ def seconds_per_round(
     local_steps: int = 1,
     overlap: bool | int = False,
 ) -> float:
-    """The mean simulated duration of a round in steady state.
+    """Return the mean simulated duration of a round in steady state.
 
     It is measured over whole periods of the schedule in the second half of the rounds.
 
@@ -305,7 +335,7 @@ def seconds_per_round(
         mixing: a schedule, a mixing matrix or a topology.
         bytes: bytes of a message, or of the model that is averaged; a list holds one number per worker.
         rounds: number of rounds to simulate.
-        all_reduce: average exactly instead of along the graph: True for the way of `cost.average`, or "ring", "doubling",
+        all_reduce: average exactly instead of along the graph: True for the choice of `cost.average`, or "ring", "doubling",
             "direct", "graph" or "fastest".
         local_steps, overlap: see `Timeline`.
 
@@ -326,7 +356,9 @@ def seconds_per_round(
         cost = replace(cost, average=all_reduce)
     schedule = as_schedule(mixing)
     n = schedule.n
-    timeline, before, period = Timeline(cost, n, local_steps, overlap), 0.0, schedule.period or 1
+    timeline = Timeline(cost, n, local_steps, overlap)
+    before = 0.0
+    period = schedule.period or 1
     counted = min(rounds, max(1, rounds // 2 // period) * period)
     steps = 2 * (n - 1)
     size = np.asarray(bytes, dtype=np.float64)

@@ -1,4 +1,4 @@
-"""A timeline for a network: the seconds that the metered messages would take."""
+"""Connects a network's meter to a timeline, to simulate how long the metered messages would take."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -19,7 +19,7 @@ from graphs.properties import matrix
 class Watch:
     """Feeds a network's messages to a `Timeline`. The result does not depend on how workers are divided among processes.
 
-    If `Cost.average` times an average by another way than the ring, the network's meter gets the messages of that way.
+    If `Cost.average` selects another all-reduce algorithm than the ring, the network's meter counts that algorithm's messages.
 
     Args:
         timeline: the timeline of all workers.
@@ -37,20 +37,25 @@ class Watch:
     """
 
     def __init__(self, timeline: Timeline, net: Network, workers: Sequence[int] | None = None) -> None:
-        self._timeline, self.net = timeline, net
+        self._timeline = timeline
+        self.net = net
         self._workers = torch.arange(net.n) if workers is None else torch.tensor(workers)
         self._embedded: dict[tuple[int, ...], tuple[Tensor, Tensor]] = {}  # W, and W with a row for every worker
         timeline.only(self._workers.tolist())
         self._pending: list[tuple[int, Tensor, int, range | None]] = []  # round, W, messages, local steps
-        self._sent: list[Sent] = []  # with the bytes of the hosted workers
-        self._active: dict[int, Tensor] = {}  # by the place in `_pending`
+        self._sent: list[Sent] = []  # the messages of the pending rounds, with the bytes of the local workers
+        self._active: dict[int, Tensor] = {}  # masks of the active workers, by index into `_pending`
         net.meter.log = []
 
     def round(self, k: int, steps: range | None = None, active: Tensor | None = None) -> None:
-        """Call this after round k; `steps` and `active`, (steps, m) of the hosted workers: see `Timeline.round`."""
+        """Record the messages of round k, which has just ended.
+
+        See `Timeline.round` for `steps` and `active`. Here `active` (steps, m) covers the local workers only.
+        """
         if active is not None:
             self._active[len(self._pending)] = active
-        log, self.net.meter.log = self.net.meter.log or [], []
+        log = self.net.meter.log or []
+        self.net.meter.log = []
         self._pending.append((k, self.net.plan.W, len(log), steps))
         sent = [self._describe(*entry) for entry in log]
         self._sent += sent
@@ -58,38 +63,40 @@ class Watch:
             self._meter_timed_ways(log, sent)
 
     def _meter_timed_ways(self, log: list[tuple[Edges, int, int]], sent: list[Sent]) -> None:
-        """In the meter, exchange the messages of averages for those of the way by which the cost model times them."""
+        """Replace the metered messages of ring averages by those of the all-reduce algorithm that the cost model times."""
         averages = [
             (entry, message) for entry, message in zip(log, sent) if message.by == "ring" and _is_average(message)
         ]
         messages = [message._replace(bytes=self._spread_bytes(message, *entry[:2])) for entry, message in averages]
-        hosted, meter = tuple(self.net.workers.tolist()), self.net.meter
+        local_workers = tuple(self.net.workers.tolist())
+        meter = self.net.meter
         ways = choose_ways(self._timeline, messages)
         for ((edges, bits, hops), _), message, (way, paths) in zip(averages, messages, ways):
             sizes = tuple((8 * message.bytes[self._workers.numpy()]).tolist())
             if edges.hop is not None and paths is not None:
-                meter.add(make_hop_edges(hosted, paths, edges.hop, sizes), 1, 1)
+                meter.add(make_hop_edges(local_workers, paths, edges.hop, sizes), 1, 1)
             elif way != "ring" and edges.summed is not None:
-                meter.add(make_sum_edges(hosted, self.net.n, way, paths, edges.summed, bits // 8), bits, 1)
+                meter.add(make_sum_edges(local_workers, self.net.n, way, paths, edges.summed, bits // 8), bits, 1)
             elif way != "ring" and message.gathers:
-                meter.add(make_gather_edges(hosted, way, paths, sizes), 1, 1)
+                meter.add(make_gather_edges(local_workers, way, paths, sizes), 1, 1)
             else:
                 continue
             meter.add(edges, -bits, -hops)
 
     def _spread_bytes(self, message: Sent, edges: Edges, bits: int) -> np.ndarray:
-        """(N,) the bytes of an average for all workers of the timeline. Processes exchange them only if their sizes vary."""
-        of_all, workers = np.zeros(self._timeline.n), self._workers.numpy()
+        """Return an average's bytes (N,) for all workers of the timeline. Processes communicate only if the sizes vary."""
+        all_workers = np.zeros(self._timeline.n)
+        workers = self._workers.numpy()
         if edges.summed is not None:
-            of_all[workers] = edges.summed * bits / (8 * self.net.n)
+            all_workers[workers] = edges.summed * bits / (8 * self.net.n)
         elif self.net.meter.varies:
-            of_all[workers] = self.net.gather(message.bytes.contiguous()).numpy()
+            all_workers[workers] = self.net.gather(message.bytes.contiguous()).numpy()
         else:
-            of_all[workers] = float(message.bytes[0])
-        return of_all
+            all_workers[workers] = float(message.bytes[0])
+        return all_workers
 
     def _describe(self, edges: Edges, bits: int, hops: int) -> Sent:
-        """An entry of the meter's log as a message of the hosted workers."""
+        """Convert an entry of the meter's log to a `Sent` with the local workers' bytes."""
         sent = self._describe_bytes(edges, bits, hops)
         if edges.hop is not None:
             sent = sent._replace(by=edges.hop.by, segment=edges.hop.capacity, relayed=edges.hop.second)
@@ -102,48 +109,59 @@ class Watch:
         return paths_of(self.net.schedule)
 
     def _describe_bytes(self, edges: Edges, bits: int, hops: int) -> Sent:
-        n, hosted = self.net.n, self.net.workers
+        n = self.net.n
+        local_workers = self.net.workers
         if edges.collective is not None:
             by, gathers, bytes, paths = edges.collective
-            size = torch.as_tensor(bytes, dtype=torch.float64).expand(len(hosted))
+            size = torch.as_tensor(bytes, dtype=torch.float64).expand(len(local_workers))
             if edges.hop is not None:
                 return Sent(size, paths=paths)
-            return Sent(size, n - 1, by, True, paths=paths) if gathers else Sent(size / n, 2 * (n - 1), by, paths=paths)
+            if gathers:
+                return Sent(size, n - 1, by, True, paths=paths)
+            return Sent(size / n, 2 * (n - 1), by, paths=paths)
         total = torch.zeros(n, dtype=torch.float64).index_add_(0, edges.src, (edges.size * bits).double())
         sent = total / (8 * hops * torch.bincount(edges.src, minlength=n).clamp(min=1))  # the mean, if lengths vary
-        own = None if edges.W is None or edges.W is self.net.plan.W else self._among_all(edges.W)  # after `net.follow`
-        return Sent(sent[hosted], 0 if edges.served else hops, W=own, relayed=edges.relayed)
+        custom_W = None
+        if edges.W is not None and edges.W is not self.net.plan.W:  # The algorithm has called `net.follow`.
+            custom_W = self._expand_matrix(edges.W)
+        steps = 0 if edges.served else hops
+        return Sent(sent[local_workers], steps, W=custom_W, relayed=edges.relayed)
 
     @property
     def timeline(self) -> Timeline:
         """The timeline with all rounds so far. All processes must read it after the same round, as they exchange counts."""
-        pending, self._pending = self._pending, []
-        sent, self._sent = self._sent, []
+        pending = self._pending
+        self._pending = []
+        sent = self._sent
+        self._sent = []
         messages = iter(())
         if sent:
             bytes = self.net.gather(torch.stack([message.bytes for message in sent], 1)).T.numpy()
-            of_all = np.zeros((len(bytes), self._timeline.n))
-            of_all[:, self._workers.numpy()] = bytes
-            messages = iter([message._replace(bytes=b) for b, message in zip(of_all, sent)])
+            all_workers = np.zeros((len(bytes), self._timeline.n))
+            all_workers[:, self._workers.numpy()] = bytes
+            messages = iter([message._replace(bytes=b) for b, message in zip(all_workers, sent)])
         active = self._gather_active()
         for place, (k, W, count, steps) in enumerate(pending):
             # A subclass of the timeline may not have this argument.
             options = {"active": active[place]} if place in active else {}
-            self._timeline.round(k, self._among_all(W), *(next(messages) for _ in range(count)), steps=steps, **options)
+            self._timeline.round(
+                k, self._expand_matrix(W), *(next(messages) for _ in range(count)), steps=steps, **options
+            )
         return self._timeline
 
     def _gather_active(self) -> dict[int, Tensor]:
-        """For each pending round with idle workers, (steps, N) which workers of the timeline took each step."""
-        own, self._active = self._active, {}
-        if not own:
+        """Return, for each pending round with idle workers, a mask (steps, N) of the workers that took each step."""
+        local_masks = self._active
+        self._active = {}
+        if not local_masks:
             return {}
-        gathered = self.net.gather(torch.cat(list(own.values())).T.contiguous())
-        of_all = torch.zeros(gathered.shape[1], self._timeline.n, dtype=torch.bool)
-        of_all[:, self._workers] = gathered.T
-        return dict(zip(own, of_all.split([len(steps) for steps in own.values()])))
+        gathered = self.net.gather(torch.cat(list(local_masks.values())).T.contiguous())
+        all_workers = torch.zeros(gathered.shape[1], self._timeline.n, dtype=torch.bool)
+        all_workers[:, self._workers] = gathered.T
+        return dict(zip(local_masks, all_workers.split([len(steps) for steps in local_masks.values()])))
 
-    def _among_all(self, W: Tensor) -> Tensor:
-        """(N, N): W for all workers of the timeline, with zeros for those that the network does not have."""
+    def _expand_matrix(self, W: Tensor) -> Tensor:
+        """Return W expanded to all N workers of the timeline, with zeros for those that are not in the network."""
         n = self._timeline.n
         if len(self._workers) == n:
             return W
@@ -156,5 +174,5 @@ class Watch:
 
 
 def _is_average(message: Sent) -> bool:
-    """Whether it is an exact average, an all-gather, or a hop of a compressed average."""
+    """Return whether the message is an exact average, an all-gather, or a hop of a compressed average."""
     return message.steps > 1 or message.gathers or message.segment is not None

@@ -82,13 +82,13 @@ def test_the_slowest_of_n_exponential_steps_is_the_harmonic_number():
 @pytest.mark.parametrize(
     ("make", "named"),
     [
-        (lambda: work.Constant(-1.0), "seconds=-1.0"),
-        (lambda: work.Constant((1.0, math.nan)), "seconds=nan"),
-        (lambda: work.Constant(((1.0, 2.0), (3.0, 4.0))), r"seconds=\[1.0, 2.0\]"),
+        (lambda: work.Constant(-1.0), "seconds must be .*got -1.0"),
+        (lambda: work.Constant((1.0, math.nan)), "seconds must be .*got nan"),
+        (lambda: work.Constant(((1.0, 2.0), (3.0, 4.0))), r"seconds must be .*got \[1.0, 2.0\]"),
         (lambda: work.Exponential(1.0, least=2.0), "least=2.0"),
-        (lambda: work.LogNormal(1.0, sigma=-0.1), "sigma=-0.1"),
-        (lambda: work.Slow(factor=0.0), "factor=0.0"),
-        (lambda: work.Slow(workers=(-1,)), r"workers=\[-1\]"),
+        (lambda: work.LogNormal(1.0, sigma=-0.1), "sigma must be .*got -0.1"),
+        (lambda: work.Slow(factor=0.0), "factor must be .*got 0.0"),
+        (lambda: work.Slow(workers=(-1,)), r"workers must be .*got \[-1\]"),
         (lambda: work.Slow(workers=(False, True)), "a worker is False"),
         (lambda: work.Trace("nowhere.csv"), "nowhere.csv"),
         (lambda: work.Constant((1.0, 2.0))(torch.tensor([2]), torch.tensor([0])), "worker 2"),
@@ -99,12 +99,15 @@ def test_the_slowest_of_n_exponential_steps_is_the_harmonic_number():
         (lambda: Links(burst=-1.0), "burst=-1"),
         (lambda: Links(hosts=(-1, 0)), "a host is -1"),
         (lambda: Links(hosts=("a", "b")), "a host is 'a'"),
-        (lambda: Cost(0.1), "work is 0.1"),
-        (lambda: Cost(average="tree"), "average='tree'"),
+        (lambda: Cost(0.1), "got work=0.1"),
+        (lambda: Cost(average="tree"), "average must be .*got 'tree'"),
         (lambda: gossip.fibre(graphs.ring(4)), "no lengths"),
-        (lambda: gossip.two_level(4, per_host=0), "per_host=0"),
+        (lambda: gossip.two_level(4, per_host=0), "per_host must be >= 1, got 0"),
         (lambda: Timeline(Cost(links=Links([[0.0, 1.0], [1.0, 0.0]])), n=3), "links for 2 workers, and there are 3"),
-        (lambda: Timeline(Cost(work.Constant([1.0, 2.0])), n=3), "seconds of 2 workers, .* for each, or n=2"),
+        (
+            lambda: Timeline(Cost(work.Constant([1.0, 2.0])), n=3),
+            "seconds for 2 workers, .* for every worker, or set n=2",
+        ),
     ],
 )
 def test_wrong_input_is_named(make, named):
@@ -117,10 +120,10 @@ def test_a_trace_is_repeated_and_checked(tmp_path):
     trace = work.Trace(tmp_path / "t.npy")
     assert trace(torch.tensor([0, 7, 2]), torch.tensor([0, 1, 5])).tolist() == [1.0, 2.0, 3.0]
     (tmp_path / "bad.csv").write_text("1, 2\n3\n")
-    with pytest.raises(ValueError, match=r"bad.csv is no table"):
+    with pytest.raises(ValueError, match=r"Cannot read bad.csv as a table"):
         work.Trace(tmp_path / "bad.csv")
     (tmp_path / "negative.csv").write_text("1, -2\n")
-    with pytest.raises(ValueError, match="below 0"):
+    with pytest.raises(ValueError, match="finite seconds >= 0"):
         work.Trace(tmp_path / "negative.csv")
     (tmp_path / "two.csv").write_text("1, 2\n")
     with pytest.raises(ValueError, match="worker 2 takes a step"):
@@ -336,7 +339,7 @@ def test_what_no_link_carries_is_refused_before_the_run(tmp_path):
     """A table's gaps are infinitely far: a run that needs one of them would never end, or go on without a worker."""
     (tmp_path / "ring.csv").write_text("".join(f"{i},{(i + 1) % 4},0.5,inf\n" for i in range(4)))
     links = gossip.links.table(tmp_path / "ring.csv", n=4)
-    with pytest.raises(ValueError, match="average='server' with links that do not join all workers.*average='ring'"):
+    with pytest.raises(ValueError, match="average='server' needs a link between every two workers.*average='ring'"):
         Cost(links=links, average="server")
     x, gradient = torch.zeros(4, 1, dtype=torch.float64), lambda x, workers, steps: x
     started = partial(gossip.Asynchronous().start, gradient=gradient, cost=Cost(links=links))
@@ -511,7 +514,7 @@ def test_the_map_of_where_gossip_wins(tmp_path, monkeypatch):
 def test_a_straggler_that_is_not_there_is_refused(clock):
     cost, zeros = gossip.Cost(gossip.work.Slow(workers=9)), torch.zeros(1)
     run = gossip.simulate(lambda x, *_: x, gossip.DPSGD(), graphs.ring(8), 1, x0=zeros, cost=cost, clock=clock)
-    with pytest.raises(ValueError, match="worker 9 is to be slow, and the workers are 0…7"):
+    with pytest.raises(ValueError, match="slow workers must be among the workers 0…7, got worker 9"):
         next(run)
 
 

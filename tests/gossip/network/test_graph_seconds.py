@@ -82,7 +82,7 @@ def test_other_links_keep_their_fastest_way_unless_a_graph_is_given():
     assert fastest_average(with_gaps(RING), 16, 3e4, compressed=True) == "graph"
     assert fastest_average(Cost(links=gossip.fibre(GEANT, RATE)), GEANT.n, 3e4, compressed=True) == "direct"
     assert fastest_average(ROUTED, 16, 4e6) == fastest_average(ROUTED, 16, 3e4, compressed=True) == "graph"
-    with pytest.raises(ValueError, match="graph has 16 workers, and n=4"):
+    with pytest.raises(ValueError, match="graph has 16 workers, but n=4"):
         fastest_average(Cost(), 4, 10, graph=RING)
 
 

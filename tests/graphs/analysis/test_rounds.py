@@ -45,5 +45,5 @@ def test_the_best_number_of_local_steps_is_the_best_of_all():
         every = [(c + m / h) * (A + B * h) for h in range(1, 5000)]
         assert (H, seconds) == (1 + every.index(min(every)), pytest.approx(min(every)))
         assert seconds >= (math.sqrt(A * c) + math.sqrt(B * m)) ** 2 - 1e-9
-    with pytest.raises(ValueError, match="further=0"):
+    with pytest.raises(ValueError, match="further must be .*got 0"):
         best_local_steps(100, 0, 0.1, 0.1)
