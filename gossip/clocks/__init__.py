@@ -1,1 +1,1 @@
-"""The clocks say when each worker computes and exchanges: in rounds, in virtual asynchronous time, or in real time."""
+"""Clocks decide when each worker computes and communicates: in synchronous rounds, or asynchronously in virtual or real time."""

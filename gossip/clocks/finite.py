@@ -1,4 +1,4 @@
-"""A message that holds NaN or an infinity is never sent: it would spread to every worker, and no later step could repair it."""
+"""Checks that keep NaN and infinity out of messages. They would spread to every worker, and no later step could repair that."""
 
 from collections.abc import Callable
 from typing import Any
@@ -11,22 +11,23 @@ from gossip.network.staging import Route
 
 
 class WorkerNotFinite(NotFinite):
-    """What a worker is about to send is not finite."""
+    """Raised when a worker is about to send a message that contains NaN or an infinity."""
 
     def __init__(self, worker: int, step: int, what: str) -> None:
         ValueError.__init__(
             self,
             f"Rank {describe_step(worker, step)} has NaN or an infinity in what it is about to send{what}. Such a message "
-            "is never sent, because it would spread to all workers. Use a smaller learning rate, and look at this worker's data.",
+            "is never sent, because it would spread to all workers. Use a smaller learning rate, and check this worker's data.",
         )
-        self.worker, self.step = worker, step
+        self.worker = worker
+        self.step = step
 
     def of(self, workers: Tensor, where: str = "") -> NotFinite:
         return self
 
 
 def describe_step(worker: int, step: int) -> str:
-    """The worker and its local step, in words.
+    """Return a phrase that names a worker and its local step, for error messages.
 
     >>> describe_step(1, 3)
     '1 (worker 1) at step 3'
@@ -35,7 +36,7 @@ def describe_step(worker: int, step: int) -> str:
 
 
 def is_finite(x: Tensor) -> bool:
-    """Whether all numbers are finite. Their sum is looked at first, and each number only where the sum overflows.
+    """Return whether all elements of x are finite. For speed, single elements are checked only if the sum is not finite.
 
     >>> import torch
     >>> is_finite(torch.tensor([3e38, 3e38])), is_finite(torch.tensor([0.0, torch.inf, -torch.inf]))
@@ -45,11 +46,10 @@ def is_finite(x: Tensor) -> bool:
 
 
 class FiniteNetwork(Network):
-    """A network that hands plain rows to `refuse` before they leave if they are not finite; compressors refuse such rows
-    themselves.
+    """A network that checks uncompressed messages for NaN and infinity before it sends them. Compressors check their own input.
 
     Attributes:
-        refuse: called with the part of the message that is not finite; raises.
+        refuse: a function that is called with the non-finite part of a message, and should raise an error.
     """
 
     refuse: Callable[[Tensor], Any] = staticmethod(lambda part: None)
@@ -63,7 +63,7 @@ class FiniteNetwork(Network):
         super()._mix_single_row(rows, route)
 
     def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
-        """As `Network.start_average`."""
+        """Check that x is finite, and call `Network.start_average`."""
         self._check((x,))
         super().start_average(x, served, in_place=in_place, by=by)
 

@@ -1,4 +1,4 @@
-"""The `grad` that the clocks give to `Algorithm.compute`."""
+"""The gradient functions that the clocks pass to `Algorithm.compute` as its argument `grad`."""
 
 import contextlib
 from collections.abc import Callable
@@ -15,12 +15,12 @@ Aside = Callable[[], contextlib.AbstractContextManager[Any]]
 
 
 class BatchGradient:
-    """The gradient and the loss on the batch of one local step, at any rows.
+    """Evaluates the gradient and the loss of one local step's batch at any parameters.
 
     Args:
-        evaluate: rows (m, d) → gradients (m, d), or a pair of them and losses (m,).
-        aside: the context of all evaluations but the first gradient. It undoes their effect on BatchNorm's statistics and on
-            the reported loss.
+        evaluate: maps parameters (m, d) to gradients (m, d), or to a pair of gradients and losses (m,).
+        aside: returns a context manager for every evaluation except the first gradient. It undoes the evaluation's effect on
+            BatchNorm's statistics and on the reported loss.
 
     >>> grad = BatchGradient(lambda x: (x, x.square().sum(1) / 2))
     >>> grad(torch.ones(1, 4)), grad.loss(torch.ones(1, 4))
@@ -28,7 +28,9 @@ class BatchGradient:
     """
 
     def __init__(self, evaluate: Callable[[Tensor], Any], aside: Aside = contextlib.nullcontext) -> None:
-        self._evaluate, self._aside, self._first = evaluate, aside, True
+        self._evaluate = evaluate
+        self._aside = aside
+        self._first = True
 
     def __call__(self, x: Tensor) -> Tensor:
         result = self._evaluate(x) if self._first else self._evaluate_aside(x)
@@ -36,12 +38,12 @@ class BatchGradient:
         return result[0] if isinstance(result, tuple) else result
 
     def loss(self, x: Tensor) -> Tensor:
-        """The losses (m,) at rows x (m, d)."""
+        """Return the losses (m,) at the parameters x (m, d)."""
         result = self._evaluate_aside(x)
         if not isinstance(result, tuple):
             raise ValueError(
-                "The algorithm has called grad.loss, but the task returns gradients only. Return a pair of gradients (m, d) "
-                "and losses (m,)."
+                "The algorithm has called grad.loss, but the task returns gradients only. The task must return a pair of "
+                "gradients (m, d) and losses (m,)."
             )
         return torch.as_tensor(result[1]).detach().to(x, copy=True)
 
@@ -51,10 +53,10 @@ class BatchGradient:
 
 
 class SelectableGradient:
-    """Stands for the `grad` of a local step of which only some rows may be needed.
+    """The gradient function of a local step, which can be restricted to some of the workers.
 
     Attributes:
-        select: rows (k,) → their `grad`, which computes nothing for the others.
+        select: maps row indices (k,) to a gradient function that computes only these rows.
     """
 
     def __init__(self, select: Callable[[Tensor], Gradient]) -> None:
@@ -65,7 +67,7 @@ class SelectableGradient:
 
 
 def select_gradient(grad: Gradient, rows: Tensor, models: Tensor) -> Gradient:
-    """The `grad` of some rows (k,) of the `models` (m, d), from that of all."""
+    """Restrict `grad`, a gradient function for all `models` (m, d), to the row indices `rows` (k,)."""
     if not len(rows):
         return BatchGradient(lambda x: (torch.zeros_like(x), x.new_zeros(0)))
     if isinstance(grad, SelectableGradient):
@@ -74,10 +76,12 @@ def select_gradient(grad: Gradient, rows: Tensor, models: Tensor) -> Gradient:
 
 
 class _EmbeddedGradient:
-    """The `grad` of some rows, by a `grad` that takes all."""
+    """A gradient function for some rows, which evaluates the gradient of all rows and discards the others."""
 
     def __init__(self, grad: Any, rows: Tensor, models: Tensor) -> None:
-        self._grad, self._rows, self._models = grad, rows, models
+        self._grad = grad
+        self._rows = rows
+        self._models = models
 
     def __call__(self, x: Tensor) -> Tensor:
         return self._grad(embed_rows(x, self._rows, self._models))[self._rows]
@@ -87,34 +91,37 @@ class _EmbeddedGradient:
 
 
 def embed_rows(x: Tensor, rows: Tensor, models: Tensor) -> Tensor:
-    """A copy of the `models` (m, d) with x (k, d) in these rows (k,)."""
+    """Return a copy of `models` (m, d) in which the rows with the indices `rows` (k,) are replaced by x (k, d)."""
     embedded = models.clone()
     embedded[rows] = x
     return embedded
 
 
 class StaleGradient:
-    """Gradients g (m, d) that were computed ahead of the step. They stand for those at `models`, and at no other rows."""
+    """A gradient function that returns precomputed gradients g (m, d), and raises if it is called anywhere but at `models`."""
 
     def __init__(self, g: Tensor, models: Tensor, algorithm: Algorithm) -> None:
-        self._g, self._models, self._algorithm = g, models, algorithm
+        self._g = g
+        self._models = models
+        self._algorithm = algorithm
         self._versions: Any = None
 
     def __call__(self, x: Tensor) -> Tensor:
-        before, self._versions = self._versions, tensor_versions((x,))
+        before = self._versions
+        self._versions = tensor_versions((x,))
         moved = before is not None and before != self._versions
         if moved or not (x.data_ptr() == self._models.data_ptr() or torch.equal(x, self._models)):
             raise needs_lockstep(self._algorithm)
         return self._g
 
     def loss(self, x: Tensor) -> Tensor:
-        """Refused."""
+        """Raise `Incompatible`, because a loss cannot be evaluated after the gradient was precomputed."""
         raise needs_lockstep(self._algorithm)
 
 
 def needs_lockstep(algorithm: Algorithm) -> Incompatible:
-    """The refusal of an algorithm that `reevaluates`, by a clock without rounds."""
+    """Return the error that an asynchronous clock raises for an algorithm that evaluates a batch again (`reevaluates`)."""
     return Incompatible(
-        f"{type(algorithm).__name__} evaluates its batch at other models than its own, or reads the loss. Without rounds, a "
-        "step has one gradient, which is computed in advance. Use clock=lockstep."
+        f"{type(algorithm).__name__} evaluates its batch at other models than its own, or reads the loss. In asynchronous "
+        "training, each step has one gradient, which is computed in advance. Use clock=lockstep."
     )

@@ -1,4 +1,4 @@
-"""Algorithms with idle workers: how they name the active ones and their model, and a local step of the active rows alone."""
+"""Support for algorithms in which some workers are idle: finding the active workers, and taking a local step on those only."""
 
 from typing import Any, Protocol
 
@@ -25,7 +25,7 @@ class HasIdleWorkers(Protocol):
     """
 
     def select_active_rows(self, state: State) -> Tensor:
-        """(m,) bool: the workers that take the next local step.
+        """Return a boolean mask (m,) of the workers that take the next local step.
 
         `compute` gets only their rows of the state. The models and optimizers of the other workers do not change, and those
         workers use no samples and take no time.
@@ -33,67 +33,69 @@ class HasIdleWorkers(Protocol):
         ...
 
     def select_model_rows(self, state: State) -> Tensor:
-        """(m,) bool: the rows of `params(state)` whose mean is the model, which is evaluated and exported."""
+        """Return a boolean mask (m,) of the rows of `params(state)` that are averaged into the evaluated and exported model."""
         ...
 
 
 def has_idle_workers(algorithm: Algorithm) -> bool:
-    """Whether an algorithm says which workers take a step."""
+    """Return whether the algorithm defines `select_active_rows`, and so chooses which workers take a step."""
     return has_method(algorithm, "select_active_rows")
 
 
 def names_model_rows(algorithm: Algorithm) -> bool:
-    """Whether an algorithm says which rows make up its model."""
+    """Return whether the algorithm defines `select_model_rows`, and so chooses which workers are averaged into its model."""
     return has_method(algorithm, "select_model_rows")
 
 
 def find_active_rows(algorithm: Algorithm, state: State) -> Tensor | None:
-    """(m,) bool in main memory, see `HasIdleWorkers`; None if the algorithm does not say."""
-    return _ask_for_mask(algorithm, "select_active_rows", state) if has_idle_workers(algorithm) else None
+    """Return the algorithm's mask (m,) of the workers that take the next step, on the CPU, or None if it defines none."""
+    return _get_checked_mask(algorithm, "select_active_rows", state) if has_idle_workers(algorithm) else None
 
 
 def find_model_rows(algorithm: Algorithm, state: State) -> Tensor | None:
-    """(m,) bool in main memory, see `HasIdleWorkers`; None if the algorithm does not say."""
-    return _ask_for_mask(algorithm, "select_model_rows", state) if names_model_rows(algorithm) else None
+    """Return the algorithm's mask (m,) of the workers that are averaged into the model, on the CPU, or None if it has none."""
+    return _get_checked_mask(algorithm, "select_model_rows", state) if names_model_rows(algorithm) else None
 
 
-def _ask_for_mask(algorithm: Algorithm, method: str, state: State) -> Tensor:
-    mask, m = getattr(algorithm, method)(state), len(algorithm.params(state))
+def _get_checked_mask(algorithm: Algorithm, method: str, state: State) -> Tensor:
+    mask = getattr(algorithm, method)(state)
+    m = len(algorithm.params(state))
     if not isinstance(mask, Tensor) or mask.dtype != torch.bool or mask.shape not in ((m,), (m, 1)):
         kind = f"{mask.dtype} {tuple(mask.shape)}" if isinstance(mask, Tensor) else type(mask).__name__
         raise TypeError(
-            f"{type(algorithm).__name__}.{method} returned {kind}. It has True or False for each row of the state, here "
+            f"{type(algorithm).__name__}.{method} returned {kind}, but must return a mask with one entry per row of the state: "
             f"torch.bool ({m},). Keep such a mask in the state, for example torch.isin(net.workers, chosen)."
         )
     return mask.reshape(m).to("cpu", copy=True)
 
 
 def refuse_empty_model(algorithm: Algorithm, count: float) -> None:
-    """Raise `ValueError` if the number of model rows, of all processes, is zero."""
+    """Raise `ValueError` if `count`, the number of workers that `select_model_rows` selects in all processes, is zero."""
     if not count:
         raise ValueError(
-            f"{type(algorithm).__name__}.select_model_rows is False for all workers. The model is the mean of these rows. "
-            "Select at least one, also in the state that init returns."
+            f"{type(algorithm).__name__}.select_model_rows is False for all workers, but the model is the mean of the selected "
+            "workers. Select at least one, also in the state that init returns."
         )
 
 
 def refuse_idle_workers(algorithm: Algorithm, setting: str, remedy: str) -> None:
-    """Raise `Incompatible` if an algorithm has either method of `HasIdleWorkers`, which this setting cannot follow."""
+    """Raise `Incompatible` if the algorithm defines a method of `HasIdleWorkers`. `setting` names what does not support that."""
     if has_idle_workers(algorithm) or names_model_rows(algorithm):
         raise Incompatible(
-            f"{type(algorithm).__name__} with {setting}. It chooses the workers that count in each round, which needs "
-            f"common rounds of whole models. {remedy}."
+            f"{type(algorithm).__name__} with {setting} is not supported. The algorithm selects workers in each round, which "
+            f"needs synchronous rounds that exchange whole models. {remedy}."
         )
 
 
 def compute_active_rows(algorithm: Algorithm, state: State, grad: Gradient, active: Tensor) -> State | None:
-    """The state after `algorithm.compute` on its `active` (m,) rows; None if that has returned None.
+    """Run `algorithm.compute` on the rows in the mask `active` (m,), and return the whole state (None if `compute` returns None).
 
-    A tensor without axes belongs to all workers, and must change alike in every process. So if there is one, a process without
-    active workers takes the step on no rows.
+    A scalar tensor in the state is shared by all workers, and must change in the same way in every process. So if the state has
+    one, a process without active workers still calls `compute`, on zero rows.
     """
     state = _with_separate_optimizers(algorithm, state)
-    rows, nodes = active.nonzero()[:, 0], tree.nodes(state)
+    rows = active.nonzero()[:, 0]
+    nodes = tree.nodes(state)
     if len(rows) or any(isinstance(node, Tensor) and not node.ndim for node in nodes.values()):
         span = _find_span(rows)
         part = tree.map_nodes(lambda _, node: _select_rows(node, rows, span), state)
@@ -102,9 +104,9 @@ def compute_active_rows(algorithm: Algorithm, state: State, grad: Gradient, acti
             return None
         write_back(part, after)
         if span is None:
-            for whole, own in zip(nodes.values(), tree.nodes(part).values()):
-                if isinstance(whole, Tensor) and isinstance(own, Tensor) and whole.ndim:
-                    scatter_rows(whole, rows, own)
+            for full, selected in zip(nodes.values(), tree.nodes(part).values()):
+                if isinstance(full, Tensor) and isinstance(selected, Tensor) and full.ndim:
+                    scatter_rows(full, rows, selected)
     for node in nodes.values():
         if isinstance(node, RowOptimizers):
             node.advance_schedule()
@@ -112,12 +114,13 @@ def compute_active_rows(algorithm: Algorithm, state: State, grad: Gradient, acti
 
 
 def _with_separate_optimizers(algorithm: Algorithm, state: State) -> State:
-    """The state in which the local optimizers can step single rows. Outer ones step all rows, in the exchange."""
+    """Return the state with local optimizers that can step single rows. Outer optimizers stay, as they always step all rows."""
     shared = {name: each for name, each in tree.optimizers(state).items() if type(each) is LocalOptimizer}
     if not shared:
         return state
-    of_shared = tree.map_nodes(lambda name, node: shared.get(name), state)  # the optimizer of `wrap` has no factory
-    outer = algorithm.list_outer_optimizers(of_shared)
+    # Only the shared optimizers are passed on, because the optimizer of `wrap` has no factory.
+    shared_state = tree.map_nodes(lambda name, node: shared.get(name), state)
+    outer = algorithm.list_outer_optimizers(shared_state)
     local = {name: RowOptimizers.in_place_of(each) for name, each in shared.items() if name not in outer}
     return tree.replace_optimizers(state, {**local})
 
@@ -129,14 +132,16 @@ def _select_rows(node: Tensor | RowOptimizer, rows: Tensor, span: slice | None) 
         return node[upload(rows, node.device) if span is None else span]
     if isinstance(node, RowOptimizers):
         return node.select_rows(rows)
-    return node if len(rows) else _NoRows(node)  # that of `wrap`, which has one row, or an outer optimizer
+    # This is the optimizer of `wrap`, which has one row, or an outer optimizer.
+    return node if len(rows) else _NoRows(node)
 
 
 class _NoRows(RowOptimizer):
-    """Stands in for an optimizer in a step that no hosted worker takes, and leaves it unchanged."""
+    """A no-op replacement for an optimizer, used in a step in which all workers of this process are idle."""
 
     def __init__(self, whole: RowOptimizer) -> None:
-        self._whole, self.optimizer = whole, whole.optimizer
+        self._whole = whole
+        self.optimizer = whole.optimizer
 
     def step(self, x: Tensor, g: Tensor) -> None:
         pass
@@ -164,8 +169,9 @@ class _NoRows(RowOptimizer):
 
 
 def _find_span(rows: Tensor) -> slice | None:
-    """Ascending rows as a slice, whose state is a view; None if there are gaps."""
+    """Return a slice that equals the ascending indices `rows`, or None if they have gaps. Indexing by a slice avoids a copy."""
     if not len(rows):
         return slice(0, 0)
-    first, last = int(rows[0]), int(rows[-1])
+    first = int(rows[0])
+    last = int(rows[-1])
     return slice(first, last + 1) if last - first + 1 == len(rows) else None

@@ -17,12 +17,12 @@ from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
 from gossip.state.row_optimizers import RowOptimizers
 
-# Some of the hosted rows, and the numbers (k,) of their local steps → the `grad` of these steps.
+# Maps a selection of local rows and their step numbers (k,) to the gradient function of these steps.
 MakeGradient = Callable[[slice | Tensor, Tensor], Gradient]
 
 
 def with_row_optimizers(algorithm: Algorithm, state: State) -> State:
-    """The state in which every row has a local optimizer of its own, with its own step count."""
+    """Return the state with a separate local optimizer for every worker, so that each has its own step count."""
     separate: dict[str, RowOptimizer] = {}
     outer = algorithm.list_outer_optimizers(state)
     for name, optimizer in tree.optimizers(state).items():
@@ -35,18 +35,19 @@ def with_row_optimizers(algorithm: Algorithm, state: State) -> State:
 def compute_interval(engine: Rounds, intervals: Intervals, workers: Tensor, make_gradient: MakeGradient) -> None:
     """Take all local steps of the next round, which count as one step of the engine, as they do under `gossip.wrap`.
 
-    The workers take their first steps together, then those that have a second one take that, and so on. The others' rows,
-    optimizers and batches are not touched. Each step has the learning rate of the mean number of steps of all workers so far.
-    A worker that is idle at the first step takes none.
+    All workers take their first step together, then those that have a second step take it, and so on. The parameters, optimizers
+    and batches of the others are not touched. Each step uses the learning rate at the mean step count of all workers so far.
+    A worker that is idle at the first step takes no steps in this round.
 
     Args:
-        engine: with one local step per round, and a state from `with_row_optimizers`.
-        intervals: says how many steps each worker takes.
-        workers: (m,) the ids of the hosted workers.
+        engine: must have one local step per round, and a state from `with_row_optimizers`.
+        intervals: determines how many steps each worker takes.
+        workers: the ids (m,) of the local workers.
     """
     before = intervals.count_steps(engine.rounds)
     counts = intervals.count_steps(engine.rounds + 1) - before
-    first_steps, hosted_counts = torch.from_numpy(before)[workers], counts[workers.numpy()]
+    first_steps = torch.from_numpy(before)[workers]
+    local_counts = counts[workers.numpy()]
     optimizers = [each for each in tree.optimizers(engine.state).values() if isinstance(each, RowOptimizers)]
     for step in range(counts.max()):
         mean_steps = int((before + np.minimum(counts, step)).sum()) // intervals.n
@@ -54,16 +55,16 @@ def compute_interval(engine: Rounds, intervals: Intervals, workers: Tensor, make
             optimizer.set_progress(range(len(workers)), [mean_steps] * len(workers))
         if step == 0 and has_idle_workers(engine.algorithm):
             engine.compute(SelectableGradient(lambda rows: make_gradient(rows, first_steps[rows])))
-            hosted_counts = hosted_counts * np.asarray(engine.stepped)
-        elif step == 0:  # every worker takes one; with overlap, the engine sends its message before it
+            local_counts = local_counts * np.asarray(engine.stepped)
+        elif step == 0:  # Every worker takes this step. With overlap, the engine sends its message first.
             engine.compute(make_gradient(slice(None), first_steps))
         else:
-            ranges = list(_find_ranges(hosted_counts > step))
+            ranges = list(_find_ranges(local_counts > step))
             _compute_rows(engine, [(rows, make_gradient(rows, first_steps[rows] + step)) for rows in ranges])
 
 
 def _find_ranges(mask: np.ndarray) -> Iterator[slice]:
-    """The ranges in which a mask is true. The state of a range of rows is a view, so nothing has to be copied."""
+    """Yield a slice for each run of True values in the mask. Slicing the state gives views, so nothing has to be copied."""
     start = 0
     for is_set, group in groupby(mask.tolist()):
         stop = start + len(list(group))
@@ -73,11 +74,11 @@ def _find_ranges(mask: np.ndarray) -> Iterator[slice]:
 
 
 def _compute_rows(engine: Rounds, ranges: list[tuple[slice, Gradient]]) -> None:
-    """One local step of each range of rows, along its gradient.
+    """Take one local step on each slice of rows, with the gradient function that is paired with it.
 
-    A tensor without axes, such as the count of steps in exact diffusion, belongs to all workers. It must change once for each
-    step of the fastest worker, wherever that is hosted. So all ranges but the last get a copy of it, and a process in which no
-    worker steps takes the step on no rows.
+    A scalar tensor in the state, such as the step count of exact diffusion, is shared by all workers. It must change once for
+    each step of the fastest worker, whichever process runs that worker. So all slices but the last get a copy of it, and a
+    process in which no worker steps calls `compute` on zero rows.
     """
     if not ranges and any(isinstance(node, Tensor) and not node.ndim for node in tree.nodes(engine.state).values()):
         ranges = [(slice(0, 0), torch.zeros_like)]

@@ -1,4 +1,4 @@
-"""`reweight`: the factor of a local step that gives the data of slow and fast workers the same weight."""
+"""The option `reweight`, which scales local steps so that the data of slow and fast workers get the same weight."""
 
 from torch import Tensor
 
@@ -6,7 +6,7 @@ LIMIT = 8.0  # a larger step would make the slow worker unstable
 
 
 def compute_step_scale(own: int, mean: float, limit: float = LIMIT) -> float:
-    """mean steps / own steps, within [1/limit, limit]; 1 before the worker's first step.
+    """Return the mean step count over this worker's step count `own`, clamped to [1/limit, limit], or 1 before its first step.
 
     >>> from gossip.clocks.reweighting import compute_step_scale
     >>> compute_step_scale(10, 25.0), compute_step_scale(1, 100.0), compute_step_scale(0, 3.0)
@@ -18,5 +18,5 @@ def compute_step_scale(own: int, mean: float, limit: float = LIMIT) -> float:
 
 
 def scale_step_(x: Tensor, before: Tensor, scale: float | Tensor) -> None:
-    """x ← before + scale · (x − before), in place: rows (k, d) move so many times as far as their last step took them."""
+    """Multiply the step from `before` to x (k, d) by `scale`, in place: x ← before + scale · (x − before)."""
     x.sub_(before).mul_(scale).add_(before)

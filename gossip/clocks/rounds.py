@@ -1,4 +1,4 @@
-"""Rounds: the one place that knows the order of a round. `gossip.run.lockstep`, `wrap` and `lockstep` advance it."""
+"""The order of compute, send and receive in a synchronous round, shared by `gossip.run.lockstep`, `wrap` and `lockstep`."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -17,32 +17,35 @@ from gossip.network.payload import naming, refuse_in
 from gossip.state import tree
 from graphs.numbers import whole
 
-CHECKED_PER_ROUND = 1 << 16  # numbers of the model of a worker without others, after a round
-StepGradient = Callable[[Tensor, int], Any]  # rows (m, d) and the local step → gradients (m, d), perhaps with losses
+CHECKED_PER_ROUND = (
+    1 << 16
+)  # how many parameters of a single-worker run are checked for NaN and infinity after each round
+# Maps parameters (m, d) and the number of the local step to gradients (m, d), or to a pair of gradients and losses.
+StepGradient = Callable[[Tensor, int], Any]
 
 
 class Rounds:
-    """A state that advances by rounds: `local_steps` times compute, then send and receive.
+    """Holds an algorithm's state and advances it in rounds: `local_steps` calls of compute, then send and receive.
 
     With `overlap` a round is send, compute, receive: the message is in flight while the gradients are computed, or while the
     last `overlap` of them are. Round k uses the mixing matrix `net.schedule(k)`.
 
     Args:
-        algorithm: whose methods are called.
-        net: the network of the hosted workers.
-        state: what `algorithm.init` made, or a checkpoint restored; owned from now on.
-        local_steps: local steps of a round.
-        overlap: use the algorithm's overlapped form: True for the whole round, or for how many of its last local steps.
-        steps: local steps done so far, for a run that is resumed.
-        where: names the part of rows (m, d) that is not finite, "" if none is; for the error of a network that refuses them.
+        algorithm: the algorithm whose methods are called.
+        net: the network of the local workers.
+        state: the result of `algorithm.init`, or a state from a checkpoint. This object takes ownership of it.
+        local_steps: the number of local steps per round.
+        overlap: True to overlap communication with all local steps of a round, or the number of last steps to overlap it with.
+        steps: the number of local steps already taken, for a resumed run.
+        where: returns a phrase that locates the non-finite part of a tensor (m, d), or "" if it is finite. It is used in errors.
 
     Attributes:
-        steps: local steps done; `rounds`: exchanges done.
-        unmixed: local steps that no message has carried yet.
+        steps: the number of local steps taken.
+        unmixed: the number of local steps since the last message was sent.
         in_flight: whether a message was sent and not received yet.
-        resumes_at: no overlapped message departs before this step, which other workers had reached when one was lost.
-        stepped: (m,) bool, who has taken the last local step; None unless the algorithm has idle workers.
-        used_graph, used_own_links: whether the network has said so in `init` or any exchange, see `Network`.
+        resumes_at: no overlapped message is sent before this step, which other workers had reached when a worker failed.
+        stepped: a mask (m,) of the workers that took the last local step. None unless the algorithm has idle workers.
+        used_graph, used_own_links: whether the `Network` flags of the same names were set in `init` or in any exchange.
 
     >>> import torch, graphs, gossip
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.complete(2))), torch.tensor([[0.0], [2.0]])
@@ -53,7 +56,7 @@ class Rounds:
     ([[1.0], [1.0]], 1)
     """
 
-    apart = True  # whether a local step may be divided into parts that are sent as they come, see `wrapping.buckets`
+    apart = True  # whether a local step may be split into buckets that are sent as they become ready, see `wrapping.buckets`
 
     def __init__(
         self,
@@ -66,46 +69,59 @@ class Rounds:
         steps: int = 0,
         where: Callable[[Tensor], str] = lambda rows: "",
     ) -> None:
-        self.algorithm, self.net, self.state = algorithm, net, state
-        self.local_steps, self.overlap, self.steps = local_steps, overlap, steps
-        # local steps during which a message is on its way
+        self.algorithm = algorithm
+        self.net = net
+        self.state = state
+        self.local_steps = local_steps
+        self.overlap = overlap
+        self.steps = steps
+        # The number of local steps during which a message is in flight.
         self.flight = local_steps if overlap is True else int(overlap)
-        self.in_flight, self._where = False, where
+        self.in_flight = False
+        self._where = where
         self.resumes_at = 0
         self.stepped: Tensor | None = None
-        self.used_graph, self.used_own_links = net.used_graph, False
+        self.used_graph = net.used_graph
+        self.used_own_links = False
         self.count_unmixed()
         self._report_progress(net)
 
     def _report_progress(self, net: Network, stepped: bool = False) -> None:
-        """Let processes with idle workers wait for as long as the others take steps, see `Transport.follow_progress`."""
+        """Report progress to the transport, so that processes with idle workers do not time out while others take steps.
+
+        See `Transport.follow_progress`.
+        """
         if has_idle_workers(self.algorithm) and (follow := getattr(net.transport, "follow_progress", None)):
             follow(stepped)
 
     @property
     def rounds(self) -> int:
-        """Exchanges done."""
+        """The number of completed rounds."""
         return self.steps // self.local_steps
 
     @property
     def models(self) -> Tensor:
-        """The hosted workers' models (m, d), a live view."""
+        """The local workers' models (m, d), as a view of the state."""
         return self.algorithm.params(self.state)
 
     @property
     def worker_ids(self) -> Tensor:
-        """(m,) the hosted workers. Once a worker is absent, the ids after it differ from the rows of the network."""
+        """The ids (m,) of the local workers. They differ from the network's row indices once a worker is absent."""
         ids = self.net.meter.ids
         return self.net.workers if ids[-1] == len(ids) - 1 else torch.tensor(ids)[self.net.workers]
 
     def step(self, grad: Gradient) -> None:
-        """One local step along `grad(x)`; after the last one of a round the exchange."""
+        """Take one local step along `grad(x)`, and communicate if it is the last step of a round."""
         self.compute(grad)
         self.exchange()
 
     def compute(self, grad: Gradient | None, counts: bool = True) -> None:
-        """The local step alone; None skips the gradient (overflow, no data left), a step that does not count is no part
-        of a round."""
+        """Take one local step without completing the round. With overlap, the round's message is sent first if it is due.
+
+        Args:
+            grad: the gradient function, or None to skip the update (after an overflow, or when no data is left).
+            counts: whether the step counts toward the `local_steps` of a round.
+        """
         if self.departs:
             self.send()
         self.stepped = find_active_rows(self.algorithm, self.state)
@@ -124,16 +140,16 @@ class Rounds:
 
     @property
     def departs(self) -> bool:
-        """Whether this round's message leaves before the next local step."""
+        """Whether this round's overlapped message must be sent before the next local step."""
         due = self.local_steps - self.steps % self.local_steps <= self.flight
         return due and not self.in_flight and self.steps >= self.resumes_at
 
     def count_unmixed(self) -> None:
-        """How many steps no message has carried, by the number of steps alone."""
+        """Recompute `unmixed`, the number of local steps since the last message was sent, from the total step count."""
         self.unmixed = (self.steps + self.flight) % self.local_steps if self.steps else 0
 
     def exchange(self) -> bool:
-        """The exchange, if it is due after this step; tells whether it was."""
+        """Complete the round's exchange if the last local step ended a round, and return whether it did."""
         if self.steps % self.local_steps:
             return False
         if self.overlap:
@@ -143,7 +159,7 @@ class Rounds:
         return True
 
     def communicate(self) -> None:
-        """Send and receive at once."""
+        """Send and receive the messages of the round that has just ended, without overlap."""
         self._communicate_in_round(self.rounds - 1)
 
     def _communicate_in_round(self, round: int) -> None:
@@ -153,18 +169,18 @@ class Rounds:
         self.unmixed = 0
 
     def _require_state(self, state: State | None, by: str) -> State:
-        """The state that a method returned: `return state` is easily forgotten in an algorithm of one's own."""
+        """Return `state`, or raise `TypeError` if the method `by` returned None. Custom algorithms easily forget to return it."""
         if state is None:
             name = type(self.algorithm).__name__
             raise TypeError(f"{name}.{by} returned None. It must return the new state. End it with `return state`.")
         return state
 
     def _accept_exchange(self, state: State | None) -> None:
-        """Go on with the state after an exchange.
+        """Store the state that an exchange has returned, and deal with non-finite values.
 
-        A worker that was given the others' average goes on with an optimizer that forgets what is not finite. A single worker
-        sends nothing that could be refused, so its model is checked here. A large model is checked in parts, one after each
-        round, because a number that is not finite stays so.
+        If a non-finite model was replaced by the other workers' average, the non-finite optimizer state is reset. A single worker
+        sends no message that could be checked, so its model is checked here. A large model is checked one chunk per round, which
+        is enough because a non-finite value stays non-finite.
         """
         self.state = self._require_state(state, "receive")
         self.used_graph |= self.net.used_graph
@@ -178,7 +194,7 @@ class Rounds:
                 optimizer.reset_nonfinite()
 
     def flush(self) -> None:
-        """Receive what is in flight, and exchange local steps that no message has carried, by W of the round they belong to."""
+        """Receive any message in flight. Then exchange any local steps that were not sent yet, using the current round's W."""
         if self.in_flight:
             self.receive()
         if self.unmixed:
@@ -188,27 +204,34 @@ class Rounds:
                 refuse_in(self.models)
 
     def _describe_position(self) -> str:
-        """When, and in which part of a row, for an error. The models may still be finite, and a gradient or a memory not."""
+        """Return a phrase for errors with the current step and the location of the first non-finite value.
+
+        The whole state is searched, because the models may still be finite while a gradient or a memory tensor is not.
+        """
         rows = (x for x in (self.models, *tree.leaves(self.state).values()) if x.shape == self.models.shape)
         part = next(filter(None, map(self._where, rows)), "")
         return f" at local step {self.steps}{part}"
 
     def send(self) -> None:
-        """Begin the round by its message, which is then in flight."""
+        """Send the current round's message without waiting for the neighbours' messages."""
         self.net.begin(self.rounds)
         with naming(self.worker_ids, self._describe_position):
             self.algorithm.send(self.state, self.net)
             self.algorithm.start_relay(self.state, self.net)
-        self.in_flight, self.unmixed = True, 0
+        self.in_flight = True
+        self.unmixed = 0
 
     def receive(self) -> None:
-        """Apply the message in flight."""
+        """Wait for the messages in flight, and apply them to the state."""
         with naming(self.worker_ids, self._describe_position):
             self._accept_exchange(self.algorithm.receive(self.state, self.net))
         self.in_flight = False
 
     def resend(self, parts: tuple[Tensor, ...]) -> None:
-        """Post a message again that was in flight when a run was saved: `net.in_flight` at that time. The state is left alone."""
+        """Send a message again that was in flight when the run was saved, without changing the state.
+
+        `parts` is the value of `net.in_flight` at that time.
+        """
         self.net.begin(self.rounds)
         self.net.replay(parts)
         self.algorithm.send(tree.clone_tensors(self.state), self.net)
@@ -216,10 +239,15 @@ class Rounds:
         self.in_flight = True
 
     def restart(self, net: Network, x: Tensor, rows: Tensor) -> None:
-        """Go on with another network from models x (m', d); `rows` (m',) of the state give their optimizers' buffers."""
+        """Restart the algorithm on another network from the models x (m', d).
+
+        `rows` (m',) are the rows of the old state whose optimizer buffers are kept.
+        """
         self._report_progress(net)
         self.state = self.algorithm.restart(self.state, x, rows, net)
-        self.net, self.in_flight, self.stepped = net, False, None
+        self.net = net
+        self.in_flight = False
+        self.stepped = None
 
 
 def lockstep(
@@ -236,7 +264,7 @@ def lockstep(
 ) -> Iterator[tuple[int, State]]:
     """Run rounds `start` to `rounds` − 1, yielding (rounds done, state) after each; see `Rounds`.
 
-    `local_steps` may be a function, for example `lambda round, x: 1 + round // 100`; `start` is 0 then, and `overlap` a bool.
+    `local_steps` may be a function, for example `lambda round, x: 1 + round // 100`. Then `start` must be 0 and `overlap` a bool.
     `aside()` is the context in which a batch is evaluated again, see `BatchGradient`.
 
     >>> import torch, graphs, gossip
@@ -248,7 +276,7 @@ def lockstep(
     2 0.81
     3 0.729
     """
-    # the steps that count, if a function says how many there are
+    # If the number of local steps varies, the engine counts only the last step of each round.
     counted = 1 if callable(local_steps) else local_steps
     step = start * counted
     engine = Rounds(algorithm, net, state, local_steps=counted, overlap=overlap, steps=step)
@@ -265,10 +293,11 @@ def lockstep(
 
 
 def checked_gradient(gradient: Callable[..., Any], x: Tensor, *more: Any) -> Any:
-    """The task's gradients at rows x, perhaps with losses, once they are checked.
+    """Call the task's gradient function at x, validate its result, and return it: gradients, or a pair of gradients and losses.
 
-    Torch would silently broadcast gradients of another shape and round those of another dtype. `x -= b` would move the models.
-    The task gets a new view of the rows at each call, because `backward` would add the gradients of all calls in one `x.grad`.
+    Torch would silently broadcast gradients of another shape and round those of another dtype, and an in-place operation such as
+    `x -= b` would change the models. The task gets a new view of x at each call, because `backward` would otherwise accumulate
+    the gradients of all calls in one `x.grad`.
     """
     before = tensor_versions((x,))
     result = gradient(x.detach(), *more)
@@ -276,12 +305,12 @@ def checked_gradient(gradient: Callable[..., Any], x: Tensor, *more: Any) -> Any
     if not isinstance(g, Tensor) or (g.shape, g.dtype) != (x.shape, x.dtype):
         kind = f"{g.dtype} {tuple(g.shape)}" if isinstance(g, Tensor) else type(g).__name__
         raise ValueError(
-            f"The task's gradient at {x.dtype} rows {tuple(x.shape)} is {kind}. Gradients have the shape and dtype of the "
-            "rows. Return such a tensor, or a pair of it and losses (m,)."
+            f"The task's gradient at {x.dtype} rows {tuple(x.shape)} is {kind}. The task must return a tensor with the shape and "
+            "dtype of its input, or a pair of such a tensor and losses (m,)."
         )
     if tensor_versions((x,)) != before:
         raise ValueError(
-            "The task's gradient has changed the rows that it was given. They are the models themselves. Write x - b, which "
-            "makes a new tensor, in place of x -= b."
+            "The task's gradient function has changed its input in place, and with it the workers' models. Use out-of-place "
+            "operations, for example x - b instead of x -= b."
         )
     return result

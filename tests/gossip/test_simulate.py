@@ -355,11 +355,11 @@ def test_simulate_refuses_what_cannot_run():
     for gradient, told in [
         (
             lambda *_: None,
-            "is NoneType. Gradients have the shape and dtype of the rows",
+            "is NoneType. The task must return a tensor with the shape and dtype of its input",
         ),  # a forgotten return trained nothing
         (lambda x, *_: x.double(), r"at torch.float32 rows \(6, 3\) is torch.float64 \(6, 3\)"),
         (lambda x, *_: x[:1], r"is torch.float32 \(1, 3\)"),
-        (lambda x, *_: x.sub_(1), "has changed the rows.*Write x - b"),
+        (lambda x, *_: x.sub_(1), "has changed its input in place.*x - b"),
     ]:
         with pytest.raises(ValueError, match=told):
             start(gradient, gossip.DPSGD(), graphs.ring(6), 1, x0=torch.zeros(3))
@@ -402,7 +402,7 @@ def test_half_precision_is_mixed_in_float32(dtype):
 @pytest.mark.parametrize("row", [lambda x: x[0], lambda x: x[:1], lambda x: x.double(), lambda x: x.tolist()])
 def test_a_gradient_is_never_broadcast_or_cast(clock, algorithm, row):
     with pytest.raises(
-        ValueError, match=r"The task's gradient at torch.float32 rows \(6, 3\) is .* Return such a tensor"
+        ValueError, match=r"The task's gradient at torch.float32 rows \(6, 3\) is .* must return a tensor"
     ):
         list(simulate(lambda x, *_: row(x), algorithm, graphs.ring(6), 2, x0=torch.zeros(3), clock=clock))
 

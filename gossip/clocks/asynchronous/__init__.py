@@ -1,1 +1,1 @@
-"""The asynchronous clock in virtual time: options, events, and the run that carries them out."""
+"""Asynchronous training in virtual time: its options, its event queue, and the run that executes the events."""

@@ -1,4 +1,4 @@
-"""Who meets whom, and when: the events of an asynchronous run in virtual time, a pure function of seed, graph and cost."""
+"""The events of an asynchronous run: which workers exchange, and when. They depend only on the seed, graph and cost model."""
 
 import copy
 import heapq
@@ -18,17 +18,17 @@ from graphs.routed_links import RoutedLinks
 
 # The kinds of entries in the queue; checkpoints hold these numbers.
 GRADIENT_DONE, MESSAGE_ARRIVED, GROUP_MESSAGES_ARRIVED, ANSWER_ARRIVED = range(4)
-DRAWN_AT_ONCE = 32  # local steps of a worker
+DRAWN_AT_ONCE = 32  # the number of a worker's local steps whose random values are drawn in one call
 
 
 class Event(NamedTuple):
-    """What some workers do at one moment.
+    """The mixing, optimizer steps and new gradients of some workers at one moment of virtual time.
 
     Attributes:
         mixing: the workers that mix their models, by the W of `link`.
-        stepping: those that apply their gradients: before the mixing if `step_first`, else after it.
-        starting: those that then start their next gradient, which is taken at their model of this moment.
-        updates: the gradients that all workers have applied before this event.
+        stepping: the workers that apply their gradients: before the mixing if `step_first`, else after it.
+        starting: the workers that then start their next gradient, which is evaluated at their model of this moment.
+        updates: the total number of gradients that were applied before this event.
     """
 
     number: int
@@ -42,12 +42,12 @@ class Event(NamedTuple):
 
     @property
     def workers(self) -> tuple[int, ...]:
-        """All that take part, the stepping ones first. A worker appears once for each of its roles."""
+        """All workers in this event, the stepping ones first. A worker appears once for each of its roles."""
         return *self.stepping, *self.mixing, *self.starting
 
 
 class StepDraw(NamedTuple):
-    """The seconds of a local step, and two uniform numbers: they choose the neighbour, and whether to exchange at all."""
+    """The random values of a local step: its duration, and uniform samples that choose the neighbour and whether to exchange."""
 
     seconds: float
     neighbour: float
@@ -55,24 +55,26 @@ class StepDraw(NamedTuple):
 
 
 class Timing:
-    """Seconds of gradients and messages, and the draws of each local step, a pure function of (seed, worker, step).
+    """Caches the durations of messages and the random values of local steps, which depend only on (seed, worker, step).
 
     Args:
-        cost: seconds of gradients and messages.
-        seed: of the draws.
-        n: workers.
-        size: bytes of a message.
+        cost: the cost model of gradients and messages.
+        seed: the seed of the random values.
+        n: the number of workers.
+        size: the size of a message in bytes.
     """
 
     def __init__(self, cost: Cost, seed: int, n: int, size: float) -> None:
-        self.cost, self.seed, self.size = cost, seed, size
-        self._draws: list[list[StepDraw]] = [[]] * n  # of some consecutive steps of each worker
-        self._first_step = [0] * n  # the number of the first of these steps
-        self._last_used = [0] * n  # an index into them
+        self.cost = cost
+        self.seed = seed
+        self.size = size
+        self._draws: list[list[StepDraw]] = [[]] * n  # for each worker, the values of some consecutive steps
+        self._first_step = [0] * n  # the step number of each worker's first entry in `_draws`
+        self._last_used = [0] * n  # the index of the entry that each worker read last
         self._message_seconds: dict[tuple[int, int], float] = {}
 
     def get_draw(self, worker: int, step: int) -> StepDraw:
-        """What is drawn for a worker's local step."""
+        """Return the random values of a worker's local step."""
         index = step - self._first_step[worker]
         if not 0 <= index < len(self._draws[worker]):
             self._draw_steps(worker, step)
@@ -81,8 +83,10 @@ class Timing:
         return self._draws[worker][index]
 
     def _draw_steps(self, worker: int, step: int) -> None:
-        """Draw the next steps of this worker, and in the same call those of all who have used half of theirs."""
-        self._first_step[worker], self._last_used[worker], self._draws[worker] = step, 0, []
+        """Refill this worker's cache from `step` on, and in the same call every other cache that is at least half used."""
+        self._first_step[worker] = step
+        self._last_used[worker] = 0
+        self._draws[worker] = []
         refilled = [w for w, used in enumerate(self._last_used) if 2 * used >= len(self._draws[w])]
         first_steps = [self._first_step[w] + self._last_used[w] for w in refilled]
         steps = (torch.tensor(first_steps)[:, None] + torch.arange(DRAWN_AT_ONCE)).flatten()
@@ -91,11 +95,12 @@ class Timing:
         uniform = rng.uniform(rng.key(self.seed, "meeting", workers, steps), 2)
         draws = list(map(StepDraw._make, zip(seconds, *uniform.T.tolist())))
         for index, w in enumerate(refilled):
-            self._first_step[w], self._last_used[w] = first_steps[index], 0
+            self._first_step[w] = first_steps[index]
+            self._last_used[w] = 0
             self._draws[w] = draws[index * DRAWN_AT_ONCE : (index + 1) * DRAWN_AT_ONCE]
 
     def time_message(self, source: int, target: int) -> float:
-        """Seconds of a message from one worker to another."""
+        """Return the seconds that a message from `source` to `target` takes if it is alone on the network."""
         if source == target:
             return 0.0
         if (source, target) not in self._message_seconds:
@@ -104,30 +109,38 @@ class Timing:
 
 
 class EventQueue:
-    """The events in the order of their times.
+    """Generates the events of an asynchronous run in the order of their virtual times.
 
-    A worker computes a gradient for `cost.compute` seconds. At the last of its local steps it asks a neighbour, drawn
-    uniformly: the two average when its message has arrived (or it pushes half of its mass), and it goes on when the answer
-    is back. In a group of several, all wait for the last, then mix by W among themselves, and one of them averages with a
-    worker outside, over an edge drawn uniformly from those that leave the group. After each exchange that it has begun, a
-    worker spends `cost.processing` seconds before its next gradient. On `gossip.routed` links, a message gets the time of each
-    line that the messages sent before it have left free.
+    A worker computes a gradient for `cost.compute` seconds. After its last local step it sends a message to a neighbour, drawn
+    uniformly. When the message arrives, the two average (or the sender pushes half of its mass), and the sender continues when
+    the answer is back. The workers of a group wait for their slowest member and mix by W among themselves. Then one of them
+    averages with a worker outside, over an edge drawn uniformly from those that leave the group. After each exchange that it
+    has begun, a worker spends `cost.processing` seconds before its next gradient. On `gossip.routed` links, a message can use
+    a physical link only in the time that earlier messages have left free.
 
     Args:
-        graph: who may meet whom.
-        cost, size: seconds of gradients and messages, and bytes of a message.
-        seed: of the neighbours that are drawn, and of how many local steps if `geometric`.
-        meet: "average", "push", or "server": worker i sends its gradient to the server, beside worker 0, and fetches the model.
-        local_steps, geometric: gradients between exchanges: so many, or that in the mean, drawn geometrically.
-        interval: or as many as end within so many seconds, but at least one.
-        adapt_first, wait: apply the gradient before the two average; wait for the answer, before the next one is begun.
+        graph: which workers may exchange.
+        cost, size: the cost model of gradients and messages, and the size of a message in bytes.
+        seed: for the choice of neighbours, and for the number of local steps if `geometric`.
+        meet: "average", "push" or "server". With "server", a worker sends its gradient to a parameter server that is located
+            with worker 0, and fetches the model.
+        local_steps: the number of gradients between two exchanges.
+        geometric: draw that number from a geometric distribution with mean `local_steps`.
+        interval: instead of `local_steps`, take as many steps as end within `interval` seconds, but at least one.
+        adapt_first: apply the gradient before the two workers average.
+        wait: wait for the answer before starting the next gradient.
         bound: how many steps a worker (or group) may be ahead of the slowest worker.
-        modes: (round, share of time that a barrier would cost in idle workers, mode) → mode: "synchronous" (all are one group),
-            "asynchronous" (each is a group), or "hybrid" (the graph's groups). Asked once a round: n · local_steps gradients.
+        modes: maps (round, fraction of time that workers would idle at a barrier, current mode) to the next mode: "synchronous"
+            (one group of all workers), "asynchronous" (each worker alone), or "hybrid" (the graph's groups). It is called once
+            per round, that is, every n · local_steps gradients.
 
     Attributes:
-        time: virtual seconds; `updates`: gradients applied by all; `steps`: by each worker; `mode`: the current one.
-        idle: virtual seconds for which each worker did not compute: it waited for stragglers, or for answers.
+        time: the virtual time in seconds.
+        updates: the total number of gradients applied.
+        steps: the number of gradients that each worker has applied.
+        mode: the current mode.
+        idle: the virtual seconds for which each worker waited for stragglers or answers.
+        staleness: a histogram of the number of other gradients that were applied while a gradient was being computed.
         staleness: a histogram: number of gradients that were applied while one was computed → how often that happened.
 
     >>> import graphs
@@ -145,7 +158,7 @@ class EventQueue:
 
     _traffic: Traffic | None = None  # on routed links
 
-    # The keys of `state_dict`, which checkpoints hold, and their attributes.
+    # Maps each key of `state_dict` to its attribute. Checkpoints store these keys, so they must not change.
     _SAVED = {name: name for name in ("time", "updates", "steps", "idle", "staleness", "mode")} | {
         "_queue": "_heap",
         "_pushed": "_entries_pushed",
@@ -182,15 +195,26 @@ class EventQueue:
         n = graph.n
         cost.check(n)
         _require_links(graph, cost, meet)
-        self.graph, self.cost, self.seed, self.meet, self.modes = graph, cost, seed, meet, modes
-        self.local_steps, self.geometric, self.interval = local_steps, geometric, interval
-        self.adapt_first, self.wait, self.bound, self.size = adapt_first, wait, bound, size
+        self.graph = graph
+        self.cost = cost
+        self.seed = seed
+        self.meet = meet
+        self.modes = modes
+        self.local_steps = local_steps
+        self.geometric = geometric
+        self.interval = interval
+        self.adapt_first = adapt_first
+        self.wait = wait
+        self.bound = bound
+        self.size = size
         self._timing = Timing(cost, seed, n, size)
         if isinstance(cost.links, RoutedLinks):
             self._traffic = Traffic(cost.links.lines, size)
 
-        self.time, self.updates = 0.0, 0
-        self.steps, self.idle = [0] * n, [0.0] * n
+        self.time = 0.0
+        self.updates = 0
+        self.steps = [0] * n
+        self.idle = [0.0] * n
         self.staleness: dict[int, int] = {}
         # Entries are (time, number, kind, workers, link). Their numbers keep those of equal times in order.
         self._heap: list[tuple[float, int, int, tuple[int, ...], Link | None]] = []
@@ -199,14 +223,14 @@ class EventQueue:
         self._too_far_ahead: list[int] = []  # workers that wait for the slowest, by `bound`
 
         # Of each worker:
-        self._exchanges = [0] * n  # that its group has begun
+        self._exchanges = [0] * n  # the number of exchanges that its group has begun
         self._updates_at_start = [0] * n  # `updates` when it started its current gradient
         self._gradient_done_at = [0.0] * n
         self._interval_started_at = [math.inf] * n  # when it started its first gradient after its last exchange began
-        self._answer_arrives_at = [0.0] * n  # of its last exchange
+        self._answer_arrives_at = [0.0] * n  # when the answer to its last exchange arrives
         self._at_barrier = [False] * n  # whether it waits for the rest of its group
-        self._gradient_seconds = [0.0] * n  # of its current gradient
-        self._smoothed_seconds = [0.0] * n  # of all its gradients
+        self._gradient_seconds = [0.0] * n  # the duration of its current gradient
+        self._smoothed_seconds = [0.0] * n  # a moving average of its gradients' durations
 
         self._set_mode(modes(0, 0.0, ""))
         for worker in range(n):
@@ -214,25 +238,25 @@ class EventQueue:
 
     @property
     def next_time(self) -> float:
-        """Time of the next entry of the queue."""
+        """The virtual time of the next entry of the queue."""
         return self._heap[0][0]
 
     def advance(self) -> list[Event]:
-        """Process the next entry of the queue; returns the events that it causes, all at the same time."""
+        """Process the next entry of the queue, and return the events that it causes, which all have the same time."""
         self.time, _, kind, workers, link = heapq.heappop(self._heap)
         self._new_events = []
         self._dispatch(kind, workers, link)
         return self._new_events
 
     def state_dict(self) -> dict[str, Any]:
-        """The event queue and all counts, in plain Python types."""
+        """Return the pending entries and all counters as plain Python types, for a checkpoint."""
         state = {key: copy.deepcopy(getattr(self, name)) for key, name in self._SAVED.items()}
         if self._traffic is not None:
             state["_lines"] = self._traffic.bookings.spans.tolist()
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from a `state_dict`. Former versions saved no `_answered`."""
+        """Restore the queue from a `state_dict`. The key `_answered` is optional, because earlier releases did not save it."""
         state = {"_answered": self._answer_arrives_at} | state
         for key, name in self._SAVED.items():
             setattr(self, name, copy.deepcopy(state[key]))
@@ -253,9 +277,10 @@ class EventQueue:
             self._emit(starting=self._start_gradients(workers))
 
     def _on_gradient_done(self, worker: int) -> None:
-        """The worker takes a local step alone, or asks for an exchange."""
+        """Handle a finished gradient: the worker begins an exchange if one is due, and otherwise takes a local step."""
         self._gradient_done_at[worker] = self.time
-        seconds, smoothed = self._gradient_seconds[worker], self._smoothed_seconds[worker]
+        seconds = self._gradient_seconds[worker]
+        smoothed = self._smoothed_seconds[worker]
         self._smoothed_seconds[worker] = 0.5 * (smoothed + seconds) if smoothed else seconds
         if self.meet == "server" or self._is_exchange_due(worker):
             self._at_barrier[worker] = True
@@ -265,31 +290,31 @@ class EventQueue:
         self._update_mode()
 
     def _on_message(self, worker: int, link: Link) -> None:
-        """The message of a worker has arrived at the neighbour that it asked, or at the server."""
-        own = (worker,)
+        """Handle the arrival of a worker's message at its chosen neighbour or at the parameter server."""
+        sender = (worker,)
         if link[0] == "server":
-            self._count_steps(own)
-            self._emit(mixing=own, link=link, stepping=own)
-            self._emit(starting=self._start_gradients(own))
+            self._count_steps(sender)
+            self._emit(mixing=sender, link=link, stepping=sender)
+            self._emit(starting=self._start_gradients(sender))
             self._release_fast_workers()
             return
         peer = link[2]
         mixing = (worker, peer) if worker != peer else ()
-        if not self.wait:  # it has stepped, and started its next gradient, when the message left
+        if not self.wait:  # The worker already stepped and started its next gradient when it sent the message.
             if link[0] == "pair":
                 self._answer_arrives_at[worker] = self.time + self._send_answer(link)
             self._emit(mixing=mixing, link=link)
             return
-        self._count_steps(own)
+        self._count_steps(sender)
         answer_seconds = self._send_answer(link)
-        starting = () if answer_seconds else self._start_gradients(own)
-        self._emit(mixing=mixing, link=link, stepping=own, starting=starting, step_first=self.adapt_first)
+        starting = () if answer_seconds else self._start_gradients(sender)
+        self._emit(mixing=mixing, link=link, stepping=sender, starting=starting, step_first=self.adapt_first)
         if answer_seconds:
-            self._push(answer_seconds, ANSWER_ARRIVED, own, None)
+            self._push(answer_seconds, ANSWER_ARRIVED, sender, None)
         self._release_fast_workers()
 
     def _on_group_messages(self, group: tuple[int, ...], link: Link) -> None:
-        """The messages within a group have arrived, or after them that of its delegate to a worker outside."""
+        """Handle the arrival of the messages within a group, or of the later message from its delegate to an outside worker."""
         if link[0] in ("pair", "push"):
             self._emit(mixing=link[1:], link=link)
             self._schedule(self._send_answer(link), ANSWER_ARRIVED, group, None)
@@ -308,8 +333,8 @@ class EventQueue:
     # -- exchanges -------------------------------------------------------------------------------------------------
 
     def _is_exchange_due(self, worker: int) -> bool:
-        """Whether the worker's current local step is the last before an exchange."""
-        if self.interval is not None:  # another one like it would end too late
+        """Return whether the worker's current local step is the last before an exchange."""
+        if self.interval is not None:  # Exchange now if another step of the same duration would end after the interval.
             return self.time + self._gradient_seconds[worker] > self._interval_started_at[worker] + self.interval
         if self.geometric:
             return self._timing.get_draw(worker, self.steps[worker]).exchange * self.local_steps < 1
@@ -320,7 +345,8 @@ class EventQueue:
         if not all(self._at_barrier[w] for w in group):
             return
         for w in group:
-            self._at_barrier[w], self._interval_started_at[w] = False, math.inf
+            self._at_barrier[w] = False
+            self._interval_started_at[w] = math.inf
             self._exchanges[w] += 1
         worker = group[0]
         if self.mode == "synchronous":
@@ -336,7 +362,8 @@ class EventQueue:
             self._ask_neighbour(worker)
 
     def _ask_neighbour(self, worker: int) -> None:
-        neighbours, peer = self.graph.neighbours[worker], worker
+        neighbours = self.graph.neighbours[worker]
+        peer = worker
         if neighbours:
             peer = neighbours[int(self._timing.get_draw(worker, self.steps[worker]).neighbour * len(neighbours))]
         if not self.wait:
@@ -344,27 +371,28 @@ class EventQueue:
             if self.meet == "average" and self.time < self._answer_arrives_at[worker]:
                 return  # a worker begins one exchange at a time
         seconds = self._send(worker, peer)
-        if not self.wait:  # on shared lines the answer may come later, which is known when it is sent
+        if not self.wait:  # This is a lower bound. On shared links the true time is known only when the answer is sent.
             self._answer_arrives_at[worker] = self.time + seconds + self._timing.time_message(peer, worker)
         self._schedule(seconds, MESSAGE_ARRIVED, (worker,), self._make_link(worker, peer))
 
     def _make_link(self, worker: int, peer: int) -> Link:
-        return "pair" if self.meet == "average" else "push", worker, peer
+        kind = "pair" if self.meet == "average" else "push"
+        return kind, worker, peer
 
     def _send_answer(self, link: Link) -> float:
-        """Seconds until the worker that began an exchange of two has the answer. A push gets none."""
+        """Send the neighbour's answer in a pairwise exchange, and return the seconds until it arrives (0 for a push)."""
         kind, worker, peer = link
         return self._send(peer, worker) if kind == "pair" else 0.0
 
     def _send(self, source: int, target: int) -> float:
-        """Seconds until a message that is sent now has arrived."""
+        """Send a message now, and return the seconds until it arrives, including any queueing on routed links."""
         alone = self._timing.time_message(source, target)
         if self._traffic is None or source == target:
             return alone
         return max(alone, self._traffic.send(((source, target),), self.time))
 
     def _send_within(self, group: tuple[int, ...], link: Link) -> float:
-        """Seconds until the messages have arrived that the workers of a group now send to each other."""
+        """Send the messages between the workers of a group now, and return the seconds until the last one arrives."""
         if self._traffic is None:
             return self.groups.time_barrier(group)
         rows, columns, _ = entries(self.graph.weights(link))
@@ -377,13 +405,13 @@ class EventQueue:
     # -- gradients -------------------------------------------------------------------------------------------------
 
     def _step_and_continue(self, workers: tuple[int, ...]) -> None:
-        """These workers apply their gradients and start their next, without an exchange."""
+        """Emit an event in which the workers apply their gradients and start the next ones, without an exchange."""
         self._count_steps(workers)
         self._emit(stepping=workers, starting=self._start_gradients(workers))
         self._release_fast_workers()
 
     def _count_steps(self, workers: tuple[int, ...]) -> None:
-        """Count the gradients of some workers, which are applied at once, and their staleness."""
+        """Update the step counts and the staleness histogram for workers that apply their gradients at the same moment."""
         for w in workers:
             staleness = self.updates - self._updates_at_start[w]
             self.staleness[staleness] = self.staleness.get(staleness, 0) + 1
@@ -391,7 +419,7 @@ class EventQueue:
         self.updates += len(workers)
 
     def _start_gradients(self, workers: tuple[int, ...]) -> tuple[int, ...]:
-        """Start the next gradient of these workers and return which did; the others are too far ahead and wait."""
+        """Start the next gradient of each worker that is within `bound` of the slowest, and return the workers that started."""
         starting = workers
         if self.bound is not None:
             # The slowest worker of a group counts. If each were held back by itself, its group could wait for ever.
@@ -403,9 +431,10 @@ class EventQueue:
         return starting
 
     def _release_fast_workers(self) -> None:
-        """Let the workers go on that are no longer too far ahead of the slowest."""
+        """Resume the waiting workers that are no longer more than `bound` steps ahead of the slowest."""
         if self._too_far_ahead:
-            waiting, self._too_far_ahead = tuple(self._too_far_ahead), []
+            waiting = tuple(self._too_far_ahead)
+            self._too_far_ahead = []
             self._emit(starting=self._start_gradients(waiting))
 
     def _start_gradient(self, worker: int) -> None:
@@ -418,13 +447,14 @@ class EventQueue:
                 processing_seconds = self.cost.processing
         self.idle[worker] += self.time - self._gradient_done_at[worker] + fetch_seconds
         self._updates_at_start[worker] = self.updates
-        self._gradient_seconds[worker] = seconds = self._timing.get_draw(worker, self.steps[worker]).seconds
+        seconds = self._timing.get_draw(worker, self.steps[worker]).seconds
+        self._gradient_seconds[worker] = seconds
         self._push(fetch_seconds + processing_seconds + seconds, GRADIENT_DONE, (worker,), None)
 
     # -- modes -----------------------------------------------------------------------------------------------------
 
     def _update_mode(self) -> None:
-        """Once a round, ask `modes` who waits for whom from now on."""
+        """At the start of each round, call `modes`, and regroup the workers if it returns another mode."""
         round = self.updates // (self.graph.n * self.local_steps)
         if round <= self._round:
             return
@@ -439,12 +469,14 @@ class EventQueue:
             self._release_fast_workers()
 
     def _set_mode(self, mode: str) -> None:
-        self.mode, self.groups = mode, Groups(self.graph, mode, self._timing.time_message)
+        groups = Groups(self.graph, mode, self._timing.time_message)
+        self.mode = mode
+        self.groups = groups
 
     # -- the queue -------------------------------------------------------------------------------------------------
 
     def _schedule(self, delay: float, kind: int, workers: tuple[int, ...], link: Link | None) -> None:
-        """Process an entry after a delay. Without one it is processed at once, before other entries of the same time."""
+        """Queue an entry for `delay` seconds from now. With no delay, process it at once, before others of the same time."""
         if delay > 0:
             self._push(delay, kind, workers, link)
         else:
@@ -463,7 +495,8 @@ class EventQueue:
         step_first: bool = False,
     ) -> None:
         if mixing or stepping or starting:
-            number, updates_before = self._events_emitted, self.updates - len(stepping)
+            number = self._events_emitted
+            updates_before = self.updates - len(stepping)
             self._new_events.append(
                 Event(number, self.time, mixing, link, stepping, starting, step_first, updates_before)
             )

@@ -1,4 +1,4 @@
-"""Who may meet whom in an asynchronous run, and who waits for whom."""
+"""The neighbours with which each worker of an asynchronous run may exchange, and the groups that synchronize."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,22 +9,24 @@ from torch import Tensor
 from gossip.network.subset import HALF, PUSH
 from graphs import Schedule
 
-# Names a W, and the memory of what has passed along it: ("pair", i, j), ("push", i, j), ("group", number), ("all", round) or
-# ("server", i). It is a plain tuple, as checkpoints hold it.
+# Identifies the mixing matrix of an exchange, and the memory that an algorithm keeps for it: ("pair", i, j), ("push", i, j),
+# ("group", number), ("all", round) or ("server", i). It is a plain tuple, because checkpoints store it.
 Link = tuple[Any, ...]
 
 
 class Graph:
-    """What the events need of a schedule: who sends to whom, and the W of a round, a group or a pair.
+    """A schedule as an asynchronous run uses it: each worker's neighbours, and the mixing matrix of a round, group or pair.
 
     Args:
-        schedule: the mixing matrices; whoever receives from j in any of its rounds is a neighbour of j.
-        groups: of the hybrid mode.
-        by_columns: make the columns of a group's W sum to 1, not its rows: what would leave the group stays at its sender.
+        schedule: the mixing matrices. A worker that receives from j in any round is a neighbour of j.
+        groups: the groups of the hybrid mode.
+        by_columns: make the columns of a group's W sum to 1, not its rows. Mass that would leave the group stays at its sender.
     """
 
     def __init__(self, schedule: Schedule, groups: tuple[tuple[int, ...], ...] = (), by_columns: bool = False) -> None:
-        self.schedule, self.n, self.groups = schedule, schedule.n, groups
+        self.schedule = schedule
+        self.n = schedule.n
+        self.groups = groups
         receivers: list[set[int]] = [set() for _ in range(self.n)]
         for k in schedule.rounds:
             W = schedule(k)
@@ -36,7 +38,7 @@ class Graph:
         self._group_weights = [self._restrict_weights(group, by_columns) for group in groups]
 
     def weights(self, link: Link) -> Tensor:
-        """The W of a link, over the workers that mix by it."""
+        """Return the mixing matrix of an exchange, which has a row for each worker that takes part."""
         kind, number = link[:2]
         if kind == "pair":
             return HALF
@@ -52,16 +54,17 @@ class Graph:
 
 
 class Groups:
-    """The workers that wait for one another and then mix: all, none, or the graph's groups.
+    """A partition of the workers into groups, whose members wait for one another and then mix.
 
     Args:
-        graph: who may meet whom.
-        mode: "synchronous" (all are one group), "asynchronous" (each is a group), or "hybrid" (the graph's groups).
-        time_message: (source, target) → seconds of a message.
+        graph: which workers may exchange.
+        mode: "synchronous" (one group of all workers), "asynchronous" (each worker alone), or "hybrid" (the graph's groups).
+        time_message: returns the seconds of a message, given its source and target.
 
     Attributes:
-        members: the groups; `number`: of the group of each worker.
-        outgoing_edges: of each group the edges to workers outside.
+        members: the workers of each group.
+        number: the index of each worker's group.
+        outgoing_edges: for each group, its edges to workers of other groups.
     """
 
     def __init__(self, graph: Graph, mode: str, time_message: Callable[[int, int], float]) -> None:
@@ -80,15 +83,16 @@ class Groups:
             for b in graph.neighbours[a]:
                 if self.number[a] != self.number[b]:
                     self.outgoing_edges[self.number[a]].append((a, b))
-        self._graph, self._time_message = graph, time_message
+        self._graph = graph
+        self._time_message = time_message
         self._barrier_seconds: dict[tuple[int, ...], float] = {}
 
     def get_group(self, worker: int) -> tuple[int, ...]:
-        """The group of a worker."""
+        """Return the members of the worker's group."""
         return self.members[self.number[worker]]
 
     def time_barrier(self, group: tuple[int, ...]) -> float:
-        """Seconds in which all messages within a group arrive."""
+        """Return the seconds that the slowest message between two neighbours in the group takes."""
         if group not in self._barrier_seconds:
             members = set(group)
             pairs = [(a, b) for a in group for b in self._graph.neighbours[a] if b in members]

@@ -1,4 +1,4 @@
-"""The asynchronous clock's options, and what can run under it: workers go at their own pace and exchange in pairs.
+"""The options and compatibility checks of the asynchronous clock, under which workers run at their own pace and mix in pairs.
 
 AD-PSGD is D-PSGD under it (Lian et al. 2018, arXiv 1710.06952), SwarmSGD that with several local steps (Nadiradze et al.
 2021, arXiv 1910.12308). Time is virtual, so a run is exact and repeatable, in one process or in many.
@@ -73,7 +73,7 @@ class Asynchronous:
 
     >>> Asynchronous(bound=-1)
     Traceback (most recent call last):
-    ValueError: bound=-1 is below 0. A worker may be so many steps ahead of the slowest. Give 0 or more, or null for any number.
+    ValueError: bound must be >= 0, or null for no limit, got -1.
     """
 
     geometric: bool = False
@@ -90,39 +90,30 @@ class Asynchronous:
 
     def __post_init__(self) -> None:
         if self.bound is not None and self.bound < 0:
-            raise ValueError(
-                f"bound={self.bound} is below 0. A worker may be so many steps ahead of the slowest. Give 0 or more, or null "
-                "for any number."
-            )
+            raise ValueError(f"bound must be >= 0, or null for no limit, got {self.bound}.")
         if self.interval is not None and (self.geometric or not self.interval > 0):
             raise ValueError(
-                f"interval={self.interval} with geometric={self.geometric}. The interval is in positive virtual seconds, and "
-                "geometric draws the number of steps instead. Give one of the two."
+                "interval must be a positive number of simulated seconds and cannot be combined with geometric=True, got "
+                f"interval={self.interval} with geometric={self.geometric}."
             )
         if self.every_seconds is not None and not self.every_seconds > 0:
-            raise ValueError(
-                f"every_seconds={self.every_seconds} is not positive. It is the virtual time between evaluations. Give 10, "
-                "say."
-            )
+            raise ValueError(f"every_seconds must be positive, got {self.every_seconds}.")
         for phase in self.phases:
             if len(phase) != 2 or phase[1] not in MODES or not isinstance(phase[0], WHOLE):
                 raise ValueError(
-                    f"phases={list(self.phases)} holds something else than [round, mode]. A mode is one of {', '.join(MODES)}. "
-                    "Write for example [[0, synchronous], [100, asynchronous]]."
+                    f"phases must be a list of [round, mode] pairs, got {list(self.phases)}. A mode is one of "
+                    f"{', '.join(MODES)}. For example, use [[0, synchronous], [100, asynchronous]]."
                 )
         if self.waiting is not None:
             if len(self.waiting) != 2 or not 0 <= self.waiting[0] <= self.waiting[1] <= 1:
                 raise ValueError(
-                    f"waiting={self.waiting} is not (low, high) with 0 ≤ low ≤ high ≤ 1. It is the share of time that workers "
-                    "wait. Above high the run turns asynchronous, below low synchronous."
+                    f"waiting must be (low, high) with 0 ≤ low ≤ high ≤ 1, got {self.waiting}. The run turns asynchronous when "
+                    "workers wait for a fraction of their time above high, and synchronous below low."
                 )
             if self.phases:
-                raise ValueError("phases and waiting are both given. Both say when to switch. Give one of them.")
+                raise ValueError("phases and waiting cannot both be set, because each decides when the mode changes.")
         if self.groups is None and any(mode == "hybrid" for _, mode in self.phases):
-            raise ValueError(
-                "phases name the mode hybrid, but groups=None. Workers of a group average at once. Say which workers form a "
-                "group."
-            )
+            raise ValueError("phases contains the mode hybrid, which requires groups, but groups=None.")
 
     def start(
         self,
@@ -180,7 +171,10 @@ class Asynchronous:
         return AsynchronousRun(algorithm, gradient, queue, net, x, weigh=weigh, reweight=reweight)
 
     def mode(self, round: int, waiting: float, mode: str) -> str:
-        """The mode of a round, given the share of time `waiting` that a barrier would waste and the previous mode (or "")."""
+        """Return the mode of a round, given the fraction of time `waiting` that a barrier would waste and the previous mode.
+
+        The previous mode is "" at the start of a run.
+        """
         unsynchronised = "asynchronous" if self.groups is None else "hybrid"
         if self.waiting is not None:
             low, high = self.waiting
@@ -195,27 +189,23 @@ class Asynchronous:
         return unsynchronised
 
     def parted(self, n: int) -> tuple[tuple[int, ...], ...]:
-        """The groups of n workers, each as a tuple of its workers; none if `groups` is None."""
+        """Return the partition of n workers that `groups` describes, as tuples of workers, or () if `groups` is None."""
         if self.groups is None:
             return ()
         if isinstance(self.groups, WHOLE):
             if not 1 <= self.groups <= n:
-                raise ValueError(
-                    f"groups={self.groups} for n={n} workers. A group has at least one worker. Give 1 to {n} groups, or lists of "
-                    "workers."
-                )
+                raise ValueError(f"groups must be between 1 and n={n}, or lists of workers, got {self.groups}.")
             return tuple(tuple(g.tolist()) for g in torch.arange(n).tensor_split(self.groups))
         groups = tuple(tuple(group) for group in self.groups)
         if sorted(w for group in groups for w in group) != list(range(n)):
             raise ValueError(
-                f"groups={[list(g) for g in groups]} do not hold each of the workers 0…{n - 1} exactly once. Every worker is "
-                "in one group. List it there."
+                f"groups must contain each of the workers 0…{n - 1} exactly once, got {[list(g) for g in groups]}."
             )
         return groups
 
     @property
     def _mixes_many(self) -> bool:
-        """Whether more than two ever mix."""
+        """Whether the options allow synchronous or hybrid rounds, in which more than two workers mix at once."""
         return self.groups is not None or self.waiting is not None or any(m != "asynchronous" for _, m in self.phases)
 
     @property
@@ -234,22 +224,23 @@ class Asynchronous:
 
     def _refuse_incompatible(self, algorithm: Algorithm, schedule: Schedule) -> None:
         refuse_idle_workers(algorithm, "the asynchronous clock", "Use clock=lockstep")
-        name, meet = type(algorithm).__name__, choose_exchange_kind(algorithm)
+        name = type(algorithm).__name__
+        meet = choose_exchange_kind(algorithm)
         if meet == "server":
             if algorithm.get_collective() == "neighbours":
                 raise Incompatible(
-                    'AllReduce(by="neighbours") under the asynchronous clock. There AllReduce is a parameter server. Use '
-                    'by="server", or DPSGD for neighbours.'
+                    'AllReduce(by="neighbours") cannot run under the asynchronous clock, where AllReduce is a parameter server. '
+                    'Use by="server", or DPSGD to mix with neighbours.'
                 )
             if algorithm.get_message_dtype() is not None:
                 raise Incompatible(
-                    "AllReduce with a message_dtype under the asynchronous clock. There it is a parameter server, which gets "
-                    "gradients in the dtype of the model. Leave it out, or use clock=lockstep."
+                    "AllReduce with a message_dtype cannot run under the asynchronous clock, where it is a parameter server that "
+                    "receives gradients in the model's dtype. Remove message_dtype, or use clock=lockstep."
                 )
             if self._mixes_many:
                 raise Incompatible(
-                    "AllReduce under the asynchronous clock with groups, phases or waiting. There it is a parameter server, "
-                    "which has none of these. Leave them out, and set bound=0 for synchronous steps."
+                    "AllReduce under the asynchronous clock is a parameter server, which does not support groups, phases or "
+                    "waiting. Remove these options, and set bound=0 for synchronous steps."
                 )
             return
         refuse_without_rounds(algorithm)
@@ -260,8 +251,8 @@ class Asynchronous:
         one_way = next((e for e in sorted(edges) if e[::-1] not in edges), None)
         if meet == "average" and one_way is not None:
             raise Incompatible(
-                f"{name} under the asynchronous clock, and the edge {one_way[0]} → {one_way[1]} has no way back. Two workers "
-                "that meet average, so each hears the other. Use an undirected topology, or SGP, which pushes."
+                f"{name} under the asynchronous clock averages in pairs, which needs edges in both directions, but the edge "
+                f"{one_way[0]} → {one_way[1]} has no way back. Use an undirected topology, or SGP, which pushes."
             )
         provided = {"column_stochastic", "nonnegative"}
         if meet == "average":
@@ -271,13 +262,14 @@ class Asynchronous:
         for needed in sorted(algorithm.requires - {"contractive"} - provided):
             remedy = "Use clock=lockstep, or DPSGD, SGP or Choco" if needed == "static" else REMEDIES[needed]
             raise Incompatible(
-                f"{name} requires a schedule that is {needed.replace('_', ' ')}. Under the asynchronous clock it is not. "
+                f"{name} requires a schedule that is {needed.replace('_', ' ')}, which the asynchronous clock does not provide. "
                 f"{remedy}."
             )
-        if (offence := schedule.offence("contractive")) is not None and "does not connect" in offence:
+        violation = schedule.offence("contractive")
+        if violation is not None and "does not connect" in violation:
             raise Incompatible(
-                f"{name} under the asynchronous clock on a graph that is not connected: {offence}. Its parts would never "
-                "meet. Add edges."
+                f"{name} cannot run under the asynchronous clock on a graph that is not connected: {violation}. Add edges "
+                "between its components."
             )
         if self._mixes_many:
             algorithm.check(schedule)
@@ -286,7 +278,7 @@ class Asynchronous:
 
 
 def choose_exchange_kind(algorithm: Algorithm) -> str:
-    """How two workers meet under an algorithm: "average", "push" or "server".
+    """Return the kind of asynchronous exchange that suits an algorithm: "average", "push" or "server".
 
     >>> import gossip
     >>> [choose_exchange_kind(algorithm) for algorithm in (gossip.DPSGD(), gossip.SGP(), gossip.AllReduce())]
@@ -299,7 +291,7 @@ def choose_exchange_kind(algorithm: Algorithm) -> str:
 
 
 def message_bytes(algorithm: Algorithm, x: Tensor) -> float:
-    """Bytes of one message of an algorithm whose model is the row x (d,), by sending one.
+    """Return the size in bytes of one message of the algorithm for the model x (d,), measured in a trial exchange.
 
     >>> import gossip
     >>> message_bytes(gossip.DPSGD(), torch.zeros(10)), message_bytes(gossip.SGP(), torch.zeros(10))

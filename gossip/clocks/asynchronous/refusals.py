@@ -1,4 +1,4 @@
-"""What cannot run under the asynchronous clock, whatever the graph, and what two workers alone cannot do."""
+"""Checks that reject algorithms and compressors that cannot run under the asynchronous clock."""
 
 import torch
 
@@ -14,7 +14,7 @@ def refuse_without_rounds(algorithm: Algorithm) -> None:
     name = type(algorithm).__name__
     if algorithm.averages_all:
         raise Incompatible(
-            f"{name} under the asynchronous clock. It averages over all workers, but here they never meet at once. Use "
+            f"{name} cannot run under the asynchronous clock, because it averages over all workers at once. Use "
             "clock=lockstep, or AllReduce, which becomes a parameter server."
         )
     if not algorithm.steps_locally:
@@ -26,18 +26,18 @@ def refuse_without_rounds(algorithm: Algorithm) -> None:
         raise needs_lockstep(algorithm)
     if algorithm.follows_rounds:
         raise Incompatible(
-            f"{name} under the asynchronous clock. With these options it sends other parts in other rounds, and here there are "
-            "none. Use clock=lockstep, or options by which all rounds are alike."
+            f"{name} cannot run under the asynchronous clock with these options, because what it sends depends on the number of "
+            "the round. Use clock=lockstep, or options with which all rounds are alike."
         )
     if (found := counting(algorithm.get_compressor())) is not None:
         raise Incompatible(
-            f"{type(found).__name__} under the asynchronous clock. The size of its messages depends on how many went before, "
-            f"and two workers that meet have sent different numbers. Use {', '.join(map(repr, made_of(found)))} alone."
+            f"{type(found).__name__} cannot run under the asynchronous clock, because the size of its messages depends on how "
+            f"many were sent before, which differs between workers. Use {', '.join(map(repr, made_of(found)))} alone."
         )
 
 
 def refuse_in_pairs(algorithm: Algorithm, graph: Graph) -> None:
-    """Raise `Incompatible` if an algorithm with a check of its own refuses a schedule in which two workers meet at a time."""
+    """Raise `Incompatible` if the algorithm overrides `check`, and that method rejects pairwise averaging on the graph."""
     if type(algorithm).check is Algorithm.check or "static" in algorithm.requires:
         return
     edges = torch.tensor([(i, j) for i, peers in enumerate(graph.neighbours) for j in peers], dtype=torch.int64)
@@ -45,15 +45,15 @@ def refuse_in_pairs(algorithm: Algorithm, graph: Graph) -> None:
         algorithm.check(pairwise(Topology(graph.n, edges.view(-1, 2).T)))
     except Incompatible as reason:
         raise Incompatible(
-            f"{type(algorithm).__name__} under the asynchronous clock, where two workers meet at a time. {reason} Or use "
-            "clock=lockstep."
+            f"{type(algorithm).__name__} cannot run under the asynchronous clock, where two workers meet at a time. {reason} Or "
+            "use clock=lockstep."
         ) from None
 
 
 def refuse_in_groups(algorithm: Algorithm) -> None:
-    """Raise `Incompatible` if an exchange needs a local step before it: a group's worker meets one outside without any."""
+    """Raise `Incompatible` if the algorithm needs a local step before each exchange. Exchanges between groups have none."""
     if algorithm.needs_progress:
         raise Incompatible(
-            f"{type(algorithm).__name__} under the asynchronous clock with groups. It needs local steps since the last exchange, "
-            "and there are none when groups meet, so it would not be exact. Use GradientTracking, or groups=null."
+            f"{type(algorithm).__name__} cannot run under the asynchronous clock with groups. It is exact only if a local step "
+            "precedes each exchange, and exchanges between groups have none. Use GradientTracking, or groups=null."
         )

@@ -1,4 +1,4 @@
-"""A run under the asynchronous clock: it carries out independent events together, on the rows that they concern."""
+"""Executes the events of an asynchronous run. Independent events are batched, and touch only the rows of their workers."""
 
 import math
 from collections.abc import Callable, Iterable
@@ -32,27 +32,29 @@ from gossip.state.metrics import gather_metrics
 from gossip.state.optimizer import OptimizerFactory
 from gossip.state.row_optimizers import RowOptimizers
 
-# Rows (k, d), their workers (k,) and local steps (k,) → gradients (k, d), or (gradients, losses (k,)).
+# Maps parameters (k, d), their workers (k,) and step numbers (k,) to gradients (k, d), or to (gradients, losses (k,)).
 WorkerGradient = Callable[[Tensor, Tensor, Tensor], Any]
 
-EVENTS_AHEAD = 2  # that are planned for each worker; more do not make fewer calls
-BYTES_PER_CALL = 4 << 20  # of models: more calls cost time, and larger ones leave the processor's cache
-GRADIENTS_PER_READY_EVENT = (
-    8  # gradients are evaluated when so many have started for each event that needs none of them
-)
+EVENTS_AHEAD = 2  # events planned in advance per worker; planning more does not reduce the number of calls
+BYTES_PER_CALL = (
+    4 << 20
+)  # bytes of models per batch of events; smaller batches add overhead, larger ones exceed the CPU cache
+# Gradients are evaluated once this many have started for each event that could run without them.
+GRADIENTS_PER_READY_EVENT = 8
 
-# W of (i, 0): the server's row gets what i sends, besides its own; i gets what the server's sends, in place of its own.
+# Mixing matrices over (worker i, server). TO_SERVER adds i's message to the server's. FROM_SERVER replaces i's by the server's.
 TO_SERVER = torch.tensor([[1.0, 0.0], [1.0, 1.0]], dtype=torch.float64)
 FROM_SERVER = torch.tensor([[0.0, 1.0], [0.0, 1.0]], dtype=torch.float64)
 
 
 class AsynchronousState(NamedTuple):
-    """The tensors of the hosted workers. The fields name the leaves of a checkpoint.
+    """The local workers' tensors in an asynchronous run. Checkpoints use the field names as keys.
 
     Attributes:
-        state: the algorithm's.
-        gradients, due: (m, d) gradients that are computed and not applied yet, and (m,) their losses.
-        losses: (m,) of the gradients that were applied last.
+        state: the algorithm's state.
+        gradients: the gradients (m, d) that are computed but not applied yet.
+        due: the losses (m,) that belong to `gradients`.
+        losses: the losses (m,) of the gradients that were applied last.
     """
 
     state: State
@@ -62,7 +64,13 @@ class AsynchronousState(NamedTuple):
 
 
 class ServerState(NamedTuple):
-    """x: the models as the workers fetched them; s: the parameter server's, in worker 0's row; opt: its optimizer."""
+    """The state of training with a parameter server.
+
+    Attributes:
+        x: the models as the workers last fetched them.
+        s: the server's model, in worker 0's row.
+        opt: the server's optimizer.
+    """
 
     x: Tensor
     s: Tensor
@@ -80,16 +88,16 @@ class AsynchronousRun:
 
     Args:
         gradient: (x (k, d), workers (k,), steps (k,)) → gradients (k, d), or (gradients, losses).
-        queue: who meets whom, and when.
+        queue: generates the events.
         net: the network, which is restricted to the workers that take part in an exchange.
-        x: the hosted workers' start (m, d); taken over.
+        x: the local workers' initial models (m, d). The run takes ownership of this tensor.
         weigh: multiply a worker's steps by its push-sum weight.
         reweight: multiply a worker's steps by mean steps / own steps.
 
     Attributes:
-        queue: its `time`, `updates`, `steps`, `idle`, `staleness`.
+        queue: holds the counters `time`, `updates`, `steps`, `idle` and `staleness`.
         net: the network, with its meter.
-        progress: the hosted workers' state.
+        progress: the local workers' state.
     """
 
     def __init__(
@@ -102,11 +110,16 @@ class AsynchronousRun:
         weigh: bool = False,
         reweight: bool = False,
     ) -> None:
-        self.algorithm, self.gradient, self.queue, self.net = algorithm, gradient, queue, net
-        self.graph, self.meet = queue.graph, queue.meet
-        self._weigh, self._reweight = weigh, reweight
+        self.algorithm = algorithm
+        self.gradient = gradient
+        self.queue = queue
+        self.net = net
+        self.graph = queue.graph
+        self.meet = queue.meet
+        self._weigh = weigh
+        self._reweight = reweight
         self.workers = self.net.placement.rows
-        self._row_of = {worker: row for row, worker in enumerate(self.workers.tolist())}  # of the hosted workers
+        self._row_of = {worker: row for row, worker in enumerate(self.workers.tolist())}  # local workers only
         self._memory = algorithm.memory
         self._slot_count = 2 + max(map(len, self.graph.neighbours))  # one for each neighbour, the group, and all
         if self.meet == "server":
@@ -131,24 +144,25 @@ class AsynchronousRun:
 
     @property
     def models(self) -> Tensor:
-        """The hosted workers' models (m, d), a live view."""
+        """The local workers' models (m, d), as a view of the state."""
         if self.meet == "server":
             return self.progress.state.x
         return self.algorithm.params(self.progress.state)
 
     def gather_metrics(self) -> dict[str, float]:
-        """The algorithm's own numbers; every process must call it. A parameter server has no state of the algorithm."""
+        """Return the algorithm's metrics over all workers, or none with a parameter server. Every process must call this."""
         if self.meet == "server":
             return {}
         return gather_metrics(self.algorithm, self.progress.state, self.net)
 
     def advance(self, updates: float = math.inf, seconds: float = math.inf) -> None:
-        """Go on until all workers together have applied so many gradients, or until a virtual time."""
+        """Run until the workers have applied `updates` gradients in total, or until the virtual time reaches `seconds`."""
         if updates == seconds == math.inf:
             raise ValueError(
-                "updates and seconds are both infinite. An asynchronous run has no end of its own. Give one of the two."
+                "updates and seconds are both infinite, so the run would never end. Pass at least one of them."
             )
-        queue, scheduler = self.queue, self._scheduler
+        queue = self.queue
+        scheduler = self._scheduler
         while True:
             while scheduler.pending < self._events_ahead and queue.updates < updates and queue.next_time <= seconds:
                 scheduler.add_events(queue.advance())
@@ -163,19 +177,19 @@ class AsynchronousRun:
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def table(self, round: int = 0) -> dict[str, Any]:
-        """A checkpoint, see `gossip.checkpoint`: all workers' rows, gradients not applied yet, and the event queue."""
+        """Return a checkpoint with all workers' states, their pending gradients, and the event queue. See `gossip.checkpoint`."""
         return checkpoint.gather_table(self.part(round), self.net)
 
     def part(self, round: int = 0) -> dict[str, Any]:
-        """The part of `table` that this process hosts, as views."""
+        """Return this process's part of the checkpoint that `table` gathers. Its tensors are views of the state."""
         self.evaluate_begun()
         return checkpoint.capture_part(self.progress, self.net, round) | {"trace": self.queue.state_dict()}
 
     def restore(self, table: dict[str, Any]) -> int:
-        """Go on from a checkpoint, in whatever placement; returns its round."""
+        """Load a checkpoint, however its workers were divided among processes, and return its round."""
         if "trace" not in table:
             raise ValueError(
-                "The checkpoint was saved by a synchronous run, which has no event queue. A run goes on under its own clock. "
+                "The checkpoint was saved by a synchronous run, so it has no event queue for the asynchronous clock. "
                 "Resume it with clock=lockstep."
             )
         round = checkpoint.restore(table, self.progress, self.net)
@@ -189,7 +203,7 @@ class AsynchronousRun:
     # -- events ----------------------------------------------------------------------------------------------------
 
     def _run_wave(self, wave: list[Event]) -> None:
-        """Carry out events of different workers, those of one kind together."""
+        """Execute events that have no workers in common, in batches of the same kind."""
         by_kind: dict[tuple[bool, bool, bool], list[Event]] = {}
         for event in wave:
             by_kind.setdefault((bool(event.mixing), bool(event.stepping), event.step_first), []).append(event)
@@ -201,9 +215,10 @@ class AsynchronousRun:
                 self._run_events(events[first : first + self._events_per_call])
 
     def _run_events(self, events: list[Event]) -> None:
-        """Events of one kind whose workers are disjoint: gather their rows, step and mix these, and write them back."""
+        """Execute a batch of events of one kind: gather their workers' rows, step and mix them, and write them back."""
         self._exchange_number += 1
-        mixes, step_first = bool(events[0].mixing), events[0].step_first
+        mixes = bool(events[0].mixing)
+        step_first = events[0].step_first
         # In both orders of the workers, those that step come first.
         if mixes and all(event.link and event.link[0] in ("pair", "push") for event in events):
             pair_weights = HALF if self.meet == "average" else PUSH
@@ -211,17 +226,17 @@ class AsynchronousRun:
         else:
             pair_weights = None
             workers = list(dict.fromkeys([w for event in events for w in event.workers]))
-        hosted = [w for w in workers if w in self._row_of]
-        if not hosted:
+        local_workers = [w for w in workers if w in self._row_of]
+        if not local_workers:
             return
-        rows = torch.tensor([self._row_of[w] for w in hosted])
+        rows = torch.tensor([self._row_of[w] for w in local_workers])
         step_count = len([w for event in events for w in event.stepping if w in self._row_of])
         if not mixes and not step_count:
             self._start_gradients(rows, self._buffers.select("(models)", self.models, rows))
             return
 
-        slots = self._find_memory_slots(events, hosted) if mixes and self._memory else None
-        scales = self._follow_progress(events, hosted, step_count)
+        slots = self._find_memory_slots(events, local_workers) if mixes and self._memory else None
+        scales = self._update_step_sizes(events, local_workers, step_count)
         part = gather_state(self.progress.state, rows, self._buffers, self._memory, slots)
         steps_before_mixing = step_first or not mixes
         if step_count and steps_before_mixing:
@@ -236,7 +251,7 @@ class AsynchronousRun:
         scatter_state(self.progress.state, rows, part, self._memory, slots)
 
         starting = {w for event in events for w in event.starting}
-        if indices := [index for index, w in enumerate(hosted) if w in starting]:
+        if indices := [index for index, w in enumerate(local_workers) if w in starting]:
             is_prefix = indices[-1] == len(indices) - 1  # then a view saves a copy
             selection = slice(len(indices)) if is_prefix else torch.tensor(indices)
             self._start_gradients(rows[selection], self.algorithm.params(part)[selection])
@@ -244,7 +259,7 @@ class AsynchronousRun:
     def _describe_links(
         self, events: list[Event], workers: list[int], pair_weights: Tensor | None
     ) -> tuple[list[Any], list[int]]:
-        """Each link's W with the indices of its workers in `workers`; and the number of each worker's event."""
+        """Return each event's mixing matrix with its workers' indices in `workers`, and each worker's event number."""
         if pair_weights is not None:
             count = len(events)
             return [(pair_weights, (i, i + count)) for i in range(count)], [event.number for event in events] * 2
@@ -255,36 +270,38 @@ class AsynchronousRun:
         ]
         return links, [number_of[w] for w in workers]
 
-    def _find_memory_slots(self, events: list[Event], hosted: list[int]) -> Tensor:
-        """The slot in which each hosted worker keeps its memory of the link that it mixes by."""
+    def _find_memory_slots(self, events: list[Event], local_workers: list[int]) -> Tensor:
+        """Return, for each local worker, the index of the slot with the algorithm's memory for this exchange's peer or group."""
         slot_of = {}
         for event in events:
             if event.link is None:
                 continue
             if event.link[0] in ("pair", "push"):
                 _, i, j = event.link
-                slot_of[i], slot_of[j] = self.graph.neighbours[i].index(j), self.graph.neighbours[j].index(i)
+                slot_of[i] = self.graph.neighbours[i].index(j)
+                slot_of[j] = self.graph.neighbours[j].index(i)
             elif event.link[0] == "all":
                 slot_of |= dict.fromkeys(event.mixing, self._slot_count - 1)
             else:
                 slot_of |= dict.fromkeys(event.mixing, self._slot_count - 2)
-        return torch.tensor([slot_of[w] for w in hosted])
+        return torch.tensor([slot_of[w] for w in local_workers])
 
     # -- gradients -------------------------------------------------------------------------------------------------
 
     def _start_gradients(self, rows: Tensor, models: Tensor) -> None:
-        """Keep the models at which these rows start a gradient, until `evaluate_begun` computes it."""
+        """Save the models at which these rows start a gradient. `evaluate_begun` computes the gradients later."""
         first = len(self._started_rows)
         self._started_models[first : first + len(rows)] = models
         self._started_rows.update(dict.fromkeys(rows.tolist()))
 
     def evaluate_begun(self) -> None:
-        """Compute the gradients of all who have begun one. Then their buffers do not depend on how events were batched."""
+        """Compute all gradients that have started. Afterwards, the model buffers do not depend on how events were batched."""
         self._scheduler.mark_evaluated()
         if not self._started_rows:
             return
         rows = torch.tensor(list(self._started_rows))
-        models, steps = self._started_models[: len(rows)], torch.tensor(self._step_counts)[rows]
+        models = self._started_models[: len(rows)]
+        steps = torch.tensor(self._step_counts)[rows]
         with torch.enable_grad():  # the task may use autograd
             result = checked_gradient(self.gradient, models, self.workers[rows], steps)
         g, losses = result if isinstance(result, tuple) else (result, None)
@@ -299,14 +316,14 @@ class AsynchronousRun:
         self._started_rows.clear()
 
     def _take_gradients(self, rows: Tensor) -> Tensor:
-        """The evaluated gradients of these rows, which count as applied from now on."""
+        """Return the computed gradients of these rows, and record their steps and losses."""
         for row in rows.tolist():
             self._step_counts[row] += 1
         self.progress.losses[rows] = self.progress.due[rows]
         return self._buffers.select("(gradients)", self.progress.gradients, rows)
 
     def _apply_gradients(self, part: State, rows: Tensor, scales: Tensor | None) -> None:
-        """The algorithm's local step on the first rows of a gathered state."""
+        """Take the algorithm's local step on the first `len(rows)` rows of the gathered state `part`."""
         g = self._take_gradients(rows)
         stepping = view_first_rows(part, len(rows))
         if self._weigh or self._reweight:
@@ -321,7 +338,7 @@ class AsynchronousRun:
     # -- learning rates --------------------------------------------------------------------------------------------
 
     def _find_scheduled_optimizers(self, state: State) -> list[tuple[RowOptimizers, int]]:
-        """Each optimizer with a scheduler, and how many gradients of all workers make one step of it."""
+        """Return each optimizer that has a scheduler, with the number of gradients (of all workers) per scheduler step."""
         found = []
         outer = self.algorithm.list_outer_optimizers(state)
         for name, optimizer in tree.optimizers(state).items():
@@ -330,25 +347,27 @@ class AsynchronousRun:
                 found.append((optimizer, self.graph.n * local_steps))
         return found
 
-    def _follow_progress(self, events: list[Event], hosted: list[int], step_count: int) -> Tensor | None:
-        """Set the learning rates of the hosted workers. With `reweight`, return the factors (step_count, 1) of their steps."""
+    def _update_step_sizes(self, events: list[Event], local_workers: list[int], step_count: int) -> Tensor | None:
+        """Set the local workers' learning rates. With `reweight`, also return the factors (step_count, 1) of their steps."""
         if not (self._scheduled_optimizers or self._reweight):
             return None
         updates_of = {w: event.updates for event in events for w in event.workers}
-        rows, updates = [self._row_of[w] for w in hosted], [updates_of[w] for w in hosted]
+        rows = [self._row_of[w] for w in local_workers]
+        updates = [updates_of[w] for w in local_workers]
         self._set_learning_rates(rows, updates)
         if not self._reweight:
             return None
-        scales, like = list(map(self._compute_scale, rows[:step_count], updates)), self.progress.gradients
+        scales = list(map(self._compute_scale, rows[:step_count], updates))
+        like = self.progress.gradients
         return upload(torch.tensor(scales, dtype=like.dtype, device="cpu")[:, None], like.device)
 
     def _set_learning_rates(self, rows: list[int], updates: list[int]) -> None:
-        """Give each row the learning rates of the moment at which all workers together had applied so many gradients."""
+        """Set each row's learning rates to their scheduled values after `updates[i]` gradients of all workers."""
         for optimizer, period in self._scheduled_optimizers:
             optimizer.set_progress(rows, [count // period for count in updates])
 
     def _compute_scale(self, row: int, updates: int) -> float:
-        """The factor of a row's next step, when all workers together have applied so many gradients."""
+        """Return the `reweight` factor of a row's next step, given the total number `updates` of gradients applied so far."""
         if not self._reweight:
             return 1.0
         return compute_step_scale(self._step_counts[row], updates / self.graph.n)
@@ -364,9 +383,10 @@ class AsynchronousRun:
                 self._fetch_model(worker, event)
 
     def _push_gradient(self, event: Event) -> None:
-        """A worker sends its gradient g to the server, which steps along g / n."""
+        """Send a worker's gradient g to the parameter server, which steps along g / n."""
         (worker,) = event.stepping
-        row, server_row = self._row_of.get(worker), self._row_of.get(0)
+        row = self._row_of.get(worker)
+        server_row = self._row_of.get(0)
         self._exchange_number += 1
         if row is None and server_row is None:
             return
@@ -391,22 +411,23 @@ class AsynchronousRun:
             optimizer.step(server.s[server_row : server_row + 1], g / self.graph.n)
 
     def _fetch_model(self, worker: int, event: Event) -> None:
-        """A worker gets the server's model, and starts its next gradient there."""
+        """Copy the parameter server's model to a worker, and start the worker's next gradient at that model."""
         server: ServerState = self.progress.state
-        row, server_row = self._row_of.get(worker), self._row_of.get(0)
+        row = self._row_of.get(worker)
+        server_row = self._row_of.get(0)
         self._exchange_number += 1
-        hosted_models = []  # the worker's, then the server's
+        local_models = []  # the worker's, then the server's
         if row is not None:
-            hosted_models.append(server.x[row])
+            local_models.append(server.x[row])
         if server_row is not None:
-            hosted_models.append(server.s[server_row])
-        if not hosted_models:
+            local_models.append(server.s[server_row])
+        if not local_models:
             return
         if worker == 0:
-            fetched = hosted_models[-1]
+            fetched = local_models[-1]
         else:
             self.net.enter(self._exchange_number, (worker, 0), [(FROM_SERVER, (0, 1))], [event.number] * 2)
-            message = torch.stack(hosted_models)
+            message = torch.stack(local_models)
             self.net.mix(message)
             fetched = message[0]
         if row is not None:
@@ -416,7 +437,7 @@ class AsynchronousRun:
 
 @dataclass(slots=True)
 class _Node:
-    """An event in the graph of dependencies: how many earlier events it still waits for, and which later ones wait for it."""
+    """An event in the dependency graph, with the number of earlier events that it waits for and the events that wait for it."""
 
     event: Event
     waits_for: int = 0
@@ -425,7 +446,7 @@ class _Node:
 
 
 class WaveScheduler:
-    """Sorts events into waves. A wave has every event that waits for no earlier event of the same workers.
+    """Sorts events into waves that can run as a batch. An event joins a wave once all earlier events of its workers are done.
 
     An event that applies a gradient also waits until the gradient is evaluated. One call evaluates all gradients that have
     started. Few calls are faster, so the next one is delayed while many other events can be carried out.
@@ -435,7 +456,7 @@ class WaveScheduler:
         has_server: whether every event concerns the parameter server as well.
 
     Attributes:
-        pending: how many events were added and not handed out yet.
+        pending: the number of events that were added and not yet returned by `pop_wave`.
 
     >>> from gossip.clocks.asynchronous.events import Event
     >>> from gossip.clocks.asynchronous.run import WaveScheduler
@@ -449,12 +470,12 @@ class WaveScheduler:
         self.pending = 0
         self._unevaluated = set(started)  # workers whose gradient has started and is not evaluated yet
         self._server = (-1,) if has_server else ()
-        self._latest: dict[int, _Node] = {}  # of each worker
+        self._latest: dict[int, _Node] = {}  # the last event of each worker
         self._ready: list[_Node] = []
         self._waiting_for_gradients: list[_Node] = []
 
     def add_events(self, events: list[Event]) -> None:
-        """Add further events, in the order of their times."""
+        """Add events to the dependency graph. They must be in the order of their times."""
         self.pending += len(events)
         for event in events:
             node = _Node(event)
@@ -468,10 +489,11 @@ class WaveScheduler:
                 self._unblock(node)
 
     def pop_wave(self) -> list[Event]:
-        """The next wave; none if the gradients that have started must be evaluated first."""
+        """Return the next wave of events, or an empty list if the gradients that have started should be evaluated first."""
         if self._waiting_for_gradients and len(self._unevaluated) >= GRADIENTS_PER_READY_EVENT * len(self._ready):
             return []
-        wave, self._ready = self._ready, []
+        wave = self._ready
+        self._ready = []
         self.pending -= len(wave)
         for node in wave:  # first, as the events that are unblocked below may need these gradients
             node.is_done = True
@@ -485,7 +507,7 @@ class WaveScheduler:
         return [node.event for node in wave]
 
     def mark_evaluated(self) -> None:
-        """Note that all gradients that had started are evaluated."""
+        """Record that all started gradients are evaluated, which makes the events that waited for them ready."""
         self._unevaluated.clear()
         self._ready += self._waiting_for_gradients
         self._waiting_for_gradients = []

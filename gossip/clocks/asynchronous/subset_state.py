@@ -13,17 +13,17 @@ from gossip.state.row_optimizers import RowOptimizers, SelectedOptimizers
 
 
 def expand_state(state: State, slots: int, memory: frozenset[str]) -> State:
-    """The state with an optimizer per row, and with a slot for each of so many links in the leaves named `memory`."""
+    """Return the state with one optimizer per worker, and with `slots` per-link copies of each field named in `memory`."""
     like = next(node for node in state if isinstance(node, Tensor))
 
-    def child(name: str, node: Any) -> Any:
+    def visit(name: str, node: Any) -> Any:
         if isinstance(node, LocalOptimizer):
             return RowOptimizers(node.factory, like)
         if isinstance(node, Tensor) and _get_field(name) in memory:
             return node[:, None].expand(len(node), slots, *node.shape[1:]).clone()
         return node
 
-    return tree.map_nodes(child, state)
+    return tree.map_nodes(visit, state)
 
 
 class GatherBuffers:
@@ -33,7 +33,7 @@ class GatherBuffers:
         self._buffers: dict[str, Tensor] = {}
 
     def select(self, name: str, leaf: Tensor, index: Tensor) -> Tensor:
-        """leaf[index], in the buffer of that name."""
+        """Return `leaf[index]`, written into the reusable buffer called `name`."""
         buffer = self._buffers.get(name)
         if (
             buffer is None
@@ -50,43 +50,47 @@ class GatherBuffers:
 def gather_state(
     state: State, index: Tensor, buffers: GatherBuffers, memory: frozenset[str], slots: Tensor | None
 ) -> State:
-    """Rows `index` of an expanded state, in memory of their own; of the `memory` leaves those at `slots` (k,)."""
+    """Copy the rows `index` (k,) of an expanded state into `buffers`, and return them as a state.
 
-    def child(name: str, node: Any) -> Any:
+    For the fields named in `memory`, `slots` (k,) selects one per-link copy in each row.
+    """
+
+    def visit(name: str, node: Any) -> Any:
         if isinstance(node, RowOptimizers):
             return node.select_rows(index)
         if not node.ndim:  # one number for all workers
             return node
         if _get_field(name) in memory:
-            return buffers.select(name, node.flatten(0, 1), index * node.shape[1] + (0 if slots is None else slots))
+            slot = 0 if slots is None else slots
+            return buffers.select(name, node.flatten(0, 1), index * node.shape[1] + slot)
         return buffers.select(name, node, index)
 
-    return tree.map_nodes(child, state)
+    return tree.map_nodes(visit, state)
 
 
 def view_first_rows(state: State, k: int) -> State:
-    """The first k rows of a gathered state, as views."""
+    """Return views of the first k rows of a gathered state."""
 
-    def child(name: str, node: Any) -> Any:
+    def visit(name: str, node: Any) -> Any:
         if isinstance(node, SelectedOptimizers):
             return SelectedOptimizers(node.owner, node.rows[:k])
         return node[:k] if node.ndim else node
 
-    return tree.map_nodes(child, state)
+    return tree.map_nodes(visit, state)
 
 
 def write_back(before: State, after: State) -> None:
-    """Copy the state that a method of an algorithm has returned into the one that it was given, where they differ."""
+    """Copy each tensor of the state `after` into the matching tensor of `before`, unless the two are the same object."""
 
-    def child(name: str, old: Any, new: Any) -> None:
+    def visit(name: str, old: Any, new: Any) -> None:
         if isinstance(old, Tensor) and new is not old:
             old.copy_(new)
 
-    tree.map_nodes(child, before, after)
+    tree.map_nodes(visit, before, after)
 
 
 def scatter_rows(leaf: Tensor, index: Tensor, rows: Tensor) -> None:
-    """leaf[index] = rows, in place."""
+    """Assign `leaf[index] = rows` in place."""
     if leaf.device.type == "cpu" and leaf.dtype in (torch.float32, torch.float64):
         leaf.numpy()[index.numpy()] = rows.numpy()  # copies row by row, in two thirds of index_copy_'s time
     else:
@@ -94,9 +98,9 @@ def scatter_rows(leaf: Tensor, index: Tensor, rows: Tensor) -> None:
 
 
 def scatter_state(state: State, index: Tensor, part: State, memory: frozenset[str], slots: Tensor | None) -> None:
-    """Write gathered rows back."""
+    """Write `part`, a result of `gather_state`, back into the rows `index` of the state."""
 
-    def child(name: str, node: Any, rows: Any) -> None:
+    def visit(name: str, node: Any, rows: Any) -> None:
         if isinstance(node, RowOptimizers) or not node.ndim:
             return
         if _get_field(name) not in memory:
@@ -104,9 +108,9 @@ def scatter_state(state: State, index: Tensor, part: State, memory: frozenset[st
         elif slots is not None:
             scatter_rows(node.view(-1, *node.shape[2:]), index * node.shape[1] + slots, rows)
 
-    tree.map_nodes(child, state, part)
+    tree.map_nodes(visit, state, part)
 
 
 def _get_field(name: str) -> str:
-    """The outermost field of a dotted name."""
+    """Return the first component of a dotted name."""
     return name.partition(".")[0]

@@ -35,16 +35,8 @@ from gossip.state.optimizer import LocalOptimizer
 from graphs import Topology
 
 _OPEN_CLOCKS: "weakref.WeakSet[Live]" = weakref.WeakSet()
-_COUNTS = (
-    "exchanges",
-    "answers",
-    "busy",
-    "dropped",
-    "left_out",
-    "waited",
-    "_reply_seconds",
-    "_staleness",
-)  # of `report`
+# The counters behind `report`, which `continue_from` copies.
+_COUNTS = ("exchanges", "answers", "busy", "dropped", "left_out", "waited", "_reply_seconds", "_staleness")
 
 
 class Live:
@@ -148,24 +140,35 @@ class Live:
         refuse_unless_pairwise(algorithm)
         refuse_to_skip(nonfinite, algorithm)
         check_arguments(topology, rank, drop)
-        self.nonfinite, self.integrity = nonfinite, integrity
-        self.algorithm, self.topology, self.rank, self.timeout = algorithm, topology, rank, timeout
-        self.seed, self.drop, self.cut, self.restarts, self.returning = seed, drop, cut, restarts, returning
-        self.store, self.incidents = as_store(store, timeout), incidents
+        self.nonfinite = nonfinite
+        self.integrity = integrity
+        self.algorithm = algorithm
+        self.topology = topology
+        self.rank = rank
+        self.timeout = timeout
+        self.seed = seed
+        self.drop = drop
+        self.cut = cut
+        self.restarts = restarts
+        self.returning = returning
+        self.store = as_store(store, timeout)
+        self.incidents = incidents
         self._common_start = x.clone() if common_start else None
-        self.progress, self.meter = StatusTable(topology, rank, restarts, returning), Meter(topology.n)
+        self.progress = StatusTable(topology, rank, restarts, returning)
+        self.meter = Meter(topology.n)
         self.step_counts = self.progress.steps
         self.lost: dict[int, str] = {}
         self.exchanges = self.answers = self.busy = self.dropped = self.left_out = 0
         self._choices = self._exchanges_since_step = 0
-        self.waited, self._reply_seconds = 0.0, 0.0
-        self._staleness = {"gradient": [0, 0, 0], "exchange": [0, 0, 0]}  # number, sum, largest
+        self.waited = 0.0
+        self._reply_seconds = 0.0
+        self._staleness = {"gradient": [0, 0, 0], "exchange": [0, 0, 0]}  # count, sum, maximum
         self.lock = threading.Condition()
         self._shared_stream = SharedStream(x)
         self.error: BaseException | None = None
         self.ending = self._averaged = self.received_model = self.all_finished = False
         self._answering = answers
-        self._handover_requests: list[Edge] = []  # for a copy of the state; they wait until this worker has one
+        self._handover_requests: list[Edge] = []  # restarted neighbours that wait for a copy of this worker's state
         self.extra: dict[str, Any] = {}
         self.capture_extra: Callable[[], dict[str, Any]] = lambda: self.extra
         self._final_model: Tensor | None = None  # the model after `finish`
@@ -194,7 +197,7 @@ class Live:
         return net
 
     def _make_edges(self) -> dict[int, Edge]:
-        """An edge for each neighbour, with buffers for its messages."""
+        """Create an `Edge` for each neighbour, and allocate its message buffers."""
         peers = self.topology.target[self.topology.source == self.rank].tolist()
         self.per_edge = self.algorithm.memory | find_in_flight_leaves(self.algorithm, self.x)
         nodes = tree.nodes(self.state).items()
@@ -202,14 +205,15 @@ class Live:
         edges = {}
         for peer in peers:
             net = self._make_network(peer, Meter(self.topology.n))
-            edges[peer] = edge = Edge(self.rank, peer, net, leaves)
+            edge = Edge(self.rank, peer, net, leaves)
+            edges[peer] = edge
             net.measure_message(self.algorithm, tree.clone_tensors(self.of(edge)))
             net.meter = self.meter
             net.link.post = lambda buffer, edge=edge: self._post_message(edge, edge.kind, buffer)
         return edges
 
     def of(self, edge: Edge) -> State:
-        """The algorithm's state, with the tensors that belong to this edge."""
+        """Return the algorithm's state, with this edge's copies in place of the per-edge tensors."""
         return tree.map_nodes(lambda name, node: edge.memory.get(name, node), self.state)
 
     @property
@@ -219,7 +223,7 @@ class Live:
 
     @contextlib.contextmanager
     def hold(self) -> Iterator[Tensor]:
-        """Lock the model, so that no other thread changes it. The seconds of waiting for the lock are counted."""
+        """Lock the model so that no other thread changes it, and yield it. The wait for the lock is added to `waited`."""
         begun = time.perf_counter()
         with self.lock:
             self.waited += time.perf_counter() - begun
@@ -231,7 +235,10 @@ class Live:
         return self._reply_seconds / max(1, self.exchanges)
 
     def continue_from(self, former: "Live", ids: tuple[int, ...], steps: list[int]) -> None:
-        """Copy the counts from the clock that ran before workers joined or left. `ids` and `steps` are those of its workers."""
+        """Copy the counters of `former`, the clock that ran before workers joined or left.
+
+        `ids` and `steps` are the ids and the step counts of this clock's workers.
+        """
         with self.lock:
             self.step_counts.copy_(torch.tensor(steps))
             self.meter.continue_from(former.meter, ids)
@@ -252,23 +259,23 @@ class Live:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     def check(self) -> None:
-        """Raise the error of a thread that has failed."""
+        """Raise `RuntimeError` if one of the threads that serve the edges has failed."""
         if self.error is not None:
             raise RuntimeError(
-                f"A thread of the live clock of worker {self.rank} failed: {self.error} It answers no neighbour any more. Mend "
-                "the cause, which is above, and start again."
+                f"A thread of the live clock of worker {self.rank} failed: {self.error} The worker no longer answers its "
+                "neighbours. Fix the cause, which is shown above, and start again."
             ) from self.error
 
     def step(self, grad: Gradient | None, snapshot: Tensor | None = None, scale: float = 1.0) -> None:
-        """A local step of the algorithm along `grad(x)`; with None, the step is skipped (overflow).
+        """Take a local step of the algorithm along `grad(x)`. If `grad` is None, as after an overflow, skip the update.
 
         Args:
-            snapshot: becomes the model after the step, for the next gradient.
-            scale: factor of the change of the model by this step, see the method `scale`.
+            snapshot: a tensor into which the updated model is copied, for computing the next gradient.
+            scale: multiplies this step's change of the model, see the method `scale`.
         """
         with self.hold() as x, torch.no_grad():
             if self.nonfinite == "skip" and snapshot is not None and not is_finite(snapshot):
-                grad = None  # taken before an exchange has repaired the model, which it would spoil again
+                grad = None  # The gradient predates the exchange that repaired the model, and would spoil it again.
             # The leaf x is scaled: under push-sum the model is computed from it, so scaling the model would not last.
             before = getattr(self.state, "x", x).clone() if scale != 1 else None
             if grad is None:
@@ -289,7 +296,7 @@ class Live:
             snapshot.copy_(self.x)
 
     def exchange(self) -> bool:
-        """Begin an exchange with a random free neighbour, without waiting; False if none can begin now."""
+        """Begin an exchange with a random free neighbour without waiting for the answer, and return whether one has begun."""
         with self.hold(), torch.no_grad():
             self.check()
             self._start_answering()
@@ -300,11 +307,12 @@ class Live:
             return edge.pending  # False if the neighbour is lost
 
     def _begin_exchange(self, edge: Edge) -> None:
-        edge.begun, edge.step = time.monotonic(), int(self.step_counts[self.rank])
+        edge.begun = time.monotonic()
+        edge.step = int(self.step_counts[self.rank])
         self._send_model(edge, MODEL)
 
     def _choose_edge(self) -> Edge | None:
-        """A random free edge; None if an exchange is still in flight, no edge is free, or this exchange is to be lost."""
+        """Return a random free edge, or None if an exchange is still in flight, no edge is free, or the exchange is dropped."""
         now = time.monotonic()
         patience = 1.0 + 4 * self._seconds_per_exchange
         if any(e.pending and now - e.begun < patience for e in self.edges.values()):
@@ -321,15 +329,14 @@ class Live:
         if u_drop < self.drop:
             self.dropped += 1
             return None
-        if (
-            now - oldest.last_sent > self.timeout / 3
-        ):  # after a whole timeout, that neighbour would take this one for lost
+        # A neighbour that receives nothing for a whole timeout would count this worker as lost.
+        if now - oldest.last_sent > self.timeout / 3:
             return oldest
         return free[int(u_edge * len(free))]
 
     @property
     def bits(self) -> int:
-        """Bits sent in exchanges."""
+        """The number of bits that this worker has sent in exchanges."""
         with self.lock:
             return int(self.meter.bits.sum())
 
@@ -340,12 +347,15 @@ class Live:
 
     @property
     def share(self) -> list[float]:
-        """(n,) the share of each worker in all local steps. AD-PSGD favours the data of workers with many steps."""
+        """Each worker's fraction (n,) of all local steps. AD-PSGD favours the data of workers with many steps."""
         return (self.step_counts.double() / max(1, self.total)).tolist()
 
     @accepts_most
     def scale(self, limit: float = 8.0) -> float:
-        """mean steps / own steps, in [1/limit, limit]: a factor for local steps that gives all workers' data the same weight."""
+        """Return a factor for this worker's local steps that gives all workers' data the same weight.
+
+        It is the mean step count divided by this worker's step count, clamped to [1/limit, limit].
+        """
         return compute_step_scale(int(self.step_counts[self.rank]), self.total / len(self.step_counts), limit)
 
     # -- the end ---------------------------------------------------------------------------------------------------
@@ -377,7 +387,8 @@ class Live:
         self._end_exchanges()
         self.waited += time.perf_counter() - begun
         # The threads have ended, so the edges and the model belong to this thread alone.
-        self._final_model = x = self.x
+        x = self.x
+        self._final_model = x
         if rounds is None:
             rounds = count_last_rounds(self.topology)
         mix_last_rounds(x, list(self.edges.values()), rounds, self._lock_and_lose)
@@ -401,7 +412,8 @@ class Live:
                     self.lose(edge, "it did not answer")
             self.progress.mark_finished()
             self._wait_for_all()
-            self.all_finished, self.ending = self.progress.all_finished, True
+            self.all_finished = self.progress.all_finished
+            self.ending = True
             if self.returning:
                 self.store.set(f"finished/{self.rank}", "")
             for edge in self.edges.values():
@@ -416,7 +428,7 @@ class Live:
                     edge.wait([work])  # this process must not end before its messages have left
 
     def _repair_model(self) -> None:
-        """Exchange with one neighbour after the other, until the model is finite."""
+        """Exchange with one neighbour after the other, until a neighbour's model has replaced this worker's non-finite one."""
         self._start_answering()
         for edge in self.edges.values():
             with self.hold(), torch.no_grad():
@@ -426,21 +438,24 @@ class Live:
                     self._wait_for(lambda edge=edge: not edge.pending, self.timeout)
 
     def _wait_for_all(self) -> None:
-        """Answer until all workers that can be reached have finished; hold the lock."""
+        """Wait until all reachable workers have finished, and keep the neighbours informed. The caller holds the lock."""
         heartbeat = time.monotonic()
         while self.progress.find_unfinished({p for p, e in self.edges.items() if e.open}):
-            # Pass on what is new, as nobody else may reach this worker's neighbours; and show that it is alive.
+            # Forward status changes, which may reach the neighbours by no other path, and send regular heartbeats.
             if self.progress.changed or time.monotonic() - heartbeat > self.timeout / 4:
-                self.progress.changed, heartbeat = False, time.monotonic()
+                self.progress.changed = False
+                heartbeat = time.monotonic()
                 for edge in self.edges.values():
                     if edge.open:
                         self._post_message(edge, NOTE)
             self.check()
-            if not self.progress.changed:  # a failed note has changed it, and then it is passed on at once
+            if (
+                not self.progress.changed
+            ):  # A failed send has changed the status, which must be forwarded without a wait.
                 self.lock.wait(min(1.0, self.timeout / 8))
 
     def report(self) -> dict[str, Any]:
-        """Counts, staleness and seconds of this worker.
+        """Return this worker's statistics: counts of steps, exchanges and bits, staleness, and waiting times.
 
         `staleness/gradient`: the number of exchanges between the snapshot of a gradient and its step; `staleness/exchange`: the
         number of own steps between `send` and `receive` of an exchange.
@@ -453,8 +468,8 @@ class Live:
         }
         if self.nonfinite == "skip":
             report["left out, not finite"] = self.left_out
-        for kind, (number, total, largest) in self._staleness.items():
-            report |= {f"staleness/{kind}/mean": total / max(1, number), f"staleness/{kind}/max": largest}
+        for kind, (count, total, largest) in self._staleness.items():
+            report |= {f"staleness/{kind}/mean": total / max(1, count), f"staleness/{kind}/max": largest}
         return report | {"share": self.share, "lost": dict(self.lost)}
 
     # -- called by the threads -------------------------------------------------------------------------------------
@@ -462,14 +477,16 @@ class Live:
     def opened(self, edge: Edge, restarts: tuple[int, int]) -> None:
         """Record that an edge has been connected."""
         with self.lock:
-            edge.open, edge.last_sent, edge.net.restarts = True, time.monotonic(), restarts
+            edge.open = True
+            edge.last_sent = time.monotonic()
+            edge.net.restarts = restarts
             self.lost.pop(edge.peer, None)
             if self.restarts and not self.received_model:
                 self._post_message(edge, REQUEST)
             self.lock.notify_all()
 
     def next_message(self, edge: Edge) -> bool:
-        """Receive and handle a message; False if it was the last one. The lock is free during every wait for the network."""
+        """Receive and handle an edge's next message, and return False if it was END. The lock is free during network waits."""
         header = torch.empty(self.progress.header_length, dtype=torch.int64)
         edge.receive(header, HEADER)
         with self.lock:
@@ -494,8 +511,8 @@ class Live:
             self._answer_handover_requests()
             self.lock.notify_all()
         if kind in (MODEL, ANSWER):
-            # The next exchange reuses the buffer, so the edge is not free until the own message has left. This waits without
-            # the lock, as the neighbour may be paused.
+            # The next exchange reuses the buffer, so the edge is not free until this worker's message has left. This waits
+            # without the lock, as the neighbour may be paused.
             edge.wait_until_sent()
             with self.lock:
                 edge.sending = False
@@ -510,20 +527,22 @@ class Live:
                 self._post_message(edge, COPY, encode_handover(self._make_handover(edge.peer)))
 
     def _make_handover(self, peer: int) -> Handover:
-        """This worker's state for a restarted neighbour, with the steps that this neighbour is known to have taken."""
+        """Return this worker's state for the restarted neighbour `peer`, with that neighbour's last known step count."""
         return Handover.of(self.x, self.saved_parts()[1], int(self.step_counts[peer]), "live", **self.capture_extra())
 
     def _load_handover(self, handover: Handover, edge: Edge) -> None:
-        """Continue from a neighbour's state."""
+        """Replace this restarted worker's model, optimizer state and step count by those that a neighbour has sent."""
         rows = torch.zeros(1, dtype=torch.int64)
         self.state = self.algorithm.restart(self.state, handover.model.to(self.x, copy=True), rows, edge.net)
         sent = handover.state.optimizers
-        load_optimizers({name: own for name, own in self.saved_parts()[1].items() if name in sent}, handover.state)
+        optimizers = {name: optimizer for name, optimizer in self.saved_parts()[1].items() if name in sent}
+        load_optimizers(optimizers, handover.state)
         self.step_counts[self.rank] = handover.state.steps
-        self.extra, self.received_model = handover.extra, True
+        self.extra = handover.extra
+        self.received_model = True
 
     def _complete_exchange(self, edge: Edge, kind: int, number: int) -> None:
-        """Complete an exchange whose message has arrived: answer, unless this worker has sent its own already, and receive."""
+        """Handle a neighbour's model: answer it, unless this worker has already sent its model, and call `receive`."""
         began = edge.pending
         if not began and kind == MODEL:  # before `receive`, so that the answer holds the model as it was
             self._send_model(edge, ANSWER)
@@ -539,7 +558,8 @@ class Live:
             self.left_out += 1
             for optimizer in tree.optimizers(self.state).values():
                 optimizer.reset_nonfinite()
-        edge.pending, edge.sending = False, True
+        edge.pending = False
+        edge.sending = True
         self._exchanges_since_step += 1
         both_began = began and kind == MODEL
         if not began or (both_began and self.rank > edge.peer):  # if both began, one message counts as the answer
@@ -551,18 +571,24 @@ class Live:
 
     def _send_model(self, edge: Edge, kind: int) -> None:
         """Send this worker's message of the next exchange of an edge."""
-        edge.number, edge.kind = edge.number + 1, kind
+        edge.number = edge.number + 1
+        edge.kind = kind
         edge.net.begin(edge.number)
-        edge.works, edge.pending = [], True
+        edge.works = []
+        edge.pending = True
         try:
             with naming(edge.net.workers, lambda: f" at local step {int(self.step_counts[self.rank])}"):
                 self.algorithm.send(self.of(edge), edge.net)
         except BaseException:  # nothing was sent, so the exchange has not begun
-            edge.number, edge.pending = edge.number - 1, False
+            edge.number = edge.number - 1
+            edge.pending = False
             raise
 
     def _post_message(self, edge: Edge, kind: int, body: Tensor | None = None) -> None:
-        """Send without waiting, as the neighbour may be paused. Hold the lock, so that the data follow their header."""
+        """Send a message without waiting, as the neighbour may be paused.
+
+        The caller holds the lock, so that the body directly follows its header.
+        """
         number = edge.number
         if kind == COPY and body is not None:
             number = len(body)
@@ -575,7 +601,8 @@ class Live:
             self.lose(edge, str(error))
             return
         if kind in (MODEL, ANSWER):  # the buffers and handles are kept until they have left
-            edge.works, edge.header = works, header
+            edge.works = works
+            edge.header = header
         else:
             edge.other_messages.append((header, body, works))
 
@@ -597,7 +624,7 @@ class Live:
             self.lose(edge, reason)
 
     def fail(self, error: BaseException) -> None:
-        """Keep the error of a thread, which the worker's next call raises."""
+        """Store the error of an edge's thread, so that the worker's next call raises it."""
         with self.lock:
             self.error = error
             self.lock.notify_all()
@@ -616,48 +643,47 @@ class Live:
             self.check()
 
     def _record_staleness(self, kind: str, value: int) -> None:
-        number, total, largest = self._staleness[kind]
-        self._staleness[kind] = [number + 1, total + value, max(largest, value)]
+        count, total, largest = self._staleness[kind]
+        self._staleness[kind] = [count + 1, total + value, max(largest, value)]
 
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's part of a checkpoint: its models and counts, without messages in flight.
+        """Return this worker's part of a checkpoint: its tensors, optimizer states and counters, without messages in flight.
 
         Each worker saves at its own time. So an exchange near that time may be in both checkpoints, in one or in none, and
         after a resume Σ x is slightly different. The memory of the edges is not saved; it starts anew at both ends.
         """
         with self.hold():
-            kept, optimizers = self.saved_parts()
+            leaves, optimizers = self.saved_parts()
             return {
-                "leaves": {name: leaf.clone() for name, leaf in kept.items()},
+                "leaves": {name: leaf.clone() for name, leaf in leaves.items()},
                 "optimizers": {
-                    name: [{k: v.clone() for k, v in own.tensors.items()}, own.plain]
-                    for name, own in optimizers.items()
+                    name: [{k: v.clone() for k, v in optimizer.tensors.items()}, optimizer.plain]
+                    for name, optimizer in optimizers.items()
                 },
                 "steps": int(self.step_counts[self.rank]),
                 "meter": {name: counts.clone() for name, counts in self.meter.state_dict().items()},
             }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        """Continue from a `state_dict`, before the first step.
+        """Restore this worker from a `state_dict`. Call this before the first step.
 
         Raises:
-            ValueError: it is of another algorithm, model or optimizer. Nothing is changed.
+            ValueError: the checkpoint is of another algorithm, model or optimizer. Nothing is changed.
         """
         with self.hold(), torch.no_grad():
-            kept, optimizers = self.saved_parts()
-            kinds = _describe_leaves(kept) | {name: own.plain["kind"] for name, own in optimizers.items()}
-            saved_kinds = _describe_leaves(drop_former_scratch(saved["leaves"], kept))
+            leaves, optimizers = self.saved_parts()
+            kinds = _describe_leaves(leaves) | {name: optimizer.plain["kind"] for name, optimizer in optimizers.items()}
+            saved_kinds = _describe_leaves(drop_former_scratch(saved["leaves"], leaves))
             saved_kinds |= {name: plain["kind"] for name, (_, plain) in saved["optimizers"].items()}
             for name in kinds | saved_kinds:
                 if kinds.get(name) != saved_kinds.get(name):
                     raise ValueError(
                         f"The live checkpoint has {saved_kinds.get(name, 'nothing')} for {name}, and this run has "
-                        f"{kinds.get(name, 'nothing')}. Both must be of one algorithm, model and optimizer. Resume with "
-                        "those that were saved."
+                        f"{kinds.get(name, 'nothing')}. Resume with the algorithm, model and optimizer that were saved."
                     )
-            for name, leaf in kept.items():
+            for name, leaf in leaves.items():
                 leaf.copy_(saved["leaves"][name])
             for name, (tensors, plain) in saved["optimizers"].items():
                 optimizers[name].load({k: v.clone() for k, v in tensors.items()}, plain)
@@ -666,10 +692,14 @@ class Live:
                 self.meter.load_state_dict(saved["meter"], torch.tensor([self.rank]))
 
     def saved_parts(self) -> tuple[dict[str, Tensor], dict[str, LocalOptimizer]]:
-        """The leaves that belong to no edge, and the optimizers, except the user's own, which `wrap` saves."""
+        """Return the tensors and the optimizers that a checkpoint holds, by name.
+
+        Per-edge tensors are left out, and so is the user's optimizer, which `wrap` saves.
+        """
         nodes = tree.nodes(self.state)
-        own = {k: v for k, v in nodes.items() if isinstance(v, Tensor) and k.partition(".")[0] not in self.per_edge}
-        return own, {k: v for k, v in nodes.items() if isinstance(v, LocalOptimizer)}
+        tensors = {k: v for k, v in nodes.items() if isinstance(v, Tensor) and k.partition(".")[0] not in self.per_edge}
+        optimizers = {k: v for k, v in nodes.items() if isinstance(v, LocalOptimizer)}
+        return tensors, optimizers
 
 
 def _describe_leaves(leaves: dict[str, Tensor]) -> dict[str, str]:
@@ -678,7 +708,7 @@ def _describe_leaves(leaves: dict[str, Tensor]) -> dict[str, str]:
 
 @atexit.register
 def _leave_open_clocks() -> None:
-    """End all threads: one that waits for a message when the interpreter ends would abort the process."""
+    """Stop all open clocks at exit. A thread that still waits for a message at interpreter shutdown would abort the process."""
     for live in list(_OPEN_CLOCKS):
         if any(thread.is_alive() for thread in live._threads):
             live.leave()

@@ -1,4 +1,4 @@
-"""One neighbour under the live clock: the edge to it, the thread that serves this edge, and the last rounds of a run."""
+"""The connection of a live worker to one neighbour, the thread that serves it, and the synchronous rounds that end a run."""
 
 import contextlib
 import datetime
@@ -17,7 +17,7 @@ from gossip.network.transports.channels import Channel
 from gossip.network.transports.watched_store import CONNECT_TIMEOUT, Incidents, WatchedStore
 from graphs import Topology, metropolis, slem
 
-HEADER, BODY, MIX = range(3)  # tags: a header, the data after it, and the last rounds
+HEADER, BODY, MIX = range(3)  # message tags: a header, the body that follows it, and a model in the final rounds
 
 
 class EdgeClosed(Exception):
@@ -26,7 +26,7 @@ class EdgeClosed(Exception):
 
 @contextlib.contextmanager
 def _raising_edge_closed() -> Iterator[None]:
-    """Turn errors of the connection into `EdgeClosed`: the neighbour is lost. Other errors do not change."""
+    """Re-raise a `RuntimeError`, by which the connection reports a lost neighbour, as `EdgeClosed`."""
     try:
         yield
     except RuntimeError as error:
@@ -34,34 +34,39 @@ def _raising_edge_closed() -> Iterator[None]:
 
 
 class Edge:
-    """A process group of two, so that the loss of a neighbour closes no other connection; a network of two; memory.
+    """A live worker's connection to one neighbour, with the state of their current exchange and their per-edge tensors.
+
+    Each edge has its own process group of two, so that the failure of a neighbour closes no other connection.
 
     Attributes:
         open: whether the two workers are connected.
-        number: of the latest exchange, counted from 1.
+        number: the number of the latest exchange, counted from 1.
         pending: whether this worker has sent its message of that exchange, and the neighbour's has not arrived.
-        begun, step: the time in seconds and the number of own steps when this worker began it.
-        sending: whether the own message of the last exchange may still be in the buffer that the next one needs.
+        begun, step: the time in seconds and this worker's step count when it began that exchange.
+        sending: whether this worker's last message may still occupy the buffer that the next exchange needs.
         last_sent: the time of the last message to the neighbour.
         restarts: how often the neighbour was restarted.
         memory: leaves of the state that belong to this edge alone, by name.
     """
 
     def __init__(self, own: int, peer: int, net: PairNetwork, memory: dict[str, Tensor]) -> None:
-        self.peer, self.own_rank, self.peer_rank = peer, int(own > peer), int(own < peer)
+        self.peer = peer
+        self.own_rank = int(own > peer)
+        self.peer_rank = int(own < peer)
         self.pair = (min(own, peer), max(own, peer))
-        self.net, self._initial = net, memory
+        self.net = net
+        self._initial = memory
         self.memory = {name: leaf.clone() for name, leaf in memory.items()}
         self.restarts = 0
         self.reset()
 
     def reset(self) -> None:
-        """Return to the state before the first message."""
+        """Drop the connection, and restore the counters and per-edge tensors to their initial values."""
         self._channel: Channel | None = None
         self.open = self.pending = self.sending = False
         self.number = self.step = self.kind = 0
         # Buffers and handles must be kept until a message has left: a dropped handle closes the connection.
-        self.works: list[dist.Work] = []  # handles of the own message of the exchange
+        self.works: list[dist.Work] = []  # the handles of this worker's message in the current exchange
         self.header: Tensor | None = None  # its header
         self.other_messages: list[tuple[Tensor, Tensor | None, list[dist.Work]]] = []  # header, data and handles
         self.begun = self.last_sent = time.monotonic()
@@ -88,16 +93,16 @@ class Edge:
         """
         store = dist.PrefixStore(f"{self.pair[0]}-{self.pair[1]}/{restarts}", store)
         self.timeout = timeout
-        # It polls, as a thread that waits in the store keeps all others from it.
+        # The store is polled, because a thread that blocks in it would keep the other threads from using it.
         watched = WatchedStore(store, lambda: "it has died" if has_died() else "", timeout)
         with _raising_edge_closed():
             self._channel = Channel(watched, self.own_rank, 2, min(timeout, CONNECT_TIMEOUT), lazy=False)
 
     def receive(self, buffer: Tensor, tag: int) -> None:
-        """Wait for the neighbour's next message of this tag."""
+        """Receive the neighbour's next message with this tag into `buffer`, and wait until it has arrived."""
         with _raising_edge_closed():
             work = self.group.recv([buffer], self.peer_rank, tag)
-            if tag == HEADER:  # short, and awaited by every idle edge, which must not keep looking at its connection
+            if tag == HEADER:  # Every idle edge waits for a header, so this wait must not poll the connection.
                 work.wait(datetime.timedelta(seconds=self.timeout))
             else:
                 self.wait([work])
@@ -108,12 +113,12 @@ class Edge:
         return self.group.send([buffer], self.peer_rank, tag)
 
     def wait_until_sent(self) -> None:
-        """Wait until the own message of the exchange has left."""
+        """Wait until this worker's message of the current exchange has been sent."""
         with _raising_edge_closed():
             self.wait(self.works)
 
     def wait(self, works: "list[dist.Work]") -> None:
-        """Wait for these handles; raises a RuntimeError if the connection ends."""
+        """Wait for the sends or receives `works` to complete. Raise `RuntimeError` if the connection ends first."""
         cast("Channel", self._channel).wait(works, [(self.peer_rank,)] * len(works), self.timeout)
 
     def close(self) -> None:
@@ -125,11 +130,15 @@ class Edge:
     def release(self) -> None:
         """Free the connection and the memory of an edge whose clock has finished, without waiting for garbage collection."""
         self._channel = self.net = cast("Any", None)
-        self.open, self.works, self.other_messages, self.memory, self._initial = False, [], [], {}, {}
+        self.open = False
+        self.works = []
+        self.other_messages = []
+        self.memory = {}
+        self._initial = {}
 
 
 class EdgeOwner(Protocol):
-    """What the thread of an edge needs of its clock, `gossip.Live`."""
+    """The part of `gossip.Live` that an `EdgeThread` uses."""
 
     rank: int
     restarts: int
@@ -147,14 +156,16 @@ class EdgeOwner(Protocol):
 
 
 class EdgeThread(threading.Thread):
-    """Connects an edge and handles the neighbour's messages until it has ended, also after it was restarted."""
+    """Connects an edge and handles the neighbour's messages until the last one. It reconnects if the neighbour restarts."""
 
     def __init__(self, edge: Edge, clock: EdgeOwner) -> None:
         super().__init__(name=f"gossip with {edge.peer}", daemon=True)
-        self._edge, self._clock = edge, clock
+        self._edge = edge
+        self._clock = clock
 
     def run(self) -> None:
-        edge, clock = self._edge, self._clock
+        edge = self._edge
+        clock = self._clock
         try:
             with torch.no_grad():
                 while not clock.ending:
@@ -172,12 +183,13 @@ class EdgeThread(threading.Thread):
         except BaseException as error:  # the worker's next call raises it
             clock.fail(error)
         finally:
-            # The clock keeps its threads. Without this cycle, its models are freed as soon as nobody uses it.
+            # The clock references its threads. Breaking the cycle lets its models be freed as soon as nobody uses the clock.
             del self._edge, self._clock
 
     def _connect(self) -> None:
         """Connect to the neighbour, whose process may have been restarted."""
-        edge, clock = self._edge, self._clock
+        edge = self._edge
+        clock = self._clock
         edge.restarts = self._read_restarts()
         # Both ends must name the same group, so the count of the lower rank comes first.
         restarts = (clock.restarts, edge.restarts) if clock.rank < edge.peer else (edge.restarts, clock.restarts)
@@ -188,20 +200,22 @@ class EdgeThread(threading.Thread):
         clock.opened(edge, restarts)
 
     def _has_died(self) -> bool:
-        """Whether the process of the neighbour that this edge is for is known to have died."""
+        """Return whether the neighbour's process is known to have died since the restart that this edge belongs to."""
         if self._clock.incidents is None:
             return False
         deaths = self._clock.incidents()[0]
         return deaths.count(self._edge.peer) > self._edge.restarts
 
     def _read_restarts(self) -> int:
-        """How often the neighbour was restarted so far."""
-        store, key = self._clock.store, f"restarts/{self._edge.peer}"
+        """Read from the store how often the neighbour has been restarted."""
+        store = self._clock.store
+        key = f"restarts/{self._edge.peer}"
         return int(store.get(key)) if store.check([key]) else 0
 
     def _wait_for_restart(self) -> bool:
-        """Wait until a lost neighbour is restarted; False if it will not be, or if this worker ends."""
-        edge, clock = self._edge, self._clock
+        """Wait until a lost neighbour is restarted and return True. Return False if it will not be, or if this worker ends."""
+        edge = self._edge
+        clock = self._clock
         while edge.peer in clock.returning and not clock.ending:
             if self._read_restarts() > edge.restarts:
                 with clock.lock:
@@ -216,7 +230,8 @@ class EdgeThread(threading.Thread):
         A neighbour that has finished meanwhile never connects, and a connection that has begun cannot be interrupted. So both
         ends first announce themselves in the store.
         """
-        edge, clock = self._edge, self._clock
+        edge = self._edge
+        clock = self._clock
         key = f"ready/{edge.pair[0]}-{edge.pair[1]}/{restarts}/"
         clock.store.set(f"{key}{clock.rank}", "")
         deadline = time.monotonic() + clock.timeout
@@ -228,7 +243,7 @@ class EdgeThread(threading.Thread):
 
 
 def count_last_rounds(topology: Topology) -> int:
-    """The number of rounds of Metropolis gossip that reduce disagreement to 1 %, between 2 and 1000."""
+    """Return the number of Metropolis gossip rounds that reduce disagreement to 1 %, clamped to [2, 1000] (0 for one worker)."""
     if topology.n == 1:
         return 0
     rate = slem(metropolis(topology))
@@ -237,13 +252,15 @@ def count_last_rounds(topology: Topology) -> int:
 
 
 def mix_last_rounds(x: Tensor, edges: list[Edge], rounds: int, lose: Callable[[Edge, str], None]) -> None:
-    """x_i += Σ_j (x_j − x_i) / (1 + max(d_i, d_j)) in place, over the open edges; d_i is the number of those of worker i.
+    """Run the final synchronous gossip rounds with Metropolis weights over the open edges, updating x in place.
+
+    A round is x_i += Σ_j (x_j − x_i) / (1 + max(d_i, d_j)), where d_i is the number of open edges of worker i.
 
     All workers do the same number of rounds at the same time, after the threads of their edges have ended.
 
     Args:
-        x: (1, d).
-        edges: of this worker.
+        x: this worker's model (1, d).
+        edges: this worker's edges.
         lose: called with an edge and a reason when its neighbour is lost.
     """
     open_edges = [edge for edge in edges if edge.open]
@@ -255,7 +272,8 @@ def mix_last_rounds(x: Tensor, edges: list[Edge], rounds: int, lose: Callable[[E
         message[:d].copy_(x[0])
         message[d] = degree
         # Everything is posted before the first wait, or a cycle of workers could each wait for the next.
-        posted, arrived = [], []
+        posted = []
+        arrived = []
         for edge in open_edges:
             try:
                 receiving = edge.group.recv([received[edge.peer]], edge.peer_rank, MIX)

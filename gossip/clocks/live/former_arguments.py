@@ -1,4 +1,4 @@
-"""Decorators by which `Live` takes the arguments of earlier releases, with a DeprecationWarning."""
+"""Decorators that let `Live` accept the arguments of earlier releases, with a DeprecationWarning."""
 
 from functools import wraps
 from typing import Any
@@ -12,7 +12,7 @@ from graphs.aliases import warn
 
 
 def algorithm_optional(init: F) -> F:
-    """Accept `Live(x, topology, rank, store, compressor=…, gamma=…, life=…)`."""
+    """Decorate `Live.__init__` to accept the deprecated form `Live(x, topology, rank, store, compressor=…, gamma=…, life=…)`."""
 
     @wraps(init)
     def wrapper(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -21,16 +21,19 @@ def algorithm_optional(init: F) -> F:
             kwargs["restarts"] = kwargs.pop("life")
         if "algorithm" not in kwargs and (not args or isinstance(args[0], Tensor)):
             warn("Live(x, …)", "Live(gossip.DPSGD(), x, …) or Live(gossip.Choco(compressor=…, gamma=…), x, …)")
-            compressor, gamma = kwargs.pop("compressor", None) or Identity(), kwargs.pop("gamma", None)
-            plain = isinstance(compressor, Identity) and gamma in (None, 1)
-            args = (DPSGD() if plain else Choco(compressor=compressor, gamma=gamma), *args)
+            compressor = kwargs.pop("compressor", None) or Identity()
+            gamma = kwargs.pop("gamma", None)
+            if isinstance(compressor, Identity) and gamma in (None, 1):
+                args = (DPSGD(), *args)
+            else:
+                args = (Choco(compressor=compressor, gamma=gamma), *args)
         init(self, *args, **kwargs)
 
     return declare(wrapper, ("algorithm", "x", "topology", "rank", "store"), ("compressor", "gamma", "life"))
 
 
 def accepts_most(scale: F) -> F:
-    """Accept `Live.scale(most=…)`."""
+    """Decorate `Live.scale` to accept `most`, the deprecated name of `limit`."""
 
     @wraps(scale)
     def wrapper(self: Any, *args: float, **kwargs: float) -> float:

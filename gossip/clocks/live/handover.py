@@ -10,12 +10,16 @@ from gossip.clocks.live.edge import BODY, Edge, EdgeClosed
 from gossip.network.serialization import decode, encode
 
 log = logging.getLogger("gossip")
-# A longer message than so many models and so many more bytes is refused.
-MAX_MODELS, MAX_BYTES = 64, 1 << 30
+# A message is rejected if it is longer than MAX_MODELS times the model's size plus MAX_BYTES.
+MAX_MODELS = 64
+MAX_BYTES = 1 << 30
 
 
 def encode_handover(handover: Handover) -> Tensor:
-    """(bytes,) uint8, a copy. An optimizer or scheduler whose state is not plain data stays behind, with a warning."""
+    """Serialize a `Handover` into a new uint8 tensor.
+
+    If the state of an optimizer or scheduler is not plain data, warn and include only the model and the step count.
+    """
     try:
         data = encode(handover.to_dict())
     except TypeError as error:
@@ -25,10 +29,10 @@ def encode_handover(handover: Handover) -> Tensor:
 
 
 def receive_handover(edge: Edge, length: int, like: Tensor) -> Handover:
-    """The hand-over of `length` bytes that the neighbour has announced, for a worker whose model is `like`.
+    """Receive and decode the `Handover` of `length` bytes that the neighbour has announced. Its model must be shaped as `like`.
 
     Raises:
-        EdgeClosed: the connection has failed, or the message is no state of such a worker.
+        EdgeClosed: the connection has failed, or the message is too long, unreadable, or holds a model of another shape.
     """
     if not 0 < length <= MAX_MODELS * like.nbytes + MAX_BYTES:
         raise EdgeClosed(f"worker {edge.peer} announced a state of {length} bytes for a model of {like.nbytes}")

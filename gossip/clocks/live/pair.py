@@ -1,4 +1,4 @@
-"""A network of two: what an algorithm's `send` and `receive` see of one edge under the live clock."""
+"""The two-worker network on which an algorithm's `send` and `receive` run for one edge under the live clock."""
 
 import math
 from collections.abc import Callable
@@ -25,7 +25,7 @@ PAIR = static(torch.full((2, 2), 0.5, dtype=torch.float64))
 
 
 class PairTransport:
-    """The transport of a network of two, without waits: the threads of the live clock send and receive the buffers.
+    """The non-blocking transport of a `PairNetwork`. The threads of the live clock do the actual sending and receiving.
 
     Attributes:
         post: called with each message to send.
@@ -41,23 +41,24 @@ class PairTransport:
     def prepare(
         self, out: dict[int, list[Tensor]], into: dict[int, list[Tensor]], headers: bool = True
     ) -> tuple[Tensor, Tensor]:
-        """The two buffers of an exchange."""
-        ((outgoing,),), ((incoming,),) = out.values(), into.values()
+        """Return the outgoing and the incoming buffer of an exchange. Raise `Incompatible` if the incoming one has changed."""
+        ((outgoing,),) = out.values()
+        ((incoming,),) = into.values()
         if self.incoming is not None and incoming is not self.incoming:
             raise Incompatible(
                 f"A live message has {incoming.numel()} bytes, and the one before had {self.incoming.numel()}. The neighbour's "
-                "buffer has a fixed length. Use a compressor whose messages have a length, or a largest length, that depends on "
-                "d only."
+                "buffer has a fixed length. Use a compressor whose (maximum) message length depends only on the number of "
+                "parameters."
             )
         self.incoming = incoming
         return outgoing, incoming
 
     def start(self, batch: tuple[Tensor, Tensor], round: int) -> None:
-        """Send."""
+        """Pass the outgoing buffer to `post`, which sends it."""
         self.post(batch[0])
 
     def finish(self, background: bool = False, on_header: Any = None) -> None:
-        """The neighbour's message has arrived already."""
+        """Do nothing, because the edge's thread has already received the neighbour's message."""
 
 
 class PairNetwork(FiniteNetwork):
@@ -78,14 +79,19 @@ class PairNetwork(FiniteNetwork):
     def __init__(
         self, own: int, peer: int, n: int, seed: int, meter: Meter, start: Tensor | None = None, integrity: bool = False
     ) -> None:
-        self.link, self._start = PairTransport(), start
+        self.link = PairTransport()
+        self._start = start
         rank = int(own > peer)
         super().__init__(
             PAIR, Placement(((0,), (1,)), rank), cast("Any", self.link), seed, cast("int", math.inf), integrity
         )
-        self.workers, self.n, self.meter = torch.tensor([own]), n, meter
+        self.workers = torch.tensor([own])
+        self.n = n
+        self.meter = meter
         self.plan.edges = Edges(self.workers, torch.tensor([peer]), torch.ones(1, dtype=torch.int64))
-        self.peer, self.restarts, self._peer_rank = peer, (0, 0), 1 - rank
+        self.peer = peer
+        self.restarts = (0, 0)
+        self._peer_rank = 1 - rank
 
     @property
     def neighbours(self) -> Tensor:
@@ -93,43 +99,46 @@ class PairNetwork(FiniteNetwork):
         return torch.tensor([[self.peer]])
 
     def keys(self, shared: bool = False) -> Tensor:
-        """(1,) int64: a new key from (seed, the edge, the restarts of its ends, exchange, number of the draw, worker).
+        """Return a new random key (1,) from the seed, the edge, its ends' restart counts, the exchange, the draw and the worker.
 
-        `shared`: without the worker, so that both ends get the same key.
+        With `shared`, the worker is left out, so that both ends get the same key.
         """
         self._draws += 1
         own = int(self.workers)
-        pair, worker = (min(own, self.peer), max(own, self.peer)), torch.tensor([-1 if shared else own])
+        pair = (min(own, self.peer), max(own, self.peer))
+        worker = torch.tensor([-1 if shared else own])
         return rng.key(self.seed, "live", *pair, *self.restarts, self.round, self._draws, worker)
 
     def follow(self, W: Tensor) -> None:
-        """Refused, because an exchange is between two workers."""
+        """Raise `Incompatible`, because a pairwise exchange cannot use another mixing matrix."""
         raise Incompatible(
-            "net.follow under the live clock. Each exchange is between two neighbours, so an algorithm cannot choose its own W. "
-            "Use clock=lockstep."
+            "net.follow is not available under the live clock. Each exchange is between two neighbours, so an algorithm cannot "
+            "choose its own W. Use clock=lockstep."
         )
 
     def coin(self, p: float) -> bool:
-        """Refused, because the workers have no common rounds."""
-        raise Incompatible("net.coin under the live clock. Its workers have no common rounds. Use clock=lockstep.")
+        """Raise `Incompatible`, because live workers have no common rounds in which to share a coin flip."""
+        raise Incompatible(
+            "net.coin is not available under the live clock, whose workers have no common rounds. Use clock=lockstep."
+        )
 
     def together(self, x: Tensor) -> bool:
-        """Whether all workers start with this model."""
+        """Return whether all workers started from the model x."""
         return self._start is not None and torch.equal(x, self._start)
 
     def common(self, x: Tensor) -> Tensor:
-        """The model from which all workers started, also for a worker that was restarted later; 0 if they differed."""
+        """Return the workers' common initial model, even after a restart, or zeros if they started from different models."""
         return torch.zeros_like(x) if self._start is None else self._start.clone()
 
     def mean(self, x: Tensor, checked: bool = True) -> Tensor:
-        """Refused, because all workers never meet at one moment."""
+        """Raise `Incompatible`, because the live clock has no collective operations over all workers."""
         raise Incompatible(
             "The live clock has no average over all workers. Its workers meet in pairs and never all at once. Use "
             "clock=lockstep, or an algorithm that needs its neighbours only."
         )
 
     def gather(self, values: Tensor) -> Tensor:
-        """Refused, like `mean`."""
+        """Raise `Incompatible`, because the live clock has no collective operations over all workers."""
         return self.mean(values)
 
     def measure_message(self, algorithm: Algorithm, state: State) -> None:
@@ -138,8 +147,8 @@ class PairNetwork(FiniteNetwork):
             algorithm.send(state, self)
         if self.link.incoming is None:
             raise Incompatible(
-                f"{type(algorithm).__name__} sends nothing in its first exchange. A live exchange is one message each way. Use "
-                "clock=lockstep."
+                f"{type(algorithm).__name__} sends nothing in its first exchange, but the live clock needs one message in each "
+                "direction. Use clock=lockstep."
             )
         self.forget()
 
@@ -148,20 +157,20 @@ class PairNetwork(FiniteNetwork):
         self._sent = self._exchange.route = None
 
     def check(self, number: int) -> None:
-        """Refuse a received message of another exchange than `number`, or of another length."""
+        """Raise an error unless the received message belongs to exchange `number` and has the expected length."""
         route = next(route for route in self.plan.routes.values() if route.incoming)
         route.incoming[self._peer_rank].head.check_header(number, self._peer_rank, 0)
 
 
 class SkippingPairNetwork(SkippingNetwork, PairNetwork):
-    """A network of two in which a model that is not finite is replaced by the neighbour's, which stays as it is."""
+    """A `PairNetwork` in which a worker with a non-finite model takes its neighbour's model, and the neighbour's is unchanged."""
 
     def _check(self, parts: tuple[Any, ...]) -> None:
-        """Such a message is marked, and not refused."""
+        """Accept non-finite messages, because `SkippingNetwork` flags them instead of raising an error."""
 
 
 def refuse_unless_pairwise(algorithm: Algorithm) -> None:
-    """`Incompatible` for an algorithm that cannot run on pairs in real time.
+    """Raise `Incompatible` if the algorithm cannot run with the live clock's pairwise exchanges.
 
     >>> import gossip
     >>> refuse_unless_pairwise(gossip.Choco())
@@ -169,36 +178,37 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
     Traceback (most recent call last):
     graphs.properties.Incompatible: GradientTracking has no overlapped form. ...
     """
-    name, others = type(algorithm).__name__, "Use DPSGD, or Choco for compressed exchanges, or clock=lockstep."
+    name = type(algorithm).__name__
+    remedy = "Use DPSGD, or Choco for compressed exchanges, or clock=lockstep."
     if algorithm.averages_all:
         raise Incompatible(
-            f"{name} averages over all workers. Under the live clock these meet in pairs and never all at once. {others}"
+            f"{name} averages over all workers, but under the live clock workers exchange only in pairs. {remedy}"
         )
     refuse_idle_workers(algorithm, "the live clock", "Use clock=lockstep")
     if not algorithm.overlaps:
         name += " with these options" if type(algorithm).overlaps else ""
         raise Incompatible(
-            f"{name} has no overlapped form. Under the live clock models move while a message is in flight. {others}"
+            f"{name} has no overlapped form. Under the live clock models move while a message is in flight. {remedy}"
         )
     if not algorithm.concurrent_exchanges:
         raise Incompatible(
-            f"{name} can have one exchange in flight. Under the live clock a worker has one with each neighbour. {others}"
+            f"{name} can have one exchange in flight, but under the live clock a worker may have one per neighbour. {remedy}"
         )
     if not algorithm.steps_locally:
         raise Incompatible(
-            f"{name} {algorithm.one_step}. Under the live clock workers exchange whenever a neighbour is free. {others}"
+            f"{name} {algorithm.one_step}. Under the live clock workers exchange whenever a neighbour is free. {remedy}"
         )
     if algorithm.reevaluates:
         raise needs_lockstep(algorithm)
     if (part := counting(algorithm.get_compressor())) is not None:
         raise Incompatible(
-            f"{type(part).__name__} cannot run under the live clock. The size of its messages changes with their number, and "
-            f"live messages have one length. Use {', '.join(map(repr, made_of(part)))} alone."
+            f"{type(part).__name__} cannot run under the live clock. The size of its messages depends on how many were sent "
+            f"before, but live messages have a fixed length. Use {', '.join(map(repr, made_of(part)))} alone."
         )
     if "static" in algorithm.requires and not algorithm.memory:
         raise Incompatible(
             f"{name} requires one fixed W, but its `memory` is empty. The live clock keeps a copy of the leaves in `memory` for "
-            f"every edge. Name there the leaves that depend on W. {others}"
+            f"every edge. List the leaves that depend on W in `memory`. {remedy}"
         )
     try:
         algorithm.check(PAIR)
@@ -207,10 +217,10 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
 
 
 def find_in_flight_leaves(algorithm: Algorithm, x: Tensor) -> frozenset[str]:
-    """The leaves that `send` writes and `receive` reads. Every edge needs its own copy of them, as of `algorithm.memory`.
+    """Return the names of the state's fields that `send` writes and `receive` reads. Every edge needs its own copy of them.
 
-    They are found by a trial with two workers at x (1, d). Such a leaf is filled with NaN before `send`, which overwrites it.
-    Filled with NaN before `receive`, it spreads NaN to other leaves.
+    They are found in a trial exchange between two workers with the model x (1, d). A field qualifies if `send` overwrites NaN
+    in it, and `receive` spreads NaN from it to other fields. The fields in `algorithm.memory` are left out.
 
     >>> import gossip
     >>> x = torch.zeros(1, 3)
@@ -230,7 +240,7 @@ def find_in_flight_leaves(algorithm: Algorithm, x: Tensor) -> frozenset[str]:
 
 @torch.no_grad()
 def _is_in_flight_leaf(algorithm: Algorithm, x: Tensor, name: str) -> bool:
-    """Whether `send` writes the leaf `name` and `receive` reads it."""
+    """Return whether `send` writes the state's tensor `name` and `receive` reads it."""
     net = Network(PAIR)
     state = _init_pair(algorithm, x, net)
     leaf = cast("Tensor", tree.nodes(state)[name])

@@ -7,12 +7,13 @@ from gossip.clocks.live.edge import EdgeClosed
 from graphs import Topology
 
 # Kinds of messages. MODEL begins an exchange, and ANSWER answers it. A restarted worker sends REQUEST to get a COPY of the
-# neighbour's `Handover`, whose header has its bytes in place of a number. A NOTE is a header alone, and END is the last message.
+# neighbour's `Handover`. The header of a COPY holds its length in bytes instead of an exchange number. A NOTE is a header
+# without a body, and END is the last message.
 MODEL, ANSWER, REQUEST, COPY, NOTE, END = range(6)
 # The status of a worker. Its state is STATUSES · restarts + status, so the larger of two states is the newer one.
 WORKING, FINISHED, LOST = range(3)
 STATUSES = 3
-MAX_NEW_STEPS = 10**7  # of a worker between two headers that reach this one
+MAX_NEW_STEPS = 10**7  # the largest plausible increase of a worker's step count between two received headers
 MAX_RESTARTS = 1000
 
 
@@ -38,7 +39,9 @@ class StatusTable:
     """
 
     def __init__(self, topology: Topology, rank: int, restarts: int, returning: frozenset[int]) -> None:
-        self.topology, self.rank, self.returning = topology, rank, returning
+        self.topology = topology
+        self.rank = rank
+        self.returning = returning
         self.steps = torch.zeros(topology.n, dtype=torch.int64)
         self.states = torch.zeros(topology.n, dtype=torch.int64)
         self.states[rank] = restarts * STATUSES
@@ -50,32 +53,34 @@ class StatusTable:
         return 3 + 2 * self.topology.n
 
     def make_header(self, kind: int, number: int) -> Tensor:
-        """(header_length,) int64: the kind, the sender, the number of the exchange, and the steps and states of all workers."""
+        """Return an int64 message header: the kind, the sender, the exchange number, and all workers' step counts and states."""
         return torch.cat((torch.tensor((kind, self.rank, number)), self.steps, self.states))
 
     def update(self, header: Tensor, sender: int) -> tuple[int, int]:
-        """Take over the newer steps and states of a header; returns (kind, number of the exchange).
+        """Merge a received header's step counts and states into this table, and return its kind and exchange number.
 
         Raises:
-            EdgeClosed: the header is impossible. Nothing of it is used.
+            EdgeClosed: the header is invalid. The table is unchanged.
         """
         kind, claimed, number = header[:3].tolist()
         steps, states = header[3:].view(2, -1)
-        if mistake := self._find_mistake(kind, claimed, sender, steps, states):
+        if problem := self._describe_invalid_header(kind, claimed, sender, steps, states):
             raise EdgeClosed(
-                f"worker {sender} sent a header that {mistake}. The edge to it is closed, and nothing of the message was used. "
-                "Look at that worker and at the network."
+                f"worker {sender} sent a header that {problem}. The edge to it is closed, and nothing of the message was used. "
+                "Check that worker and the network."
             )
-        # Steps and states only grow, so the larger is the newer. Of its own, this worker knows best.
-        own = self.steps[self.rank].clone(), self.states[self.rank].clone()
+        # Steps and states only grow, so the larger value is the newer one. This worker keeps its own entries.
+        own_steps = self.steps[self.rank].clone()
+        own_state = self.states[self.rank].clone()
         self.changed |= bool((states > self.states).any())
         torch.maximum(self.steps, steps, out=self.steps)
         torch.maximum(self.states, states, out=self.states)
-        self.steps[self.rank], self.states[self.rank] = own
+        self.steps[self.rank] = own_steps
+        self.states[self.rank] = own_state
         return kind, number
 
-    def _find_mistake(self, kind: int, claimed: int, sender: int, steps: Tensor, states: Tensor) -> str:
-        """What is impossible in a header; empty if nothing is."""
+    def _describe_invalid_header(self, kind: int, claimed: int, sender: int, steps: Tensor, states: Tensor) -> str:
+        """Return a phrase that says why a header is invalid, or "" if it is valid."""
         if claimed != sender:
             return f"says that it comes from worker {claimed}"
         if not MODEL <= kind <= END:
@@ -94,18 +99,18 @@ class StatusTable:
         return ""
 
     def mark_finished(self) -> None:
-        """This worker has finished."""
+        """Record that this worker has finished."""
         self.states[self.rank] += FINISHED
         self.changed = True
 
     def mark_lost(self, peer: int, restarts: int) -> None:
-        """A neighbour is lost, after so many restarts."""
+        """Record that the neighbour `peer`, which had been restarted `restarts` times, is lost."""
         self.states[peer] = restarts * STATUSES + LOST
         self.changed = True
 
     @property
     def finished(self) -> Tensor:
-        """(n,) whether each worker has finished."""
+        """A mask (n,) of the workers that have finished."""
         return (self.states % STATUSES) == FINISHED
 
     @property
@@ -119,9 +124,10 @@ class StatusTable:
         return bool(self.finished.all())
 
     def find_unfinished(self, connected: set[int]) -> list[int]:
-        """The workers that have not finished, as far as is known, and that can be reached through the `connected` neighbours."""
+        """Return the workers that are not known to have finished, and that are reachable through the `connected` neighbours."""
         states = (self.states % STATUSES).tolist()
-        reached, queue = {self.rank}, [self.rank]
+        reached = {self.rank}
+        queue = [self.rank]
         edges = self.topology.edge_index.T.tolist()
         while queue:
             i = queue.pop()

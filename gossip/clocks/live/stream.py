@@ -1,4 +1,4 @@
-"""The stream of an accelerator on which the threads of a live worker take turns."""
+"""Keeps all threads of a live worker on the same accelerator stream."""
 
 import torch
 from torch import Tensor
@@ -16,15 +16,15 @@ class SharedStream:
         self._stream = None if x.is_cpu or x.is_meta else torch.accelerator.current_stream(x.device)
 
     def lead(self) -> None:
-        """For the loop: its present stream becomes the shared one, and waits for what is queued on the former."""
+        """Make the training loop's current stream the shared one, and let it wait for the work queued on the previous one."""
         if self._stream is None:
             return
-        present = torch.accelerator.current_stream(self._device)
-        if present != self._stream:
-            present.wait_stream(self._stream)
-            self._stream = present
+        current = torch.accelerator.current_stream(self._device)
+        if current != self._stream:
+            current.wait_stream(self._stream)
+            self._stream = current
 
     def join(self) -> None:
-        """For the thread of an edge: launch on the shared stream from now on."""
+        """Switch the calling thread, which serves an edge, to the shared stream."""
         if self._stream is not None:
             torch.accelerator.set_stream(self._stream)

@@ -660,12 +660,12 @@ def test_in_a_notebook():
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"bound": -1}, r"bound=-1 is below 0"),
-        ({"every_seconds": 0}, r"every_seconds=0 is not positive"),
-        ({"phases": [[0, "lazy"]]}, r"something else than \[round, mode\]. A mode is one of synchronous"),
-        ({"phases": [[0, "hybrid"]]}, "groups=None.*Say which workers"),
+        ({"bound": -1}, r"bound must be >= 0.*got -1"),
+        ({"every_seconds": 0}, r"every_seconds must be positive, got 0"),
+        ({"phases": [[0, "lazy"]]}, r"list of \[round, mode\] pairs.* A mode is one of synchronous"),
+        ({"phases": [[0, "hybrid"]]}, "requires groups, but groups=None"),
         ({"waiting": (0.5, 0.2)}, r"0 ≤ low ≤ high ≤ 1"),
-        ({"waiting": (0.1, 0.2), "phases": [[0, "synchronous"]]}, r"Both say when to switch"),
+        ({"waiting": (0.1, 0.2), "phases": [[0, "synchronous"]]}, r"cannot both be set"),
     ],
 )
 def test_options_that_mean_nothing(options, says):
@@ -684,12 +684,12 @@ def test_options_that_mean_nothing(options, says):
         ),
         (gossip.ExactDiffusion(), RING, {}, r"ExactDiffusion requires a schedule that is static"),
         (Choco(), graphs.one_peer_exponential(N), {"groups": 2}, r"Choco"),
-        (AllReduce(), RING, {"groups": 2}, r"with groups, phases or waiting"),
-        (gossip.KGT(), RING, {"groups": 2}, r"none when groups meet.*Use GradientTracking"),
-        (AllReduce(by="neighbours"), RING, {}, r"There AllReduce is a parameter server"),
+        (AllReduce(), RING, {"groups": 2}, r"does not support groups, phases or waiting"),
+        (gossip.KGT(), RING, {"groups": 2}, r"between groups have none.*Use GradientTracking"),
+        (AllReduce(by="neighbours"), RING, {}, r"where AllReduce is a parameter server"),
         (DPSGD(), graphs.static(torch.eye(N).double()), {}, r"a graph that is not connected"),
-        (gossip.CECA(), RING, {}, r"CECA .* sends other parts in other rounds"),
-        (gossip.NoLoCo(fragments=2), RING, {}, r"NoLoCo .* sends other parts in other rounds"),
+        (gossip.CECA(), RING, {}, r"CECA .* depends on the number of the round"),
+        (gossip.NoLoCo(fragments=2), RING, {}, r"NoLoCo .* depends on the number of the round"),
         (gossip.RobustGossip(), graphs.as_schedule(graphs.complete(N)), {}, r"two workers meet at a time.*honest"),
         (gossip.NoLoCo(outer=sgd(0.7, momentum=0.9)), RING, {}, r"meet with a pull below 0.543 only"),
     ],
@@ -706,9 +706,9 @@ def test_messages_hold_the_buffers_that_are_averaged():
 
 
 def test_other_refusals():
-    with pytest.raises(ValueError, match=r"groups=9 for n=8 workers.*Give 1 to 8"):
+    with pytest.raises(ValueError, match=r"groups must be between 1 and n=8.*got 9"):
         Asynchronous(groups=9).parted(8)
-    with pytest.raises(ValueError, match=r"do not hold each of the workers 0…3 exactly once"):
+    with pytest.raises(ValueError, match=r"must contain each of the workers 0…3 exactly once"):
         Asynchronous(groups=[[0, 1], [1, 2, 3]]).parted(4)
     run, _ = started()
     with pytest.raises(ValueError, match="updates and seconds are both infinite"):
@@ -776,7 +776,7 @@ def test_options_of_the_algorithm_reach_the_clock(tmp_path):
         (["overlap=true"], r"clock=asynchronous cannot be used with overlap=true.*Set overlap=false"),
         (["topology=exponential", "weights=uniform"], r"DPSGD .*has no way back.*SGP, which pushes"),
         (["algorithm=exact_diffusion"], r"ExactDiffusion requires a schedule that is static"),
-        (["clock.groups=5"], r"groups=5 for n=4 workers.*Give 1 to 4"),
+        (["clock.groups=5"], r"groups must be between 1 and n=4.*got 5"),
         (["clock.bound=x"], r"clock.bound=x is text"),
         (["+clock.bounds=1"], r"clock.bounds is no option of gossip.Asynchronous. Did you mean bound\?"),
         (["resume=/nowhere"], r"no checkpoint at /nowhere"),
@@ -799,7 +799,7 @@ def test_a_checkpoint_of_the_other_clock_is_refused(tmp_path):
 
 def test_a_warm_up_of_the_messages_is_refused():
     algorithm = gossip.Choco(compressor=gossip.RangeCoded(gossip.WarmUp(gossip.TopK(0.1))))
-    with pytest.raises(gossip.Incompatible, match="WarmUp under the asynchronous clock"):
+    with pytest.raises(gossip.Incompatible, match="WarmUp cannot run under the asynchronous clock"):
         gossip.Asynchronous().check(algorithm, graphs.as_schedule(graphs.ring(4)))
 
 

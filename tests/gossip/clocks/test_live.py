@@ -500,15 +500,15 @@ def test_what_cannot_be_live_is_refused():
         refuse_unless_pairwise(gossip.AllReduce())
     with pytest.raises(gossip.Incompatible, match="GradientTracking has no overlapped form"):
         refuse_unless_pairwise(gossip.GradientTracking())
-    with pytest.raises(gossip.Incompatible, match="W that is static"):
+    with pytest.raises(gossip.Incompatible, match="matrix that is static"):
         edges_of(graphs.one_peer_exponential(4))
     with pytest.raises(gossip.Incompatible, match="directed topology"):
         Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.exponential(8), 0, "nowhere")
-    with pytest.raises(gossip.Incompatible, match="2 parts"):
+    with pytest.raises(gossip.Incompatible, match="2 components"):
         Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.from_edges([(0, 1), (2, 3)]), 0, "nowhere")
-    with pytest.raises(ValueError, match=r"drop=1\.5"):
+    with pytest.raises(ValueError, match=r"drop must be .*got 1\.5"):
         Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.ring(3), 0, "nowhere", drop=1.5)
-    with pytest.raises(ValueError, match="outside 0…2"):
+    with pytest.raises(ValueError, match="rank must be .* 0…2"):
         Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.ring(3), 3, "nowhere")
     model = torch.nn.Linear(1, 1)
     inner = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -1087,5 +1087,7 @@ def test_memory_and_varying_lengths_under_the_asynchronous_clock(compressor):
 
 def test_a_warm_up_is_refused_where_two_who_meet_have_sent_different_numbers_of_messages():
     algorithm = gossip.Choco(compressor=WarmUp(TopK(0.2), 2, 5), gamma=0.1)
-    with pytest.raises(gossip.Incompatible, match=r"WarmUp under the asynchronous clock.*Use TopK\(ratio=0.2"):
+    with pytest.raises(
+        gossip.Incompatible, match=r"WarmUp cannot run under the asynchronous clock.*Use TopK\(ratio=0.2"
+    ):
         gossip.Asynchronous().check(algorithm, graphs.as_schedule(graphs.ring(8)))
