@@ -1,4 +1,4 @@
-"""Compressors, which make messages smaller. One file each."""
+"""Compressors, which make the messages between workers smaller. Each compressor has its own module."""
 
 from gossip.compress.block_topk import BlockTopK
 from gossip.compress.cast import Cast

@@ -1,4 +1,4 @@
-"""An average of compressed rows by a reduce-scatter and an all-gather, which send two compressed rows per worker for any n.
+"""Compressed all-reduce by a reduce-scatter and an all-gather. Each worker sends two compressed vectors' worth, for any n.
 
 It is the scheme of MuLoCo (Thérien et al. 2025, arXiv 2505.23725), with error feedback in the second step, too.
 """
@@ -25,12 +25,19 @@ from gossip.network.payload import Dense, NotFinite, Payload, refuse_in
 from gossip.state import tree
 from gossip.state.memory import split_for_cache
 
-FEW_NUMBERS = 1 << 14  # in a slot of all hosted workers: a call to decode so few takes longer than the work
+# Up to this many elements in one segment of all local workers, the overhead of a decoding call exceeds its work.
+FEW_NUMBERS = 1 << 14
 
 
 class Memory(NamedTuple):
-    """unsent: (m, width) what was not sent of the means of a worker's segment. The others are the compressor's memory of the
-    segments for other workers, (m, n − 1, …), of the worker's own, and of its mean."""
+    """The state that a `CompressedAverage` keeps between rounds.
+
+    Attributes:
+        unsent: the compression error (m, width) of the mean of each worker's own segment, for error feedback.
+        others: the compressor's memory (m, n − 1, …) for the segments that are sent to other workers.
+        own: the compressor's memory for the worker's own segment.
+        mean: the compressor's memory for the mean of that segment.
+    """
 
     unsent: Tensor
     others: Any
@@ -39,8 +46,13 @@ class Memory(NamedTuple):
 
 
 class Means(NamedTuple):
-    """The result of the all-gather. own: the compressed mean of each hosted worker's segment (m rows); others: those that they
-    received (m · (n − 1) rows); memory: that of the average afterwards."""
+    """The result of the all-gather.
+
+    Attributes:
+        own: the compressed mean of each local worker's segment (m rows).
+        others: the compressed means that the local workers received (m · (n − 1) rows).
+        memory: the state of the average after the all-gather.
+    """
 
     own: Payload
     others: Payload
@@ -49,7 +61,7 @@ class Means(NamedTuple):
 
 @dataclass(frozen=True)
 class _AllSegments(Payload):
-    """A payload of m · n segments as one of m rows, for an all-gather along the graph. `used` is (m, n)."""
+    """Presents a payload of m · n segments as a payload of m rows, for an all-gather along the graph. `used` is (m, n)."""
 
     segments: Payload
     n: int
@@ -70,19 +82,19 @@ class _AllSegments(Payload):
 
 
 class CompressedAverage:
-    """Worker j averages the j-th of n compressed segments, and sends the compressed mean to all.
+    """A compressed all-reduce: worker j averages the j-th of n compressed segments, and sends the compressed mean to all workers.
 
     A segment has the j-th slice of every layer, so all segments are compressed alike. A worker compresses its own segment too,
     which makes the result independent of how the workers are numbered.
 
-    By "graph", the same messages are passed on along the edges of the network's schedule. Short rows are sent whole to all
-    instead, in half the steps. Their mean is then not compressed again.
+    With `by="graph"`, the same messages are forwarded along the edges of the network's schedule. Short rows are instead sent
+    whole to all workers, in half the steps. Their mean is then not compressed again.
 
     Args:
-        layers: the compressors of consecutive columns, with their sizes.
+        layers: the compressor and the size of each layer, in the order of the columns.
         n: the number of workers.
-        beta: the share of the second compression's error that is added to the next mean.
-        by: "graph", or any other way for direct messages.
+        beta: the fraction of the second compression's error that is added to the next mean.
+        by: "graph" forwards messages along the graph. With any other value they are sent directly.
 
     >>> import gossip, graphs
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(3))), torch.randn(3, 30, dtype=torch.float64)
@@ -97,24 +109,31 @@ class CompressedAverage:
     def __init__(self, layers: list[Layer], n: int, beta: float = 1.0, *, by: str = "ring") -> None:
         self.by = by
         slices = [slice_layer(layer, n) for layer in layers]
-        self.n, self.beta, self.compressor = n, beta, join(slices)
-        self.sizes, self.widths = [size for _, size in layers], [width for _, width in slices]
+        self.n = n
+        self.beta = beta
+        self.compressor = join(slices)
+        self.sizes = [size for _, size in layers]
+        self.widths = [width for _, width in slices]
 
     def memory(self, x: Tensor) -> Memory:
-        """The memory of workers with rows like x (m, …), before their first message."""
-        unsent, count = x.new_zeros(len(x), sum(self.widths)), max(1, self.n - 1)
+        """Return the initial state for workers whose rows are like x (m, …)."""
+        unsent = x.new_zeros(len(x), sum(self.widths))
+        count = max(1, self.n - 1)
         others = memory_of(self.compressor, unsent[:1].expand(len(x) * count, -1))
         others = tree.map_nodes(lambda _, leaf: leaf.unflatten(0, (len(x), count)), others)
         return Memory(unsent, others, memory_of(self.compressor, unsent), memory_of(self.compressor, unsent))
 
     def start(self, x: Tensor, net: Network, memory: Memory) -> None:
-        """Send each worker its compressed segment of rows (m, d), and subtract from them what was sent."""
-        refuse_in(x)  # here, where a row is still a worker
+        """Start the reduce-scatter: send segment j of x (m, d), compressed, to worker j, and subtract what was sent from x."""
+        refuse_in(x)  # checked before splitting, so that the error names a worker instead of a segment
         net.follow_all(self.by)
-        segments, (others, own), keys = self._split(x), places(net, x.device), net.keys()
-        outgoing, remembered = segments[others], tree.map_nodes(lambda _, leaf: leaf.flatten(0, 1), memory.others)
-        each = rng.key(0, "segment", keys[:, None], net.neighbours).flatten()
-        q = compress(self.compressor, outgoing.flatten(0, 1), each, remembered)
+        segments = self._split(x)
+        others, own = places(net, x.device)
+        keys = net.keys()
+        outgoing = segments[others]
+        remembered = tree.map_nodes(lambda _, leaf: leaf.flatten(0, 1), memory.others)
+        segment_keys = rng.key(0, "segment", keys[:, None], net.neighbours).flatten()
+        q = compress(self.compressor, outgoing.flatten(0, 1), segment_keys, remembered)
         gathers = self._gathers(q, net)
         if not gathers:
             net.send_each(q)
@@ -125,22 +144,24 @@ class CompressedAverage:
         if gathers:
             order = torch.cat(segment_rows(net)).argsort()
             self._send_whole(q.like(tuple(take(torch.cat(both), order) for both in zip(q.parts(), own_q.parts()))), net)
-            segments[own] += self.n * self.beta * memory.unsent[:, None]  # of earlier messages that were longer
+            segments[own] += self.n * self.beta * memory.unsent[:, None]  # the error left by earlier, longer messages
             memory.unsent.zero_()
         else:
             memory.unsent.mul_(self.beta).add_(kept, alpha=1 / self.n)
         self._merge(segments, x)
 
     def _gathers(self, segments: Payload, net: Network) -> bool:
+        """Return whether the message is short enough for each worker to send all its segments to all workers."""
         return net.gathers_whole(self.n * row_bits(spec(segments.parts())) // 8)
 
     def _send_whole(self, segments: Payload, net: Network) -> None:
         net.send_to_all(_AllSegments(segments, self.n), by=self.by, overlap=not net.at_once)
 
     def start_relay(self, net: Network, memory: Memory) -> None:
-        """After `start`, let the all-gather follow in the background; otherwise `finish` does it."""
+        """Run the all-gather in the background, after `start`. Without this call, `finish` runs the all-gather."""
 
-        def relay() -> Means:  # on copies, as it must leave the state alone
+        def relay() -> Means:
+            # The background thread works on copies, because it must not change the algorithm's state.
             copies = memory._replace(unsent=memory.unsent.clone(), mean=tree.clone_tensors(memory.mean))
             return self._exchange_means(net, copies)
 
@@ -170,13 +191,15 @@ class CompressedAverage:
         return Means(Dense(mean), Dense(net.receive_each()[0].flatten(0, 1)), memory)
 
     def _write_means(self, means: Means, out: Tensor, net: Network) -> None:
-        mean, (others, own) = means.own.dense(), places(net, out.device)
+        mean = means.own.dense()
+        (others, own) = places(net, out.device)
         segments = mean.new_empty(len(out), self.n, mean.shape[1])
-        segments[own], segments[others] = mean[:, None], means.others.dense().unflatten(0, (len(out), -1))
+        segments[own] = mean[:, None]
+        segments[others] = means.others.dense().unflatten(0, (len(out), -1))
         self._merge(segments, out)
 
     def _split(self, x: Tensor) -> Tensor:
-        """A copy of rows (m, d) as segments (m, n, width), padded with zeros."""
+        """Return a copy of the rows x (m, d) as segments (m, n, width), padded with zeros."""
         slices = [
             functional.pad(layer, (0, self.n * width - layer.shape[1])).reshape(len(x), self.n, width)
             for layer, width in zip(x.split(self.sizes, 1), self.widths)
@@ -184,15 +207,15 @@ class CompressedAverage:
         return slices[0] if len(slices) == 1 else torch.cat(slices, 2)
 
     def _merge(self, segments: Tensor, out: Tensor) -> None:
-        """Undo `_split`."""
+        """Write segments (m, n, width) into the rows `out` (m, d), dropping the padding. This undoes `_split`."""
         for layer, slices in zip(out.split(self.sizes, 1), segments.split(self.widths, 2)):
             layer.copy_(slices.flatten(1)[:, : layer.shape[1]])
 
 
 class QuantizedAverage(CompressedAverage):
-    """The same for one layer and one of the `QUANTIZERS`, with the same messages and results.
+    """A faster `CompressedAverage` for a single layer with one of the `QUANTIZERS`. Messages and results are the same.
 
-    Segments are compressed where they lie, and messages are decoded straight into their sums.
+    Segments are compressed without copying them first, and messages are decoded directly into their sums.
     """
 
     def start(self, x: Tensor, net: Network, memory: Memory) -> None:
@@ -200,11 +223,17 @@ class QuantizedAverage(CompressedAverage):
         others, own = segment_rows(net)
         keys = self._keys(net, own)
         whole, rest = self._cut(x)
-        each = self.n - len(whole) // len(x)  # padded segments of a worker; they are copied for a few workers at a time
-        blocks = list(split_for_cache(rest, keys[len(whole) :].view(len(x), each))) if each else []
+        # The segments that need padding are copied, for a few workers at a time.
+        padded_per_worker = self.n - len(whole) // len(x)
+        blocks = []
+        if padded_per_worker:
+            blocks = list(split_for_cache(rest, keys[len(whole) :].view(len(x), padded_per_worker)))
         try:
             payloads = [self.compressor(whole, keys[: len(whole)])] if len(whole) else []
-            payloads += [self.compressor(self._pad(rows, some.numel()), some.flatten()) for rows, some in blocks]
+            payloads += [
+                self.compressor(self._pad(rows, block_keys.numel()), block_keys.flatten())
+                for rows, block_keys in blocks
+            ]
         except NotFinite:
             refuse_in(x)  # names the worker instead of the segment
             raise
@@ -221,8 +250,9 @@ class QuantizedAverage(CompressedAverage):
             rows.sub_(q.dense().reshape(len(rows), -1)[:, : rows.shape[1]])
 
     def _exchange_means(self, net: Network, memory: Memory) -> Means:
-        unsent, received = memory.unsent, net.receive_each_compressed()
-        # One by one, so that every placement adds in the same order.
+        unsent = memory.unsent
+        received = net.receive_each_compressed()
+        # The segments are added one by one, so that the order of the sum does not depend on the placement of the workers.
         by_slot = [part.unflatten(0, (len(unsent), -1)).transpose(0, 1) for part in received.parts()]
         if unsent.is_cpu and unsent.numel() <= FEW_NUMBERS:
             for parts in zip(*(part.split(CACHED // unsent.nbytes) for part in by_slot)):
@@ -238,21 +268,23 @@ class QuantizedAverage(CompressedAverage):
         return Means(q, net.receive_each_compressed(), memory)
 
     def _write_means(self, means: Means, out: Tensor, net: Network) -> None:
-        q, received, (others, own) = means.own, means.others, segment_rows(net)
-        mine = q.parts() if isinstance(received, Codes) else (q.dense(),)  # an attack replaces decoded messages
-        if len(out) > 1 and isinstance(received, Codes):  # all hosted workers have received the same
+        q = means.own
+        received = means.others
+        others, own = segment_rows(net)
+        own_parts = q.parts() if isinstance(received, Codes) else (q.dense(),)  # an attack replaces decoded messages
+        if len(out) > 1 and isinstance(received, Codes):  # all local workers have the same means, so decode them once
             first = received.like(tuple(part[: self.n - 1] for part in received.parts()))
-            self._write_segments(tuple(part[:1] for part in mine), first, own[:1], others[: self.n - 1], out[:1])
+            self._write_segments(tuple(part[:1] for part in own_parts), first, own[:1], others[: self.n - 1], out[:1])
             out[1:] = out[:1]
         else:
-            self._write_segments(mine, received, own, others, out)
+            self._write_segments(own_parts, received, own, others, out)
 
     def _write_segments(
-        self, mine: tuple[Tensor, ...], received: Payload, own: Tensor, others: Tensor, out: Tensor
+        self, own_parts: tuple[Tensor, ...], received: Payload, own: Tensor, others: Tensor, out: Tensor
     ) -> None:
-        """Decode the parts of the own means and the received ones, which are these segments of `out`."""
+        """Decode the local and the received means into `out`. `own` and `others` are the indices of their segments."""
         order = torch.cat((own, others)).argsort()
-        parts = [take(torch.cat(both), order) for both in zip(mine, received.parts())]
+        parts = [take(torch.cat(both), order) for both in zip(own_parts, received.parts())]
         whole, rest = self._cut(out)
         if len(whole):
             _write(received.like(tuple(part[: len(whole)] for part in parts)), whole)
@@ -260,38 +292,43 @@ class QuantizedAverage(CompressedAverage):
             self._unpad(received.like(tuple(part[len(whole) :] for part in parts)).dense(), rest)
 
     def _keys(self, net: Network, own: Tensor) -> Tensor:
-        """(m · n,): a key for each segment."""
+        """Return a random key (m · n,) for each segment of the local workers."""
         keys = net.keys()
-        each = rng.key(0, "segment", keys[:, None], torch.arange(self.n, device=keys.device)).flatten()
-        return each.index_copy_(0, own, keys)
+        segment_keys = rng.key(0, "segment", keys[:, None], torch.arange(self.n, device=keys.device)).flatten()
+        return segment_keys.index_copy_(0, own, keys)
 
     def _cut(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Views of rows (m, d): the first segments (k, width), as many as need no copy; and the other columns."""
-        (m, d), (width,) = x.shape, self.widths
+        """Split x (m, d) into two views: the leading segments (k, width) that need no copy, and the remaining columns."""
+        m, d = x.shape
+        (width,) = self.widths
         adjacent = m == 1 or (d == self.n * width and x.is_contiguous())  # whether no gap lies between the segments
         columns = d // width * width if adjacent else 0
         return x[:, :columns].view(-1, width), x[:, columns:]
 
     def _pad(self, rest: Tensor, count: int) -> Tensor:
-        """A copy of the other columns as so many segments, padded with zeros."""
+        """Return a copy of the remaining columns from `_cut` as `count` segments, padded with zeros."""
         (width,) = self.widths
         return functional.pad(rest, (0, count // len(rest) * width - rest.shape[1])).reshape(count, width)
 
     def _unpad(self, segments: Tensor, rest: Tensor) -> None:
-        """Undo `_pad`."""
+        """Write padded segments back into the remaining columns `rest`. This undoes `_pad`."""
         if rest.numel():
             rest.copy_(segments.reshape(len(rest), -1)[:, : rest.shape[1]])
 
 
 def make_average(layers: list[Layer], n: int, beta: float = 1.0, *, by: str = "ring") -> CompressedAverage:
-    """The fastest average for these layers."""
+    """Return a `QuantizedAverage` if it supports these layers, because it is faster, and otherwise a `CompressedAverage`."""
     compressor, size = layers[0]
-    quantized = len(layers) == 1 and size > 0 and type(compressor) in QUANTIZERS
-    return (QuantizedAverage if quantized else CompressedAverage)(layers, n, beta, by=by)
+    if len(layers) == 1 and size > 0 and type(compressor) in QUANTIZERS:
+        return QuantizedAverage(layers, n, beta, by=by)
+    return CompressedAverage(layers, n, beta, by=by)
 
 
 def _add(q: Payload, into: Tensor, weight: float) -> None:
-    """into += weight · q. On a CPU the decoded numbers are rounded first, as in `CompressedAverage`; `add_to` may not."""
+    """Add weight · q to `into`, in place.
+
+    On a CPU the decoded values are rounded before they are added, as in `CompressedAverage`. `add_to` does not guarantee that.
+    """
     if not into.is_cpu:
         q.add_to(into, weight)
     elif not (isinstance(q, Codes) and quantize.add(into, [(q, None, weight)])):

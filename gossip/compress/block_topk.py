@@ -31,7 +31,7 @@ class BlockTopK:
         indices: see `TopK`.
 
     Raises:
-        ValueError: a row holds NaN or an infinity; the message names it.
+        ValueError: a row holds NaN or an infinity. The message names the row.
 
     >>> BlockTopK(0.5, block=2)(torch.tensor([[3.0, 3.0, 4.0, 1.0, 0.0]])).dense()
     tensor([[3., 3., 4., 1., 0.]])
@@ -47,10 +47,7 @@ class BlockTopK:
         check_ratio(self.ratio)
         check_indices(self.indices)
         if not isinstance(self.block, WHOLE) or self.block < 1:
-            raise ValueError(
-                f"block={self.block!r} is not a whole number of at least 1. It is how many neighbouring coordinates are kept "
-                "together. Start at 64."
-            )
+            raise ValueError(f"block must be an integer >= 1, got {self.block!r}")
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Blocks:
         """Compress each row of (m, d)."""
@@ -74,15 +71,15 @@ class BlockTopK:
         return min(1.0, 2 * self.ratio)
 
     def size(self, d: int) -> int:
-        """Coordinates per block for rows of d numbers, at most d."""
+        """Return the block size for rows of d elements: `block`, but at most d."""
         return max(1, min(self.block, d))
 
     def kept(self, d: int) -> int:
-        """The number of values that are sent of a row of d numbers."""
+        """Return how many values are sent for a row of d elements."""
         return kept(self.ratio, -(-d // self.size(d))) * self.size(d)
 
     def surrogate(self, d: int) -> Surrogate:
-        """The same compressor with plain indices."""
+        """Return the stand-in that `gossip.probe` runs: this compressor with unpacked indices."""
         return of_sparsifier(replace(self, indices="plain"), d, self.kept)
 
     def delta(self, d: int) -> float:
@@ -92,27 +89,27 @@ class BlockTopK:
 
 
 def _energy(x: Tensor, full: int, b: int) -> Tensor:
-    """(m, blocks) squared 2-norms of the blocks. Rows are scaled first if their squares would under- or overflow."""
+    """Return the squared 2-norms (m, blocks) of the blocks. Rows are scaled first if their squares would under- or overflow."""
     dtype = torch.float32 if x.element_size() < 4 else x.dtype
 
-    def sums(x: Tensor) -> Tensor:
+    def squared_norms(x: Tensor) -> Tensor:
         parts = [x[:, :full].unflatten(1, (-1, b)), x[:, None, full:]]
         norms = [torch.linalg.vector_norm(p, dim=2, dtype=dtype) for p in parts if p.shape[1] * p.shape[2]]
         return torch.cat(norms, 1).square_()
 
-    energy = sums(x)
+    energy = squared_norms(x)
     if is_screened():
         return energy
-    largest = energy.amax(1)
-    if bool(((largest < torch.finfo(dtype).tiny * 2**60) | ~largest.isfinite()).any()):
+    max_energy = energy.amax(1)
+    if bool(((max_energy < torch.finfo(dtype).tiny * 2**60) | ~max_energy.isfinite()).any()):
         peak = x.abs().amax(1, keepdim=True).to(dtype)
-        energy = sums(x / peak.masked_fill(peak == 0, 1))
+        energy = squared_norms(x / peak.masked_fill(peak == 0, 1))
     return energy
 
 
 @dataclass(frozen=True)
 class Blocks(Indexed, Payload):
-    """The values of some blocks: `inner.values` (m, k_b, b) at the blocks `inner.index`."""
+    """The payload of `BlockTopK`: the values `inner.values` (m, k_b, b) of the blocks with the indices `inner.index`."""
 
     inner: Payload
     d: int
@@ -120,7 +117,7 @@ class Blocks(Indexed, Payload):
 
     @property
     def values(self) -> Tensor:
-        """(m, k_b · b)."""
+        """The values (m, k_b · b) of all kept blocks."""
         return self.parts()[0]
 
     def parts(self) -> tuple[Tensor, ...]:
@@ -132,7 +129,7 @@ class Blocks(Indexed, Payload):
         return Blocks(self.inner.like((values, *parts[1:])), self.d, self.b)
 
     def indexed(self) -> Sparse:
-        """Each value with its own index. Padding becomes zero again, because a quantiser may have changed it."""
+        """Return a `Sparse` payload with an index per value. Padding is reset to zero, as a quantiser may have changed it."""
         inner = self.inner.indexed() if not isinstance(self.inner, Sparse) else self.inner  # type: ignore[attr-defined]
         columns = inner.index.long()[:, :, None] * self.b + torch.arange(self.b, device=inner.index.device)
         columns = columns.flatten(1)

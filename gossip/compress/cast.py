@@ -30,7 +30,14 @@ from gossip.network.payload import Payload, refuse_non_finite
 
 
 class Format(NamedTuple):
-    """A wire type: its `mantissa` bits, the exponent `top` to which the `norm` of a bucket is scaled, its smallest one."""
+    """A floating-point type in which `Cast` sends values.
+
+    Attributes:
+        mantissa: the number of bits of the mantissa.
+        top: the exponent to which the norm of a bucket is scaled.
+        bottom: the exponent of the smallest positive number.
+        norm: p of the p-norm that measures a bucket.
+    """
 
     dtype: torch.dtype
     mantissa: int
@@ -83,20 +90,18 @@ class Cast:
 
     def __post_init__(self) -> None:
         if self.dtype not in FORMATS:
-            raise ValueError(
-                f'dtype={self.dtype!r} is not one of {", ".join(FORMATS)}. Types go by name. Write Cast("bfloat16").'
-            )
+            raise ValueError(f"dtype must be one of the strings {', '.join(map(repr, FORMATS))}, got {self.dtype!r}")
         if self.bucket not in range(8, TILE + 1, 8):
-            raise ValueError(
-                f"bucket={self.bucket!r} is not a multiple of 8 up to {TILE:,}. It is how many numbers share a power of two."
-            )
+            raise ValueError(f"bucket must be a positive multiple of 8 up to {TILE:,}, got {self.bucket!r}")
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Narrow:
         """Compress each row of (m, d)."""
         x = checked_rows(x)
         if self.dtype == "bfloat16" and working_dtype(x.dtype) == torch.float32:
             return self._to_bfloat16(x)
-        (m, d), dtype, form = x.shape, working_dtype(x.dtype), FORMATS[self.dtype]
+        m, d = x.shape
+        dtype = working_dtype(x.dtype)
+        form = FORMATS[self.dtype]
         bucket = self.bucket if self.bucket < d else None
         data = empty_rows(m, d, form.dtype, x.device)
         if is_long(d, x.device) and 2 * self.bucket > TILE:
@@ -114,18 +119,23 @@ class Cast:
                 norms[tile.rows, tile.first : tile.last] = norm.view(len(part), -1)
                 tile.part_of(data).copy_(ldexp(part.to(dtype), (form.top - torch.frexp(norm).exponent)[..., None]))
         scale = torch.exp2(widen(torch.frexp(norms).exponent - form.top)).to(dtype)
-        data = data if form.dtype.itemsize > 1 else data.view(torch.uint8)
+        if form.dtype.itemsize == 1:
+            data = data.view(torch.uint8)
         payload = Narrow(data, scale, self.dtype, x.dtype, bucket)
         if is_screened():
             return payload
         largest = float(norms.max()) if norms.numel() else 0.0
         if not math.isfinite(largest):
             refuse_non_finite(norms.isfinite().all(1))
-        return refuse_infinite(payload) if largest > torch.finfo(x.dtype).max / 2 else payload
+        if largest > torch.finfo(x.dtype).max / 2:
+            return refuse_infinite(payload)
+        return payload
 
     def _cast_long(self, row: Tensor, into: Tensor) -> list[float]:
-        """Cast one row (d,), with few calls per bucket. Returns the norms of the buckets."""
-        form, dtype, norms = FORMATS[self.dtype], working_dtype(row.dtype), []
+        """Cast one long row (d,) into `into`, with few calls per bucket, and return the norms of its buckets."""
+        form = FORMATS[self.dtype]
+        dtype = working_dtype(row.dtype)
+        norms = []
         (scratch,) = cached(Buffers, self.bucket, row.device, dtype)(self.bucket)
         for part, out in zip(row.split(self.bucket), into.split(self.bucket)):
             norms.append(_norm(part, form.norm))
@@ -136,9 +146,10 @@ class Cast:
         return norms
 
     def _to_bfloat16(self, x: Tensor) -> Narrow:
-        """Cast to bfloat16. It has the range of float32, so nothing is scaled. A finite norm shows that all numbers are."""
+        """Cast x to bfloat16, which has the range of float32 and needs no scaling. A finite norm proves the values finite."""
         m, d = x.shape
-        data, unsafe = empty_rows(m, d, torch.bfloat16, x.device), x.dtype == torch.float16
+        data = empty_rows(m, d, torch.bfloat16, x.device)
+        unsafe = x.dtype == torch.float16
         size = TILE if x.is_cpu else max(1, x.numel())
         for part, out in zip(x.reshape(-1).split(size), data.view(-1).split(size)):
             out.copy_(part)
@@ -147,19 +158,21 @@ class Cast:
         payload = Narrow(data, torch.ones(m, 1, device=x.device), self.dtype, x.dtype, None)
         if unsafe:
             refuse_non_finite(x.isfinite().all(1))
-        return refuse_infinite(payload) if unsafe else payload
+            return refuse_infinite(payload)
+        return payload
 
     gamma = 1.0  # on Gaussian rows a ring of 25 is stable up to 1.3
 
     def delta(self, d: int) -> float:
         """δ = 1 − 4^−(p+1) − (d − 1) 4^(bottom − top), d at most the bucket."""
-        form, d = FORMATS[self.dtype], min(d, self.bucket)
+        form = FORMATS[self.dtype]
+        d = min(d, self.bucket)
         return 1 - 4.0 ** -(form.mantissa + 1) - (d - 1) * 4.0 ** (form.bottom - form.top)
 
 
 @dataclass(frozen=True)
 class Narrow(Tiled, Payload):
-    """`data` (m, d) in the wire type, eight-bit types as bytes, and `scale` (m, buckets), powers of two."""
+    """The payload of `Cast`: `data` (m, d) in the narrow type (8-bit types as bytes), and powers of two `scale` (m, buckets)."""
 
     data: Tensor
     scale: Tensor
@@ -187,19 +200,19 @@ class Narrow(Tiled, Payload):
 
     def reader(self, columns: int) -> Callable[[Tile], tuple[Tensor, float]]:
         m = self.rows
-        buffers, wide = (
-            cached(Buffers, m * columns, self.device, dtype) for dtype in (working_dtype(self.dtype), torch.int16)
-        )
+        buffers = cached(Buffers, m * columns, self.device, working_dtype(self.dtype))
+        wide = cached(Buffers, m * columns, self.device, torch.int16)
         offset = 256.0 if self.kind == "float8_e4m3fn" else 1.0
         factors = (self.scale[0].double() * offset).tolist() if m == 1 and self.scale.is_cpu else None
 
         def read(tile: Tile) -> tuple[Tensor, float]:
-            part, buckets = tile.columns_of(self.data), tile.last - tile.first
+            part = tile.columns_of(self.data)
+            buckets = tile.last - tile.first
             (values,) = buffers(*part.shape)
             if self.kind == "float8_e5m2":  # the upper byte of a float16
-                part = _times(part, 256, *wide(*part.shape)).view(torch.float16)
+                part = _multiply_bytes(part, 256, *wide(*part.shape)).view(torch.float16)
             elif self.kind == "float8_e4m3fn":  # the exponent's bias is 8 less than float16's; bit 14 copies the sign
-                part = _times(part.view(torch.int8), 128, *wide(*part.shape)).bitwise_and_(~(1 << 14))
+                part = _multiply_bytes(part.view(torch.int8), 128, *wide(*part.shape)).bitwise_and_(~(1 << 14))
                 part = part.view(torch.float16)
             values.copy_(part)
             if factors and buckets == 1:
@@ -211,8 +224,8 @@ class Narrow(Tiled, Payload):
         return read
 
 
-def _times(part: Tensor, factor: int, out: Tensor) -> Tensor:
-    """Bytes times a power of two, as int16. NumPy does both in one pass."""
+def _multiply_bytes(part: Tensor, factor: int, out: Tensor) -> Tensor:
+    """Multiply bytes by a power of two, and write the int16 result into `out`. NumPy converts and multiplies in one pass."""
     if part.device.type == "cpu":
         np.multiply(part.numpy(), np.int16(factor), out=out.numpy())
         return out
@@ -220,10 +233,11 @@ def _times(part: Tensor, factor: int, out: Tensor) -> Tensor:
 
 
 def _norm(part: Tensor, p: float) -> float:
-    """The p-norm of (n,) for p = 2 or ∞; the ∞-norm also if squares under- or overflow; NaN if any number is NaN."""
+    """Return the p-norm of a vector, for p = 2 or ∞. Use the ∞-norm if squares under- or overflow. NaN gives NaN."""
     if p == 2 and part.dtype == working_dtype(part.dtype):
         norm = float(torch.linalg.vector_norm(part))
         if 1 / safe_limit(part.dtype) < norm < safe_limit(part.dtype):
             return norm
-    high, low = float(part.amax()), float(part.amin())
-    return max(high, -low) if high == high else high
+    high = float(part.amax())
+    low = float(part.amin())
+    return high if math.isnan(high) else max(high, -low)

@@ -22,13 +22,13 @@ class Compose:
 
     C(x) = S(x) with its k values v replaced by Q(v).
 
-    What S drops is orthogonal to what it keeps, so with contractions δ = δ_S(d) · δ_Q(k). An unbiased Q counts as δ_Q = 1
-    − ω. If ω > 1, the error is at most ω ‖x‖². If both are unbiased, so is C, with 1 + ω = (1 + ω_S(d)) (1 + ω_Q(k)). A
-    message is that of Q for k numbers, and the indices of S.
+    S is the sparsifier and Q the quantiser. What S drops is orthogonal to what it keeps, so two contractions give
+    δ = δ_S(d) · δ_Q(k). An unbiased Q counts as δ_Q = 1 − ω. If ω > 1, the error is at most ω ‖x‖². If both are unbiased, so is
+    C, with 1 + ω = (1 + ω_S(d)) (1 + ω_Q(k)). A message is the message of Q for k values, and the indices of S.
 
     Args:
-        sparsifier: one that sends some values unchanged: TopK, RandK, BlockTopK.
-        quantiser: any compressor, for rows of k numbers.
+        sparsifier: a compressor that sends a fixed number of values unchanged: TopK, RandK or BlockTopK.
+        quantiser: any compressor. It gets rows of k values.
 
     >>> import torch
     >>> q = Compose(TopK(0.5), Sign())(torch.tensor([[-9.0, 1.0, 2.0, -7.0]]))
@@ -42,12 +42,12 @@ class Compose:
     def __post_init__(self) -> None:
         if not hasattr(self.sparsifier, "kept"):
             raise ValueError(
-                f"{type(self.sparsifier).__name__} sends no fixed number of plain values. A quantiser needs that many. Use "
-                "TopK, RandK or BlockTopK for the sparsifier."
+                "sparsifier must keep a fixed number of unquantized values, as TopK, RandK and BlockTopK do, got "
+                f"{type(self.sparsifier).__name__}"
             )
 
     def memory(self, x: Tensor) -> Any:
-        """The memory of the quantiser, or None."""
+        """Return the initial memory of the quantiser, or None if it needs none."""
         return memory_of(self.quantiser, x.new_zeros(len(x), self.sparsifier.kept(x.shape[1])))
 
     def __call__(self, x: Tensor, key: Tensor | None = None, memory: Any = None) -> Composed:
@@ -62,28 +62,28 @@ class Compose:
         return self.sparsifier.gamma * self.quantiser.gamma
 
     def surrogate(self, d: int) -> Surrogate:
-        """The compressor that `gossip.probe` runs. Its quantiser is adapted, as the error depends on the number of values."""
+        """Return the stand-in that `gossip.probe` runs. Its quantiser is adapted, as the error depends on the row length."""
         result = of_sparsifier(self, d, self.sparsifier.kept)
         if hasattr(self.quantiser, "shortened"):
-            k = self.sparsifier.kept(d), self.sparsifier.kept(result.size)
-            result = result._replace(compressor=replace(self, quantiser=self.quantiser.shortened(*k)))
+            quantiser = self.quantiser.shortened(self.sparsifier.kept(d), self.sparsifier.kept(result.size))
+            result = result._replace(compressor=replace(self, quantiser=quantiser))
         return result._replace(short=ROUNDS // 4)
 
     def omega(self, d: int) -> float:
-        """ω, if both are unbiased."""
+        """Return the variance bound ω of the composition. Both compressors must be unbiased."""
         return (1 + self.sparsifier.omega(d)) * (1 + self.quantiser.omega(self.sparsifier.kept(d))) - 1
 
     def delta(self, d: int) -> float:
-        """δ = δ_S(d) · δ_Q(k); only δ_Q(k) if that is negative; 1 − ω if the sparsifier is unbiased."""
+        """Return δ_S(d) · δ_Q(k), or δ_Q(k) alone if it is negative, or 1 − ω if the sparsifier is unbiased."""
         if unbiased(self.sparsifier):
             return 1 - self.omega(d)
-        of_values = self.quantiser.delta(self.sparsifier.kept(d))
-        return self.sparsifier.delta(d) * of_values if of_values > 0 else of_values
+        quantiser_delta = self.quantiser.delta(self.sparsifier.kept(d))
+        return self.sparsifier.delta(d) * quantiser_delta if quantiser_delta > 0 else quantiser_delta
 
 
 @dataclass(frozen=True)
 class Composed(Indexed, Payload):
-    """The quantiser's payload with the values, and the sparsifier's, of which only the other parts are sent."""
+    """The payload of `Compose`: the quantized `values`, and the sparsifier's payload `kept`, whose own values are not sent."""
 
     values: Payload
     kept: Payload
@@ -104,8 +104,9 @@ class Composed(Indexed, Payload):
         )
 
     def indexed(self) -> Payload:
-        """The sparsifier's payload, with the values as the receiver decodes them."""
-        values, parts = self.values.dense(), self.kept.parts()
+        """Return the sparsifier's payload, with the values that the receiver decodes from the quantiser's payload."""
+        values = self.values.dense()
+        parts = self.kept.parts()
         values = values.view(len(values), *parts[0].shape[1:])
         if isinstance(self.kept, Keyed):  # drawing its indices again would read the keys from the device
             return replace(self.kept, values=values)

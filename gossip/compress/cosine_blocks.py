@@ -14,20 +14,21 @@ from gossip.state.layout import get_matrix_shapes
 
 @lru_cache(maxsize=128)
 def cosines(c: int) -> Tensor:
-    """(c, c) the orthonormal DCT-II: coefficients of rows x are x Bᵀ, and x is their product with B.
+    """Return the orthonormal DCT-II matrix B (c, c). The coefficients of rows x are x Bᵀ, and multiplying them by B restores x.
 
     >>> B = cosines(8)
     >>> torch.allclose(B @ B.T, torch.eye(8, dtype=B.dtype))
     True
     """
-    k, i = torch.arange(c, dtype=torch.float64)[:, None], torch.arange(c, dtype=torch.float64)
+    k = torch.arange(c, dtype=torch.float64)[:, None]
+    i = torch.arange(c, dtype=torch.float64)
     B = (math.pi * (i + 0.5) * k / c).cos() * math.sqrt(2 / c)
     B[0] /= math.sqrt(2)
     return B
 
 
 def largest_divisor(size: int, most: int) -> int:
-    """The side of a block: the largest divisor of `size` that is at most `most`.
+    """Return the largest divisor of `size` that is at most `most`. It is used as the side length of a block.
 
     >>> [largest_divisor(size, 64) for size in (128, 784, 10, 67)]
     [64, 56, 10, 1]
@@ -36,14 +37,14 @@ def largest_divisor(size: int, most: int) -> int:
 
 
 class CosineBlocks:
-    """The two-dimensional DCT of every block of every matrix. A vector is a matrix of one line.
+    """Applies the two-dimensional DCT to every block of every parameter. A vector is treated as a matrix with one row.
 
-    The coefficients of a block are consecutive, and a parameter's take its place in the row.
+    The coefficients of a block are consecutive, and those of a parameter occupy that parameter's place in the flat vector.
 
     Args:
-        shapes: of the parameters; one with more than two axes is first axis × all others. None for one vector.
-        d: the length of a row.
-        side: the most that a block has along an axis.
+        shapes: the shapes of the parameters, or None for a single vector. Axes after the first are flattened into one.
+        d: the length of the flat vector.
+        side: the largest side length of a block.
 
     >>> blocks = CosineBlocks([(2, 4)], 8, side=2)
     >>> blocks.encode(torch.tensor([[1.0, 1, 3, 3, 1, 1, 3, 3]])).round().abs()
@@ -52,15 +53,15 @@ class CosineBlocks:
 
     def __init__(self, shapes: Sequence[Sequence[int]] | None, d: int, side: int) -> None:
         sides = [(a, b) if b else (1, a) for a, b in get_matrix_shapes(shapes or [(d,)], d) if a]
-        # lines and columns of each matrix, and of its blocks
+        # For each matrix: its height and width, and the height and width of its blocks.
         self.tilings = [(a, b, largest_divisor(a, side), largest_divisor(b, side)) for a, b in sides]
 
     def top(self, k: int) -> Pieces:
-        """The compressor that keeps the k largest coefficients of every block."""
+        """Return the compressor that keeps the k largest coefficients of every block."""
         return Pieces([(TopK(min(1.0, k / (h * w)), chunk=h * w), a * b) for a, b, h, w in self.tilings])
 
     def encode(self, x: Tensor) -> Tensor:
-        """The coefficients (m, d) of rows (m, d)."""
+        """Return the DCT coefficients (m, d) of the rows x (m, d)."""
         parts = []
         for part, (a, b, h, w) in self._parameters(x):
             blocks = part.reshape(len(x), a // h, h, b // w, w).transpose(2, 3)
@@ -68,7 +69,10 @@ class CosineBlocks:
         return torch.cat(parts, 1)
 
     def decode(self, c: Tensor, signs: bool = False) -> Tensor:
-        """The rows (m, d) of coefficients (m, d), or their `signs`, which are 0 for what is a rounding error in its block."""
+        """Return the rows (m, d) that have the DCT coefficients c (m, d).
+
+        With `signs`, return only their signs. A value no larger than the rounding error of its block gets the sign 0.
+        """
         parts = []
         for part, (a, b, h, w) in self._parameters(c):
             blocks = cosines(h).to(c).T @ part.reshape(len(c), a // h, b // w, h, w) @ cosines(w).to(c)

@@ -1,4 +1,4 @@
-"""Compressed differences of rows, without memory for the differences of all rows."""
+"""Compresses the difference of two tensors of rows without allocating the whole difference."""
 
 from dataclasses import replace
 from typing import Any
@@ -18,12 +18,12 @@ from gossip.network.payload import NotFinite, Payload
 from gossip.state import tree
 from gossip.state.memory import split_for_cache
 
-# They have no memory, make `Codes`, and take the argument `minus`. A subclass need not.
+# These compressors have no memory, return `Codes`, and accept the argument `minus`. Their subclasses might not.
 QUANTIZERS = Sign, NearestRounding, QSGD, LInf, StochasticRounding
 
 
 def compress_difference(compressor: Any, x: Tensor, hat: Tensor, net: Network, memory: Any) -> Payload:
-    """C(x − x̂) of rows (m, d), a few rows at a time, with the memory that `memory_of` made.
+    """Return the payload C(x − hat) for rows (m, d), computed a few rows at a time. `memory` comes from `memory_of`.
 
     >>> import gossip, graphs
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(4))), torch.arange(8.0).view(4, 2)
@@ -32,27 +32,33 @@ def compress_difference(compressor: Any, x: Tensor, hat: Tensor, net: Network, m
     """
     if type(compressor) in QUANTIZERS and quantize.can_subtract(x, hat, compressor.bucket):
         return compressor(x, net.keys(), minus=hat)
-    blocks, payloads, start = list(split_for_cache(x, hat, net.keys())), [], 0
-    # Memory for the largest block. An accelerator's allocator is fast, and lends the memory to the next backward pass.
+    blocks = list(split_for_cache(x, hat, net.keys()))
+    payloads = []
+    start = 0
+    # On a CPU all blocks share a scratch buffer. An accelerator's allocator is fast, and reuses the memory in the backward pass.
     scratch = net.scratch(blocks[0][0]) if x.is_cpu else None
-    for some, copies, keys in blocks:
-        difference = some - copies if scratch is None else torch.sub(some, copies, out=scratch[: len(some)])
+    for x_block, hat_block, keys in blocks:
+        difference = (
+            x_block - hat_block if scratch is None else torch.sub(x_block, hat_block, out=scratch[: len(x_block)])
+        )
         try:
-            payloads.append(compress(compressor, difference, keys, _part(memory, slice(start, start + len(some)))))
+            payloads.append(
+                compress(compressor, difference, keys, _slice_memory(memory, slice(start, start + len(x_block))))
+            )
         except NotFinite as error:
             raise NotFinite(start + error.row, len(x), error.bad) from None
-        start += len(some)
-    return payloads[0] if len(payloads) == 1 else _joined(payloads)
+        start += len(x_block)
+    return payloads[0] if len(payloads) == 1 else _concatenate(payloads)
 
 
-def _joined(payloads: list[Any]) -> Payload:
-    """The payload of all rows. If the sender knows the indices, it need not compute them from the message."""
+def _concatenate(payloads: list[Any]) -> Payload:
+    """Concatenate the payloads of consecutive rows. Indices that the sender knows are kept, so they need no decoding."""
     joined = payloads[0].like(tuple(map(torch.cat, zip(*(payload.parts() for payload in payloads)))))
     if getattr(payloads[0], "known", None) is None:
         return joined
     return replace(joined, known=torch.cat([payload.known for payload in payloads]))
 
 
-def _part(memory: Any, rows: slice) -> Any:
-    """Some rows of a compressor's memory, as views."""
+def _slice_memory(memory: Any, rows: slice) -> Any:
+    """Return views of the given rows of a compressor's memory."""
     return tree.map_nodes(lambda _, leaf: leaf[rows], memory)

@@ -17,13 +17,12 @@ from gossip.compress.lowrank import directions
 from gossip.devices import CPU, upload
 
 MAX_PADDING = 8  # factors are orthonormalized together if none is padded to more than this multiple of its length
-MAX_INDEXED = (
-    1 << 16
-)  # an uncompressed parameter with more numbers is copied alone, as an index would cost too much memory
+# An uncompressed parameter with more elements than this is copied separately, because its index would take too much memory.
+MAX_INDEXED = 1 << 16
 
 
 class Offsets(NamedTuple):
-    """A position, or a distance, in the model's row and in the buffers p and q."""
+    """A position, or a distance between positions, in the flat parameter vector (`row`) and in the buffers p and q."""
 
     row: int
     p: int
@@ -46,7 +45,7 @@ class PaddedBatch(NamedTuple):
     """k factors of similar lengths as one tensor (k, longest, r). The padding is zero, so it changes no inner product.
 
     Attributes:
-        columns, places: the index of each of their numbers in their buffer, and in the flattened batch.
+        columns, places: the index of each element of the factors in their buffer, and in the flattened batch.
         filled: (k, longest, 1) which rows are not padding.
     """
 
@@ -77,7 +76,7 @@ class FactorPlan:
     longest: int
 
     def batches(self, rows: Tensor, p: Tensor, q: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Views (k, a, b), (k, a, r) and (k, b, r) that cover the compressed matrices of m workers, and their factors."""
+        """Yield batches of the compressed matrices of m workers with their factors, as views (k, a, b), (k, a, r), (k, b, r)."""
         for (a, b), first, distance, depth in self.stacks:
             views = (
                 _view_stack(rows, first.row, distance.row, (depth, a, b)),
@@ -104,7 +103,9 @@ class FactorPlan:
 def plan_factors(
     shapes: tuple[tuple[int, int], ...], rank: int, largest_batch: int, device: torch.device
 ) -> FactorPlan:
-    """The plan for these matrices (a, b) and vectors (a, 0). A stack of several matrices has at most `largest_batch` numbers.
+    """Lay out the factors for parameters that are matrices (a, b) or vectors (a, 0).
+
+    A stack of several matrices has at most `largest_batch` elements.
 
     >>> import torch
     >>> from gossip.compress.factors import plan_factors
@@ -113,25 +114,30 @@ def plan_factors(
     ([((8, 6), 3)], 48, 18)
     """
     by_shape: dict[tuple[int, int], list[Offsets]] = defaultdict(list)
-    uncompressed, p_factors, q_factors = [], [], []
-    at = Offsets(0, 0, 0)
+    uncompressed = []
+    p_factors = []
+    q_factors = []
+    position = Offsets(0, 0, 0)
     for a, b in shapes:
         if rank * (a + b) < a * b:
-            end = Offsets(at.row + a * b, at.p + a * rank, at.q + b * rank)
-            by_shape[a, b].append(at)
-            p_factors.append(slice(at.p, end.p))
-            q_factors.append(slice(at.q, end.q))
+            end = Offsets(position.row + a * b, position.p + a * rank, position.q + b * rank)
+            by_shape[a, b].append(position)
+            p_factors.append(slice(position.p, end.p))
+            q_factors.append(slice(position.q, end.q))
         else:
             size = a * (b or 1)
-            end = Offsets(at.row + size, at.p + size, at.q)
-            uncompressed.append((slice(at.row, end.row), slice(at.p, end.p)))
-        at = end
+            end = Offsets(position.row + size, position.p + size, position.q)
+            uncompressed.append((slice(position.row, end.row), slice(position.p, end.p)))
+        position = end
     stacks = []
     for (a, b), offsets in by_shape.items():
         stacks += _find_stacks((a, b), offsets, max(1, largest_batch // (a * b)))
     longest = max(map(max, by_shape), default=0)
-    p_batches, q_batches = (_batch_factors(factors, rank, device) for factors in (p_factors, q_factors))
-    return FactorPlan(rank, stacks, _join_small(uncompressed, device), p_batches, q_batches, at.p, at.q, longest)
+    p_batches = _batch_factors(p_factors, rank, device)
+    q_batches = _batch_factors(q_factors, rank, device)
+    return FactorPlan(
+        rank, stacks, _join_small(uncompressed, device), p_batches, q_batches, position.p, position.q, longest
+    )
 
 
 def _length(columns: slice) -> int:
@@ -143,7 +149,7 @@ def _make_index(ranges: Sequence[slice], device: torch.device) -> Tensor:
 
 
 def _join_small(pairs: list[tuple[slice, slice]], device: torch.device) -> list[tuple[slice | Tensor, slice | Tensor]]:
-    """The same pairs of columns, with all small ones in one pair of index tensors."""
+    """Merge all small pairs of column ranges into one pair of index tensors. Large pairs stay slices."""
     joined: list[tuple[slice | Tensor, slice | Tensor]] = [pair for pair in pairs if _length(pair[0]) > MAX_INDEXED]
     small = [pair for pair in pairs if 0 < _length(pair[0]) <= MAX_INDEXED]
     if small:
@@ -153,8 +159,9 @@ def _join_small(pairs: list[tuple[slice, slice]], device: torch.device) -> list[
 
 
 def _batch_factors(factors: list[slice], rank: int, device: torch.device) -> list[PaddedBatch]:
-    """Batches of the factors in these columns of a buffer, the longest first."""
-    remaining, batches = sorted(factors, key=_length, reverse=True), []
+    """Group the factors, given as column ranges of a buffer, into padded batches of similar lengths, the longest first."""
+    remaining = sorted(factors, key=_length, reverse=True)
+    batches = []
     while remaining:
         size = _length(remaining[0])
         members = [factor for factor in remaining if MAX_PADDING * _length(factor) >= size]
@@ -167,7 +174,7 @@ def _batch_factors(factors: list[slice], rank: int, device: torch.device) -> lis
 
 
 def _find_stacks(shape: tuple[int, int], offsets: list[Offsets], max_depth: int) -> list[Stack]:
-    """Few stacks that cover the matrices at these offsets.
+    """Group the matrices at these offsets into few stacks.
 
     A block may have several matrices of one shape, such as its query, key and value weights. Then only every second or
     third matrix is equally far from the next, so these periods are tried too.
@@ -181,10 +188,11 @@ def _find_stacks(shape: tuple[int, int], offsets: list[Offsets], max_depth: int)
 
 
 def _split_evenly(shape: tuple[int, int], offsets: list[Offsets], max_depth: int) -> list[Stack]:
-    """Stacks of consecutive matrices. A new one begins where the distance changes."""
+    """Group consecutive matrices into stacks. A new stack begins where the distance changes or `max_depth` is reached."""
     stacks = [Stack(shape, offsets[0], Offsets(0, 0, 0), 1)]
     for previous, offset in zip(offsets, offsets[1:]):
-        last, distance = stacks[-1], offset.minus(previous)
+        last = stacks[-1]
+        distance = offset.minus(previous)
         if last.depth < max_depth and (last.depth == 1 or distance == last.distance):
             stacks[-1] = last._replace(distance=distance, depth=last.depth + 1)
         else:
@@ -193,7 +201,7 @@ def _split_evenly(shape: tuple[int, int], offsets: list[Offsets], max_depth: int
 
 
 def _view_stack(rows: Tensor, first: int, distance: int, shape: tuple[int, int, int]) -> Tensor:
-    """A view (m, depth, a, b) of rows (m, d), with matrices that begin at the columns first, first + distance, …"""
+    """Return a view (m, depth, a, b) of rows (m, d), whose matrices begin at the columns first, first + distance, …"""
     depth, a, b = shape
     distance = distance or a * b
     columns = rows[:, first : first + (depth - 1) * distance + a * b]

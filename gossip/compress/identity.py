@@ -20,7 +20,7 @@ class Identity:
     """
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Dense:
-        """The rows, in a private copy."""
+        """Return a payload with a copy of the rows."""
         return Dense(checked_rows(x).clone())
 
     gamma = 1.0

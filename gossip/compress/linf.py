@@ -37,12 +37,14 @@ class LInf:
 
     def __post_init__(self) -> None:
         if self.bits not in range(2, 9):
-            raise ValueError(f"bits={self.bits!r} is not a whole number from 2 to 8. With one bit use Sign or OneBit.")
+            raise ValueError(
+                f"bits must be an integer from 2 to 8, got {self.bits!r}. For one bit, use Sign or OneBit."
+            )
         check_bucket(self.bucket)
 
     @property
     def levels(self) -> int:
-        """s = 2^(b−1) − 1."""
+        """The number of levels on either side of zero, s = 2^(b−1) − 1."""
         return 2 ** (self.bits - 1) - 1
 
     def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
@@ -54,17 +56,17 @@ class LInf:
     def gamma(self) -> float:
         """The default consensus step size γ, for 4 bits or more. A ring of 25 is stable up to 1.3 (Gaussian, d = 2,000)."""
         if self.bits < 4:
-            raise AttributeError(f"LInf of {self.bits} bits is in general no contraction")
+            raise AttributeError(f"LInf with {self.bits} bits is not a contraction in general")
         return 0.7
 
     unbiased = True
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers."""
+        """Return a quantiser whose relative error on Gaussian vectors of length `size` equals this one's at length d."""
         return QSGD(self.levels, "linf", self.bucket).shortened(d, size)
 
     def surrogate(self, d: int) -> Surrogate:
-        """See `QSGD`."""
+        """Return the stand-in that `gossip.probe` runs: a quantiser with the same relative error on short vectors."""
         return of_quantiser(self, d)
 
     def omega(self, d: int) -> float:
@@ -72,5 +74,5 @@ class LInf:
         return QSGD(self.levels, "linf", self.bucket).omega(d)
 
     def delta(self, d: int) -> float:
-        """1 − ω, which may be negative."""
+        """δ = 1 − ω, which may be negative."""
         return 1 - self.omega(d)

@@ -29,11 +29,11 @@ class LowRank:
     with equality if all singular values are equal. The next message starts from this Q, the memory in the algorithm's
     state. So P approaches the leading singular directions if M changes slowly. A direction that has become zero is drawn
     again. A message is r (a + b) numbers. Use it inside `PerLayer`, which gives each weight its shape and sends vectors
-    unchanged. Without it, the row is folded into a square.
+    unchanged. Without `PerLayer`, the row is padded and reshaped to a nearly square matrix.
 
     Args:
         rank: r ≥ 1.
-        shape: (a, b), a · b the length of the row; None folds it.
+        shape: (a, b), where a · b is the length of the row; None for a nearly square matrix.
 
     Raises:
         ValueError: a row holds NaN or an infinity, and the message names it; or there is neither a key nor a memory to
@@ -50,26 +50,30 @@ class LowRank:
 
     def __post_init__(self) -> None:
         if not isinstance(self.rank, WHOLE) or self.rank < 1:
-            raise ValueError(
-                f"rank={self.rank!r} is not a whole number of at least 1. It is how many directions of a matrix are sent."
-            )
+            raise ValueError(f"rank must be an integer >= 1, got {self.rank!r}")
 
     def matrix(self, d: int) -> tuple[int, int, int]:
-        """(a, b, r) for rows of d numbers."""
-        a, b = self.shape or (math.isqrt(d - 1) + 1 if d else 0, -(-d // (math.isqrt(d - 1) + 1)) if d else 0)
-        if self.shape and a * b != d:
-            raise ValueError(
-                f"shape={self.shape} does not hold a row of {d} numbers, but of {a} · {b} = {a * b}. Use shape=None."
-            )
+        """Return the shape and the rank (a, b, r) of the matrix that a row of d elements is compressed as."""
+        if self.shape:
+            a, b = self.shape
+            if a * b != d:
+                raise ValueError(
+                    f"shape={self.shape} has {a * b} elements, but the input vector has {d}. Use shape=None to infer a shape."
+                )
+        elif d:
+            a = math.isqrt(d - 1) + 1
+            b = -(-d // a)
+        else:
+            a = b = 0
         return a, b, min(self.rank, a, b)
 
     def memory(self, x: Tensor) -> Tensor:
-        """The start (m, b, r) of the next message; zeros are replaced by random numbers."""
+        """Return the initial Q (m, b, r) of the power iteration. It is zero, and zero columns are drawn at random when used."""
         _, b, r = self.matrix(x.shape[1])
         return x.new_zeros((len(x), b, r), dtype=_working_dtype(x))
 
     def __call__(self, x: Tensor, key: Tensor | None = None, memory: Tensor | None = None) -> Factors:
-        """Compress each row of (m, d); `key` (m,) draws the start if the memory has none."""
+        """Compress each row of (m, d). `key` (m,) seeds the start of the power iteration where the memory has none."""
         x = checked_rows(x)
         m, d = x.shape
         a, b, r = self.matrix(d)
@@ -79,7 +83,9 @@ class LowRank:
         M = M.reshape(m, a, b)
         Q = self.memory(x) if memory is None else memory
         zero = Q.square().sum(1, keepdim=True) == 0
-        if (is_screened() and key is not None) or zero.any():  # drawing costs an accelerator less than a wait
+        if (
+            is_screened() and key is not None
+        ) or zero.any():  # on an accelerator, always drawing is cheaper than a sync
             key = upload(checked_key(key, x, "LowRank"), x.device)
             Q = torch.where(zero, rng.normal(key, b * r, M.dtype).view(m, b, r), Q)
         P = orthonormal(M @ Q)
@@ -88,7 +94,7 @@ class LowRank:
         if not is_screened():
             refuse_non_finite(Q_sent.isfinite().flatten(1).all(1))
         if memory is not None:
-            memory.copy_(_unit(Q))
+            memory.copy_(_normalize_columns(Q))
         return Factors(P.to(x.dtype), Q_sent, d)
 
     @property
@@ -101,16 +107,18 @@ class LowRank:
         return min(1.0, 2.56 * self.rank / max(128, side))
 
     def shaped(self, a: int, b: int) -> LowRank:
-        """The same compressor for matrices of a × b."""
+        """Return a copy of this compressor for a × b matrices."""
         return replace(self, shape=(a, b))
 
     def surrogate(self, d: int) -> Surrogate:
-        """The compressor that `gossip.probe` runs: on square matrices with sides up to 128, and for fewer rounds."""
+        """Return the stand-in that `gossip.probe` runs, on square matrices with sides up to 128 and for fewer rounds."""
         a, b, _ = self.matrix(d)
         side = min(128, a, b)
-        plain, size = self.shaped(side, side), side * side
-        if a * b > d:  # a folded row leaves a part of the last line free, and its γ must be smaller
-            plain, size = self, d if max(a, b) <= side + 1 else side * side - side // 2
+        plain = self.shaped(side, side)
+        size = side * side
+        if a * b > d:  # padding leaves the last row of the matrix incomplete, which needs a smaller γ
+            plain = self
+            size = d if max(a, b) <= side + 1 else side * side - side // 2
         return Surrogate(plain, size, ROUNDS // 2, ROUNDS // 8)
 
     def delta(self, d: int) -> float:
@@ -120,15 +128,16 @@ class LowRank:
 
 
 def orthonormal(P: Tensor) -> Tensor:
-    """(m, a, r) to orthonormal columns of the same span, by Gram–Schmidt done twice; dependent columns become zero.
+    """Orthonormalize the columns of P (m, a, r) by Gram–Schmidt, done twice. Dependent columns become zero.
 
     >>> P = orthonormal(torch.tensor([[[2.0, 2.0], [0.0, 0.0], [0.0, 0.0]]]))
     >>> P[0].T.tolist()
     [[1.0, 0.0, 0.0], [0.0, 0.0, 0.0]]
     """
-    P = _unit(P)
+    P = _normalize_columns(P)
     for i in range(P.shape[2]):
-        p, earlier = P[:, :, i : i + 1], P[:, :, :i]
+        p = P[:, :, i : i + 1]
+        earlier = P[:, :, :i]
         for _ in range(2 if i else 0):
             p = p - earlier @ (earlier.mT @ p)
         norm = torch.linalg.vector_norm(p, dim=1, keepdim=True)
@@ -137,7 +146,7 @@ def orthonormal(P: Tensor) -> Tensor:
 
 
 def directions(p: Tensor, spare: Tensor) -> Tensor:
-    """Orthonormal columns of the span of p (…, b, r). A column that nearly depends on earlier ones is replaced by a spare one.
+    """Orthonormalize the columns of p (…, b, r). A column that nearly depends on earlier ones is replaced by a spare one.
 
     Both ends of an edge compute this, and normalised rounding errors would differ between them. `spare` has the shape of p,
     or is one matrix (b, r) for all.
@@ -156,8 +165,8 @@ def directions(p: Tensor, spare: Tensor) -> Tensor:
     return basis
 
 
-def _unit(P: Tensor) -> Tensor:
-    """Columns divided by their norms, at any scale; zero and NaN stay."""
+def _normalize_columns(P: Tensor) -> Tensor:
+    """Divide each column by its norm, without under- or overflow. Zero columns stay zero, and NaN stays NaN."""
     if not P.numel():
         return P
     P = P / P.abs().amax(1, keepdim=True).masked_fill_(P.abs().amax(1, keepdim=True) == 0, 1)
@@ -170,7 +179,7 @@ def _working_dtype(x: Tensor) -> torch.dtype:
 
 @dataclass(frozen=True)
 class Factors(Payload):
-    """P (m, a, r) and Q (m, b, r); a row is the first d numbers of P Qᵀ."""
+    """The payload of `LowRank`: the factors P (m, a, r) and Q (m, b, r). A row is the first d elements of P Qᵀ."""
 
     P: Tensor
     Q: Tensor
@@ -194,9 +203,10 @@ class Factors(Payload):
             self._add(into[i], i, scale)
 
     def _add(self, row: Tensor, j: int, weight: float) -> None:
-        """row += weight · P_j Q_jᵀ, in place; the last line of the matrix may be incomplete."""
-        P, Q = self.P[j], self.Q[j]
-        lines, rest = divmod(self.d, max(1, len(Q)))
-        row[: self.d - rest].view(lines, len(Q)).addmm_(P[:lines], Q.T, alpha=weight)
+        """Add weight · P_j Q_jᵀ to a flat vector, in place. The last row of the matrix may be incomplete."""
+        P = self.P[j]
+        Q = self.Q[j]
+        full_rows, rest = divmod(self.d, max(1, len(Q)))
+        row[: self.d - rest].view(full_rows, len(Q)).addmm_(P[:full_rows], Q.T, alpha=weight)
         if rest:
-            row[self.d - rest :].addmv_(Q[:rest], P[lines], alpha=weight)
+            row[self.d - rest :].addmv_(Q[:rest], P[full_rows], alpha=weight)

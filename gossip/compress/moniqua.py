@@ -45,12 +45,11 @@ class Moniqua:
     def __post_init__(self) -> None:
         if not 0 < self.theta < float("inf"):
             raise ValueError(
-                f"theta={self.theta!r} is not a positive number. It is more than any two models differ in any coordinate."
+                f"theta must be positive and finite, got {self.theta!r}. It must exceed the difference between any two models "
+                "in any coordinate."
             )
         if self.bits not in range(2, 9):
-            raise ValueError(
-                f"bits={self.bits!r} is not a whole number from 2 to 8. It is how many bits a coordinate takes."
-            )
+            raise ValueError(f"bits must be an integer from 2 to 8, got {self.bits!r}")
 
     @property
     def modulus(self) -> float:
@@ -72,10 +71,10 @@ class Moniqua:
     def gamma(self) -> float:
         """Raise `ValueError`, because this quantizer is not a contraction, and so no γ is stable."""
         raise ValueError(
-            f"compressor={self!r} is no contraction. It reads differences beyond θ modulo 2θ. Use gossip.MoniquaSGD, or a "
-            "compressor that states δ, such as gossip.LInf(8)."
+            f"compressor={self!r} is not a contraction, because it decodes differences beyond θ modulo 2θ. Use it with "
+            "gossip.MoniquaSGD, or use a compressor that defines delta, such as gossip.LInf(8)."
         )
 
     def near(self, payload: Codes, y: Tensor) -> Tensor:
-        """(m, d): the rows that were sent, as decoded by receivers with the models y (m, d) or (1, d)."""
+        """Decode the payload to the rows (m, d) that are nearest to the receivers' models y, of shape (m, d) or (1, d)."""
         return torch.remainder(payload.dense() - y + self.modulus / 2, self.modulus) - self.modulus / 2 + y

@@ -50,23 +50,27 @@ class Natural:
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Exponents:
         """Compress each row of (m, d); `key` (m,) is required."""
         x = checked_rows(x)
-        key, (m, d), dtype = checked_key(key, x, "Natural"), x.shape, working_dtype(x.dtype)
+        key = checked_key(key, x, "Natural")
+        m, d = x.shape
+        dtype = working_dtype(x.dtype)
         if not is_screened():
             _refuse_large(x)
         mantissa = _MANTISSA[dtype]
         integer = torch.int32 if dtype == torch.float32 else torch.int64
         base = 2 ** (8 * integer.itemsize - mantissa)
         rows, columns = tile_shape(x)
-        bits, packer = rng.Bits(key, columns, rows, x.device), cached(Packer, rows, columns, base, x.device)
+        bits = rng.Bits(key, columns, rows, x.device)
+        packer = cached(Packer, rows, columns, base, x.device)
         packed = empty_rows(m, code_bytes(base, d), torch.uint8, x.device)
         buffers = cached(Buffers, rows * columns, x.device, integer, integer)
         for tile in tiles(m, d, device=x.device):
-            part, count = tile.part_of(x), tile.stop - tile.start
-            v, u = buffers(*part.shape)
-            v.view(dtype).copy_(part)
-            u.copy_(bits(tile.rows, tile.start, count)).bitwise_and_(0xFFFF).bitwise_left_shift_(mantissa - 16)
-            v.add_(u)  # carries into the exponent with the probability that the mantissa gives
-            packer.buffer(len(part), count).copy_(v.bitwise_right_shift_(mantissa))
+            part = tile.part_of(x)
+            count = tile.stop - tile.start
+            float_bits, noise = buffers(*part.shape)
+            float_bits.view(dtype).copy_(part)
+            noise.copy_(bits(tile.rows, tile.start, count)).bitwise_and_(0xFFFF).bitwise_left_shift_(mantissa - 16)
+            float_bits.add_(noise)  # carries into the exponent with the probability that the mantissa gives
+            packer.buffer(len(part), count).copy_(float_bits.bitwise_right_shift_(mantissa))
             packer.pack(tile.rows_of(packed), tile.start, count, d)
         return Exponents(packed, d, x.dtype)
 
@@ -84,20 +88,20 @@ class Natural:
 
 
 def _refuse_large(x: Tensor) -> None:
-    """Refuse rows that are not finite, or would not be after rounding."""
+    """Raise an error if a row is not finite, or if rounding up to a power of two could make it infinite."""
     peak = norms(x, math.inf)[:, 0]
     limit = 2.0 ** (math.frexp(torch.finfo(x.dtype).max)[1] - 1)
     if not (peak <= limit).all():
         refuse_non_finite(peak.isfinite())
         raise ValueError(
-            f"A number of magnitude {float(peak.max()):.3g} is above {limit:.3g}. It would be rounded to infinity. Scale "
-            "the rows down."
+            f"Cannot compress a value of magnitude {float(peak.max()):.3g}: above {limit:.3g} it would be rounded to infinity. "
+            "Scale the input down."
         )
 
 
 @dataclass(frozen=True)
 class Exponents(Tiled, Payload):
-    """Sign and exponent of each coordinate: the highest 9 (12) bits of the number."""
+    """The payload of `Natural`: the sign and exponent of each coordinate, which are its highest 9 bits (12 in float64)."""
 
     packed: Tensor
     d: int
@@ -120,15 +124,16 @@ class Exponents(Tiled, Payload):
         return self.packed.device
 
     def reader(self, columns: int) -> Callable[[Tile], tuple[Tensor, float]]:
-        dtype, m = working_dtype(self.dtype), self.rows
+        dtype = working_dtype(self.dtype)
+        m = self.rows
         integer = torch.int32 if dtype == torch.float32 else torch.int64
         packer = cached(Packer, m, columns, 2 ** (8 * integer.itemsize - _MANTISSA[dtype]), self.device)
         buffers = cached(Buffers, m * columns, self.device, integer)
 
         def read(tile: Tile) -> tuple[Tensor, float]:
             count = tile.stop - tile.start
-            (v,) = buffers(m, count)
-            v.copy_(packer.read(self.packed, tile.start, count, self.d)).bitwise_left_shift_(_MANTISSA[dtype])
-            return v.view(dtype), 1.0
+            (float_bits,) = buffers(m, count)
+            float_bits.copy_(packer.read(self.packed, tile.start, count, self.d)).bitwise_left_shift_(_MANTISSA[dtype])
+            return float_bits.view(dtype), 1.0
 
         return read

@@ -9,7 +9,7 @@ from gossip.compress.coding.tiles import check_bucket
 from gossip.compress.compressor import checked_rows
 from graphs.numbers import WHOLE
 
-# the distance of levels with the least squared error on Gaussian numbers, in units of their ‖x‖₂² / ‖x‖₁ = σ √(π/2)
+# For each number of bits, the level spacing with the least squared error on Gaussian data, in units of ‖x‖₂² / ‖x‖₁ = σ √(π/2).
 _WIDTHS = {2: 0.7944, 3: 0.4676, 4: 0.2675}
 
 
@@ -40,7 +40,7 @@ class NearestRounding:
     def __post_init__(self) -> None:
         if not isinstance(self.bits, WHOLE) or self.bits not in _WIDTHS:
             raise ValueError(
-                f"bits={self.bits!r} is not 2, 3 or 4. For one bit use Sign(bucket=256), and for more than four LInf or "
+                f"bits must be 2, 3 or 4, got {self.bits!r}. For one bit, use Sign(bucket=256). For more than four, use LInf or "
                 "StochasticRounding."
             )
         check_bucket(self.bucket)

@@ -1,6 +1,7 @@
-"""Messages of variable length for rows on an accelerator, which are made and decoded in main memory.
+"""Encodes and decodes variable-length messages on the CPU, for rows that live on an accelerator.
 
-Their coders take each worker's layer on its own, and need its length. On the device, the host would wait for every one of them.
+The coders of such messages handle each layer of each worker separately, and need its length. On the device, each of these
+lengths would cost a host synchronization.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ from gossip.state import tree
 def compress_on_host(
     compress: Callable[[Tensor, Any, Any], Payload], x: Tensor, key: Tensor | None, memory: Any
 ) -> OnHost:
-    """`compress(x, key, memory)` with copies of the arguments in main memory. The host waits once."""
+    """Call `compress(x, key, memory)` on CPU copies of the arguments, and copy the memory back. The host synchronizes once."""
     leaves = tree.leaves(memory)
     rows, *copies = download_all([x, *leaves.values()])
     on_host = dict(zip(leaves, copies))
-    payload = compress(rows, None if key is None else key.cpu(), tree.map_nodes(lambda name, _: on_host[name], memory))
+    host_key = None if key is None else key.cpu()
+    host_memory = tree.map_nodes(lambda name, _: on_host[name], memory)
+    payload = compress(rows, host_key, host_memory)
     for leaf, copy in zip(leaves.values(), copies):
         leaf.copy_(upload(copy, leaf.device))
     return OnHost(payload, x.device)
@@ -33,7 +36,7 @@ def compress_on_host(
 
 @dataclass(frozen=True)
 class OnHost(Payload):
-    """A payload in main memory, whose parts and decompressed rows are copied to the device."""
+    """Wraps a payload that is in CPU memory, and returns its parts and its decompressed rows on the device."""
 
     inner: Payload
     device: torch.device

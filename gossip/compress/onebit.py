@@ -26,9 +26,9 @@ class OneBit:
 
     C(x)_c = μ₊ if x_c ≥ 0, else μ₋: the means of the coordinates ≥ 0 and of those < 0.
 
-    This is a projection onto vectors that are constant on both sets, so it is a contraction with ‖C(x) − x‖² = ‖x‖² − n₊ μ₊² − n₋
-    μ₋², and δ ≥ 1/d. It is never worse than `Sign`, and much better on vectors that are mostly of one sign. A message is ⌈d/8⌉
-    bytes of signs and two numbers. The paper appeared at Interspeech 2014.
+    This is a projection onto vectors that are constant on both sets, so it is a contraction with δ ≥ 1/d and
+    ‖C(x) − x‖² = ‖x‖² − n₊ μ₊² − n₋ μ₋². It is never worse than `Sign`, and much better on vectors that are mostly of one sign. A
+    message is ⌈d/8⌉ bytes of signs and two numbers. The paper appeared at Interspeech 2014.
 
     >>> OneBit()(torch.tensor([[-1.0, -3.0, 0.0, 5.0]])).dense()
     tensor([[-2.0000, -2.0000,  2.5000,  2.5000]])
@@ -38,14 +38,15 @@ class OneBit:
         """Compress each row of (m, d)."""
         x = checked_rows(x)
         d = x.shape[1]
-        x, size, exponent = in_range(x, _sums)
+        x, sums, exponent = in_range(x, _sums_by_sign)
         count = torch.zeros(len(x), dtype=torch.int64, device=x.device)
         packed = sign_bits(x, count)
-        positive_sum, negative_sum = size.unbind(1)
-        high, low = positive_sum / count.clamp(min=1), -negative_sum / (d - count).clamp(min=1)
+        positive_sum, negative_sum = sums.unbind(1)
+        high = positive_sum / count.clamp(min=1)
+        low = -negative_sum / (d - count).clamp(min=1)
         scales = scaled_back(torch.stack((high - low, low), 1).to(working_dtype(x.dtype)), exponent)
         payload = Codes(packed, scales[:, :1], scales[:, 1:], Form(d, 2, 0, dtype=x.dtype))
-        return refuse_overflow(payload, size, exponent)
+        return refuse_overflow(payload, sums, exponent)
 
     gamma = 0.7  # on Gaussian rows a ring of 25 is stable up to 1.3
 
@@ -54,11 +55,12 @@ class OneBit:
         return 1 / d
 
 
-def _sums(x: Tensor) -> Tensor:
-    """(m, 2): the sum of the numbers ≥ 0, and minus the sum of the others."""
+def _sums_by_sign(x: Tensor) -> Tensor:
+    """Return for each row the sum of its positive elements and the sum of the magnitudes of its negative ones, as (m, 2)."""
     m, d = x.shape
     sums = torch.zeros(m, 2, dtype=widest(x.device), device=x.device)
-    positive, negative = as_array(sums[:, :1]), as_array(sums[:, 1:])
+    positive = as_array(sums[:, :1])
+    negative = as_array(sums[:, 1:])
     buffers = cached(Buffers, math.prod(tile_shape(x)), x.device, working_dtype(x.dtype))
     for tile in tiles(m, d, device=x.device):
         part = tile.part_of(x)

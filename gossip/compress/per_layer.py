@@ -26,17 +26,21 @@ from gossip.state.layout import Layout
 
 
 class Layered(ABC):
-    """Compresses consecutive layers of a row separately. An accelerator takes equal layers together, with the same result."""
+    """Base class for compressors that treat each layer of a row separately.
+
+    On an accelerator, layers with the same size and compressor are batched, which gives the same result.
+    """
 
     @abstractmethod
     def layers(self, d: int) -> list[tuple[Any, int]]:
-        """The compressor and the size of each layer, in the order of the row."""
+        """Return the compressor and the size of each layer, in their order in a row of d elements."""
 
     def memory(self, x: Tensor) -> Any:
-        """The memory of each layer; None if no layer has any."""
+        """Return the initial memory of each layer's compressor, or None if none of them needs memory."""
         layers = self.layers(x.shape[1])
-        memories = tuple(memory_of(c, piece) for (c, _), piece in zip(layers, x.split([s for _, s in layers], 1)))
-        return None if all(kept is None for kept in memories) else memories
+        pieces = x.split([size for _, size in layers], 1)
+        memories = tuple(memory_of(compressor, piece) for (compressor, _), piece in zip(layers, pieces))
+        return None if all(memory is None for memory in memories) else memories
 
     def __call__(self, x: Tensor, key: Tensor | None = None, memory: Any = None) -> Layers:
         """Compress each row of (m, d); `key` (m,) is required if the compressor is random."""
@@ -47,7 +51,8 @@ class Layered(ABC):
         memories = memory or [None] * len(layers)
         if len(x) and not (x.is_cpu or x.is_meta):
             stacks = find_stacks(layers)
-            with suppress(NotFinite):  # it names a row of a stack, so the loop below finds the worker's
+            # This error would name a row of a stack. The unbatched code below raises it again with the worker's row.
+            with suppress(NotFinite):
                 return StackedLayers.of(stacks, compress_stacks(stacks, pieces, keys, memories), sizes)
         compressors = [compressor for compressor, _ in layers]
         return Layers(tuple(map(compress, compressors, pieces, keys, memories)), sizes)
@@ -59,14 +64,14 @@ class PerLayer(Layered):
 
     C(x) = (C(x₁), …, C(x_L)), x_l the parameters of layer l; small layers are compressed by `small`.
 
-    Applied to the whole model, top-k may send nothing of some layer. Applied per layer, it sends a share of each. δ is the
+    Applied to the whole model, top-k may send nothing of some layer. Applied per layer, it sends a part of each. δ is the
     smallest and ω the largest of all layers. A compressor with a method `shaped(a, b)`, such as `LowRank`, gets each parameter as
     a matrix (first axis × all others), and vectors then count as small.
 
     Args:
         compressor: the compressor for each layer.
-        small: the compressor for parameters of fewer than `below` numbers.
-        below: parameters with fewer numbers than this count as small.
+        small: the compressor for parameters with fewer than `below` elements.
+        below: parameters with fewer elements than this count as small.
         layout: a `gossip.Layout` or the parameters' shapes; if None, the trainer and `wrap` fill in the model's. Without
             a layout, the row is one layer.
 
@@ -82,7 +87,7 @@ class PerLayer(Layered):
     layout: Layout | Sequence[Sequence[int]] | None = None
 
     def bind(self, layout: Layout) -> PerLayer:
-        """The same compressor for the parameters of a model, unless it already has a layout."""
+        """Return a copy that uses the layout of a model. A compressor that already has a layout is returned unchanged."""
         return self if self.layout is not None else replace(self, layout=layout)
 
     @property
@@ -92,19 +97,20 @@ class PerLayer(Layered):
         return None if shapes is None else tuple(tuple(s) for s in shapes)
 
     def layers(self, d: int) -> list[tuple[Any, int]]:
-        """The compressor and the size of each parameter, in the order of the row."""
+        """Return the compressor and the size of each parameter, in their order in a row of d elements."""
         shapes = self.shapes or ((d,),)
-        if sum(map(math.prod, shapes)) != d:
+        total = sum(map(math.prod, shapes))
+        if total != d:
             raise ValueError(
-                f"A row of {d} numbers does not fit the layout of {sum(map(math.prod, shapes))} numbers in {len(shapes)} "
-                "parameters. PerLayer needs the layout of this model. Pass layout=gossip.Layout.of(model)."
+                f"The input vector has {d} elements, but the layout of PerLayer has {total} elements in {len(shapes)} "
+                "parameters. Pass layout=gossip.Layout.of(model) for this model."
             )
         needs_matrix = hasattr(self.compressor, "shaped")
         shaped = cache(lambda a, b: self.compressor.shaped(a, b))  # layers with the same compressor can be stacked
         result = []
         for shape in shapes:
             size = math.prod(shape)
-            if not size or size < self.below or needs_matrix and self.shapes and len(shape) < 2:
+            if not size or size < self.below or (needs_matrix and self.shapes and len(shape) < 2):
                 result.append((self.small, size))
             elif needs_matrix and len(shape) >= 2:
                 result.append((shaped(shape[0], size // shape[0]), size))
@@ -120,37 +126,44 @@ class PerLayer(Layered):
         return min(compressor.gamma for compressor, _ in self.layers(sum(map(math.prod, self.shapes))))
 
     def surrogate(self, d: int) -> Surrogate:
-        """The compressor that `gossip.probe` runs: that of the layer with the largest compression error."""
-        layers = [(c, size) for c, size in self.layers(d) if c != self.small] or [(self.small, d)]
-        return surrogate_of(*min(layers, key=lambda layer: layer[0].delta(layer[1])))
+        """Return the stand-in that `gossip.probe` runs, which is that of the layer with the largest compression error."""
+        layers = [(compressor, size) for compressor, size in self.layers(d) if compressor != self.small]
+        if not layers:
+            layers = [(self.small, d)]
+        compressor, size = min(layers, key=lambda layer: layer[0].delta(layer[1]))
+        return surrogate_of(compressor, size)
 
     def omega(self, d: int) -> float:
-        """The largest ω, if all are unbiased."""
-        return max(c.omega(size) for c, size in self.layers(d))
+        """Return the largest ω of all layers. Their compressors must be unbiased."""
+        return max(compressor.omega(size) for compressor, size in self.layers(d))
 
     def delta(self, d: int) -> float:
-        """The smallest δ."""
-        return min(c.delta(size) for c, size in self.layers(d))
+        """Return the smallest δ of all layers."""
+        return min(compressor.delta(size) for compressor, size in self.layers(d))
 
 
 @dataclass(frozen=True)
 class Layers(Payload):
-    """One payload per layer, in order. The last part holds the bytes of all layers with a variable length, without gaps."""
+    """A payload that consists of one payload per layer. Its last part concatenates the bytes of all variable-length layers."""
 
     layers: tuple[Payload, ...]
     sizes: tuple[int, ...]
 
     @cached_property
     def varied(self) -> tuple[Tensor | None, ...]:
-        """The number of bytes in use of each layer's last part; None if all are."""
+        """For each layer, how many bytes of its last part are used in each row, or None if the layer has a fixed length."""
         return tuple(layer.used for layer in self.layers)
 
     def parts(self) -> tuple[Tensor, ...]:
-        fixed, tails = [], []
+        fixed = []
+        tails = []
         for layer, used in zip(self.layers, self.varied):
             *others, last = layer.parts()
-            fixed += others if used is not None else [*others, last]
-            tails += [(last, used.tolist())] if used is not None else []
+            fixed += others
+            if used is None:
+                fixed.append(last)
+            else:
+                tails.append((last, used.tolist()))
         if not tails:
             return tuple(fixed)
         data = torch.cat([last for last, _ in tails], 1).zero_()
@@ -165,10 +178,14 @@ class Layers(Payload):
         return torch.stack(varied).sum(0) if varied else None
 
     def like(self, parts: tuple[Tensor, ...]) -> Layers:
-        layers, start, offsets = [], 0, [0] * len(parts[-1])
+        layers = []
+        start = 0
+        offsets = [0] * len(parts[-1])
         for layer, used in zip(self.layers, self.varied):
             pattern = layer.parts()
-            layer_parts = parts[start : (start := start + len(pattern) - (used is not None))]
+            fixed_count = len(pattern) if used is None else len(pattern) - 1
+            layer_parts = parts[start : start + fixed_count]
+            start += fixed_count
             if used is not None:
                 layer_parts = *layer_parts, parts[-1].new_zeros(len(offsets), pattern[-1].shape[1])
                 for i, size in enumerate(cast("Tensor", layer.like(layer_parts).used).tolist()):
@@ -195,14 +212,14 @@ class Layers(Payload):
 
 @dataclass(frozen=True)
 class StackedLayers(Layers):
-    """The same message on an accelerator, which decodes each stack at once. The sender knows the payloads of the stacks."""
+    """`Layers` for an accelerator, which decodes each stack of equal layers at once. Only the sender has `known_stacks`."""
 
     stacks: Sequence[Stack]
     known_stacks: tuple[Payload, ...] | None = None
 
     @classmethod
     def of(cls, stacks: Sequence[Stack], payloads: tuple[Payload, ...], sizes: tuple[int, ...]) -> StackedLayers:
-        """The message with these payloads of its stacks."""
+        """Build the message from the payload of each stack."""
         layers: dict[int, Payload] = {}
         for stack, payload in zip(stacks, payloads):
             layers.update(zip(stack.numbers, split_payload(payload, len(stack.numbers))))
@@ -213,13 +230,14 @@ class StackedLayers(Layers):
 
     @cached_property
     def _runs(self) -> list[tuple[slice, Payload]]:
-        """Consecutive columns and their payload: that of a large layer, or the decompressed rows of all small ones in between."""
+        """Column ranges with their payloads. A large layer keeps its payload, and adjacent small layers share a dense one."""
         payloads = self.known_stacks or [join_payloads([self.layers[n] for n in s.numbers]) for s in self.stacks]
         decoded: dict[int, Tensor] = {}
         for stack, payload in zip(self.stacks, payloads):
             if stack.size <= SMALL_LAYER:
                 decoded.update(zip(stack.numbers, payload.dense().chunk(len(stack.numbers))))
-        runs, stop = [], 0
+        runs = []
+        stop = 0
         for is_small, run in groupby(range(len(self.sizes)), decoded.__contains__):
             if is_small:
                 rows = torch.cat([decoded[number] for number in run], 1)

@@ -24,22 +24,25 @@ def quantised(
     shrink: float = 1.0,
     minus: Tensor | None = None,
 ) -> Codes:
-    """‖x‖_p / s · sign(x) ⌊s |x| / ‖x‖_p + u⌋ as signed codes −s … s, divided by `shrink`.
+    """Round x, or x − minus, at random to signed codes −s … s that stand for ‖x‖_p / s · sign(x) ⌊s |x| / ‖x‖_p + u⌋ / shrink.
 
     For a signed y, ⌊y + u⌋ has the same distribution as sign(y) ⌊|y| + u⌋, so no separate sign is sent.
     """
-    d, levels = x.shape[1], int(levels)  # a NumPy number would change the dtype of the codes
-    bucket = None if bucket is None or bucket >= d else bucket
-    # for s = 1, five codes fit in a byte, but buckets start at whole bytes
-    form = Form(d, 2 * levels + 1 if levels > 1 or bucket is None else 4, levels, bucket=bucket, dtype=x.dtype)
+    d = x.shape[1]
+    levels = int(levels)  # a NumPy integer would change the dtype of the codes
+    if bucket is not None and bucket >= d:
+        bucket = None
+    # For s = 1, five codes fit in a byte. Buckets must start at whole bytes, so with buckets a code takes two bits.
+    base = 2 * levels + 1 if levels > 1 or bucket is None else 4
+    form = Form(d, base, levels, bucket=bucket, dtype=x.dtype)
     dtype = working_dtype(x.dtype)
-    share = (1 + 4 * torch.finfo(dtype).eps) / levels  # rounding gives no |x| / unit above s
+    spacing = (1 + 4 * torch.finfo(dtype).eps) / levels  # the margin keeps |x| / unit at most s despite rounding
     if p != 2 or not is_long(bucket or d):  # `norms` sums the squares of a long bucket more exactly
         rule = quantize.Rule.TWO_NORM if p == 2 else quantize.Rule.MAX_NORM
-        if parts := quantize.encode(x, minus, form, rule, share, key):
+        if parts := quantize.encode(x, minus, form, rule, spacing, key):
             return Codes(parts[0], parts[1].div_(shrink), None, form)
     x, norm, exponent = in_range(x if minus is None else x - minus, partial(norms, p=p, bucket=bucket))
-    unit = (norm * share).to(dtype)
+    unit = (norm * spacing).to(dtype)
     packed = random_codes(x, key, form, unit)
     return refuse_overflow(Codes(packed, scaled_back(unit.div_(shrink), exponent), None, form), norm, exponent)
 
@@ -51,9 +54,9 @@ class QSGD:
     C(x) = (‖x‖ / s) · sign(x) · ξ(x), ξ = ⌊s |x| / ‖x‖ + u⌋, u uniform in (0, 1).
 
     QSGD is unbiased, with E‖C(x) − x‖² ≤ ω ‖x‖². For the 2-norm, ω = √d / s − 1 if √d ≥ 2 s, and otherwise d / (4 s²). Vectors of
-    equal magnitudes attain the first value. (The paper's bound, min(d/s², √d/s), is up to 4 times as large.) For the ∞-norm, ω =
-    (√(1 + (d − 1)/s²) − 1) / 2, attained by one large and d − 1 equal coordinates. `rescaled` sends C(x) / (1 + ω), a contraction
-    with δ = 1/(1 + ω). With buckets, d is the size of a bucket.
+    equal magnitudes attain the first value. (The paper's bound, min(d/s², √d/s), is up to 4 times as large.) For the ∞-norm,
+    ω = (√(1 + (d − 1)/s²) − 1) / 2, attained by one large and d − 1 equal coordinates. `rescaled` sends C(x) / (1 + ω), a
+    contraction with δ = 1/(1 + ω). With buckets, d is the size of a bucket.
 
     A message is ⌈log₂(2s + 1)⌉ bits per coordinate (1.6 for s = 1 without buckets) and one norm per bucket. s = 2^(b−1) − 1
     makes full use of b bits. u has 2^15 values, so the mean of a code is off by at most 2^−16 of a level, and E C(x) by
@@ -79,20 +82,20 @@ class QSGD:
     def __post_init__(self) -> None:
         if self.levels not in range(1, 128):
             raise ValueError(
-                f"levels={self.levels!r} is not a whole number from 1 to 127. It is s, the levels on either side of zero. "
-                "Use 7 for 4 bits a coordinate, or 127 for 8."
+                f"levels must be an integer from 1 to 127, got {self.levels!r}. It counts the levels on either side of zero: "
+                "7 takes 4 bits per coordinate, and 127 takes 8."
             )
         if self.norm not in ("l2", "linf"):
-            raise ValueError(
-                f"norm={self.norm!r} is neither 'l2' nor 'linf'. It says of which norm the levels are shares."
-            )
+            raise ValueError(f"norm must be 'l2' or 'linf', got {self.norm!r}")
         check_bucket(self.bucket)
 
     def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
         """Compress each row of x (m, d), or of x − minus; `key` (m,) is required."""
         x = checked_rows(x)
-        key, shrink = checked_key(key, x, "QSGD"), 1 + self.omega(x.shape[1]) if self.rescaled else 1.0
-        return quantised(x, key, self.levels, 2 if self.norm == "l2" else math.inf, self.bucket, shrink, minus)
+        key = checked_key(key, x, "QSGD")
+        shrink = 1 + self.omega(x.shape[1]) if self.rescaled else 1.0
+        p = 2 if self.norm == "l2" else math.inf
+        return quantised(x, key, self.levels, p, self.bucket, shrink, minus)
 
     @property
     def gamma(self) -> float:
@@ -104,31 +107,35 @@ class QSGD:
         vectors is stable at γ = 1.
         """
         if not self.rescaled:
-            raise AttributeError("Without rescaled=True QSGD is in general no contraction")
+            raise AttributeError("Without rescaled=True, QSGD is not a contraction in general")
         if self.norm == "linf":
             return 0.7
         if self.bucket is None:
-            raise AttributeError("Without a bucket the stable γ depends on d, so take a bucket, such as 512")
+            raise AttributeError(
+                "Without a bucket the stable γ depends on the model size, so set one, such as bucket=512"
+            )
         return min(0.7, self.delta(self.bucket))
 
     @property
     def unbiased(self) -> bool:
-        """Whether E C(x) = x, which the rescaled form does not have."""
+        """Whether E C(x) = x, which holds unless `rescaled` is set."""
         return not self.rescaled
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers."""
+        """Return a quantiser whose relative error on Gaussian vectors of length `size` equals this one's at length d."""
         d = min(d, self.bucket or d)
         make = Shortened.of_l2 if self.norm == "l2" else Shortened.of_linf
         return make(self.levels, d, size, 1 + self.omega(d) if self.rescaled else 1.0)
 
     def surrogate(self, d: int) -> Surrogate:
-        """The quantiser that `gossip.probe` runs. With the 2-norm, its vectors are long enough to have non-zero codes."""
-        return of_quantiser(self, d, min(800, int(2 + 2 * self.omega(d))) if self.norm == "l2" else 0)
+        """Return the stand-in that `gossip.probe` runs. With the 2-norm, its vectors are long enough to have non-zero codes."""
+        min_size = min(800, int(2 + 2 * self.omega(d))) if self.norm == "l2" else 0
+        return of_quantiser(self, d, min_size)
 
     def omega(self, d: int) -> float:
-        """ω of the unbiased form."""
-        d, s = min(d, self.bucket or d), self.levels
+        """Return the variance bound ω of the unbiased form, for rows of d elements."""
+        d = min(d, self.bucket or d)
+        s = self.levels
         if self.norm == "linf":
             return (math.sqrt(1 + (d - 1) / s**2) - 1) / 2
         return math.sqrt(d) / s - 1 if math.sqrt(d) >= 2 * s else d / (4 * s**2)

@@ -29,7 +29,7 @@ class RandK:
         unbiased: multiply by d/k. This is a contraction only if k > d/2, so do not use it in CHOCO-SGD.
 
     Raises:
-        ValueError: no key; or a kept value is NaN or an infinity, and the message names the row.
+        ValueError: the key is missing, or a kept value is NaN or an infinity. The message then names the row.
 
     >>> import torch
     >>> q = RandK(0.5)(torch.ones(1, 4), rng.key(0, "doc", torch.arange(1)))
@@ -61,11 +61,11 @@ class RandK:
     def gamma(self) -> float:
         """The default consensus step size γ = k/d; `unbiased` has none. A ring of 25 is stable up to about 1.5 k/d (Gaussian)."""
         if self.unbiased:
-            raise AttributeError("With unbiased=True RandK is in general no contraction")
+            raise AttributeError("With unbiased=True, RandK is not a contraction in general")
         return self.ratio
 
     def kept(self, d: int) -> int:
-        """The number of values that are sent of a row of d numbers."""
+        """Return how many values are sent for a row of d elements."""
         return kept(self.ratio, d)
 
     def omega(self, d: int) -> float:
@@ -79,12 +79,12 @@ class RandK:
 
 @dataclass(frozen=True)
 class Keyed(Indexed, Payload):
-    """Values (m, k) and the keys (m, 1) from which their indices are drawn."""
+    """The payload of `RandK`: the values (m, k), and the keys (m, 1) from which the receiver draws their indices."""
 
     values: Tensor
     key: Tensor
     d: int
-    known: Tensor | None = None  # the index, at the sender
+    known: Tensor | None = None  # the indices, which only the sender has without drawing them again
 
     def parts(self) -> tuple[Tensor, ...]:
         return self.values, self.key
@@ -93,6 +93,6 @@ class Keyed(Indexed, Payload):
         return Keyed(*parts, d=self.d)
 
     def indexed(self) -> Sparse:
-        """The same payload with its indices."""
+        """Return the values with their indices, which are drawn from the keys unless they are known."""
         index = rng.sample(self.key[:, 0], self.d, self.values.shape[1]) if self.known is None else self.known
         return Sparse(self.values, index, self.d)

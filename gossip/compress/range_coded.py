@@ -39,7 +39,7 @@ class RangeCoded:
     (Rissanen 1984). The coder comes from the library constriction (arXiv 2201.01741).
 
     Args:
-        compressor: one whose payload has indices or codes: TopK, BlockTopK, QSGD, Compose of them, ….
+        compressor: a compressor whose payload has indices or codes, such as TopK, BlockTopK, QSGD, or a Compose of them.
 
     >>> x = torch.randn(1, 100_000, generator=torch.Generator().manual_seed(0))
     >>> fixed, coded = TopK(0.05)(x), RangeCoded(TopK(0.05))(x)
@@ -51,58 +51,62 @@ class RangeCoded:
     _codes_on_host = True
 
     def memory(self, x: Tensor) -> Any:
-        """The memory of the compressor."""
+        """Return the initial memory of the inner compressor."""
         return memory_of(self.compressor, x)
 
     def __call__(self, x: Tensor, key: Tensor | None = None, memory: Any = None) -> Coded:
         """Compress each row of (m, d)."""
         inner = compress(self.compressor, x, key, memory)
-        codecs, parts = codecs_of(inner), inner.parts()
+        codecs = codecs_of(inner)
+        parts = inner.parts()
         if not codecs or inner.used is not None:
             raise ValueError(
-                f"The message of {type(self.compressor).__name__} has no indices or codes of a fixed number. Nothing else is "
-                "entropy-coded. Use TopK, BlockTopK, a quantiser with levels, or Compose of them; for single layers "
-                "PerLayer(RangeCoded(…))."
+                f"RangeCoded cannot code the messages of {type(self.compressor).__name__}, which have no fixed number of indices "
+                "or codes. Use TopK, BlockTopK, a quantiser with levels, or a Compose of them. To code each layer separately, "
+                "use PerLayer(RangeCoded(…))."
             )
-        rest = tuple(part for place, part in enumerate(parts) if place not in codecs)
-        fixed = torch.cat([parts[place].contiguous().view(torch.uint8).flatten(1) for place in codecs], 1).cpu().numpy()
+        rest = tuple(part for position, part in enumerate(parts) if position not in codecs)
+        fixed = (
+            torch.cat([parts[position].contiguous().view(torch.uint8).flatten(1) for position in codecs], 1)
+            .cpu()
+            .numpy()
+        )
         data = np.zeros_like(fixed)
         length = np.empty((len(x), 1), np.int16 if fixed.shape[1] < 1 << 15 else np.int32)
-        numbers = [codec.numbers(parts[place]).cpu().numpy() for place, codec in codecs.items()]
+        numbers = [codec.numbers(parts[position]).cpu().numpy() for position, codec in codecs.items()]
         for i, row in enumerate(data):
             coded = encode([(n[i], codec.direct) for n, codec in zip(numbers, codecs.values())])
-            if len(coded) >= len(row):  # send the fixed form, which the receiver recognises by its length
+            if len(coded) >= len(row):  # send the uncoded bytes, which the receiver recognises by their length
                 coded = fixed[i].tobytes()
             length[i] = len(coded)
             row[: len(coded)] = np.frombuffer(coded, np.uint8)
         device = parts[0].device
-        return Coded(
-            inner, (*rest, torch.from_numpy(length).to(device), torch.from_numpy(data).to(device)), arrived=False
-        )
+        sent = (*rest, torch.from_numpy(length).to(device), torch.from_numpy(data).to(device))
+        return Coded(inner, sent, arrived=False)
 
     @property
     def gamma(self) -> float:
-        """The γ of the compressor, because coding loses nothing."""
+        """The default consensus step size γ of the inner compressor, because coding is lossless."""
         return self.compressor.gamma
 
     def surrogate(self, d: int) -> Surrogate:
-        """The surrogate of the compressor."""
+        """Return the inner compressor's stand-in for `gossip.probe`."""
         return surrogate_of(self.compressor, d)
 
     def omega(self, d: int) -> float:
-        """The ω of the compressor."""
+        """Return the variance bound ω of the inner compressor."""
         return self.compressor.omega(d)
 
     def delta(self, d: int) -> float:
-        """The δ of the compressor."""
+        """Return the contraction constant δ of the inner compressor."""
         return self.compressor.delta(d)
 
 
 @dataclass(frozen=True)
 class Coded(Payload):
-    """The parts of the inner payload without its indices and codes, then lengths (m, 1) and coded bytes (m, capacity)."""
+    """The payload of `RangeCoded`: the inner payload's uncoded parts, then lengths (m, 1) and coded bytes (m, capacity)."""
 
-    inner: Payload  # at the receiver only a pattern, whose values are not used
+    inner: Payload  # at the receiver this is only a template, whose values are not used
     sent: tuple[Tensor, ...]
     arrived: bool
 
@@ -121,24 +125,30 @@ class Coded(Payload):
         """The inner payload. A receiver decodes it from the bytes."""
         if not self.arrived:
             return self.inner
-        codecs, pattern = codecs_of(self.inner), self.inner.parts()
-        length, data = self.sent[-2][:, 0].tolist(), self.sent[-1].cpu().numpy()
-        shapes = {place: (pattern[place].dtype, tuple(pattern[place].shape[1:])) for place in codecs}
-        rows: dict[int, list[Tensor]] = {place: [] for place in codecs}
+        codecs = codecs_of(self.inner)
+        pattern = self.inner.parts()
+        length = self.sent[-2][:, 0].tolist()
+        data = self.sent[-1].cpu().numpy()
+        shapes = {position: (pattern[position].dtype, tuple(pattern[position].shape[1:])) for position in codecs}
+        rows: dict[int, list[Tensor]] = {position: [] for position in codecs}
         for size, row in zip(length, data):
             if size < len(row) or not size:
                 counts = [(codec.count, codec.direct) for codec in codecs.values()]
-                for (place, codec), numbers in zip(codecs.items(), decode(row[:size].tobytes(), counts)):
-                    rows[place].append(codec.part(torch.from_numpy(numbers)[None]))
+                for (position, codec), numbers in zip(codecs.items(), decode(row[:size].tobytes(), counts)):
+                    rows[position].append(codec.part(torch.from_numpy(numbers)[None]))
             else:
                 start = 0
-                for place, (dtype, shape) in shapes.items():
+                for position, (dtype, shape) in shapes.items():
                     stop = start + dtype.itemsize * int(np.prod(shape))
-                    rows[place].append(torch.from_numpy(row[start:stop].copy()).view(dtype).view(1, *shape))
+                    rows[position].append(torch.from_numpy(row[start:stop].copy()).view(dtype).view(1, *shape))
                     start = stop
-        rest, device = iter(self.sent), self.sent[-1].device
+        rest = iter(self.sent)
+        device = self.sent[-1].device
         return self.inner.like(
-            tuple(torch.cat(rows[place]).to(device) if place in codecs else next(rest) for place in range(len(pattern)))
+            tuple(
+                torch.cat(rows[position]).to(device) if position in codecs else next(rest)
+                for position in range(len(pattern))
+            )
         )
 
     def dense(self) -> Tensor:
@@ -152,19 +162,20 @@ class Coded(Payload):
 
 
 def entropy(payload: Payload) -> float:
-    """Bits per message for an ideal coder that knows the frequencies: a lower bound for `RangeCoded`.
+    """Return the bits per message of an ideal coder that knows the symbol frequencies, a lower bound for `RangeCoded`.
 
-    Σ −log₂(frequency in the row) over gaps and codes, plus the bits of all other parts; the mean over rows.
+    This is Σ −log₂(frequency in the row) over gaps and codes, plus the bits of all other parts, averaged over the rows.
 
     >>> entropy(TopK(0.5)(torch.tensor([[4.0, 0.0, 4.0, 0.0, 4.0, 4.0, 0.0, 0.0]])))    # gaps 0, 1, 1, 0 and 4 values
     132.0
     """
-    codecs, total = codecs_of(payload), 0.0
-    for place, part in enumerate(payload.parts()):
-        if place in codecs:
-            for row in codecs[place].numbers(part).cpu().numpy():
-                share = np.unique(row, return_counts=True)[1] / len(row)
-                total -= len(row) * float((share * np.log2(share)).sum())
+    codecs = codecs_of(payload)
+    total = 0.0
+    for position, part in enumerate(payload.parts()):
+        if position in codecs:
+            for row in codecs[position].numbers(part).cpu().numpy():
+                frequencies = np.unique(row, return_counts=True)[1] / len(row)
+                total -= len(row) * float((frequencies * np.log2(frequencies)).sum())
         else:
             total += 8 * part.numel() * part.element_size()
     return total / len(payload.parts()[0])
@@ -174,7 +185,7 @@ def entropy(payload: Payload) -> float:
 
 
 class Codec(NamedTuple):
-    """Converts a part to whole numbers ≥ 0, (m, count), and back. Each number below `direct` has its own symbol."""
+    """Converts a part of a payload to integers ≥ 0, (m, count), and back. Each integer below `direct` has its own symbol."""
 
     numbers: Callable[[Tensor], Tensor]
     part: Callable[[Tensor], Tensor]
@@ -183,22 +194,32 @@ class Codec(NamedTuple):
 
 
 def codecs_of(payload: Any) -> dict[int, Codec]:
-    """The codec of each part that entropy coding makes smaller, by the place of the part."""
+    """Return a codec for each part of the payload that entropy coding can shrink, keyed by the position of the part."""
     if isinstance(payload, Sparse | Packed):
-        d, k, dtype = payload.d, payload.values.shape[1], payload.parts()[1].dtype
-        if isinstance(payload, Packed):
-            numbers, part = lambda p: _gaps(payload.like((payload.values, p)).index), lambda n: pack(_sums(n), d)
-        else:
-            numbers, part = lambda p: _gaps(p.long()), lambda n: _sums(n).to(dtype)
-        return {1: Codec(numbers, part, k, 16)}
+        d = payload.d
+        k = payload.values.shape[1]
+        dtype = payload.parts()[1].dtype
+
+        def to_gaps(part: Tensor) -> Tensor:
+            if isinstance(payload, Packed):
+                return _gaps(payload.like((payload.values, part)).index)
+            return _gaps(part.long())
+
+        def from_gaps(gaps: Tensor) -> Tensor:
+            if isinstance(payload, Packed):
+                return pack(_indices_from_gaps(gaps), d)
+            return _indices_from_gaps(gaps).to(dtype)
+
+        return {1: Codec(to_gaps, from_gaps, k, 16)}
     if isinstance(payload, Blocks):
         return codecs_of(payload.inner)
     if isinstance(payload, Composed):
         offset = len(payload.kept.parts()) - 1
-        codecs = {place - 1: codec for place, codec in codecs_of(payload.kept).items()}
-        return codecs | {place + offset: codec for place, codec in codecs_of(payload.values).items()}
+        codecs = {position - 1: codec for position, codec in codecs_of(payload.kept).items()}
+        return codecs | {position + offset: codec for position, codec in codecs_of(payload.values).items()}
     if hasattr(payload, "codes"):  # a quantiser's levels
-        d, base = payload.form.d, payload.form.base
+        d = payload.form.d
+        base = payload.form.base
 
         def packed(numbers: Tensor) -> Tensor:
             packer = Packer(len(numbers), d, base)
@@ -207,14 +228,17 @@ def codecs_of(payload: Any) -> dict[int, Codec]:
             packer.pack(out, 0, d, d)
             return out
 
-        return {0: Codec(lambda p: payload.like((p, *payload.parts()[1:])).codes().long(), packed, d, 512)}
+        def unpacked(part: Tensor) -> Tensor:
+            return payload.like((part, *payload.parts()[1:])).codes().long()
+
+        return {0: Codec(unpacked, packed, d, 512)}
     return {}
 
 
 def _gaps(index: Tensor) -> Tensor:
-    """Ascending indices (m, k) to (m, k): how many indices are left out before each."""
+    """Convert ascending indices (m, k) to gaps (m, k): how many indices are skipped before each one."""
     return torch.diff(index, dim=1, prepend=index.new_full((len(index), 1), -1)) - 1
 
 
-def _sums(gaps: Tensor) -> Tensor:
+def _indices_from_gaps(gaps: Tensor) -> Tensor:
     return (gaps + 1).cumsum(1) - 1

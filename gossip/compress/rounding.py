@@ -1,4 +1,4 @@
-"""Messages of 16 or 8 bits a number, for algorithms with the option `message_dtype`. What is rounded off stays at the sender."""
+"""All-reduce with 16-bit or 8-bit messages, for the option `message_dtype`. The sender keeps the rounding error."""
 
 import functools
 from dataclasses import dataclass
@@ -21,8 +21,13 @@ MessageDtype = torch.dtype | str | None
 
 
 class Means(NamedTuple):
-    """The result of the all-gather. own: the rounded mean of each hosted worker's segment; others: those that they received;
-    shares: of each worker in its own rounded mean, which is n times that mean less what the others sent."""
+    """The result of the all-gather.
+
+    Attributes:
+        own: the rounded mean of each local worker's segment.
+        others: the rounded means that the local workers received.
+        shares: each worker's contribution to the rounded mean of its segment: n times that mean, minus what the others sent.
+    """
 
     own: Message
     others: Message
@@ -31,7 +36,7 @@ class Means(NamedTuple):
 
 @dataclass(frozen=True)
 class _RoundedRows(Payload):
-    """Whole rows, as `_encode` makes them of blocks (m, blocks, numbers of a block) of this dtype."""
+    """A payload of whole rows, rounded by `_encode` in blocks (m, blocks, block size). They are decoded to `dtype`."""
 
     message: Message
     dtype: torch.dtype
@@ -47,13 +52,16 @@ class _RoundedRows(Payload):
 
 
 def mean_of_all(net: Network) -> Tensor:
-    """(1, d): the mean of what all workers have sent to all, added in their order, so that every placement rounds alike."""
+    """Return the mean (1, d) of the rows that all workers sent with `send_to_all`.
+
+    The rows are added in the order of the workers, so that the rounding does not depend on their placement.
+    """
     rows = net.receive_from_all()
     return functools.reduce(Tensor.add_, rows, next(rows).clone()).div_(net.n)
 
 
 def dtype_of(message_dtype: MessageDtype, allowed: tuple[str, ...] = HALVES) -> torch.dtype | None:
-    """The dtype of this option, which may be a name.
+    """Convert the option `message_dtype`, a dtype or its name, to a dtype. Raise `ValueError` unless it is `allowed` or None.
 
     >>> dtype_of("bfloat16"), dtype_of(torch.float16), dtype_of(None)
     (torch.bfloat16, torch.float16, None)
@@ -63,26 +71,27 @@ def dtype_of(message_dtype: MessageDtype, allowed: tuple[str, ...] = HALVES) -> 
     name = str(message_dtype).removeprefix("torch.")
     if name not in allowed:
         raise ValueError(
-            f"message_dtype={message_dtype!r} is not supported by this algorithm. Give {' or '.join(allowed)}, or None for the "
+            f"message_dtype={message_dtype!r} is not supported by this algorithm. Use {' or '.join(allowed)}, or None for the "
             "dtype of the model. For fewer bits, use Choco, DiLoCo or NoLoCo with a compressor."
         )
     return getattr(torch, name)
 
 
 def rounded(x: Tensor, message_dtype: MessageDtype) -> Tensor:
-    """Rows as they are sent."""
+    """Return x cast to `message_dtype`, or x itself if that is None."""
     return x.to(dtype_of(message_dtype) or x.dtype)
 
 
 def start_average(x: Tensor, net: Network, dtype: torch.dtype, *, by: str = "ring") -> None:
     """Begin an all-reduce of rows (m, d) in a narrow dtype: each worker sends the j-th of n segments to worker j.
 
-    Sums are taken in the dtype of x, so a number is rounded twice, whatever n is. The rows become what was sent of them.
-    By "graph", short rows are sent whole to all, and their mean is not rounded again.
+    Sums are taken in the dtype of x, so a value is rounded twice, whatever n is. x is overwritten with the values that were sent.
+    With `by="graph"`, short rows are sent whole to all workers, and their mean is not rounded again.
     """
     net.follow_all(by)
     blocks, size = segment_shape(x.shape[1], net.n)
-    if net.gathers_whole(net.n * blocks * (size * dtype.itemsize + (0 if dtype.is_floating_point else 4))):
+    scale_bytes = 0 if dtype.is_floating_point else 4
+    if net.gathers_whole(net.n * blocks * (size * dtype.itemsize + scale_bytes)):
         segments = _segments(x, net.n)
         message = _encode(segments, dtype)
         whole = tuple(part.reshape(len(x), -1, part.shape[-1]).clone() for part in message)
@@ -91,11 +100,13 @@ def start_average(x: Tensor, net: Network, dtype: torch.dtype, *, by: str = "rin
         net.send_to_all(_RoundedRows(whole, x.dtype), by=by, overlap=not net.at_once)
         _merge(_decode(message, segments), x)
         return
-    if compiled := _compiled(x, net, dtype):
+    if compiled := _int8_kernel_for(x, net, dtype):
         net.send_each(*compiled.round())
         return
-    segments, (others, own) = _segments(x, net.n), segment_rows(net)
-    message, unsent = _encode(segments, dtype), take(segments, own)
+    segments = _segments(x, net.n)
+    others, own = segment_rows(net)
+    message = _encode(segments, dtype)
+    unsent = take(segments, own)
     net.send_each(*(take(part, others).unflatten(0, (len(x), -1)) for part in message))
     _decode(message, segments)
     _put(segments, own, unsent)
@@ -103,14 +114,14 @@ def start_average(x: Tensor, net: Network, dtype: torch.dtype, *, by: str = "rin
 
 
 def start_relay(x: Tensor, net: Network, dtype: torch.dtype) -> None:
-    """After `start_average`, let the all-gather follow in the background; otherwise it begins when the average is finished."""
+    """Run the all-gather in the background, after `start_average`. Without this call, it runs when the average is finished."""
     net.start_relay(functools.partial(_exchange_means, x, net, dtype))
 
 
 def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
-    """The rounded mean (m, d), equal at all workers.
+    """Finish the all-reduce, and return the rounded mean (m, d), which is equal at all workers.
 
-    The rows of `start_average` become each worker's share in it: their exact mean is the rounded mean.
+    x, the tensor given to `start_average`, becomes each worker's contribution: the exact mean of its rows is the rounded mean.
 
     >>> import gossip, graphs
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(3))), torch.rand(3, 10, dtype=torch.float64)
@@ -125,7 +136,9 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
         net.follow_schedule()
         return mean[:, : x.shape[1]].expand_as(x)
     means = net.finish_relay(functools.partial(_exchange_means, x, net, dtype))
-    m, segments, (others, own) = len(x), _segments(x, net.n), segment_rows(net)
+    m = len(x)
+    segments = _segments(x, net.n)
+    others, own = segment_rows(net)
     message = tuple(part.new_empty(m * net.n, *part.shape[2:]) for part in means.own)
     for whole, mine, theirs in zip(message, means.own, means.others):
         _put(whole, own, mine.flatten(0, 1))
@@ -138,8 +151,8 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
 
 
 def finish_change(x: Tensor, unsent: Tensor | None, net: Network, dtype: torch.dtype) -> None:
-    """`finish_average`; then subtract the shares x from `unsent`, and overwrite them with minus the mean."""
-    if not net.gathers and (compiled := _compiled(x, net, dtype)):
+    """Finish the all-reduce, subtract each worker's contribution from `unsent`, and overwrite x with the negated mean."""
+    if not net.gathers and (compiled := _int8_kernel_for(x, net, dtype)):
         compiled.join(*net.finish_relay(functools.partial(_exchange_means, x, net, dtype)), unsent)
         net.follow_schedule()
         return
@@ -150,17 +163,17 @@ def finish_change(x: Tensor, unsent: Tensor | None, net: Network, dtype: torch.d
 
 
 def _exchange_means(x: Tensor, net: Network, dtype: torch.dtype) -> Means:
-    """Average the own segment, and exchange the rounded means. As a relay, it leaves the rows unchanged."""
-    if compiled := _compiled(x, net, dtype):
+    """Average each worker's segment, and exchange the rounded means. x stays unchanged, so this may run in the background."""
+    if compiled := _int8_kernel_for(x, net, dtype):
         message, shares = compiled.average(net.receive_each())
     else:
-        mine = _own_segments(x, net)
-        decoded = _decode(net.receive_each(), mine.new_empty(len(x), net.n - 1, *mine.shape[1:]))
+        own_segments = _own_segments(x, net)
+        decoded = _decode(net.receive_each(), own_segments.new_empty(len(x), net.n - 1, *own_segments.shape[1:]))
         received = functools.reduce(Tensor.add_, decoded.unbind(1))  # in the order of the workers
-        mean = _encode(mine.add_(received).div_(net.n), dtype)
-        shares = _decode(mean, torch.empty_like(mine)).mul_(net.n).sub_(received)
+        mean = _encode(own_segments.add_(received).div_(net.n), dtype)
+        shares = _decode(mean, torch.empty_like(own_segments)).mul_(net.n).sub_(received)
         message = tuple(part[:, None] for part in mean)
-    if net.forwards:  # so that it crosses no edge twice
+    if net.forwards:  # a single message for all workers crosses no edge twice
         net.send(*(part[:, 0] for part in message))
     else:
         net.send_each(*(part.expand(-1, net.n - 1, -1, -1) for part in message))
@@ -168,7 +181,7 @@ def _exchange_means(x: Tensor, net: Network, dtype: torch.dtype) -> Means:
 
 
 def _own_segments(x: Tensor, net: Network) -> Tensor:
-    """A copy (m, blocks, numbers of a block) of the segment that each hosted worker averages, padded with zeros."""
+    """Return a copy (m, blocks, block size) of the segment that each local worker averages, padded with zeros."""
     blocks, size = segment_shape(x.shape[1], net.n)
     width = blocks * size
     segments = x.new_zeros(len(x), width)
@@ -178,12 +191,12 @@ def _own_segments(x: Tensor, net: Network) -> Tensor:
     return segments.view(-1, blocks, size)
 
 
-def _compiled(x: Tensor, net: Network, dtype: torch.dtype) -> Int8Segments | None:
+def _int8_kernel_for(x: Tensor, net: Network, dtype: torch.dtype) -> Int8Segments | None:
     return Int8Segments.of(x, net.workers, net.n) if dtype == torch.int8 else None
 
 
 def _segments(x: Tensor, n: int) -> Tensor:
-    """Rows (m, d) as (m · n, blocks, numbers of a block): a view if that is possible, else a copy, padded with zeros."""
+    """Reshape rows (m, d) to segments (m · n, blocks, block size): a view if possible, otherwise a zero-padded copy."""
     blocks, size = segment_shape(x.shape[1], n)
     padding = n * blocks * size - x.shape[1]
     return (functional.pad(x, (0, padding)) if padding else x.contiguous()).view(-1, blocks, size)
@@ -196,40 +209,41 @@ def _merge(segments: Tensor, x: Tensor) -> None:
 
 
 def segment_rows(net: Network) -> tuple[Tensor, Tensor]:
-    """Among the m · n segments of the hosted workers: those that others average (m · (n − 1),), and their own (m,)."""
+    """Return two indices into the local workers' m · n segments: those that others average (m · (n − 1),), and their own (m,)."""
     first = net.n * torch.arange(len(net.workers), device=net.workers.device)
     return (first[:, None] + net.neighbours).flatten(), first + net.workers
 
 
 def take(rows: Tensor, index: Tensor) -> Tensor:
-    """A copy of some rows; the index is in main memory."""
+    """Return a copy of `rows[index]`, for an index that is on the CPU."""
     return rows.index_select(0, upload(index, rows.device))
 
 
 def _put(into: Tensor, index: Tensor, rows: Tensor) -> None:
-    """into[index] = rows."""
+    """Assign `into[index] = rows`."""
     copy_to_slots(into[None], (index, None), rows)
 
 
 def places(net: Network, device: torch.device) -> list[tuple[Tensor, Tensor]]:
-    """Indices of the segments of each hosted worker: those that others average (m, n − 1), and its own (m, 1)."""
+    """Return two indices into segments (m, n, …): those that other workers average (m, n − 1), and each worker's own (m, 1)."""
     rows = torch.arange(len(net.workers), device=device)[:, None]
     return [(rows, upload(owners, device)) for owners in (net.neighbours, net.workers[:, None])]
 
 
 def _encode(blocks: Tensor, dtype: torch.dtype) -> tuple[Tensor, ...]:
+    """Round the blocks to `dtype`. Return (values,) for a floating-point type, and (codes, scale per block) for int8."""
     if dtype.is_floating_point:
         return (blocks.to(dtype),)
     if blocks.is_cpu:
         largest = blocks.abs().amax(-1, keepdim=True)
-    else:  # writes no magnitudes; on a CPU it is slower
+    else:  # this needs no temporary for the magnitudes, but is slower on a CPU
         largest = torch.linalg.vector_norm(blocks, torch.inf, dim=-1, keepdim=True)
     scale = (largest.float() / 127).clamp_(min=torch.finfo(torch.float32).tiny)
     return (blocks / scale).round_().to(dtype), scale
 
 
 def _decode(message: tuple[Tensor, ...], out: Tensor) -> Tensor:
-    """Write the numbers of a message into `out`, and return it."""
+    """Decode a message of `_encode` into `out`, and return `out`."""
     if len(message) == 1:
         return out.copy_(message[0])
     codes, scale = message

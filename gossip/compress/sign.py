@@ -24,7 +24,7 @@ class Sign:
     A contraction: ‖C(x) − x‖² = (1 − ‖x‖₁² / (d ‖x‖₂²)) ‖x‖², so δ ≥ 1/d, and 2/π for Gaussian rows. A message is
     ⌈d/8⌉ bytes of signs and one scale per bucket. (The scale is from arXiv 1901.09847.)
 
-    For a neural network, give `bucket=256`, which costs 1.125 bits a number. With one scale for the whole model, the
+    For a neural network, pass `bucket=256`, which costs 1.125 bits per coordinate. With one scale for the whole model, the
     layers whose weights move fastest are sent too slowly.
 
     Args:
@@ -37,7 +37,7 @@ class Sign:
     """
 
     bucket: int | None = field(default=None, kw_only=True, repr=False)
-    gamma = 0.5  # start value of γ with one scale
+    gamma = 0.5  # the default consensus step size without buckets
 
     def __post_init__(self) -> None:
         check_bucket(self.bucket)
@@ -45,17 +45,19 @@ class Sign:
             object.__setattr__(self, "gamma", 1.0)
 
     def __repr__(self) -> str:
-        # checkpoints compare this text, and those of one scale hold "Sign()"
-        return f"{type(self).__qualname__}({'' if self.bucket is None else f'bucket={self.bucket}'})"
+        # Checkpoints compare this text, and those of runs without buckets hold "Sign()".
+        arguments = "" if self.bucket is None else f"bucket={self.bucket}"
+        return f"{type(self).__qualname__}({arguments})"
 
     def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
         """Compress each row of x (m, d), or of x − minus."""
         x = checked_rows(x)
         if self.bucket is not None:
             return round_blocks(x, self.bucket, minus=minus)
-        d, packed = x.shape[1], []
+        d = x.shape[1]
+        packed = []
         form = Form(d, 2, 1, 2, dtype=x.dtype)
-        # `sign_bits` sums longer rows more exactly, and nearly as fast
+        # Longer rows go to `sign_bits`, which sums them more exactly and nearly as fast.
         if d <= quantize.STAGED and (parts := quantize.encode(x, minus, form, quantize.Rule.NEAREST, 2.0)):
             return Codes(*parts, form)
 

@@ -1,6 +1,6 @@
-"""Layers of equal size as the rows of one tensor, so that an accelerator compresses them with the kernels of one layer.
+"""Stacks layers of equal size into one tensor, so that an accelerator compresses them with the kernel launches of one layer.
 
-A compressor treats each row on its own. So the message of a layer is the same in a stack as alone.
+A compressor treats each row separately, so the message of a layer is the same in a stack as alone.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from gossip.state import tree
 
 
 class Stack(NamedTuple):
-    """The layers with these numbers, which have the same compressor and size. Its rows are those of each layer in turn."""
+    """Layers with the same compressor and size, whose rows are concatenated. `numbers` holds the indices of the layers."""
 
     compressor: Any
     size: int
@@ -25,7 +25,7 @@ class Stack(NamedTuple):
 
 
 def find_stacks(layers: Sequence[tuple[Any, int]]) -> list[Stack]:
-    """The stacks of layers that are given as (compressor, size). A large layer stays alone, as a copy of it would gain nothing.
+    """Group layers, given as (compressor, size), into stacks. A large layer stays alone, as copying it would gain nothing.
 
     >>> import gossip
     >>> [stack.numbers for stack in find_stacks([(gossip.Sign(), 4), (gossip.Sign(), 9), (gossip.Sign(), 4)])]
@@ -45,11 +45,11 @@ def find_stacks(layers: Sequence[tuple[Any, int]]) -> list[Stack]:
 def compress_stacks(
     stacks: Sequence[Stack], pieces: Sequence[Tensor], keys: Sequence[Tensor | None], memories: Sequence[Any]
 ) -> tuple[Payload, ...]:
-    """The payload of each stack, from the rows (m, size), keys (m,) and memory of each layer. The host waits once."""
+    """Return the payload of each stack, given each layer's rows (m, size), keys (m,) and memory. The host synchronizes once."""
     rows = [_join([pieces[number] for number in stack.numbers]) for stack in stacks]
     stacked_keys = [_copy_joined([keys[number] for number in stack.numbers]) for stack in stacks]
     stacked_memories = tuple(_copy_joined([memories[number] for number in stack.numbers]) for stack in stacks)
-    # The same wait also fetches the numbers of earlier messages, which decide the size of this one.
+    # The same synchronization fetches the message counters, which determine the size of this message.
     counts = [count.messages for count in tree.counters(stacked_memories)]
     peaks, *host_counts = download_all([torch.cat([_find_peaks(x) for x in rows]), *counts])
     on_host = dict(zip(map(id, counts), host_counts))
@@ -58,7 +58,7 @@ def compress_stacks(
     for stack, x, key, memory, peak in zip(
         stacks, rows, stacked_keys, stacked_memories, peaks.split([len(x) for x in rows])
     ):
-        # A user's compressor may pass other numbers to a built-in one than those that were checked.
+        # A user's compressor may pass values to a built-in one that differ from those that were checked.
         with screened(is_built_in(stack.compressor) and are_ordinary(peak)):
             payloads.append(compress(stack.compressor, x, key, memory))
     for stack, memory in zip(stacks, stacked_memories):
@@ -67,14 +67,14 @@ def compress_stacks(
 
 
 def split_payload(payload: Payload, layers: int) -> list[Payload]:
-    """The payload of each layer of a stack. Their parts are views."""
+    """Split the payload of a stack into one payload per layer. Their parts are views."""
     if layers == 1:
         return [payload]
     return [payload.like(parts) for parts in zip(*(part.chunk(layers) for part in payload.parts()))]
 
 
 def join_payloads(payloads: Sequence[Payload]) -> Payload:
-    """The payload of a stack, from those of its layers."""
+    """Concatenate the payloads of several layers into the payload of their stack."""
     if len(payloads) == 1:
         return payloads[0]
     return payloads[0].like(tuple(map(torch.cat, zip(*(payload.parts() for payload in payloads)))))
@@ -89,19 +89,19 @@ def _join(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def _copy_joined(trees: Sequence[Any]) -> Any:
-    """One tree with the rows of all. It is always a copy, so that a refused row leaves the memories of the layers unchanged."""
+    """Concatenate the trees leaf by leaf. The result is always a copy, so an error leaves the layers' memories unchanged."""
     return tree.map_nodes(lambda _, *leaves: torch.cat(leaves), *trees)
 
 
 def _find_peaks(x: Tensor) -> Tensor:
-    """(m,): the largest magnitude in each row; NaN if the row holds one."""
+    """Return the largest magnitude (m,) of each row, or NaN for a row that holds NaN."""
     if not x.shape[1]:
         return x.new_zeros(len(x))
     return torch.linalg.vector_norm(x, torch.inf, dim=1)
 
 
 def _write_back(stacked: Any, memories: Sequence[Any]) -> None:
-    """Copy the memory of a stack into those of its layers."""
+    """Copy the memory of a stack back into the memories of its layers."""
     for name, leaf in tree.leaves(stacked).items():
         targets = [tree.leaves(memory)[name] for memory in memories]
         copy_all(targets, upload(leaf, targets[0].device).chunk(len(targets)))

@@ -39,47 +39,49 @@ class StochasticRounding:
 
     def __post_init__(self) -> None:
         if self.bits not in range(1, 9):
-            raise ValueError(
-                f"bits={self.bits!r} is not a whole number from 1 to 8. It is how many bits a coordinate takes."
-            )
+            raise ValueError(f"bits must be an integer from 1 to 8, got {self.bits!r}")
         check_bucket(self.bucket)
 
     def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
         """Compress each row of x (m, d), or of x − minus; `key` (m,) is required."""
         x = checked_rows(x)
-        key, d = checked_key(key, x, "StochasticRounding"), x.shape[1]
+        key = checked_key(key, x, "StochasticRounding")
+        d = x.shape[1]
         bucket = None if self.bucket is None or self.bucket >= d else self.bucket
-        dtype, count = working_dtype(x.dtype), 2 ** int(self.bits)
-        form, share = Form(d, count, 0, bucket=bucket, dtype=x.dtype), (1 + 4 * torch.finfo(dtype).eps) / (count - 1)
-        if parts := quantize.encode(x, minus, form, quantize.Rule.RANGE, share, key):
+        dtype = working_dtype(x.dtype)
+        count = 2 ** int(self.bits)
+        form = Form(d, count, 0, bucket=bucket, dtype=x.dtype)
+        spacing = (1 + 4 * torch.finfo(dtype).eps) / (count - 1)
+        if parts := quantize.encode(x, minus, form, quantize.Rule.RANGE, spacing, key):
             return Codes(*parts, form)
-        x, size, exponent = in_range(x if minus is None else x - minus, partial(_extremes, bucket=bucket))
-        high, low = size[:, : buckets(d, bucket)], -size[:, buckets(d, bucket) :]
-        unit, low = ((high - low) * share).to(dtype), low.to(dtype)
+        x, extremes, exponent = in_range(x if minus is None else x - minus, partial(_extremes, bucket=bucket))
+        high = extremes[:, : buckets(d, bucket)]
+        low = -extremes[:, buckets(d, bucket) :]
+        unit = ((high - low) * spacing).to(dtype)
+        low = low.to(dtype)
         packed = random_codes(x, key, form, unit, low)
-        return refuse_overflow(
-            Codes(packed, scaled_back(unit, exponent), scaled_back(low, exponent), form), size, exponent
-        )
+        payload = Codes(packed, scaled_back(unit, exponent), scaled_back(low, exponent), form)
+        return refuse_overflow(payload, extremes, exponent)
 
     @property
     def gamma(self) -> float:
         """The default consensus step size γ, for 4 bits or more. A ring of 25 is stable up to 1.3 (Gaussian, d = 2,000)."""
         if self.bits < 4:
-            raise AttributeError(f"StochasticRounding of {self.bits} bits is in general no contraction")
+            raise AttributeError(f"StochasticRounding with {self.bits} bits is not a contraction in general")
         return 0.7
 
     unbiased = True
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers.
+        """Return a quantiser whose relative error on Gaussian vectors of length `size` equals this one's at length d.
 
-        The largest and the least number are each taken as the extreme of d/2 numbers.
+        The maximum and the minimum are each modelled as the extreme of d/2 values.
         """
         half = max(1, min(d, self.bucket or d) // 2)
         return Shortened.of_linf((2**self.bits - 1) / 2, half, size, phase=0.5)
 
     def surrogate(self, d: int) -> Surrogate:
-        """See `QSGD`."""
+        """Return the stand-in that `gossip.probe` runs: a quantiser with the same relative error on short vectors."""
         return of_quantiser(self, d)
 
     def omega(self, d: int) -> float:
@@ -88,12 +90,12 @@ class StochasticRounding:
         return d / (2 * (2**self.bits - 1) ** 2) if d > 1 else 0.0
 
     def delta(self, d: int) -> float:
-        """1 − ω, which may be negative."""
+        """δ = 1 − ω, which may be negative."""
         return 1 - self.omega(d)
 
 
 def _extremes(x: Tensor, bucket: int | None) -> Tensor:
-    """(m, 2 · buckets): the largest numbers, then minus the smallest ones."""
+    """Return the maximum of each bucket, followed by the negated minimum of each bucket, as (m, 2 · buckets)."""
     m, d = x.shape
     count = buckets(d, bucket)
     extremes = torch.full((m, 2 * count), -torch.inf if d else 0.0, dtype=widest(x.device), device=x.device)

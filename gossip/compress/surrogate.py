@@ -1,4 +1,4 @@
-"""Surrogates, which the probe of γ runs in place of compressors. They have the same loss, on short rows and without packing."""
+"""Cheap stand-ins for compressors, which `gossip.probe` runs to find γ: the same relative error, on short unpacked rows."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ _SIZE = 400
 
 
 class Surrogate(NamedTuple):
-    """A compressor that loses as much of Gaussian rows of `size` numbers as another one of rows of d.
+    """A stand-in whose relative error on Gaussian rows of `size` elements equals that of a compressor on its full-length rows.
 
-    rounds: of a full trial, enough for every number to be sent 16 times.
-    short: rounds of a short trial, enough to distinguish growth from decay.
-    gamma: the first γ of a search if the compressor has no start value.
+    Attributes:
+        rounds: the length of a full trial, enough for every coordinate to be sent 16 times.
+        short: the length of a short trial, enough to distinguish growth from decay.
+        gamma: the first γ of the search if the compressor has no default.
     """
 
     compressor: Any
@@ -33,7 +34,9 @@ class Surrogate(NamedTuple):
 
 
 def surrogate_of(compressor: Any, d: int) -> Surrogate:
-    """The compressor's own `surrogate(d)`; without it, the compressor itself on rows that are long enough for its `kept`.
+    """Return `compressor.surrogate(d)` if it is defined, and otherwise the compressor itself with a shorter row length.
+
+    For a sparsifier, the rows are long enough for it to keep about the same fraction of coordinates.
 
     >>> import gossip
     >>> surrogate_of(gossip.Sign(), 10**6)[:2], surrogate_of(gossip.RandK(0.001), 10**6)[:3]
@@ -47,32 +50,35 @@ def surrogate_of(compressor: Any, d: int) -> Surrogate:
 
 
 def of_sparsifier(compressor: Any, d: int, kept: Callable[[int], int]) -> Surrogate:
-    """For a sparsifier: rows so long that the share of kept numbers agrees within 15 %, and the number of rounds for it."""
-    size, share = min(d, _SIZE), kept(d) / d
-    while size < min(d, 1 << 14) and not 0.85 < kept(size) / size / share < 1.15:
+    """Return a sparsifier's surrogate, whose rows are long enough to keep the same fraction of coordinates within 15 %."""
+    size = min(d, _SIZE)
+    fraction = kept(d) / d
+    while size < min(d, 1 << 14) and not 0.85 < kept(size) / size / fraction < 1.15:
         size = min(2 * size, d)
     return Surrogate(compressor, size, _rounds(size / kept(size), 4), ROUNDS)
 
 
 def of_quantiser(quantiser: Any, d: int, least: int = 0) -> Surrogate:
-    """For a quantiser: its `shortened(d, size)`, on rows of at least `least` numbers."""
+    """Return a quantiser's surrogate, `quantiser.shortened(d, size)`, on rows of at least `least` elements if d allows."""
     size = min(d, max(_SIZE, least))
     shortened = quantiser.shortened(d, size)
     return Surrogate(shortened, size, _rounds(shortened.shrink, 2), ROUNDS, min(0.1, 1.5 / shortened.shrink))
 
 
 def _rounds(messages: float, limit: int) -> int:
-    """The rounds of a full trial if every number is sent once in so many messages, at most `limit` · ROUNDS."""
+    """Return the rounds of a full trial, at most `limit` · ROUNDS, if a coordinate is sent once in every `messages` messages."""
     return max(ROUNDS, min(limit * ROUNDS, int(16 * messages)))
 
 
 @dataclass(frozen=True)
 class Shortened:
-    """C(x) = Δ (⌊x/Δ + φ + u⌋ − φ) / shrink, Δ = step · ‖x‖, u uniform in (0, 1); nothing is packed.
+    """A quantiser for short rows that imitates the error of another quantiser on long rows. Its payload is dense.
 
-    If the Δ of a quantiser is a fixed share of a row's norm, longer rows are rounded more coarsely. If Δ is larger than all
+    C(x) = Δ (⌊x/Δ + φ + u⌋ − φ) / shrink, Δ = step · ‖x‖, u uniform in (0, 1).
+
+    If the Δ of a quantiser is a fixed fraction of a row's norm, longer rows are rounded more coarsely. If Δ is larger than all
     magnitudes, E‖C(x) − x‖² = Δ ‖x‖₁ − ‖x‖², and ‖x‖₁ ‖x‖₂ grows like √d ‖x‖². So `of_l2` and `of_linf` choose a larger `step`
-    for short rows: Δ is the same multiple of the root mean square of Gaussian rows as for rows of d numbers.
+    for short rows: Δ is the same multiple of the root mean square of Gaussian rows as for rows of d elements.
 
     Args:
         step: Δ as a multiple of the row's norm.
@@ -91,17 +97,17 @@ class Shortened:
 
     @staticmethod
     def of_l2(levels: float, d: int, size: int, shrink: float = 1.0) -> Shortened:
-        """For rows of `size` numbers, like s levels of the 2-norm for rows of d."""
+        """Return the quantiser for rows of length `size` that imitates `levels` levels of the 2-norm at length d."""
         return Shortened(math.sqrt(d / size) / levels, 2, shrink)
 
     @staticmethod
     def of_linf(levels: float, d: int, size: int, shrink: float = 1.0, phase: float = 0.0) -> Shortened:
-        """For rows of `size` numbers, like s levels of the ∞-norm for rows of d."""
+        """Return the quantiser for rows of length `size` that imitates `levels` levels of the ∞-norm at length d."""
         return Shortened(extreme(d) / extreme(size) / levels, math.inf, shrink, phase)
 
     @property
     def unbiased(self) -> bool:
-        """Whether E C(x) = x: not of a rescaled form."""
+        """Whether E C(x) = x, which holds unless the result is rescaled."""
         return self.shrink == 1
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Dense:
@@ -115,7 +121,7 @@ class Shortened:
 
 
 def extreme(d: int) -> float:
-    """The median of the largest magnitude of d normal numbers, in standard deviations.
+    """Return the median of the largest magnitude among d standard normal samples.
 
     >>> round(extreme(400), 2), round(extreme(10**7), 2)
     (3.13, 5.39)

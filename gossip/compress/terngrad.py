@@ -43,20 +43,20 @@ class TernGrad:
     def gamma(self) -> float:
         """The default consensus step size γ of the rescaled form. A ring of 25 is stable up to 1.3 (Gaussian, d = 2,000)."""
         if not self.rescaled:
-            raise AttributeError("Without rescaled=True TernGrad is in general no contraction")
+            raise AttributeError("Without rescaled=True, TernGrad is not a contraction in general")
         return 0.7
 
     @property
     def unbiased(self) -> bool:
-        """Whether E C(x) = x, which the rescaled form does not have."""
+        """Whether E C(x) = x, which holds unless `rescaled` is set."""
         return not self.rescaled
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers."""
+        """Return a quantiser whose relative error on Gaussian vectors of length `size` equals this one's at length d."""
         return QSGD(1, "linf", rescaled=self.rescaled).shortened(d, size)
 
     def surrogate(self, d: int) -> Surrogate:
-        """See `QSGD`."""
+        """Return the stand-in that `gossip.probe` runs: a quantiser with the same relative error on short vectors."""
         return of_quantiser(self, d)
 
     def omega(self, d: int) -> float:

@@ -26,8 +26,8 @@ class Threshold:
     Keep the coordinates with |x_c| ≥ threshold · ‖x‖_∞, unscaled, but at most the k = max(1, round(ratio · d)) largest.
 
     A contraction with δ ≥ 1/d, because the largest coordinate is kept. For equal magnitudes δ = k/d. `relative=False` keeps
-    |x_c| ≥ threshold, which has the least total error for a given number of sent values. It is no contraction, because
-    nothing is sent of small rows. A message is a count, the values and their packed indices, so its length varies.
+    |x_c| ≥ threshold, which has the least total error for a given number of sent values. That is not a contraction, because a
+    row of small values is dropped entirely. A message is a count, the values and their packed indices, so its length varies.
 
     Args:
         threshold: a fraction of the largest magnitude, in (0, 1]; with `relative=False` a magnitude > 0.
@@ -35,7 +35,7 @@ class Threshold:
         relative: whether the threshold is relative to the largest magnitude of the row.
 
     Raises:
-        ValueError: a row holds NaN or an infinity; the message names it.
+        ValueError: a row holds NaN or an infinity. The message names the row.
 
     >>> q = Threshold(0.5, ratio=1.0)(torch.tensor([[-9.0, 1.0, 5.0, -7.0], [0.0, 1.0, 0.0, 0.0]]))
     >>> q.dense(), q.used.tolist()           # 3 and 1 values in float32, with a byte of indices
@@ -50,15 +50,21 @@ class Threshold:
 
     def __post_init__(self) -> None:
         check_ratio(self.ratio)
-        if not 0 < number("threshold", self.threshold) < float("inf") or self.relative and self.threshold > 1:
-            rule, share = ("in (0, 1]", " times the largest magnitude") if self.relative else ("positive", "")
-            raise ValueError(f"threshold={self.threshold!r} is not {rule}. What is smaller than it{share} is not sent.")
+        is_positive = 0 < number("threshold", self.threshold) < float("inf")
+        if self.relative and not (is_positive and self.threshold <= 1):
+            raise ValueError(
+                f"threshold must be in (0, 1], got {self.threshold!r}. It is a fraction of the largest magnitude, unless "
+                "relative=False."
+            )
+        if not is_positive:
+            raise ValueError(f"threshold must be positive and finite, got {self.threshold!r}")
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Kept:
         """Compress each row of (m, d)."""
         x = checked_rows(x)
         m, d = x.shape
-        cap, peak = kept(self.ratio, d), norms(x, math.inf)[:, 0]
+        cap = kept(self.ratio, d)
+        peak = norms(x, math.inf)[:, 0]
         refuse_non_finite(peak.isfinite())
         floor = peak.to(x.dtype) * self.threshold if self.relative else x.new_full((m,), self.threshold)
         blob = x.new_zeros((m, capacity(d, cap, x.element_size())), dtype=torch.uint8)
@@ -80,7 +86,7 @@ class Threshold:
         return min(1.0, max(1e-3, 4 * self.ratio * (1 - self.threshold)))
 
     def surrogate(self, d: int) -> Surrogate:
-        """The same compressor with dense rows."""
+        """Return the stand-in that `gossip.probe` runs: this compressor with a dense payload."""
         return Surrogate(DenseThreshold(self), min(d, 400), short=ROUNDS)
 
     def delta(self, d: int) -> float:
@@ -108,13 +114,13 @@ class DenseThreshold:
 
 
 def capacity(d: int, cap: int, itemsize: int) -> int:
-    """The bytes of `cap` values and their indices."""
+    """Return how many bytes `cap` values and their packed indices take, for a row of d elements."""
     return cap * itemsize + packed_bytes(d, cap)
 
 
 @dataclass(frozen=True)
 class Kept(Payload):
-    """`count` (m, 1) values per row and their packed indices, in the first bytes of `blob` (m, capacity)."""
+    """The payload of `Threshold`. Each row of `blob` (m, capacity) begins with `count` (m, 1) values and their packed indices."""
 
     count: Tensor
     blob: Tensor
@@ -129,11 +135,12 @@ class Kept(Payload):
 
     @property
     def used(self) -> Tensor:
-        sizes = [c and capacity(self.d, c, self.dtype.itemsize) for c in self.count[:, 0].tolist()]
+        counts = self.count[:, 0].tolist()
+        sizes = [capacity(self.d, count, self.dtype.itemsize) if count else 0 for count in counts]
         return torch.tensor(sizes, dtype=torch.int64)
 
     def row(self, i: int) -> Sparse:
-        """Row i, with (1, count) values and indices."""
+        """Decode row i to a `Sparse` payload with values and indices of shape (1, count)."""
         count = int(self.count[i])
         split = count * self.dtype.itemsize
         values = self.blob[i, :split].clone().view(self.dtype)[None]
@@ -149,7 +156,8 @@ class Kept(Payload):
 
     def add_into(self, into: Tensor, block: Block, scale: float = 1.0) -> None:
         for j in block.src.unique().tolist():
-            receivers, received = block.src == j, self.row(j)
+            receivers = block.src == j
+            received = self.row(j)
             for i, weight in zip(block.dst[receivers].tolist(), block.weight[receivers].tolist()):
                 into[i].index_add_(0, received.index[0], received.values[0], alpha=weight * scale)
 

@@ -18,9 +18,9 @@ from gossip.network.payload import Payload, refuse_in
 from graphs.numbers import whole
 
 _LONG = 1 << 14  # from this length on, a threshold from a sample speeds up the search
-_BLOCK = 1 << 17  # numbers that stay in the cache
+_BLOCK = 1 << 17  # this many elements fit in the cache
 _SAMPLE = 1 << 15
-_UNSIGNED = {4: np.uint32(2**31 - 1), 8: np.uint64(2**63 - 1)}
+_MAGNITUDE_MASKS = {4: np.uint32(2**31 - 1), 8: np.uint64(2**63 - 1)}  # by item size; they clear the sign bit
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class TopK:
             every part of a model is sent; None for the whole row.
 
     Raises:
-        ValueError: a row holds NaN or an infinity; the message names it.
+        ValueError: a row holds NaN or an infinity. The message names the row.
 
     >>> q = TopK(0.5)(torch.tensor([[-9.0, 1.0, 2.0, -7.0]]))
     >>> q.dense(), q.bits, TopK(0.5, indices="plain")(q.dense()).bits
@@ -61,24 +61,35 @@ class TopK:
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Payload:
         """Compress each row of (m, d)."""
         x = checked_rows(x)
-        d, start, chunks = x.shape[1], 0, []
+        d = x.shape[1]
+        start = 0
+        chunks = []
         for count, size in self._chunks(d):
             part = x[:, start : start + count * size].reshape(len(x) * count, size)
-            index, values = largest(part, k := kept(self.ratio, size))
+            k = kept(self.ratio, size)
+            index, values = largest(part, k)
             index = index.reshape(len(x), count, k).contiguous()
             if start or count > 1:
                 index += start + size * torch.arange(count, device=x.device)[:, None]
             chunks.append((index.flatten(1), values.view(len(x), count * k)))
             start += count * size
-        index, values = chunks[0] if len(chunks) == 1 else (torch.cat(pieces, 1) for pieces in zip(*chunks))
+        if len(chunks) == 1:
+            index, values = chunks[0]
+        else:
+            index, values = (torch.cat(pieces, 1) for pieces in zip(*chunks))
         if not is_screened():
             refuse_in(values)
         return sparse(values, index, d, self.indices)
 
     def _chunks(self, d: int) -> list[tuple[int, int]]:
-        """(count, size) of the equal chunks, then of a shorter last one."""
+        """Return (count, size) for the full chunks of a row of d elements, and then for the shorter last chunk, if any."""
         size = d if self.chunk is None else min(self.chunk, d)
-        return [(d // size, size), (1, d % size)][: 1 + (d % size > 0)] if size else [(1, 0)]
+        if not size:
+            return [(1, 0)]
+        chunks = [(d // size, size)]
+        if d % size:
+            chunks.append((1, d % size))
+        return chunks
 
     @property
     def gamma(self) -> float:
@@ -91,56 +102,58 @@ class TopK:
         return 2 * self.ratio / (1 + self.ratio)
 
     def kept(self, d: int) -> int:
-        """The number of values that are sent of a row of d numbers."""
+        """Return how many values are sent for a row of d elements."""
         return sum(count * kept(self.ratio, size) for count, size in self._chunks(d))
 
     def surrogate(self, d: int) -> Surrogate:
-        """The same compressor with plain indices, because packing takes time and changes nothing else."""
+        """Return the stand-in that `gossip.probe` runs: this compressor with unpacked indices, as packing only costs time."""
         return of_sparsifier(replace(self, indices="plain"), d, self.kept)
 
     def delta(self, d: int) -> float:
-        """δ = k/d, for the chunk that keeps the smallest share."""
+        """δ = k/d, for the chunk that keeps the smallest fraction."""
         return min(kept(self.ratio, size) / size for _, size in self._chunks(d))
 
 
 def largest(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """(m, d) to the indices (m, k) int64 of the k largest magnitudes of each row, and the values there.
+    """Return the int64 indices (m, k) and the values (m, k) of the k largest magnitudes in each row of x (m, d).
 
     Indices ascend. Among equal magnitudes, the first ones are taken.
     """
     d = x.shape[1]
     if k < d and _is_long(x):
         index = np.empty((len(x), k), np.int64)
-        bits = _bits(x)
+        bits = _to_bits(x)
         kept_bits = np.empty((len(x), k), bits.dtype)
         for i, row in enumerate(bits):
-            index[i], kept_bits[i] = _of_long_row(row, k)
-        return torch.from_numpy(index), _numbers(kept_bits, x.dtype)
+            index[i], kept_bits[i] = _select_in_long_row(row, k)
+        return torch.from_numpy(index), _from_bits(kept_bits, x.dtype)
     if k < d and (found := sparse_kernel.select_largest(x, k)):
         return found
     if k == d:
         index = torch.arange(d, device=x.device).expand(len(x), d)
     elif x.device.type == "cpu":
         index = torch.cat(
-            [torch.from_numpy(_of_short_rows(_bits(rows), k)) for rows in x.split(max(1, 2 * _BLOCK // d))]
+            [torch.from_numpy(_select_in_short_rows(_to_bits(rows), k)) for rows in x.split(max(1, 2 * _BLOCK // d))]
         )
     else:
-        index = _of_rows(x.abs(), k)
+        index = _select_on_device(x.abs(), k)
     return index, x.gather(1, index)
 
 
 def above(x: Tensor, floor: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """For one row (1, d): the ascending indices (c,) of |x| ≥ floor, x ≠ 0, but only of the k largest; and the values there."""
+    """Return the ascending indices and values of the non-zero elements of x (1, d) with |x| ≥ floor, at most the k largest."""
     if _is_long(x):
-        (bits,) = _bits(x)
-        index, kept_bits = _where(bits, np.greater_equal, max(_bits(floor)[()], bits.dtype.type(1)))
+        (bits,) = _to_bits(x)
+        index, kept_bits = _where(bits, np.greater_equal, max(_to_bits(floor)[()], bits.dtype.type(1)))
         if len(index) > k:
             keep = _largest(_magnitude(kept_bits), k)
-            index, kept_bits = index[keep], kept_bits[keep]
-        return torch.from_numpy(index), _numbers(kept_bits, x.dtype)
+            index = index[keep]
+            kept_bits = kept_bits[keep]
+        return torch.from_numpy(index), _from_bits(kept_bits, x.dtype)
     magnitude = x[0].abs()
     index = ((magnitude >= floor) & (magnitude > 0)).nonzero()[:, 0]
-    index = index if len(index) <= k else largest(x, k)[0][0]
+    if len(index) > k:
+        index = largest(x, k)[0][0]
     return index, x[0][index]
 
 
@@ -148,19 +161,19 @@ def _is_long(x: Tensor) -> bool:
     return x.shape[1] >= _LONG and x.device.type == "cpu"
 
 
-def _bits(x: Tensor) -> np.ndarray:
-    """Floating-point numbers as whole numbers. Without the sign bit they are in the order of the magnitudes, NaN last."""
+def _to_bits(x: Tensor) -> np.ndarray:
+    """View floats as unsigned integers. Without the sign bit, the integers sort like the magnitudes, with NaN last."""
     exact = x if x.dtype in (torch.float32, torch.float64) else x.float()  # numpy has no bfloat16
     return exact.detach().contiguous().numpy().view(f"u{exact.itemsize}")
 
 
-def _numbers(bits: np.ndarray, dtype: torch.dtype) -> Tensor:
-    """The inverse of `_bits`, in this dtype."""
+def _from_bits(bits: np.ndarray, dtype: torch.dtype) -> Tensor:
+    """Convert the integers from `_to_bits` back to floats of the given dtype."""
     return torch.from_numpy(bits).view(torch.float64 if bits.itemsize == 8 else torch.float32).to(dtype)
 
 
-def _of_rows(magnitude: Tensor, k: int) -> Tensor:
-    """(m, k) ascending indices of the k largest, for all rows at once; the host reads nothing. NaN counts as the largest."""
+def _select_on_device(magnitude: Tensor, k: int) -> Tensor:
+    """Return the ascending indices (m, k) of each row's k largest values, without a host synchronization. NaN is the largest."""
     if not is_screened():
         magnitude = magnitude.nan_to_num(nan=torch.inf, posinf=torch.inf)
     top = magnitude.topk(k, dim=1, sorted=False).values
@@ -170,13 +183,13 @@ def _of_rows(magnitude: Tensor, k: int) -> Tensor:
     return columns_of_ones((magnitude > threshold) | tied, k)
 
 
-def _of_short_rows(bits: np.ndarray, k: int) -> np.ndarray:
-    """The same on a processor, in a fifth of the time of `torch.topk`."""
+def _select_in_short_rows(bits: np.ndarray, k: int) -> np.ndarray:
+    """Return the ascending indices (m, k) of each row's k largest magnitudes, on a CPU in a fifth of `torch.topk`'s time."""
     m, d = bits.shape
     magnitude = _magnitude(bits)
-    # np.partition is slow for many equal numbers, so zeros become tiny numbers in descending order
+    # np.partition is slow for many equal values, so zeros are replaced by tiny values in descending order.
     np.maximum(magnitude, np.arange(d - 1, -1, -1, dtype=bits.dtype), out=magnitude)
-    # signed numbers are partitioned faster
+    # Signed integers are partitioned faster than unsigned ones.
     threshold = np.partition(magnitude.view(f"i{bits.itemsize}"), d - k, 1)[:, d - k, None].view(bits.dtype)
     keep = magnitude >= threshold
     index = np.flatnonzero(keep)
@@ -188,25 +201,26 @@ def _of_short_rows(bits: np.ndarray, k: int) -> np.ndarray:
     return index.reshape(m, k) - d * np.arange(m)[:, None]
 
 
-def _of_long_row(bits: np.ndarray, k: int) -> tuple[np.ndarray, np.ndarray]:
-    """Ascending indices of the k largest of one long row, and the bits there.
+def _select_in_long_row(bits: np.ndarray, k: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the ascending indices and the bits of the k largest magnitudes of one long row.
 
     A sample gives a threshold, one pass finds the candidates above it, and an exact choice among them follows. With too few
     candidates the whole row is searched, so the sample affects only the speed.
     """
-    sample = _magnitude(bits[_sample(len(bits))])
+    sample = _magnitude(bits[_sample_indices(len(bits))])
     expected = len(sample) * k / len(bits)
-    # so that nearly always k numbers or more lie above
+    # With this margin, nearly always k or more elements of the row lie above the threshold.
     rank = min(len(sample), int(1.15 * expected + 4 * expected**0.5 + 8))
     sample = sample[sample > 0]  # np.partition is slow for many equal numbers
-    threshold = (
-        np.partition(sample, len(sample) - rank)[len(sample) - rank] if rank <= len(sample) else bits.dtype.type(0)
-    )
+    if rank <= len(sample):
+        threshold = np.partition(sample, len(sample) - rank)[len(sample) - rank]
+    else:
+        threshold = bits.dtype.type(0)
     index, candidates = _where(bits, np.greater, threshold)
     if len(index) >= k:
         keep = _largest(_magnitude(candidates), k)
         return index[keep], candidates[keep]
-    tied, _ = _where(bits, np.equal, threshold, k - len(index))  # of many equal numbers, the first ones
+    tied, _ = _where(bits, np.equal, threshold, k - len(index))  # fill up with the first elements at the threshold
     if len(index) + len(tied) >= k:
         index = np.sort(np.concatenate((index, tied)), kind="stable")  # merges two sorted parts
     else:
@@ -215,11 +229,11 @@ def _of_long_row(bits: np.ndarray, k: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _magnitude(bits: np.ndarray, out: np.ndarray | None = None) -> np.ndarray:
-    return np.bitwise_and(bits, _UNSIGNED[bits.itemsize], out=out)
+    return np.bitwise_and(bits, _MAGNITUDE_MASKS[bits.itemsize], out=out)
 
 
 def _largest(magnitude: np.ndarray, k: int) -> np.ndarray:
-    """The places of the k largest, ascending. Among equal ones, the first are taken."""
+    """Return the ascending indices of the k largest values of a vector. Ties go to the lowest index."""
     if len(magnitude) == k:
         return np.arange(k)
     threshold = np.partition(magnitude, len(magnitude) - k)[len(magnitude) - k]
@@ -229,20 +243,24 @@ def _largest(magnitude: np.ndarray, k: int) -> np.ndarray:
 
 
 @lru_cache(maxsize=8)
-def _sample(d: int) -> np.ndarray:
-    """The sampled places of a row of d numbers: evenly spaced, with a jitter in case x is periodic."""
+def _sample_indices(d: int) -> np.ndarray:
+    """Return the indices at which a row of d elements is sampled: evenly spaced, with a jitter in case the row is periodic."""
     size = min(_SAMPLE, d // 64)
-    stride, place = d // size, np.arange(size)
+    stride = d // size
+    place = np.arange(size)
     return place * stride + place * 40503 % stride
 
 
 def _where(
     bits: np.ndarray, compare: np.ufunc, threshold: Any, limit: int | None = None
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Ascending indices at which `compare(|x|, threshold)` is true, at most `limit`, and the bits there; block by block."""
-    index, values, count = [], [], 0
+    """Scan a row block by block, and return the first `limit` indices where `compare(|x|, threshold)` holds, and their bits."""
+    index = []
+    values = []
+    count = 0
     size = _BLOCK if limit is None else min(_BLOCK, 2 * limit + 1000)
-    scratch, mask = np.empty(size, bits.dtype), np.empty(size, bool)
+    scratch = np.empty(size, bits.dtype)
+    mask = np.empty(size, bool)
     for start in range(0, len(bits), size):
         block = bits[start : start + size]
         chosen = mask[: len(block)]
@@ -251,7 +269,7 @@ def _where(
         else:
             compare(_magnitude(block, scratch[: len(block)]), threshold, out=chosen)
         (places,) = chosen.nonzero()
-        values.append(block[places])  # now, as the block is in the cache
+        values.append(block[places])  # read while the block is still in the cache
         places += start
         index.append(places)
         count += len(places)

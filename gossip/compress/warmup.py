@@ -31,7 +31,7 @@ class WarmUp:
         compressor: a sparsifier, whose `ratio` is the one after the warm-up.
         stages: number of stages.
         rounds: messages per stage.
-        factor: between the ratios of two stages.
+        factor: the ratio falls by this factor after each stage.
 
     >>> warm = WarmUp(TopK(0.001), stages=4, rounds=1)
     >>> [round(warm.ratio(t), 4) for t in range(6)]
@@ -46,20 +46,21 @@ class WarmUp:
     def __post_init__(self) -> None:
         if not isinstance(getattr(self.compressor, "ratio", None), NUMBER):
             raise ValueError(
-                f"{type(self.compressor).__name__} has no `ratio` to warm up. Use TopK, RandK, BlockTopK or Threshold."
+                "compressor must have a `ratio` to warm up, as TopK, RandK, BlockTopK and Threshold do, got "
+                f"{type(self.compressor).__name__}"
             )
         if self.stages < 0 or self.rounds < 1 or not 1 < self.factor < math.inf:
             raise ValueError(
-                f"stages={self.stages}, rounds={self.rounds}, factor={self.factor:g} are not all in range. There are stages ≥ 0 "
-                "of rounds ≥ 1 messages, and the ratio falls by a factor > 1 after each."
+                "WarmUp needs stages >= 0, rounds >= 1 and a finite factor > 1, got "
+                f"stages={self.stages}, rounds={self.rounds}, factor={self.factor:g}"
             )
 
     def ratio(self, message: int) -> float:
-        """The ratio of a message, counted from 0."""
+        """Return the fraction of coordinates that is kept in the message with this index, counted from 0."""
         return min(1.0, self.compressor.ratio * self.factor ** max(0, self.stages - message // self.rounds))
 
     def memory(self, x: Tensor) -> MessageCount:
-        """The message number 0, and the memory of the sparsifier."""
+        """Return the initial memory: a message counter at 0, and the memory of the sparsifier."""
         return MessageCount(torch.zeros((len(x), 1), dtype=torch.int64, device=x.device), memory_of(self.compressor, x))
 
     def __call__(self, x: Tensor, key: Tensor | None = None, memory: Any = None) -> Payload:
@@ -67,7 +68,7 @@ class WarmUp:
         if memory is None:
             return self.compressor(x, key)
         count, inner = memory
-        message = int(count.max()) if len(count) else 0  # rows differ under the asynchronous clock only
+        message = int(count.max()) if len(count) else 0  # the counters differ only in asynchronous runs
         payload = compress(replace(self.compressor, ratio=self.ratio(message)), x, key, inner)
         count.add_(1)
         return payload
@@ -80,13 +81,13 @@ class WarmUp:
         return self.compressor.gamma
 
     def surrogate(self, d: int) -> Surrogate:
-        """The surrogate of the sparsifier."""
+        """Return the sparsifier's stand-in for `gossip.probe`."""
         return surrogate_of(self.compressor, d)
 
     def omega(self, d: int) -> float:
-        """ω after the warm-up, if the sparsifier is unbiased."""
+        """Return the variance bound ω after the warm-up. The sparsifier must be unbiased."""
         return self.compressor.omega(d)
 
     def delta(self, d: int) -> float:
-        """δ after the warm-up, which is the smallest."""
+        """Return the contraction constant δ after the warm-up, which is the smallest of all stages."""
         return self.compressor.delta(d)

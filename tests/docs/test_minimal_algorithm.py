@@ -52,5 +52,5 @@ def test_a_compressor_that_makes_no_payload_is_refused():
         def __call__(self, x, key=None):
             return x
 
-    with pytest.raises(TypeError, match=r"Wrong made a Tensor. A compressor makes a gossip.Payload"):
+    with pytest.raises(TypeError, match=r"Wrong must return a gossip.Payload, got Tensor"):
         gossip.consensus(torch.randn(4, 3), graphs.ring(4), 2, compressor=Wrong(), gamma=0.5)

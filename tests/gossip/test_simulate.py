@@ -436,7 +436,9 @@ def test_local_steps_that_a_clock_would_pass_over_are_refused(steps, says):
 @pytest.mark.parametrize("cls", [gossip.Choco, gossip.DeepSqueeze, gossip.EFDPSGD])
 @pytest.mark.parametrize("compressor", [gossip.TopK, None, "topk", gossip.Moniqua()], ids=repr)
 def test_what_is_no_compressor_or_no_contraction_is_refused(cls, compressor):
-    with pytest.raises(ValueError, match=r"compressor=.* is no (compressor|contraction)"):
+    with pytest.raises(
+        ValueError, match=r"compressor must be an instance of a compressor|compressor=.* is not a contraction"
+    ):
         cls(compressor=compressor, gamma=0.5)
 
 

@@ -364,7 +364,7 @@ def test_the_start_value_of_a_bucket_stands():
     quantiser = gossip.QSGD(127, bucket=512, rescaled=True)
     assert not gamma_is_unstable(Choco(compressor=quantiser), graphs.star(9), 10**6)
     assert probe(Choco(compressor=quantiser), graphs.ring(8), 10**6).limit > 1  # of gamma=None too
-    with pytest.raises(ValueError, match="names no start value.*so take a bucket, such as 512"):
+    with pytest.raises(ValueError, match="names no start value.*so set one, such as bucket=512"):
         Choco(compressor=gossip.QSGD(7, rescaled=True))
 
 

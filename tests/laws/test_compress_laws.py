@@ -306,7 +306,7 @@ def test_a_private_copy_of_strided_rows_without_their_graph(compressor):
 @each_payload
 def test_what_is_no_stack_of_rows_is_refused(compressor):
     for x in (torch.ones(8), torch.ones(2, 2, 2), torch.ones(2, 4, dtype=torch.int64)):
-        with pytest.raises(ValueError, match=r"A compressor got \(.*It takes rows \(m, d\)"):
+        with pytest.raises(ValueError, match=r"expects a floating-point tensor of shape \(m, d\), got \("):
             compress(compressor, x, keys(2), None)
 
 
@@ -422,14 +422,14 @@ def test_keys_of_another_type_are_refused():
 
 
 def test_an_inner_compressor_without_brackets_is_refused():
-    with pytest.raises(ValueError, match="TopK'> is no compressor"):
+    with pytest.raises(ValueError, match="must be an instance of a compressor.*got <class .*TopK'>"):
         gossip.Choco(compressor=gossip.Compose(gossip.TopK, gossip.Sign()))
 
 
 @pytest.mark.parametrize("cls", [c for c in CLASSES if "ratio" in {f.name for f in dataclasses.fields(c)}])
 def test_a_ratio_outside_zero_to_one_is_refused(cls):
     for ratio in (0, 0.0, -0.1, 1.0001, 100, float("nan"), "0.1", None, True):
-        with pytest.raises(ValueError, match=r"is not in \(0, 1\].*fraction of coordinates that is kept") as caught:
+        with pytest.raises(ValueError, match=r"must be in \(0, 1\].*fraction of coordinates that is kept") as caught:
             cls(ratio=ratio)
         assert repr(ratio) in str(caught.value)
         assert ("write 0.01" in str(caught.value)) == (ratio == 100)

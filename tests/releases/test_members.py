@@ -91,7 +91,7 @@ def test_every_public_property_can_be_read(instances, cls):
     assert found, "Add an instance to the fixture."
     for name in list_properties(cls):
         if (cls, name) == (gossip.Moniqua, "gamma"):
-            with pytest.raises(ValueError, match="is no contraction"):
+            with pytest.raises(ValueError, match="is not a contraction"):
                 getattr(found[0], name)
         else:
             getattr(found[0], name)

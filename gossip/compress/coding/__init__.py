@@ -1,1 +1,1 @@
-"""How numbers become bytes: packing, indices, quantiser codes, and the entropy coder."""
+"""The encoding of messages as bytes: bit packing, sparse indices, quantiser codes, and the entropy coder."""

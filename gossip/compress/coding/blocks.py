@@ -21,12 +21,13 @@ from gossip.network.payload import Update
 def round_blocks(
     x: Tensor, bucket: int | None, bits: int = 1, width: float = 2.0, minus: Tensor | None = None
 ) -> Blocks:
-    """Rows x − minus (m, d) rounded to the 2^bits levels ±Δ/2, ±3Δ/2, ….
+    """Round the rows x (m, d), or x − minus, to the nearest of the 2^bits levels ±Δ/2, ±3Δ/2, ….
 
     In a bucket of mean magnitude μ, Δ = min(`width` · ‖x‖₂² / ‖x‖₁, 2 μ). With one bit it is always 2 μ.
     """
-    base = 2 ** operator.index(bits)  # also of NumPy's integers
-    form, packed = Form(x.shape[1], base, base - 1, 2, bucket, x.dtype), []
+    base = 2 ** operator.index(bits)  # converts NumPy's integers to int
+    form = Form(x.shape[1], base, base - 1, 2, bucket, x.dtype)
+    packed = []
     if parts := quantize.encode(x, minus, form, quantize.Rule.NEAREST, width):
         return Blocks(*parts, form)
 
@@ -43,17 +44,22 @@ def round_blocks(
     if rest:
         scale[:, full:].div_(halves * rest)
     payload = Blocks(packed[0], scaled_back(scale, exponent), None, form)
-    return payload if bits == 1 else refuse_overflow(payload, scale * form.zero, exponent)
+    if bits == 1:
+        return payload
+    return refuse_overflow(payload, scale * form.zero, exponent)
 
 
 def _encode(x: Tensor, form: Form, width: float) -> tuple[Tensor, Tensor]:
-    """The packed codes, and the `span` of each bucket (m, buckets), see `_round`."""
-    (m, d), device, dtype = x.shape, x.device, working_dtype(x.dtype)
+    """Round x, and return the packed codes and the span (m, buckets) of each bucket, as `_round` defines it."""
+    m, d = x.shape
+    device = x.device
+    dtype = working_dtype(x.dtype)
     packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, device)
     spans = torch.zeros(m, buckets(d, form.bucket), dtype=dtype, device=device)
-    with np.errstate(over="ignore", invalid="ignore"):  # `in_range` scales or refuses such rows afterwards
+    with np.errstate(over="ignore", invalid="ignore"):  # `in_range` rescales or rejects such rows afterwards
         for tile in _whole_buckets(m, d, form.bucket, device):
-            part, count = tile.part_of(x).to(dtype), tile.stop - tile.start
+            part = tile.part_of(x).to(dtype)
+            count = tile.stop - tile.start
             packer = cached(Packer, len(part), count, form.base, device)
             _round(part, form.base, width, tile.scales_of(spans), packer.buffer(len(part), count).view(part.shape))
             packer.pack(tile.rows_of(packed), tile.start, count, d)
@@ -61,13 +67,15 @@ def _encode(x: Tensor, form: Form, width: float) -> tuple[Tensor, Tensor]:
 
 
 def _whole_buckets(m: int, d: int, bucket: int | None, device: torch.device) -> Iterator[Tile]:
-    """Tiles of buckets of equal size. A bucket that is larger than a tile is not cut.
+    """Yield tiles that each consist of whole buckets of one size. A bucket that is larger than a tile is not cut.
 
     >>> [tuple(tile)[1:] for tile in _whole_buckets(1, 1000, 256, torch.device("cpu"))]
     [(0, 768, 0, 3), (768, 1000, 3, 4)]
     """
-    size, height = max(1, min(d, bucket or d)), max(1, tile_height(m, d, device))
-    full, step = d // size, max(1, (tile_width(m, d, device=device) + size - 1) // size)
+    size = max(1, min(d, bucket or d))
+    height = max(1, tile_height(m, d, device))
+    full = d // size
+    step = max(1, (tile_width(m, d, device=device) + size - 1) // size)
     for first_row in range(0, m, height):
         rows = slice(first_row, min(m, first_row + height))
         for first in range(0, full, step):
@@ -78,12 +86,16 @@ def _whole_buckets(m: int, d: int, bucket: int | None, device: torch.device) -> 
 
 
 def _round(part: Tensor, base: int, width: float, span: Tensor, codes: Tensor) -> None:
-    """Write the codes of buckets (…, size), and Δ · size into `span` (…, 1); for signs, half of it: the 1-norm."""
-    size, tiny = part.shape[-1], torch.finfo(part.dtype).tiny
+    """Round the buckets `part` (…, size) into `codes`, and write each bucket's span Δ · size into `span` (…, 1).
+
+    For signs (base 2), the span is half of that, which is the 1-norm of the bucket.
+    """
+    size = part.shape[-1]
+    tiny = torch.finfo(part.dtype).tiny
     (y,) = cached(Buffers, part.numel(), part.device, part.dtype)(*part.shape)
-    if not part.is_cpu:  # writes no magnitudes; on a CPU it is slower
+    if not part.is_cpu:  # this needs no temporary for the magnitudes, but is slower on a CPU
         span.copy_(torch.linalg.vector_norm(part, 1, dim=-1, keepdim=True))
-    elif is_long(size):  # where torch's sum would depend on the number of threads
+    elif is_long(size):  # torch's sum of a long bucket would depend on the number of threads
         torch.abs(part, out=y).numpy().sum(-1, keepdims=True, out=span.numpy())
     else:
         torch.sum(torch.abs(part, out=y), -1, keepdim=True, out=span)
@@ -105,7 +117,7 @@ def _round(part: Tensor, base: int, width: float, span: Tensor, codes: Tensor) -
 
 @dataclass(frozen=True)
 class Blocks(Codes):
-    """Codes without `low`, which are scaled and added in one operation."""
+    """The payload of `round_blocks`: `Codes` without the offset `low`, which are scaled and added in one operation."""
 
     def like(self, parts: tuple[Tensor, ...]) -> Blocks:
         return Blocks(parts[0], parts[1], None, self.form)

@@ -1,4 +1,4 @@
-"""The payload of SPICE: equally many values of each block of a row, with 12 bits for each position in its block."""
+"""The payload of SPICE: the same number of values from each block of a row, each with a 12-bit position in its block."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ LARGEST_BLOCK = 1 << 12
 
 @dataclass(frozen=True)
 class BlockwiseSparse(Payload):
-    """Rows of d numbers with `per_block` values in each block of `block` numbers; the last block may have fewer.
+    """Sparse rows of d elements with `per_block` values in each block of `block` elements. The last block may have fewer.
 
-    The block of a value follows from its place in the message, so only its position in the block is sent: two in three bytes.
+    The block of a value follows from its place in the message, so only its position within the block is sent. Two positions
+    take three bytes.
 
     Attributes:
         values: (m, k), block after block.
@@ -37,18 +38,20 @@ class BlockwiseSparse(Payload):
 
     @classmethod
     def encode(cls, values: Tensor, index: Tensor, d: int, block: int, per_block: int) -> BlockwiseSparse:
-        """The payload of values (m, k) at the ascending indices (m, k) of rows of d numbers."""
+        """Build the payload from values (m, k) and their ascending indices (m, k) in rows of d elements."""
         k = index.shape[1]
         position = (index - _compute_block_starts(k, block, per_block, index.device)).to(torch.int16)
-        low, high = (position & 255).to(torch.uint8), (position >> 8).to(torch.uint8)
+        low = (position & 255).to(torch.uint8)
+        high = (position >> 8).to(torch.uint8)
         half = (k + 1) // 2
         high[:, : k - half] |= high[:, half:] << 4
         return cls(values, torch.cat((low, high[:, :half]), 1), d, block, per_block)
 
     def decode_index(self) -> Tensor:
-        """(m, k) int64: the index of each value in its row."""
+        """Return the int64 index (m, k) of each value in its row."""
         k = self.values.shape[1]
-        low, shared = self.positions[:, :k], self.positions[:, k:]
+        low = self.positions[:, :k]
+        shared = self.positions[:, k:]
         high = torch.cat((shared & 15, shared[:, : k // 2] >> 4), 1)
         position = low.to(torch.int16).add_(high.to(torch.int16), alpha=256)
         return position.long().add_(_compute_block_starts(k, self.block, self.per_block, position.device))
@@ -65,5 +68,5 @@ class BlockwiseSparse(Payload):
 
 
 def _compute_block_starts(k: int, block: int, per_block: int, device: torch.device) -> Tensor:
-    """(k,): the index at which the block of each value of a message begins."""
+    """Return for each of the k values of a message the index at which its block begins."""
     return torch.arange(k, device=device) // per_block * block

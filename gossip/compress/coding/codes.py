@@ -1,4 +1,4 @@
-"""The payload of quantisers, packed codes and a scale per row or bucket, and the random rounding to codes."""
+"""The payload of quantisers (packed codes with a scale per row or bucket), and the functions that compute the codes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from gossip.network.payload import Payload, Update
 
 @dataclass(frozen=True)
 class Codes(Tiled, Payload):
-    """`packed` (m, bytes), `scale` (m, buckets) and, if the format has one, `low` (m, buckets)."""
+    """The payload of quantisers: `packed` codes (m, bytes), a `scale` (m, buckets), and an optional offset `low` (m, buckets)."""
 
     packed: Tensor
     scale: Tensor
@@ -50,8 +50,9 @@ class Codes(Tiled, Payload):
         return Codes(parts[0], parts[1], parts[2] if len(parts) > 2 else None, self.form)
 
     def codes(self) -> Tensor:
-        """(m, d): the codes themselves, uint8."""
-        m, d = self.rows, self.d
+        """Return the unpacked codes (m, d) as uint8."""
+        m = self.rows
+        d = self.d
         return Packer(m, d, self.form.base, self.device).read(self.packed, 0, d, d)
 
     @property
@@ -76,8 +77,10 @@ class Codes(Tiled, Payload):
 
     @cached_property
     def single(self) -> float | None:
-        """The scale, if there is only one and the host can read it without waiting for an accelerator."""
-        return float(self.scale) if self.low is None and self.scale.numel() == 1 and self.scale.is_cpu else None
+        """The scale as a float, if the payload is on the CPU and has a single scale and no offset. Otherwise None."""
+        if self.low is None and self.scale.numel() == 1 and self.scale.is_cpu:
+            return float(self.scale)
+        return None
 
     def dense(self) -> Tensor:
         rows = torch.empty(self.rows, self.d, dtype=self.dtype, device=self.device)
@@ -120,50 +123,61 @@ class Codes(Tiled, Payload):
         updates: Sequence[Update] = (),
     ) -> None:
         if quantize.can_add(into, self):
-            messages = list(messages)  # waits for all of them
+            messages = list(messages)  # this waits until all messages have arrived
             terms = [(cast("Codes", payload), block, scale) for payload, block in messages]
             if self._add_compiled(into, terms, updates):
                 return
         super().add_messages(into, messages, scale, updates)
 
     def _add_compiled(self, into: Tensor, terms: Sequence[quantize.Term], updates: Sequence[Update] = ()) -> bool:
-        """`quantize.add`, rounded as the torch code rounds: that multiplies the weight by a `single` scale first."""
+        """Add the terms with the compiled kernel, and return whether it supports them.
+
+        A `single` scale is multiplied into the weight first, so that the kernel rounds exactly as the torch code does.
+        """
         if not quantize.can_add(into, self):
             return False
         scaled = []
         for message, block, factor in terms:
             codes = cast("Codes", message)
             if codes.single is not None:
-                codes, factor = replace(codes, scale=torch.ones_like(codes.scale)), factor * codes.single
+                factor = factor * codes.single
+                codes = replace(codes, scale=torch.ones_like(codes.scale))
             scaled.append((codes, block, factor))
         return quantize.add(into, scaled, updates)
 
     def _adds_levels(self) -> bool:
-        """Whether the torch code scales and adds levels in one operation. On a CPU, `reader` keeps them in the cache."""
+        """Return whether the torch code scales and adds the levels in one operation. A CPU uses `reader`, to stay in cache."""
         return self.low is None and not self.packed.is_cpu
 
     def _levels(self) -> Iterator[tuple[Tile, Tensor]]:
-        """Each tile of all rows, and its step · code − zero in the shape of `part_of`. The next tile overwrites them.
+        """Yield each tile with its levels, step · code − zero, shaped like `part_of`. The next tile overwrites the levels.
 
-        On an accelerator they are bytes, which an operation converts as it reads them. A CPU would copy them first.
+        On an accelerator the levels stay bytes, as an operation converts them while reading. A CPU would copy them first.
         """
-        m, form, device = self.rows, self.form, self.device
-        columns, dtype = tile_width(m, form.d, True, device), self.scale.dtype if self.packed.is_cpu else None
+        m = self.rows
+        form = self.form
+        device = self.device
+        columns = tile_width(m, form.d, True, device)
+        dtype = self.scale.dtype if self.packed.is_cpu else None
         packer = cached(Packer, m, columns, form.base, device, form.zero, form.step, dtype)
         for tile in tiles(m, form.d, form.bucket, True, device):
-            levels, count = packer.read(self.packed, tile.start, tile.stop - tile.start, form.d), tile.last - tile.first
+            levels = packer.read(self.packed, tile.start, tile.stop - tile.start, form.d)
+            count = tile.last - tile.first
             if dtype is not None and levels.dtype != dtype:
                 levels = cached(Buffers, m * columns, device, dtype)(*levels.shape)[0].copy_(levels)
             yield tile, levels if count == 1 else levels.unflatten(1, (count, -1))
 
     def reader(self, columns: int) -> Callable[[Tile], tuple[Tensor, float]]:
-        m, form, single = self.rows, self.form, self.single
+        m = self.rows
+        form = self.form
+        single = self.single
         dtype = working_dtype(form.dtype)
         packer = cached(Packer, m, columns, form.base, self.device, form.zero, form.step, dtype)
         buffers = cached(Buffers, m * columns, self.device, dtype)
 
         def read(tile: Tile) -> tuple[Tensor, float]:
-            count, buckets = tile.stop - tile.start, tile.last - tile.first
+            count = tile.stop - tile.start
+            buckets = tile.last - tile.first
             values = packer.read(self.packed, tile.start, count, form.d)
             if values.dtype != dtype:
                 values = buffers(m, count)[0].copy_(values)
@@ -179,9 +193,14 @@ class Codes(Tiled, Payload):
 
 
 def sign_bits(x: Tensor, count: Tensor | None = None, total: Tensor | None = None) -> Tensor:
-    """(m, d) to (m, ⌈d/8⌉) bytes, a bit 1 for x ≥ 0. Adds the number of ones to `count` (m,), and ‖x‖₁ to `total` (m, 1)."""
+    """Pack the signs of x (m, d) into bytes (m, ⌈d/8⌉), with the bit 1 for x ≥ 0.
+
+    If given, `count` (m,) is increased by the number of ones in each row, and `total` (m, 1) by the 1-norm of each row.
+    """
     m, d = x.shape
-    dtype, size, cpu = working_dtype(x.dtype), math.prod(tile_shape(x)), x.device.type == "cpu"
+    dtype = working_dtype(x.dtype)
+    size = math.prod(tile_shape(x))
+    cpu = x.device.type == "cpu"
     flags = cached(np.empty, size if cpu else 0, bool)
     packed = empty_rows(m, code_bytes(2, d), torch.uint8, x.device)
     data = as_array(packed)
@@ -198,28 +217,34 @@ def sign_bits(x: Tensor, count: Tensor | None = None, total: Tensor | None = Non
             data[region] = pack_bits(positive)
         if count is not None:
             as_array(count)[tile.rows] += positive.sum(1)
-        if total is not None:  # now, as the tile is in the cache
+        if total is not None:  # summed here, while the tile is in the cache
             as_array(total)[tile.rows] += one_norms(part, tile.start if is_long(d, x.device) else None)
     return packed
 
 
 def random_codes(x: Tensor, key: Tensor, form: Form, scale: Tensor, low: Tensor | None = None) -> Tensor:
-    """Packed codes ⌊(x − low) / scale + zero + u⌋, u uniform in (0, 1): E (code − zero) = (x − low) / scale.
+    """Round x at random, and return the packed codes ⌊(x − low) / scale + zero + u⌋, with u uniform in (0, 1).
+
+    The rounding is unbiased: E (code − zero) = (x − low) / scale.
 
     u is an odd multiple of 2^−16, one of 2^15 values that are symmetric about ½. So the mean of a code is off by at most 2^−16,
-    far less than the rounding itself, whose standard deviation is up to ½. Whole numbers stay exact. A scale of 0 gives `zero`.
+    far less than the rounding itself, whose standard deviation is up to ½. Integers stay exact. A scale of 0 gives `zero`.
     """
     m, d = x.shape
-    dtype, (rows, columns) = working_dtype(x.dtype), tile_shape(x)
-    dither, packer = rng.Bits(key, columns, rows, x.device), cached(Packer, rows, columns, form.base, x.device)
+    dtype = working_dtype(x.dtype)
+    rows, columns = tile_shape(x)
+    dither = rng.Bits(key, columns, rows, x.device)
+    packer = cached(Packer, rows, columns, form.base, x.device)
     buffers = cached(Buffers, rows * columns, x.device, dtype, dtype)
     packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, x.device)
     inverse = scale.reciprocal().masked_fill_(scale * safe_limit(x.dtype) < 1, 0)
     factors = inverse.tolist() if is_long(d, x.device) and low is None and x.dtype == dtype else None
     offset = torch.full((), form.zero + 0.5, dtype=dtype, device=x.device)
     for tile in tiles(m, d, form.bucket, device=x.device):
-        part, count, buckets = tile.part_of(x), tile.stop - tile.start, tile.last - tile.first
-        (y, u) = buffers(len(part), count)
+        part = tile.part_of(x)
+        count = tile.stop - tile.start
+        buckets = tile.last - tile.first
+        y, u = buffers(len(part), count)
         z = y.unflatten(1, (buckets, -1)) if buckets > 1 else y
         if low is not None:
             torch.sub(part, tile.scales_of(low), out=z)
@@ -231,7 +256,7 @@ def random_codes(x: Tensor, key: Tensor, form: Form, scale: Tensor, low: Tensor 
         else:
             z.copy_(part).mul_(tile.scales_of(inverse)).add_(offset)
         if form.cyclic:
-            # the remainder, which is exact for powers of two
+            # This computes y mod base, which is exact because the base is a power of two.
             y.sub_(torch.mul(y, 1 / form.base, out=u).floor_(), alpha=form.base)
         y.add_(u.copy_(dither(tile.rows, tile.start, count)), alpha=2.0**-16)
         codes = packer.buffer(len(part), count)
@@ -246,11 +271,13 @@ def random_codes(x: Tensor, key: Tensor, form: Form, scale: Tensor, low: Tensor 
 
 
 def checked_key(key: Tensor | None, x: Tensor, name: str) -> Tensor:
-    """The keys, one per row of x; `ValueError` without them, as a random compressor needs them."""
+    """Return `key`. Raise `ValueError` unless it has one int64 key per row of x, as the random compressor `name` needs."""
     if not isinstance(key, Tensor) or key.shape != x.shape[:1] or key.dtype != torch.int64:
-        tensor = isinstance(key, Tensor)
-        description = f"{tuple(key.shape)} keys for {len(x)} rows, {key.dtype}" if tensor else repr(key)
+        if isinstance(key, Tensor):
+            description = f"{tuple(key.shape)} keys for {len(x)} rows, {key.dtype}"
+        else:
+            description = repr(key)
         raise ValueError(
-            f"{name} draws at random, but got key={description}. It takes one int64 key per row. Pass gossip.rng.key(seed, …)."
+            f"{name} draws at random, but got key={description}. It needs one int64 key per row. Pass gossip.rng.key(seed, …)."
         )
     return key

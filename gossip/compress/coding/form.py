@@ -6,7 +6,7 @@ import torch
 
 
 class Form(NamedTuple):
-    """The format on which sender and receiver agree: value = low + scale · (step · code − zero), codes below `base`."""
+    """How a quantiser's codes are decoded: value = low + scale · (step · code − zero), with codes from 0 to `base` − 1."""
 
     d: int
     base: int

@@ -1,4 +1,4 @@
-"""k ascending indices below d in a fixed number of bits, close to their entropy (Elias 1974, Fano 1971)."""
+"""Elias–Fano coding: packs k ascending indices below d into a fixed size close to their entropy (Elias 1974, Fano 1971)."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from gossip.compress.coding import sparse_kernel
 
 
 def low_bits(d: int, k: int) -> int:
-    """The number l of low bits that are sent unchanged; 0 stands for a plain bitmap of d bits."""
+    """Return how many low bits of each index to send unchanged for the smallest message. 0 means a plain bitmap of d bits."""
     return min(range((d // max(1, k)).bit_length() + 1), key=lambda l: _bytes(d, k, l))
 
 
 def packed_bytes(d: int, k: int) -> int:
-    """Bytes of a packed row: about k (2 + log₂(d/k)) bits. They depend on d and k only, and grow with k.
+    """Return the bytes that k packed indices below d take, about k (2 + log₂(d/k)) bits. The size grows with k.
 
     >>> packed_bytes(10**6, 10**4), 4 * 10**4
     (10703, 40000)
@@ -26,7 +26,7 @@ def packed_bytes(d: int, k: int) -> int:
 
 
 def pack(index: Tensor, d: int) -> Tensor:
-    """(m, k) int64 ascending indices to (m, bytes) uint8.
+    """Pack ascending int64 indices (m, k) below d into uint8 (m, bytes).
 
     The i-th index, without its l low bits, is a one at position (index_i >> l) + i of a bitmap. The low bits follow, plane
     by plane.
@@ -39,7 +39,8 @@ def pack(index: Tensor, d: int) -> Tensor:
     if l == 0:
         return pack_bits(_bitmap(index, d))
     split = -(-_high_bits(d, k, l) // 8)
-    if (packed := sparse_kernel.pack_index(index, d, l, split, _bytes(d, k, l))) is not None:
+    packed = sparse_kernel.pack_index(index, d, l, split, _bytes(d, k, l))
+    if packed is not None:
         return packed
     high = _bitmap((index >> l) + torch.arange(k, device=index.device), _high_bits(d, k, l))
     small = index.to(torch.int32) if l < 31 else index  # only the low bits are needed
@@ -48,23 +49,25 @@ def pack(index: Tensor, d: int) -> Tensor:
 
 
 def unpack(packed: Tensor, d: int, k: int) -> Tensor:
-    """(m, bytes) back to (m, k) int64 ascending indices.
+    """Unpack the result of `pack`, (m, bytes), into ascending int64 indices (m, k).
 
     >>> unpack(pack(torch.tensor([[3, 900, 901]]), 1000), 1000, 3)
     tensor([[  3, 900, 901]])
     """
-    m, l = len(packed), low_bits(d, k)
+    m = len(packed)
+    l = low_bits(d, k)
     if l == 0:
         return columns_of_ones(unpack_bits(packed, d), k)
     size = _high_bits(d, k, l)
     split = -(-size // 8)
-    if (index := sparse_kernel.unpack_index(packed, k, l, split)) is not None:
+    index = sparse_kernel.unpack_index(packed, k, l, split)
+    if index is not None:
         return index
     index = columns_of_ones(unpack_bits(packed[:, :split], size), k)
     index -= torch.arange(k, device=index.device)
     index <<= l
     planes = unpack_bits(packed[:, split:], l * k).view(m, l, k)
-    if not packed.is_cpu:  # in few kernels
+    if not packed.is_cpu:  # this launches fewer kernels than the loop below
         return index.add_((planes.long() << torch.arange(l, device=index.device)[:, None]).sum(1))
     for j in range(l):
         index += planes[:, j].long() << j
@@ -72,7 +75,7 @@ def unpack(packed: Tensor, d: int, k: int) -> Tensor:
 
 
 def pack_bits(bits: Tensor) -> Tensor:
-    """(m, b) bool to (m, ⌈b/8⌉) uint8, lowest bit first."""
+    """Pack booleans (m, b) into uint8 (m, ⌈b/8⌉), lowest bit first."""
     if bits.device.type == "cpu":
         return torch.from_numpy(np.packbits(bits.numpy(), axis=1, bitorder="little"))
     octets = bits.view(torch.uint8)
@@ -82,7 +85,7 @@ def pack_bits(bits: Tensor) -> Tensor:
 
 
 def unpack_bits(packed: Tensor, count: int) -> Tensor:
-    """(m, ⌈b/8⌉) uint8 to (m, b) zeros and ones in uint8."""
+    """Unpack uint8 (m, ⌈count/8⌉) into zeros and ones (m, count) of dtype uint8, lowest bit first."""
     if packed.device.type == "cpu":
         return torch.from_numpy(np.unpackbits(packed.numpy(), axis=1, count=count, bitorder="little"))
     bits = (packed[:, :, None] >> _places(packed.device)) & 1
@@ -91,22 +94,28 @@ def unpack_bits(packed: Tensor, count: int) -> Tensor:
 
 @cache
 def _places(device: torch.device) -> Tensor:
-    """The places 0 to 7 of the bits of a byte."""
+    """Return the bit positions 0 to 7 of a byte."""
     return torch.arange(8, dtype=torch.uint8, device=device)
 
 
 @cache
 def _masks(l: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """(l, 1): the masks of the l lowest bits."""
+    """Return a mask (l, 1) for each of the l lowest bits."""
     return (1 << torch.arange(l, dtype=dtype, device=device))[:, None]
 
 
 def _high_bits(d: int, k: int, l: int) -> int:
+    """Return the length of the bitmap that holds the high bits of k indices below d, without their l low bits."""
     return ((d - 1) >> l) + k
 
 
 def _bytes(d: int, k: int, l: int) -> int:
-    return -(-d // 8) if l == 0 else -(-_high_bits(d, k, l) // 8) - (-l * k // 8)
+    """Return the bytes of k packed indices below d, of which l low bits are sent unchanged."""
+    if l == 0:
+        return -(-d // 8)
+    bitmap_bytes = -(-_high_bits(d, k, l) // 8)
+    low_bytes = -(-l * k // 8)
+    return bitmap_bytes + low_bytes
 
 
 def _bitmap(columns: Tensor, size: int) -> Tensor:
@@ -115,7 +124,7 @@ def _bitmap(columns: Tensor, size: int) -> Tensor:
 
 
 def columns_of_ones(bits: Tensor, k: int) -> Tensor:
-    """(m, k) int64: the ascending columns of the ones in bits (m, d), which has k of them in each row.
+    """Return the ascending int64 columns (m, k) of the ones in `bits` (m, d), which must have k ones in each row.
 
     >>> columns_of_ones(torch.tensor([[0, 1, 1], [1, 0, 1]]), 2).tolist()
     [[1, 2], [0, 2]]
@@ -129,5 +138,5 @@ def columns_of_ones(bits: Tensor, k: int) -> Tensor:
 
 
 def running_count(bits: Tensor) -> Tensor:
-    """(m, d): the number of ones of each row up to and including each column."""
+    """Return the cumulative number of ones (m, d) along each row."""
     return bits.cumsum(1, dtype=torch.int32 if bits.shape[1] < 2**31 else torch.int64)

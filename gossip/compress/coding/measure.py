@@ -1,4 +1,4 @@
-"""Norms of rows, tile by tile, which quantisers need before they round. Rows may have any magnitude."""
+"""The norms that quantisers need before they round, computed tile by tile for rows of any magnitude."""
 
 from __future__ import annotations
 
@@ -26,29 +26,32 @@ from gossip.network.payload import refuse_non_finite
 
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
-    """The dtype for computing with rows of this dtype: float32 for half precision, else the same."""
+    """Return the dtype in which to compute: float32 for half precision, and otherwise `dtype` itself."""
     return torch.float32 if dtype.itemsize < 4 else dtype
 
 
 def safe_limit(dtype: torch.dtype) -> float:
-    """A limit L: magnitudes from 1/L to L can be squared and inverted without under- or overflow."""
+    """Return a limit L such that magnitudes from 1/L to L can be squared and inverted without under- or overflow."""
     return 2.0**60 if working_dtype(dtype) == torch.float32 else 2.0**500
 
 
 def norms(x: Tensor, p: float, bucket: int | None = None) -> Tensor:
-    """(m, d) to (m, buckets) in the widest dtype: the p-norm of each bucket, p in 2, ∞; summed in the precision of the rows.
+    """Return the p-norm (m, buckets) of each bucket of x (m, d), for p = 2 or ∞.
 
-    Norms are the same with any number of threads, as random rounding amplifies a difference of the last digit.
+    The result has the device's widest dtype, but is summed in the precision of the rows. It does not depend on the number of
+    threads, because random rounding would amplify a difference in the last digit.
     """
     m, d = x.shape
-    dtype, count = working_dtype(x.dtype), buckets(d, bucket)
+    dtype = working_dtype(x.dtype)
+    count = buckets(d, bucket)
     if is_long(d, x.device) and count == 1:
         (buffer,) = cached(Buffers, TILE, x.device, dtype)(TILE)
-        return torch.stack([_norm(row, p, buffer) for row in x])[:, None]
+        return torch.stack([_long_row_norm(row, p, buffer) for row in x])[:, None]
     result = torch.zeros(m, count, dtype=widest(x.device), device=x.device)
     buffers = cached(Buffers, math.prod(tile_shape(x)), x.device, dtype)
     for tile in tiles(m, d, bucket, device=x.device):
-        part, total = tile.part_of(x), result[tile.rows, tile.first : tile.last]
+        part = tile.part_of(x)
+        total = result[tile.rows, tile.first : tile.last]
         if x.dtype != dtype:
             part = buffers(*part.shape)[0].copy_(part)
         if p == 2:
@@ -60,7 +63,7 @@ def norms(x: Tensor, p: float, bucket: int | None = None) -> Tensor:
 
 
 def one_norms(part: Tensor, start: int | None) -> Any:
-    """(r, n) to (r, 1), a NumPy array on a CPU: the 1-norm of each row.
+    """Return the 1-norm (r, 1) of each row of `part` (r, n). On a CPU the result is a NumPy array, or a scalar for a long row.
 
     For a part of a long row, which begins at `start`, BLAS reads the memory once and writes nothing, and its result is the same
     with any number of threads. The order of its sum depends on the alignment in memory, so every row is aligned in the same way.
@@ -68,7 +71,8 @@ def one_norms(part: Tensor, start: int | None) -> Any:
     if start is None or part.device.type != "cpu":
         norms = part.abs().sum(1, keepdim=True)
         return norms if norms.device.type != "cpu" else norms.numpy()
-    array, offset = part.numpy()[0], start * part.itemsize
+    array = part.numpy()[0]
+    offset = start * part.itemsize
     if (part.data_ptr() - offset) % 64:
         (buffer,) = cached(Buffers, TILE + 16, part.device, part.dtype)(TILE + 16)
         aligned = buffer.numpy()[offset % 64 // part.itemsize :][: array.size]
@@ -84,32 +88,37 @@ def _asum(dtype: torch.dtype) -> Callable[[np.ndarray], float]:
     return getattr(blas, "sasum" if dtype == torch.float32 else "dasum")
 
 
-def _norm(row: Tensor, p: float, buffer: Tensor) -> Tensor:
-    """The p-norm of one long row, with few calls."""
+def _long_row_norm(row: Tensor, p: float, buffer: Tensor) -> Tensor:
+    """Return the p-norm of one long row, with few calls into torch."""
     sizes = []
     for part in row.split(TILE):
         if part.dtype != buffer.dtype:
             part = buffer[: len(part)].copy_(part)
-        # the order in which torch.dot sums depends on the number of threads
+        # torch.dot is avoided, because the order of its sum depends on the number of threads.
         sizes.append(torch.linalg.vector_norm(part) if p == 2 else torch.maximum(part.amax(), part.amin().neg_()))
     total = torch.stack(sizes).double()
     return torch.linalg.vector_norm(total) if p == 2 else total.amax().abs()
 
 
 def in_range(x: Tensor, measure: Callable[[Tensor], Tensor]) -> tuple[Tensor, Tensor, Tensor | None]:
-    """The rows in a safe range, their measure (m, buckets), and exponents e (m,) if rows were multiplied by 2^−e, else None.
+    """Compute `measure(x)`, after rescaling the rows whose magnitudes are too small or too large for it.
 
     In float32, the square of 1e-30 underflows and that of 1e30 overflows. Multiplying a row by a power of two avoids this and
     is exact.
 
+    Returns:
+        The rescaled rows, their measure (m, buckets), and the exponents e (m,) if rows were multiplied by 2^−e, otherwise None.
+
     Raises:
         NotFinite: a row holds inf or nan. Its measure shows this, without another pass.
     """
-    x = x if x.stride(1) == 1 or x.shape[1] == 1 else x.contiguous()
-    size, limit = measure(x), safe_limit(x.dtype)
+    if x.stride(1) != 1 and x.shape[1] != 1:
+        x = x.contiguous()
+    size = measure(x)
+    limit = safe_limit(x.dtype)
     if is_screened():
         return x, size, None
-    if size.numel() and x.is_cpu:  # a shortcut, which would make the host wait for an accelerator twice
+    if size.numel() and x.is_cpu:  # on an accelerator, this shortcut would cost a second synchronization
         least, most = size.abs().aminmax()
         if (least >= limit**-0.5) & (most <= limit):
             return x, size, None
@@ -131,29 +140,29 @@ def in_range(x: Tensor, measure: Callable[[Tensor], Tensor]) -> tuple[Tensor, Te
 
 
 def scaled_back(scale: Tensor, exponent: Tensor | None) -> Tensor:
-    """scale · 2^e: the scale for the original rows, which `in_range` had multiplied by 2^−e."""
+    """Return scale · 2^exponent, which undoes the rescaling of `in_range`."""
     return scale if exponent is None else ldexp(scale, exponent[:, None])
 
 
 def ldexp(x: Tensor, e: Tensor) -> Tensor:
-    """x · 2^e in two steps, so that no step overflows unless the result does."""
+    """Return x · 2^e, computed in two steps so that no step overflows unless the result does."""
     half = e // 2
     dtype = working_dtype(x.dtype)
     return (x * torch.exp2(half.to(dtype)) * torch.exp2((e - half).to(dtype))).to(x.dtype)
 
 
 def refuse_infinite(payload: Any) -> Any:
-    """The payload; `ValueError` if rounding made a number infinite. It decodes the payload, so call it for large rows only."""
+    """Return the payload, or raise `ValueError` if it decodes to an infinity. This is slow, so call it only for large values."""
     if not payload.dense().isfinite().all():
         largest = torch.finfo(payload.dtype).max
         raise ValueError(
-            f"A row holds a number so near {largest:.4g}, the end of {payload.dtype}, that it would be rounded to infinity. "
-            "Scale the rows down."
+            f"Cannot compress a value so close to {largest:.4g}, the maximum of {payload.dtype}, because it would be rounded "
+            "to infinity. Scale the input down."
         )
     return payload
 
 
 def refuse_overflow(payload: Any, size: Tensor, exponent: Tensor | None) -> Any:
-    """`refuse_infinite` after `in_range`, which is called only if numbers may be too large."""
+    """Return the payload, after checking it with `refuse_infinite` if the results of `in_range` show that it may overflow."""
     large = payload.dtype == torch.float16 and bool((size.abs() > torch.finfo(torch.float16).max / 4).any())
     return refuse_infinite(payload) if large or exponent is not None else payload

@@ -1,4 +1,4 @@
-"""Pack small numbers into bytes by vector operations, which run on every device.
+"""Packs small integers into bytes with vector operations, which run on every device.
 
 Codes below 2^b are sent in planes of 8, 4, 2 and 1 bits whose sum is b (5 = 4 + 1). Codes below 3 are packed five to a byte
 (3⁵ = 243), which takes 1.6 bits each; log₂ 3 is 1.585. Within a plane the order is that of the coordinates, lowest bits
@@ -20,7 +20,7 @@ from gossip.devices import upload
 
 
 def _mask(w: int, step: int) -> int:
-    """2^step codes side by side in the lowest bits of every 2^step bytes of a wide number."""
+    """Return the mask that selects 2^step adjacent w-bit codes in the lowest bits of every 2^step bytes of a wide integer."""
     return sum(((1 << (w << step)) - 1) << place for place in range(0, 64 // w, 8 << step))
 
 
@@ -49,7 +49,7 @@ _TORCH = _Operations(
 
 
 def planes(base: int) -> list[int]:
-    """The widths in bits of the planes for codes below `base`, at most 2^15.
+    """Return the bit widths of the planes in which codes below `base` are packed. `base` is at most 2^15.
 
     >>> planes(2), planes(33), planes(512)
     ([1], [4, 2], [8, 1])
@@ -59,7 +59,7 @@ def planes(base: int) -> list[int]:
 
 
 def code_bytes(base: int, d: int) -> int:
-    """Bytes of d codes below `base`.
+    """Return how many bytes d packed codes below `base` take.
 
     >>> code_bytes(2, 9), code_bytes(3, 9), code_bytes(16, 9)
     (2, 2, 5)
@@ -68,7 +68,15 @@ def code_bytes(base: int, d: int) -> int:
 
 
 class Views(NamedTuple):
-    """A packer's buffers in one shape: the codes, the codes as int8, and three arrays: padded codes, one plane, and scratch."""
+    """Views of a packer's buffers for one tile shape.
+
+    Attributes:
+        codes: the codes.
+        signed: the same codes as signed integers.
+        full: the codes with their padding.
+        plane: the bits of one plane, one code per byte.
+        scratch: space for intermediate results.
+    """
 
     codes: Tensor
     signed: Tensor
@@ -80,8 +88,8 @@ class Views(NamedTuple):
 class Packer:
     """Packs and unpacks tiles of at most `rows` × `columns` codes below `base`; its buffers are allocated once.
 
-    Reading gives step · code − zero, which is signed unless zero = 0. Up to base 4 it may
-    have any dtype, because bytes are looked up in a table.
+    `read` returns step · code − zero, which is signed unless zero = 0. Up to base 4 the result may have any dtype, because bytes
+    are looked up in a table.
 
     >>> packer, packed = Packer(1, 6, 16), torch.zeros(1, 3, dtype=torch.uint8)
     >>> packer.buffer(1, 6).copy_(torch.tensor([[1, 2, 3, 4, 5, 15]])) is not None
@@ -101,8 +109,10 @@ class Packer:
         step: int = 1,
         dtype: torch.dtype | None = None,
     ) -> None:
-        self.base, self.zero, self.step = base, zero, step
-        self.unit = 5 if base == 3 else 8  # codes are padded to a multiple of it
+        self.base = base
+        self.zero = zero
+        self.step = step
+        self.unit = 5 if base == 3 else 8  # the number of codes is padded to a multiple of this
         self.planes = planes(base)
         size = rows * -(-columns // self.unit) * self.unit
         size += -size % 8
@@ -114,18 +124,18 @@ class Packer:
         if base <= 4:
             table_dtype = dtype or (torch.int8 if zero else torch.uint8)
             self._table = _table(base, zero, step, table_dtype, torch.device(device))
-            if self._cpu:  # a row of the table is one item
+            if self._cpu:  # viewing each row of the table as one NumPy item lets `take` copy it at once
                 self._table_output = Buffers(size, device, table_dtype)
                 self._item = np.dtype(f"V{self._table.shape[1] * table_dtype.itemsize}")
                 self._items = self._table.numpy().view(self._item)[:, 0]
                 self._output_items = self._table_output(size - size % self.unit)[0].numpy().view(self._item)
 
     def buffer(self, rows: int, count: int) -> Tensor:
-        """(rows, count): the buffer in which `pack` expects the codes."""
+        """Return the buffer (rows, count) into which the caller writes the codes before calling `pack`."""
         return self._views_of(rows, count).codes
 
     def pack(self, packed: Tensor | np.ndarray, start: int, count: int, d: int) -> None:
-        """Write the codes in `buffer(rows, count)`, coordinates `start` and on of d, into packed (rows, code_bytes(base, d))."""
+        """Pack the codes in `buffer(rows, count)` into `packed` (rows, code_bytes(base, d)), from coordinate `start` of d on."""
         data = _array(packed)
         views = self._views_of(len(data), count)
         if views.full.shape[1] > count:
@@ -138,8 +148,9 @@ class Packer:
                 into *= 3
                 into += digits[:, :, place]
             return
-        full, plane = views.full, views.full if len(self.planes) == 1 else views.plane
-        for w, into in self._cut(data, start, count, d):
+        full = views.full
+        plane = views.full if len(self.planes) == 1 else views.plane
+        for w, into in self._plane_bytes(data, start, count, d):
             if plane is not full:
                 self._ops.copy(plane, full)
                 plane &= (1 << w) - 1
@@ -150,13 +161,14 @@ class Packer:
                 self._gather(plane, w, into, views.scratch)
 
     def read(self, packed: Tensor | np.ndarray, start: int, count: int, d: int) -> Tensor:
-        """(rows, count): step · code − zero of coordinates `start` and on, in a buffer that the next call overwrites."""
+        """Unpack `count` codes from coordinate `start` on, and return step · code − zero. The next call overwrites the result."""
         if self.base <= 4:
             return self._look_up(packed, start, count)
         data = _array(packed)
         views = self._views_of(len(data), count)
-        full, plane = views.full, views.full if len(self.planes) == 1 else views.plane
-        for place, (w, part) in enumerate(reversed(self._cut(data, start, count, d))):
+        full = views.full
+        plane = views.full if len(self.planes) == 1 else views.plane
+        for place, (w, part) in enumerate(reversed(self._plane_bytes(data, start, count, d))):
             self._spread(part, w, plane, views.scratch)
             if plane is not full and place == 0:
                 self._ops.copy(full, plane)
@@ -180,9 +192,10 @@ class Packer:
             out = self._table.index_select(0, part.flatten().int()).view(len(part), part.shape[1] * per_byte)
         return out if out.shape[1] == count else out[:, :count]
 
-    def _cut(self, data: Any, start: int, count: int, d: int) -> list[tuple[int, Any]]:
-        """The width of each plane, and its bytes for these coordinates."""
-        parts, offset = [], 0
+    def _plane_bytes(self, data: Any, start: int, count: int, d: int) -> list[tuple[int, Any]]:
+        """Return the bit width of each plane, with a view of its bytes for `count` coordinates from `start` on."""
+        parts = []
+        offset = 0
         for w in self.planes:
             parts.append((w, data[:, offset + start * w // 8 : offset + -(-(start + count) * w // 8)]))
             offset += -(-d * w // 8)
@@ -220,13 +233,14 @@ class Packer:
             table = _table(1 << w, 0, 1, torch.uint8, part.device)
             plane[:, : n * 8 // w] = table.index_select(0, part.flatten().int()).view(len(part), n * 8 // w)
             return
-        t, s = plane.view(self._ops.wide_types[w]), scratch.view(self._ops.wide_types[w])
-        if n < t.shape[1]:
-            t[:, n:] = 0
-        t[:, :n] = part
+        wide_plane = plane.view(self._ops.wide_types[w])
+        wide_scratch = scratch.view(self._ops.wide_types[w])
+        if n < wide_plane.shape[1]:
+            wide_plane[:, n:] = 0
+        wide_plane[:, :n] = part
         for step, mask in _MASKS[w]:
-            t |= np.left_shift(t, (8 - w) << step, out=s)
-            t &= mask
+            wide_plane |= np.left_shift(wide_plane, (8 - w) << step, out=wide_scratch)
+            wide_plane &= mask
 
 
 def _array(packed: Tensor | np.ndarray) -> Any:
@@ -235,7 +249,10 @@ def _array(packed: Tensor | np.ndarray) -> Any:
 
 @lru_cache(maxsize=32)
 def _table(base: int, zero: int, step: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """The numbers that each byte holds: (256, 8) for base 2, (243, 5) for base 3, (256, 4) for 4, (256, 2) for 16."""
+    """Return a lookup table of the values step · code − zero that each byte holds.
+
+    Its shape is (256, 8) for base 2, (243, 5) for base 3, (256, 4) for base 4, and (256, 2) for base 16.
+    """
     unit = {2: 8, 3: 5, 4: 4, 16: 2}[base]
     digits = torch.arange(base**unit)[:, None] // base ** torch.arange(unit) % base
     return upload(digits * step - zero, device, dtype)

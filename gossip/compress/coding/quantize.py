@@ -1,7 +1,7 @@
-"""Calls `quantize.cpp`, which encodes float32 rows on a CPU, or sums messages, in one pass over memory.
+"""Bindings for `quantize.cpp`, which encodes float32 rows on a CPU, or sums messages, in one pass over memory.
 
-Every function checks its tensors first. If the kernel cannot take them, or is not compiled, nothing is written and the caller
-runs torch code. Both decode a message to the same bits.
+Every function checks its tensors first. If the kernel does not support them, or is not compiled, nothing is written and the
+caller runs torch code. The kernel and the torch code decode a message to the same bits.
 """
 
 import ctypes
@@ -37,7 +37,7 @@ class Rule(IntEnum):
 
 
 class Message(Protocol):
-    """What the kernel reads of a payload, see `Codes`."""
+    """The attributes of a `Codes` payload that the kernel reads."""
 
     @property
     def packed(self) -> Tensor: ...
@@ -53,7 +53,7 @@ Term = tuple[Message, Block | None, float]  # factor · block · message; None i
 
 
 def can_subtract(x: Tensor, minus: Tensor, bucket: int | None) -> bool:
-    """Whether `encode` takes x − minus without a copy of the difference."""
+    """Return whether `encode` can quantize x − minus without materializing the difference."""
     if not (is_addressable(x) and is_addressable(minus) and x.shape == minus.shape):
         return False
     return min(x.shape[1], bucket or x.shape[1]) <= STAGED and LIBRARY.load() is not None
@@ -62,17 +62,19 @@ def can_subtract(x: Tensor, minus: Tensor, bucket: int | None) -> bool:
 def encode(
     x: Tensor, minus: Tensor | None, form: Form, rule: Rule, constant: float, key: Tensor | None = None
 ) -> tuple[Tensor, Tensor, Tensor | None] | None:
-    """The packed codes, scales and lows of rows x − minus (m, d).
+    """Quantize the rows x (m, d), or x − minus, and return the packed codes, the scales and the offsets `low`.
 
-    None also if a row is not finite or outside the safe range, which `in_range` handles.
+    Return None if the kernel is unavailable for these tensors. Also return None if a row is not finite or outside the safe range,
+    which `in_range` handles.
 
     Args:
-        constant: the width of `round_blocks`, or for a random rule the distance of levels as a share of the norm or range.
+        constant: the `width` of `round_blocks`, or for a random rule the level spacing as a fraction of the norm or range.
         key: (m,) int64, for a random rule.
     """
     if not (_is_supported(form) and is_addressable(x) and (minus is None or can_subtract(x, minus, form.bucket))):
         return None
-    if (library := LIBRARY.load()) is None:
+    library = LIBRARY.load()
+    if library is None:
         return None
     m, d = x.shape
     packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, x.device)
@@ -95,7 +97,7 @@ def encode(
 
 
 def can_add(into: Tensor, message: Message) -> bool:
-    """Whether `add` takes these rows and messages like this one."""
+    """Return whether the kernel can add messages of this format to the rows `into`."""
     form = message.form
     if not (_is_supported(form) and is_addressable(into) and into.shape[1] == form.d):
         return False
@@ -110,10 +112,10 @@ def add(
     overwrite: bool = False,
     weight_first: bool = False,
 ) -> bool:
-    """Add the terms to rows (m, d) one after another, and apply the updates. Returns whether the kernel has done it.
+    """Add the terms to the rows `into` (m, d) in order, and apply the updates. Return False if the kernel cannot do so.
 
     Args:
-        overwrite: begin at 0 instead of the rows' numbers.
+        overwrite: start from 0 instead of the current values of `into`.
         weight_first: round as `addcmul` does, (weight · level) · scale, instead of weight · (level · scale).
     """
     form = terms[0][0].form
@@ -143,12 +145,13 @@ def add(
 
 
 def _is_supported(form: Form) -> bool:
-    """Codes below 3 are packed five to a byte, which the kernel does not do."""
+    """Return whether the kernel supports this format. It does not support base 3, whose codes are packed five to a byte."""
     return form.dtype == torch.float32 and form.base != 3 and 2 <= form.base <= 256 and (form.bucket or 0) % 8 == 0
 
 
 def _fits_term(into: Tensor, message: Message, block: Block | None) -> bool:
-    form, rows = message.form, len(message.packed)
+    form = message.form
+    rows = len(message.packed)
     if block is None:
         fits = rows == len(into)
     else:  # a subclass may change the messages
@@ -157,8 +160,8 @@ def _fits_term(into: Tensor, message: Message, block: Block | None) -> bool:
         return False
     scales = (message.scale,) if message.low is None else (message.scale, message.low)
     shape = rows, buckets(form.d, form.bucket)
-    whole = message.packed.shape[1] == code_bytes(form.base, form.d)
-    return whole and all(is_addressable(scale) and scale.shape == shape for scale in scales)
+    has_all_bytes = message.packed.shape[1] == code_bytes(form.base, form.d)
+    return has_all_bytes and all(is_addressable(scale) and scale.shape == shape for scale in scales)
 
 
 def _fits_update(into: Tensor, update: Update) -> bool:

@@ -1,4 +1,4 @@
-"""A range coder: converts streams of whole numbers to bytes and back, at about their entropy (Bamler 2022, arXiv 2201.01741)."""
+"""A range coder: converts streams of integers to bytes and back, at about their entropy (Bamler 2022, arXiv 2201.01741)."""
 
 from collections.abc import Iterator
 from functools import lru_cache
@@ -12,7 +12,9 @@ _WORD = 4  # bytes of a word of the range coder
 
 
 def encode(streams: list[tuple[np.ndarray, int]]) -> bytes:
-    """Encode streams of (numbers, direct) as one code: for each stream its table, its symbols, then the low bits.
+    """Encode streams of integers, each given as (numbers, direct), into one byte string.
+
+    Each number below `direct` has its own symbol. A stream is written as its frequency table, its symbols, and its low bits.
 
     >>> numbers = np.array([3, 0, 0, 70_000, 3])
     >>> coded = encode([(numbers, 16)])
@@ -20,7 +22,8 @@ def encode(streams: list[tuple[np.ndarray, int]]) -> bytes:
     ([3, 0, 0, 70000, 3], 16)
     """
     library = _library()
-    encoder, uniform = library.stream.queue.RangeEncoder(), library.stream.model.Uniform
+    encoder = library.stream.queue.RangeEncoder()
+    uniform = library.stream.model.Uniform
     for numbers, direct in streams:
         if not len(numbers):
             continue
@@ -44,9 +47,11 @@ def encode(streams: list[tuple[np.ndarray, int]]) -> bytes:
 
 
 def decode(data: bytes, streams: list[tuple[int, int]]) -> list[np.ndarray]:
-    """The inverse of `encode`, for streams of (count, direct)."""
-    library, results = _library(), []
-    decoder, uniform = library.stream.queue.RangeDecoder(_words(data)), library.stream.model.Uniform
+    """Decode the bytes from `encode` into one array per stream. Each stream is described by (count, direct)."""
+    library = _library()
+    results = []
+    decoder = library.stream.queue.RangeDecoder(_words(data))
+    uniform = library.stream.model.Uniform
     for count, direct in streams:
         if not count:
             results.append(np.zeros(0, np.int64))
@@ -68,21 +73,22 @@ def decode(data: bytes, streams: list[tuple[int, int]]) -> list[np.ndarray]:
 
 
 def _resolution(count: int, size: int) -> tuple[int, int]:
-    """Steps per octave for the probabilities of `size` symbols, and the code length that marks an unused symbol.
+    """Return the steps per octave for the probabilities of `size` symbols, and the code length that marks an unused symbol.
 
-    A step of δ octaves costs about 0.029 δ² bits per number and −log₂ δ bits per symbol. The sum is smallest at δ² ≈ 25
-    size/count.
+    A step of δ octaves costs about 0.029 δ² bits per number and −log₂ δ bits per symbol. The sum is smallest at
+    δ² ≈ 25 size/count.
     """
     step = 1 << min(max((count // size).bit_length() - 4, 0) // 2, 4)
     return step, step * count.bit_length() + 1
 
 
 def _sealed(encoder: Any) -> bytes:
-    """The code in the fewest bytes: a number in the coder's last interval that ends in ones, without these ones.
+    """Return the encoder's output in the fewest bytes: a number in its last interval that ends in ones, without these ones.
 
     The decoder reads ones beyond the end, which replace the 4 to 7 missing bytes.
     """
-    words, (count, (lower, width)) = encoder.get_compressed(), encoder.pos()
+    words = encoder.get_compressed()
+    count, (lower, width) = encoder.pos()
     if lower + (1 << 32) > 1 << 64:  # the words already include the carry
         lower -= 1 << 64
     ones = width.bit_length() - 1
@@ -96,7 +102,7 @@ def _words(data: bytes) -> np.ndarray:
 
 
 def _tokens(numbers: np.ndarray, direct: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """The symbol of each number, the count of its low bits that are sent unchanged, and these bits."""
+    """Split each number into a symbol and low bits that are sent unchanged. Return the symbols, bit counts and low bits."""
     if not len(numbers) or numbers.max() < direct:
         return numbers, numbers[:0], numbers[:0]
     exponent = np.frexp(numbers.astype(np.float64))[1].astype(np.int64) - 1
@@ -108,7 +114,7 @@ def _tokens(numbers: np.ndarray, direct: int) -> tuple[np.ndarray, np.ndarray, n
 
 
 def _base_and_width(token: np.ndarray, direct: int) -> tuple[np.ndarray, np.ndarray]:
-    """The smallest number of each symbol, and the count of its low bits (empty if no symbol has any)."""
+    """Return the smallest number that each symbol stands for, and its count of low bits (empty if no symbol has any)."""
     if not len(token) or token.max() < direct:
         return token, token[:0]
     octave, mantissa = np.divmod(np.maximum(token - direct, 0), 1 << _MANTISSA)
@@ -117,7 +123,7 @@ def _base_and_width(token: np.ndarray, direct: int) -> tuple[np.ndarray, np.ndar
 
 
 def _pieces(width: np.ndarray) -> Iterator[tuple[np.ndarray, int, int]]:
-    """The low bits in pieces of at most 16 for the coder: which numbers have them, the shift, and the count."""
+    """Split the low bits into pieces of at most 16 bits. Yield a mask of the numbers with that piece, its shift and its size."""
     for w in np.unique(width).tolist():
         for shift in range(0, w, 16):
             yield width == w, shift, min(16, w - shift)
@@ -125,13 +131,13 @@ def _pieces(width: np.ndarray) -> Iterator[tuple[np.ndarray, int, int]]:
 
 @lru_cache(maxsize=1)
 def _symbol_weights() -> np.ndarray:
-    """The weights of all probabilities that a table can hold. They are whole numbers, so that every machine has the same."""
+    """Return the weight of each probability that a table can hold. The weights are integers, so all machines agree on them."""
     return np.rint(2.0 ** (30 - np.arange(30 * _STEP + 1) / _STEP))
 
 
 @lru_cache(maxsize=1)
 def _table_weights() -> np.ndarray:
-    """The weights of the numbers z in a table, ∝ 1/((z + 1)(z + 2)), also whole numbers."""
+    """Return the integer weights, ∝ 1/((z + 1)(z + 2)), with which the entries z of a frequency table are coded."""
     z = np.arange(2048)
     return ((1 << 40) // ((z + 1) * (z + 2))).astype(np.float64)
 

@@ -1,7 +1,7 @@
-"""One check of all layers of a message, which replaces the checks of the built-in compressors for each layer.
+"""Checks the values of all layers of a message at once, so that built-in compressors can skip their checks for each layer.
 
 A compressor reads from the device whether its rows are finite, and whether their squares would under- or overflow. Each such
-read makes the host wait. Rows that are ordinary pass all these checks, so the compressor may skip them.
+read is a host synchronization. Rows are called ordinary if their magnitudes guarantee that all these checks pass.
 """
 
 from collections.abc import Generator
@@ -12,12 +12,13 @@ import torch
 from torch import Tensor
 
 # Every norm of a row whose largest magnitude lies between these limits is in the range that `in_range` accepts.
-LEAST, MOST = 2.0**-27, 2.0**20
+LEAST = 2.0**-27
+MOST = 2.0**20
 _screened = ContextVar("screened", default=False)
 
 
 def are_ordinary(peaks: Tensor) -> bool:
-    """Whether rows with these largest magnitudes need no further check. Rows in float16 always do, as its range is narrow.
+    """Return whether rows with these largest magnitudes are safe to compress unchecked. float16, with its narrow range, never is.
 
     >>> are_ordinary(torch.tensor([0.0, 1e-3])), are_ordinary(torch.tensor([1e-20])), are_ordinary(torch.tensor([torch.nan]))
     (True, False, False)
@@ -29,7 +30,7 @@ def are_ordinary(peaks: Tensor) -> bool:
 
 @contextmanager
 def screened(ordinary: bool) -> Generator[None]:
-    """A block in which compressors skip their checks if the rows are known to be ordinary."""
+    """Let compressors skip their finiteness and range checks within this context, if `ordinary` is true."""
     token = _screened.set(ordinary)
     try:
         yield
@@ -38,5 +39,5 @@ def screened(ordinary: bool) -> Generator[None]:
 
 
 def is_screened() -> bool:
-    """Whether the rows that are being compressed are known to be ordinary."""
+    """Return whether the rows that are being compressed have already been checked for finiteness and range."""
     return _screened.get()

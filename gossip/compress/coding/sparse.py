@@ -16,30 +16,31 @@ from gossip.network.payload import Payload
 
 
 def index_dtype(d: int) -> torch.dtype:
-    """The integer type of plain indices below d. A float type would lose indices above 2**24."""
+    """Return the integer dtype for unpacked indices below d. A float type would lose indices above 2**24."""
     return torch.int32 if d <= 2**31 else torch.int64
 
 
 def sparse(values: Tensor, index: Tensor, d: int, indices: str = "auto") -> Sparse | Packed:
-    """The payload of values (m, k) at ascending indices (m, k) int64, in this index format; "auto" takes the smaller one."""
+    """Build the payload of values (m, k) at ascending int64 indices (m, k). `indices="auto"` picks the smaller index format."""
     dtype = index_dtype(d)
-    if indices == "packed" or indices == "auto" and packed_bytes(d, index.shape[1]) < index.shape[1] * dtype.itemsize:
+    k = index.shape[1]
+    if indices == "packed" or (indices == "auto" and packed_bytes(d, k) < k * dtype.itemsize):
         return Packed(values, pack(index, d), d, index)
     return Sparse(values, index.to(dtype), d)
 
 
 def check_indices(indices: str) -> None:
-    """Raise `ValueError` unless this is a format for indices."""
+    """Raise `ValueError` unless `indices` is "auto", "plain" or "packed"."""
     if indices not in ("auto", "plain", "packed"):
         raise ValueError(
-            f'indices={indices!r} is not "plain", "packed" or "auto". Plain ones are int32 (int64 above 2**31), '
-            'packed ones take 2 + log2(d/k) bits each. "auto" takes the smaller of both.'
+            f'indices must be "plain", "packed" or "auto", got {indices!r}. Plain indices are int32 (int64 above 2**31), '
+            'packed ones take 2 + log2(d/k) bits each, and "auto" picks the smaller format.'
         )
 
 
 @dataclass(frozen=True)
 class Sparse(Payload):
-    """`values[i, :]` at the coordinates `index[i, :]` of a row of d numbers; all others are zero."""
+    """A sparse payload: row i has `values[i]` at the coordinates `index[i]`, and zeros at the rest of its d coordinates."""
 
     values: Tensor
     index: Tensor
@@ -57,10 +58,10 @@ class Sparse(Payload):
     def add_into(self, into: Tensor, block: Block, scale: float = 1.0) -> None:
         if not self.d:
             return
-        row = into.stride(0)  # more than d if `into` holds the columns of one layer
-        flat = into.as_strided(((len(into) - 1) * row + self.d,), (1,))
+        row_stride = into.stride(0)  # more than d if `into` holds the columns of one layer
+        flat = into.as_strided(((len(into) - 1) * row_stride + self.d,), (1,))
         dst, src = block.indices(into.device)
-        positions = self.index[src] + (dst * row)[:, None]
+        positions = self.index[src] + (dst * row_stride)[:, None]
         weight = upload(block.weight * scale, into.device, self.values.dtype)[:, None]
         flat.index_add_(0, positions.view(-1), (self.values[src] * weight).view(-1))
 
@@ -77,7 +78,7 @@ class Packed(Indexed, Payload):
     values: Tensor
     packed: Tensor
     d: int
-    known: Tensor | None = None  # the index, at the sender
+    known: Tensor | None = None  # the unpacked indices, which only the sender has
 
     def parts(self) -> tuple[Tensor, ...]:
         return self.values, self.packed
@@ -87,9 +88,9 @@ class Packed(Indexed, Payload):
 
     @property
     def index(self) -> Tensor:
-        """(m, k) int64, ascending."""
+        """The ascending int64 indices (m, k), which are unpacked unless they are known."""
         return unpack(self.packed, self.d, self.values.shape[1]) if self.known is None else self.known
 
     def indexed(self) -> Sparse:
-        """The same payload with its indices unpacked."""
+        """Return the same payload with its indices unpacked."""
         return Sparse(self.values, self.index, self.d)

@@ -1,6 +1,6 @@
-"""Calls `sparse_kernel.cpp`, which selects the largest numbers, packs their indices and sums sparse messages on a CPU.
+"""Bindings for `sparse_kernel.cpp`, which selects the largest values, packs their indices and sums sparse messages on a CPU.
 
-If the kernel cannot take the tensors, or is not compiled, a function returns None or False, and the caller runs torch code.
+If the kernel does not support the tensors, or is not compiled, a function returns None or False, and the caller runs torch code.
 """
 
 import ctypes
@@ -14,7 +14,7 @@ from torch.autograd.graph import increment_version
 
 from gossip.native import OptionalLibrary, is_addressable
 
-LONGEST = 1 << 14  # of a row in which the largest numbers are selected; the kernel keeps it on its stack
+LONGEST = 1 << 14  # the longest row for `select_largest`, because the kernel keeps the row on its stack
 Row = tuple[Tensor, Tensor]  # a message of one worker: indices (1, k) int64, and values (1, k)
 
 
@@ -34,22 +34,28 @@ LIBRARY = OptionalLibrary(
 
 
 def select_largest(x: Tensor, k: int) -> tuple[Tensor, Tensor] | None:
-    """The ascending indices (m, k) of the k largest magnitudes of rows (m, d), the first among equal ones; and the values."""
-    if not (is_addressable(x) and 0 < k <= x.shape[1] <= LONGEST and (library := LIBRARY.load())):
+    """Return the ascending indices (m, k) and values of the k largest magnitudes in each row. Ties go to the lowest index."""
+    if not (is_addressable(x) and 0 < k <= x.shape[1] <= LONGEST):
         return None
-    index, values = x.new_empty(len(x), k, dtype=torch.int64), x.new_empty(len(x), k)
+    library = LIBRARY.load()
+    if not library:
+        return None
+    index = x.new_empty(len(x), k, dtype=torch.int64)
+    values = x.new_empty(len(x), k)
     outputs = index.data_ptr(), values.data_ptr()
     library.select_largest(x.data_ptr(), *x.shape, x.stride(0), k, *outputs, torch.get_num_threads())
     return index, values
 
 
 def pack_index(index: Tensor, d: int, low: int, split: int, size: int) -> Tensor | None:
-    """Indices (m, k) below d in rows of `size` bytes: a bitmap of `split` bytes, and `low` planes; see `index.pack`."""
+    """Pack indices (m, k) below d as `index.pack` does, into rows of `size` bytes: `split` bytes of bitmap, then `low` planes."""
     if not (is_addressable(index, torch.int64) and _is_worthwhile(index) and 0 < low < 32):
         return None
-    if not (library := LIBRARY.load()):
+    library = LIBRARY.load()
+    if not library:
         return None
-    packed, k = index.new_zeros(len(index), size, dtype=torch.uint8), index.shape[1]
+    packed = index.new_zeros(len(index), size, dtype=torch.uint8)
+    k = index.shape[1]
     for row, out in zip(index, packed):
         if not library.is_ascending(row.data_ptr(), k, d):
             return None
@@ -58,10 +64,13 @@ def pack_index(index: Tensor, d: int, low: int, split: int, size: int) -> Tensor
 
 
 def unpack_index(packed: Tensor, k: int, low: int, split: int) -> Tensor | None:
-    """The inverse of `pack_index`."""
+    """Unpack the result of `pack_index` into int64 indices (m, k)."""
     if not (is_addressable(packed, torch.uint8) and _is_worthwhile(packed) and 0 < low < 32):
         return None
-    if 8 * (packed.shape[1] - split) < low * k or not (library := LIBRARY.load()):
+    if 8 * (packed.shape[1] - split) < low * k:
+        return None
+    library = LIBRARY.load()
+    if not library:
         return None
     index = packed.new_empty(len(packed), k, dtype=torch.int64)
     for row, out in zip(packed, index):
@@ -71,10 +80,14 @@ def unpack_index(packed: Tensor, k: int, low: int, split: int) -> Tensor | None:
 
 
 def add_messages(into: Tensor, messages: Sequence[Row], scale: float = 1.0, senders: Tensor | None = None) -> bool:
-    """Add scale · messages to a row (1, d) one after another, and count in `senders` (1, d) the values that are not 0."""
+    """Add scale · message to the row `into` (1, d) for each message. `senders` (1, d) counts the non-zero values per column."""
     if senders is not None and not (is_addressable(senders, torch.uint8) and senders.shape == into.shape):
         return False
-    if not ((listed := _list_messages(into, messages)) and (library := LIBRARY.load())):
+    listed = _list_messages(into, messages)
+    if not listed:
+        return False
+    library = LIBRARY.load()
+    if not library:
         return False
     addresses = into.data_ptr(), None if senders is None else senders.data_ptr()
     library.add_messages(listed, len(listed), scale, *addresses, into.shape[1], torch.get_num_threads())
@@ -83,8 +96,12 @@ def add_messages(into: Tensor, messages: Sequence[Row], scale: float = 1.0, send
 
 
 def average_messages(out: Tensor, messages: Sequence[Row], over_senders: bool) -> bool:
-    """Write the mean of the messages into a row (1, d): for each column over those whose value is not 0, or over all."""
-    if not ((listed := _list_messages(out, messages)) and (library := LIBRARY.load())):
+    """Write the mean of the messages into `out` (1, d). With `over_senders`, each column averages only its non-zero values."""
+    listed = _list_messages(out, messages)
+    if not listed:
+        return False
+    library = LIBRARY.load()
+    if not library:
         return False
     library.average_messages(listed, len(listed), over_senders, out.data_ptr(), out.shape[1], torch.get_num_threads())
     increment_version(out)
@@ -92,13 +109,16 @@ def average_messages(out: Tensor, messages: Sequence[Row], over_senders: bool) -
 
 
 def _is_worthwhile(rows: Tensor) -> bool:
-    """Each row takes a call, so torch is faster for many short ones."""
+    """Return whether the kernel beats torch on these rows. It needs a call per row, so torch is faster for many short rows."""
     return len(rows) <= 8 or rows.shape[1] >= 1024
 
 
 def _list_messages(row: Tensor, messages: Sequence[Row]) -> ctypes.Array[_Message] | None:
-    """The messages as the kernel takes them; None unless their indices ascend within the row (1, d)."""
-    if not (is_addressable(row) and len(row) == 1 and (library := LIBRARY.load())):
+    """Convert the messages to the kernel's structs. Return None unless their indices ascend and lie within the row (1, d)."""
+    if not (is_addressable(row) and len(row) == 1):
+        return None
+    library = LIBRARY.load()
+    if not library:
         return None
     listed = []
     for index, values in messages:

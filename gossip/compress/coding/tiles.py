@@ -1,4 +1,4 @@
-"""Rows in tiles that stay in the cache, where the passes of a quantiser cost a tenth of what they cost in memory.
+"""Cuts rows into tiles that fit in the CPU cache, where a quantiser's passes cost a tenth of what they cost in memory.
 
 On an accelerator each pass is a kernel launch, so tiles are far larger there: they only limit the scratch memory.
 """
@@ -21,13 +21,13 @@ from graphs.numbers import WHOLE
 
 T = TypeVar("T")
 
-TILE = 5 << 14  # numbers per tile, and per buffer of a loop over tiles
+TILE = 5 << 14  # elements per tile, and per buffer of a loop over tiles
 DEVICE_TILE = 200 * TILE  # on an accelerator: 66 MB of float32
-_ALIGN = 40  # tiles start at multiples of it: at whole bytes in every packing, and at whole words of keyed bits
+_ALIGN = 40  # tiles start at multiples of this, which are whole bytes in every packing and whole words of random bits
 
 
 class Tile(NamedTuple):
-    """Columns `start` to `stop` − 1 of some rows: exactly the buckets `first` to `last` − 1, or a part of one bucket."""
+    """Columns `start` to `stop` − 1 of some rows. They are exactly the buckets `first` to `last` − 1, or part of one bucket."""
 
     rows: slice
     start: int
@@ -36,26 +36,27 @@ class Tile(NamedTuple):
     last: int
 
     def part_of(self, x: Tensor) -> Tensor:
-        """The tile's part of x (m, d), a view: (r, numbers), or (r, buckets, numbers) if the tile has several buckets."""
-        part, buckets = self.columns_of(self.rows_of(x)), self.last - self.first
+        """Return the tile's view of x (m, d): (rows, columns), or (rows, buckets, bucket size) if it has several buckets."""
+        part = self.columns_of(self.rows_of(x))
+        buckets = self.last - self.first
         return part if buckets == 1 else part.unflatten(1, (buckets, -1))
 
     def columns_of(self, x: Tensor) -> Tensor:
-        """The tile's columns of all rows of x (m, d)."""
+        """Return the tile's columns of all rows of x (m, d)."""
         return x.narrow(1, self.start, self.stop - self.start)
 
     def rows_of(self, x: Tensor) -> Tensor:
-        """The tile's rows of x (m, …)."""
+        """Return the tile's rows of x (m, …)."""
         return x if self.rows.stop - self.rows.start == len(x) else x[self.rows]
 
     def scales_of(self, scale: Tensor) -> Tensor:
-        """The tile's part of a scale per bucket (m, buckets), in a shape that broadcasts with `part_of`."""
+        """Return the tile's part of the per-bucket `scale` (m, buckets), in a shape that broadcasts with `part_of`."""
         part = self.rows_of(scale).narrow(1, self.first, self.last - self.first)
         return part if self.last - self.first == 1 else part[:, :, None]
 
 
 class Buffers:
-    """Buffers of one size that are allocated once, and their views, which are made once for each shape.
+    """Scratch buffers, one per dtype, that are allocated once. Calling the object with a shape returns cached views of them.
 
     >>> buffers = Buffers(6, "cpu", torch.float32, torch.int16)
     >>> [tuple(part.shape) for part in buffers(2, 3)]
@@ -83,7 +84,7 @@ _cache = _ThreadCache()
 
 
 def cached(make: Callable[..., T], *args: Any) -> T:
-    """`make(*args)`, or its earlier result in this thread: buffers that only one loop over tiles may use at a time.
+    """Return `make(*args)`, cached per thread. The result holds buffers, which only one loop over tiles may use at a time.
 
     Buffers on an accelerator are not kept: torch's allocator reuses their memory, also for the next backward pass.
 
@@ -93,19 +94,19 @@ def cached(make: Callable[..., T], *args: Any) -> T:
     for arg in args:
         if type(arg) is torch.device and arg != CPU:
             return make(*args)
-    # a tensor made in inference mode cannot be used outside it
+    # The mode is part of the key, because a tensor made in inference mode cannot be used outside it.
     return _cache.get(torch.is_inference_mode_enabled(), make, *args)
 
 
 def empty_rows(m: int, n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """(m, n) uninitialised, for a new message. NumPy's huge pages cut the cost of the first write to a tenth on a CPU."""
+    """Return an uninitialised (m, n) tensor for a message. On a CPU, NumPy's huge pages make the first write ten times faster."""
     if device.type != "cpu":
         return torch.empty(m, n, dtype=dtype, device=device)
     return torch.from_numpy(np.empty((m, n), f"i{dtype.itemsize}")).view(dtype)
 
 
 def as_array(x: Tensor) -> Any:
-    """A CPU tensor as a NumPy array of the same memory, whose calls and views cost less; other tensors unchanged."""
+    """Return a NumPy view of a CPU tensor, because NumPy's calls and views cost less. Return other tensors unchanged."""
     return x.numpy() if x.device.type == "cpu" else x
 
 
@@ -119,12 +120,12 @@ class Readable(Protocol):
 
     @property
     def d(self) -> int:
-        """Numbers per row."""
+        """The number of elements per row."""
         ...
 
     @property
     def bucket(self) -> int | None:
-        """Numbers per bucket."""
+        """The number of elements per bucket, or None if a row is one bucket."""
         ...
 
     @property
@@ -138,28 +139,28 @@ class Readable(Protocol):
         ...
 
     def reader(self, columns: int) -> Callable[[Tile], tuple[Tensor, float]]:
-        """A function from a tile of all rows, with at most `columns` columns, to (m, n) numbers and a factor for them."""
+        """Return a function that decodes a tile of all rows, at most `columns` wide, to values (m, n) and their multiplier."""
         ...
 
 
 def buckets(d: int, bucket: int | None) -> int:
-    """The number of buckets in a row of d numbers, at least one."""
+    """Return the number of buckets in a row of d elements, which is at least one."""
     return max(1, -(-d // bucket)) if bucket else 1
 
 
 def check_bucket(bucket: int | None) -> None:
-    """Raise `ValueError` unless every bucket starts at a whole byte in every packing."""
+    """Raise `ValueError` unless `bucket` is None or a positive multiple of 8, so that packed buckets start at whole bytes."""
     if bucket is not None and (not isinstance(bucket, WHOLE) or bucket < 8 or bucket % 8):
         raise ValueError(
-            f"bucket={bucket!r} is not a positive multiple of 8. It is how many numbers share a norm, for example 512; "
-            "None gives each row one."
+            f"bucket must be a positive multiple of 8 or None, got {bucket!r}. It is the number of coordinates that share a "
+            "scale. With None, the whole vector has one scale."
         )
 
 
 def tiles(
     m: int, d: int, bucket: int | None = None, all_rows: bool = False, device: torch.device = CPU
 ) -> Iterator[Tile]:
-    """The tiles of m rows of d numbers, at most `tile_size(device)` numbers each.
+    """Yield the tiles that cover m rows of d elements. Each has at most `tile_size(device)` elements.
 
     A tile is several short rows or a part of one long row, so that the result for a row does not depend on the other rows. With
     `all_rows`, it is a part of every row, of at least 1,000 columns.
@@ -175,7 +176,8 @@ def tiles(
             for start in range(0, d, columns):
                 yield Tile(rows, start, min(d, start + columns), 0, 1)
         elif bucket <= columns:
-            full, step = d // bucket * bucket, columns // math.lcm(bucket, 8) * math.lcm(bucket, 8)
+            full = d // bucket * bucket
+            step = columns // math.lcm(bucket, 8) * math.lcm(bucket, 8)
             for start in range(0, full, step):
                 stop = min(full, start + step)
                 yield Tile(rows, start, stop, start // bucket, stop // bucket)
@@ -189,31 +191,35 @@ def tiles(
 
 
 def tile_size(device: torch.device) -> int:
-    """The largest number of values in a tile."""
+    """Return the largest number of elements in a tile on this device."""
     return TILE if device == CPU else DEVICE_TILE
 
 
 def tile_width(m: int, d: int, all_rows: bool = False, device: torch.device = CPU) -> int:
-    """The largest number of columns of a tile."""
+    """Return the largest number of columns of a tile."""
     columns = max(1000, tile_size(device) // max(1, m)) if all_rows else tile_size(device)
     return max(1, min(d, columns // _ALIGN * _ALIGN))
 
 
 def tile_height(m: int, d: int, device: torch.device = CPU) -> int:
-    """The largest number of rows of a tile."""
-    return min(m, 1 if is_long(d, device) else max(1, tile_size(device) // max(1, d)))
+    """Return the largest number of rows of a tile."""
+    if is_long(d, device):
+        return min(m, 1)
+    return min(m, max(1, tile_size(device) // max(1, d)))
 
 
 def tile_shape(x: Tensor) -> tuple[int, int]:
-    """The largest numbers of rows and of columns of a tile of x (m, d)."""
-    (m, d), device = x.shape, x.device
+    """Return the largest number of rows and the largest number of columns of a tile of x (m, d)."""
+    m, d = x.shape
+    device = x.device
     return tile_height(m, d, device), tile_width(m, d, device=device)
 
 
 def is_long(d: int, device: torch.device = CPU) -> bool:
-    """Whether a CPU takes rows of d numbers one by one, so that each tile is a part of one row.
+    """Return whether rows of d elements are processed one by one, which is the case for long rows on a CPU.
 
-    torch divides a sum of more than 2^15 numbers among its threads if it is the only one, so its last digits depend on them.
+    Each tile is then part of one row. torch splits a single sum of more than 2^15 elements among its threads, so the last digits
+    of such a sum depend on the number of threads.
     """
     return d > 1 << 15 and device == CPU
 
@@ -225,8 +231,9 @@ class Tiled:
     """Decodes and sums a `Readable` payload tile by tile. List it before `Payload` among the base classes."""
 
     def dense(self: Readable) -> Tensor:
-        """(m, d): all rows."""
-        m, d = self.rows, self.d
+        """Return the decompressed rows (m, d)."""
+        m = self.rows
+        d = self.d
         rows = torch.empty(m, d, dtype=self.dtype, device=self.device)
         read = self.reader(tile_width(m, d, True, self.device))
         for tile in tiles(m, d, self.bucket, True, self.device):
@@ -235,16 +242,18 @@ class Tiled:
         return rows
 
     def add_into(self: Readable, into: Tensor, block: Block, scale: float = 1.0) -> None:
-        """into_i += scale · Σ_j block_ij · dense_j, a tile at a time."""
-        m, d = self.rows, self.d
+        """Add weighted sums of the decompressed rows, tile by tile: into_i += scale · Σ_j block_ij · dense_j."""
+        m = self.rows
+        d = self.d
         read = self.reader(tile_width(m, d, True, self.device))
         for tile in tiles(m, d, self.bucket, True, self.device):
             part, factor = read(tile)
             block.add(tile.columns_of(into), part if part.dtype == into.dtype else part.to(into.dtype), scale * factor)
 
     def add_to(self: Readable, into: Tensor, scale: float = 1.0) -> None:
-        """into_i += scale · dense_i, a tile at a time."""
-        m, d = self.rows, self.d
+        """Add the decompressed rows, tile by tile: into_i += scale · dense_i."""
+        m = self.rows
+        d = self.d
         read = self.reader(tile_width(m, d, True, self.device))
         for tile in tiles(m, d, self.bucket, True, self.device):
             part, factor = read(tile)

@@ -231,8 +231,8 @@ def refused(overrides, tmp_path, monkeypatch):
             r"requires.*contractive.*Add edges",
         ),
         (["topology=random_regular", "topology.degree=5"], r"degree is 5 and n is 4.*Try degree=3"),
-        (["algorithm=choco", "compressor=topk", "compressor.ratio=0"], r"ratio=0 is not in \(0, 1\].*fraction"),
-        (["algorithm=choco", "compressor=topk", "compressor.ratio=2"], r"ratio=2 is not in \(0, 1\].*write 0.5"),
+        (["algorithm=choco", "compressor=topk", "compressor.ratio=0"], r"ratio must be in \(0, 1\], got 0.*fraction"),
+        (["algorithm=choco", "compressor=topk", "compressor.ratio=2"], r"ratio must be in \(0, 1\], got 2.*write 0.5"),
         (
             ["algorithm=choco", "compressor=topk", "compressor.ratio=x"],
             r"compressor.ratio=x is text.*TopK takes a number",

@@ -234,8 +234,8 @@ def test_messages_from_other_processes_are_checked(tmp_path):
     ("options", "message"),
     [
         ({}, r"theta=None, but MoniquaSGD needs a bound on how far apart neighbours ever are"),
-        ({"theta": -1.0}, "theta=-1.0 is not a positive number"),
-        ({"theta": 1.0, "bits": 1}, "bits=1 is not a whole number from 2 to 8"),
+        ({"theta": -1.0}, "theta must be positive and finite, got -1.0"),
+        ({"theta": 1.0, "bits": 1}, "bits must be an integer from 2 to 8, got 1"),
         ({"theta": 1.0, "gamma": 0.0}, r"gamma=0.0 is not in \(0, 1\]"),
         ({"theta": 1.0, "gamma": "auto"}, r"gamma='auto' is not in \(0, 1\]"),
     ],

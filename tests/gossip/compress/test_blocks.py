@@ -72,5 +72,5 @@ def test_signs_with_one_scale_stay_as_released():
 )
 def test_bad_options_are_named(options):
     ((name, value),) = options.items()
-    with pytest.raises(ValueError, match=f"{name}={value!r} is not"):
+    with pytest.raises(ValueError, match=f"{name} must be .*got {value!r}"):
         gossip.NearestRounding(**options)

@@ -346,7 +346,7 @@ def test_casts_are_torchs_own(cast):
 
 
 def test_an_unknown_type_is_refused():
-    with pytest.raises(ValueError, match="dtype='int8' is not one of float16, bfloat16"):
+    with pytest.raises(ValueError, match="dtype must be one of the strings 'float16', 'bfloat16'.*got 'int8'"):
         Cast("int8")
 
 
@@ -455,14 +455,14 @@ def test_norms_of_any_tile_are_those_of_torch():
 @pytest.mark.parametrize(
     ("make", "text"),
     [
-        (lambda: QSGD(0), "levels=0 is not a whole number from 1 to 127"),
-        (lambda: QSGD(128), "levels=128"),
-        (lambda: QSGD(norm="l1"), "norm='l1' is neither 'l2' nor 'linf'"),
-        (lambda: QSGD(bucket=12), "bucket=12 is not a positive multiple of 8"),
-        (lambda: LInf(1), "bits=1 is not a whole number from 2 to 8"),
-        (lambda: StochasticRounding(9), "bits=9"),
-        (lambda: Moniqua(0.0), "theta=0.0 is not a positive number"),
-        (lambda: Moniqua(bits=1), "bits=1"),
+        (lambda: QSGD(0), "levels must be an integer from 1 to 127, got 0"),
+        (lambda: QSGD(128), "levels must be .*got 128"),
+        (lambda: QSGD(norm="l1"), "norm must be 'l2' or 'linf', got 'l1'"),
+        (lambda: QSGD(bucket=12), "bucket must be a positive multiple of 8 or None, got 12"),
+        (lambda: LInf(1), "bits must be an integer from 2 to 8, got 1"),
+        (lambda: StochasticRounding(9), "bits must be .*got 9"),
+        (lambda: Moniqua(0.0), "theta must be positive and finite, got 0.0"),
+        (lambda: Moniqua(bits=1), "bits must be .*got 1"),
     ],
 )
 def test_options_are_checked(make, text):
@@ -545,7 +545,7 @@ def test_buckets_of_casts_are_casts_of_their_own(kind, bucket):
     into = torch.zeros(1, d)
     one.add_into(into, Block(torch.tensor([0]), torch.tensor([0]), torch.tensor([0.25]).double(), (1, 1)), 2.0)
     assert torch.equal(into, 0.5 * expected[:1])
-    with pytest.raises(ValueError, match=r"bucket=12 is not a multiple of 8 up to 81,920"):
+    with pytest.raises(ValueError, match=r"bucket must be a positive multiple of 8 up to 81,920, got 12"):
         Cast(kind, 12)
 
 
@@ -626,7 +626,7 @@ def test_the_index_format_changes_the_bits_only(indices):
     a, b = TopK(0.02, indices=indices)(x), TopK(0.02, indices="plain")(x)
     assert torch.equal(a.dense(), b.dense())
     assert a.bits == 100 * 32 + (100 * 32 if indices == "plain" else 8 * packed_bytes(5000, 100))
-    with pytest.raises(ValueError, match="indices='int16'.*plain.*packed.*auto"):
+    with pytest.raises(ValueError, match="indices must be .*plain.*packed.*auto.*got 'int16'"):
         TopK(indices="int16")
 
 
@@ -709,7 +709,7 @@ def test_a_row_shorter_than_a_block_is_not_padded_to_one(d):
 def test_block_top_k_sends_one_index_a_block():
     x = gaussian(1, 6400, dtype=torch.float32)
     assert BlockTopK(0.1, block=64, indices="plain")(x).bits == 10 * 64 * 32 + 10 * 32
-    with pytest.raises(ValueError, match="block=0"):
+    with pytest.raises(ValueError, match="block must be .*got 0"):
         BlockTopK(block=0)
 
 
@@ -739,9 +739,9 @@ def test_an_absolute_threshold_may_send_nothing():
     assert payload.used.tolist() == [0, 5]
     assert Threshold(1.0, relative=False).delta(10) == 0
     for bad in (0.0, -1.0, math.inf, math.nan):
-        with pytest.raises(ValueError, match="threshold="):
+        with pytest.raises(ValueError, match="threshold must be .*got"):
             Threshold(bad, relative=False)
-    with pytest.raises(ValueError, match=r"threshold=2.0 is not in \(0, 1\]"):
+    with pytest.raises(ValueError, match=r"threshold must be in \(0, 1\], got 2.0"):
         Threshold(2.0)
 
 
@@ -801,7 +801,7 @@ def test_a_start_that_has_died_out_is_drawn_anew():
     assert torch.allclose(compressor(x, keys(1), memory).dense(), x)
     with pytest.raises(ValueError, match="LowRank draws at random, but got key=None"):
         compressor(x)
-    with pytest.raises(ValueError, match=r"shape=\(2, 2\) does not hold a row of 5"):
+    with pytest.raises(ValueError, match=r"shape=\(2, 2\) has 4 elements, but the input vector has 5"):
         compressor(torch.zeros(1, 5), keys(1))
 
 
@@ -846,7 +846,7 @@ def test_small_layers_go_as_they_are_and_weights_as_matrices():
     assert compressor.delta(layout.d) == 1 / 5
     assert PerLayer(TopK(0.1), below=25).bind(layout).delta(layout.d) == 0.1
     assert (compressor.gamma, PerLayer(LowRank(1), layout=[(512, 1024), (512,)]).gamma) == (0.02, 0.005)
-    with pytest.raises(ValueError, match="A row of 10 numbers does not fit the layout of 59"):
+    with pytest.raises(ValueError, match="has 10 elements, but the layout of PerLayer has 59"):
         compressor(torch.zeros(1, 10), keys(1))
 
 
@@ -919,7 +919,7 @@ def test_composed_bits():
     assert q.bits == 8 * packed_bytes(2000, 20) + 8 * 3 + 32
     keyed = Compose(RandK(0.01), Sign())(x, keys(1))
     assert keyed.bits == 64 + 8 * 3 + 32
-    with pytest.raises(ValueError, match="Sign sends no fixed number of plain values"):
+    with pytest.raises(ValueError, match="must keep a fixed number of unquantized values.*got Sign"):
         Compose(Sign(), TopK())
 
 
@@ -951,7 +951,7 @@ def test_the_ratio_warms_up_and_a_checkpoint_knows_where_it_is():
     for bad in ({"stages": -1}, {"rounds": 0}, {"factor": 1.0}):
         with pytest.raises(ValueError, match="stages="):
             WarmUp(**bad)
-    with pytest.raises(ValueError, match="Sign has no `ratio`"):
+    with pytest.raises(ValueError, match="must have a `ratio`.*got Sign"):
         WarmUp(Sign())
     assert WarmUp(TopK(np.float32(0.25)), stages=1, factor=2.0).ratio(0) == 0.5
 
@@ -1042,7 +1042,7 @@ def test_entropy_is_that_of_the_frequencies():
     payload = TopK(8 / 64)(x)
     assert entropy(payload) == pytest.approx(8 * 32 + 8)
     assert entropy(Identity()(x)) == 64 * 32
-    with pytest.raises(ValueError, match="RandK has no indices or codes"):
+    with pytest.raises(ValueError, match="RandK, which have no fixed number of indices or codes"):
         RangeCoded(RandK(0.1))(x, keys(1))
 
 
