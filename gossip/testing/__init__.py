@@ -1,4 +1,4 @@
-"""The laws that every algorithm and compressor of this library obeys, as checks for your own. They need no test runner."""
+"""Conformance tests ("laws") for your own algorithms and compressors. All built-in ones pass them. They need no test runner."""
 
 from gossip.testing.algorithm_laws import check_algorithm
 from gossip.testing.compressor_laws import check_compressor

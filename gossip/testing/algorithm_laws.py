@@ -1,4 +1,4 @@
-"""The laws of algorithms. Each is a function of a `Case`; its docstring is the statement that a failure quotes."""
+"""The conformance tests ("laws") of algorithms. Each is a function of a `Case`, and a failure quotes its docstring."""
 
 import copy
 import math
@@ -33,11 +33,11 @@ from gossip.testing.threads import in_threads
 
 LAWS = Laws()
 Cases = list[Case]
-_FILTERS = (
-    "A method that filters its neighbours may reject the distant models of this law by design: pass "
+_FILTERING_HINT = (
+    "A method that filters its neighbours may, by design, reject the distant models that this law starts from. If so, pass "
     'skip=["consensus", "restart"].'
 )
-_COMPARING = (
+_LAWS_THAT_COMPARE_RUNS = (
     "ownership",
     "rows",
     "placement",
@@ -49,7 +49,7 @@ _COMPARING = (
     "wrap",
 )
 CONSEQUENCES = {  # law → the later laws that usually fail with it
-    "determinism": _COMPARING,
+    "determinism": _LAWS_THAT_COMPARE_RUNS,
     "rows": ("placement", "wrap"),
     "placement": ("wrap",),
     "resume": ("asynchronous",),
@@ -67,7 +67,7 @@ def check_algorithm(
     only: Sequence[str] | None = None,
     skip: Sequence[str] = (),
 ) -> Report:
-    """Check an algorithm against the general laws, and against every property and clock that its class claims.
+    """Check an algorithm against the general laws, and against every property and execution mode that its class claims.
 
     A law is a property that a correct algorithm must have, such as preserving the average of the models. The test cases are
     quadratics on 2 to 5 workers, in float64 on the CPU. Laws about convergence use plain SGD as the local optimizer.
@@ -75,8 +75,8 @@ def check_algorithm(
     Args:
         algorithm: an instance with the options to check.
         mixing: a small graph, matrix or schedule to use instead of the built-in ones.
-        model: a small module whose parameters give their names and shapes; by default two layers, `body` and `head`.
-        processes: also run it under `wrap` in real processes.
+        model: a small module that supplies the names and shapes of the parameters; by default two layers, `body` and `head`.
+        processes: also run the algorithm under `wrap` in real processes.
         only, skip: the names of the laws to check, or to leave out.
 
     Returns:
@@ -91,9 +91,7 @@ def check_algorithm(
       not checked: exact (not claimed)
     """
     if not isinstance(algorithm, Algorithm):
-        raise TypeError(
-            f"check_algorithm got {algorithm!r}. It takes an instance of an algorithm, such as gossip.DPSGD()."
-        )
+        raise TypeError(f"algorithm must be an instance of an algorithm, such as gossip.DPSGD(), got {algorithm!r}")
     if model is None:
         model = nn.ModuleDict({"body": nn.Linear(3, 3, device="meta"), "head": nn.Linear(3, 1, device="meta")})
     layout = replace(Layout.of(model), dtype=torch.float64, device=torch.device("cpu"))
@@ -104,7 +102,7 @@ def check_algorithm(
     except graphs.Incompatible:
         if mixing is not None:
             raise
-        # robust rules need many neighbours
+        # Robust aggregation rules need more neighbours than the default graphs have.
         cases = accepted(algorithm, {"complete(5)": graphs.as_schedule(graphs.complete(5))}, layout)
     explain = Refusals(cases).explain
     return verify(type(algorithm).__name__, cases, laws, only, skip, explain_refusal=explain, consequences=CONSEQUENCES)
@@ -114,18 +112,21 @@ def _needs_processes(case: Case) -> None:
     raise NotApplicable("needs processes=True")
 
 
-def _orders(cases: Cases) -> Cases:
-    """Each case, also with local steps and with overlap if the algorithm allows them."""
+def _with_variants(cases: Cases) -> Cases:
+    """Return each case, plus its variants with local steps and with overlap if the algorithm supports them."""
     algorithm = cases[0].algorithm
-    orders: list[dict[str, Any]] = [
-        {},
-        *[{"local_steps": 2}] * algorithm.steps_locally,
-        *[{"overlap": True}] * algorithm.overlaps,
-    ]
-    return [replace(case, **order) for case in cases for order in orders]
+    variants: list[dict[str, Any]] = [{}]
+    if algorithm.steps_locally:
+        variants.append({"local_steps": 2})
+    if algorithm.overlaps:
+        variants.append({"overlap": True})
+    return [replace(case, **options) for case in cases for options in variants]
 
 
-def _if(claims: Callable[[Algorithm], Any], choose: Callable[[Cases], Cases] = list) -> Callable[[Cases], Cases]:
+def _if_claimed(
+    claims: Callable[[Algorithm], Any], choose: Callable[[Cases], Cases] = list
+) -> Callable[[Cases], Cases]:
+    """Return a selector that gives `choose(cases)` if `claims(algorithm)` is true, and no cases otherwise."""
     return lambda cases: choose(cases) if claims(cases[0].algorithm) else []
 
 
@@ -133,14 +134,15 @@ def _if(claims: Callable[[Algorithm], Any], choose: Callable[[Cases], Cases] = l
 
 
 @LAWS.add(
-    lambda cases: [*_orders(cases), replace(cases[0], dtype=torch.float32)],
-    "x = x + y or state._replace(x=…) instead of x.add_(y); a tensor without the axis of workers; float64 net.weights "
+    lambda cases: [*_with_variants(cases), replace(cases[0], dtype=torch.float32)],
+    "x = x + y or state._replace(x=…) instead of x.add_(y); a tensor without a leading worker dimension; float64 net.weights "
     "without .to(x).",
 )
 def state(case: Case) -> None:
     """Every tensor of the state has a row for each worker and is updated in place, and the models stay finite."""
     run = Run(case)
-    first, models = tree.leaves(run.state), run.models
+    first = tree.leaves(run.state)
+    models = run.models
     for when in run.advance():
         for name, leaf in tree.leaves(run.state).items():
             expect(leaf.shape[:1] in ((), (case.n,)), f"state.{name} has shape {tuple(leaf.shape)}")
@@ -161,7 +163,7 @@ def determinism(case: Case) -> None:
     "an in-place operation on the result of grad(x), or a result that is kept without clone() across another call.",
 )
 def ownership(case: Case) -> None:
-    """A gradient is borrowed: it is never written to, and not read after the next call of grad."""
+    """The algorithm never writes to a gradient, and does not read it after the next call of grad."""
     run = Borrowing(case)
     run.expect_like(Run(case))
     run.expect_untouched()
@@ -169,22 +171,23 @@ def ownership(case: Case) -> None:
 
 @LAWS.add(list, "a norm, mean or maximum over the whole tensor. Reduce along the parameters: dim=1, keepdim=True.")
 def rows(case: Case) -> None:
-    """Rows are independent: compute on some workers gives their rows of compute on all."""
-    run, some = Run(case), torch.arange(case.n - 1, -1, -2)
+    """Workers compute independently: compute gives a worker the same result in a subset of the workers as among all."""
+    run = Run(case)
+    subset = torch.arange(case.n - 1, -1, -2)
     for when in run.advance(3):
         results = []
-        for workers in (some, run.net.workers):
+        for workers in (subset, run.net.workers):
             grad = BatchGradient(partial(run.problem.evaluate, workers=workers, step=9))
             results.append(tree.leaves(copy.deepcopy(run.algorithm).compute(tree.take(run.state, workers), grad)))
         for name, leaf in results[1].items():
-            what = f"in a step {when}, state.{name} of workers {some.tolist()}"
-            expect_close(results[0][name], leaf[some] if leaf.ndim else leaf, what, 1e-13)
+            what = f"in a step {when}, state.{name} of workers {subset.tolist()}"
+            expect_close(results[0][name], leaf[subset] if leaf.ndim else leaf, what, 1e-13)
 
 
 @LAWS.add(
-    _orders,
-    "rows that meet outside the network, as in x.mean(0) or W @ x; len(x) instead of net.n; a decision to send that the "
-    "workers do not share.",
+    _with_variants,
+    "rows of different workers are combined without the network, as in x.mean(0) or W @ x; len(x) instead of net.n; workers "
+    "that disagree on whether to send.",
 )
 def placement(case: Case) -> None:
     """States and metered bytes are the same however the workers are divided among processes."""
@@ -196,47 +199,53 @@ def placement(case: Case) -> None:
 
 
 @LAWS.add(
-    _orders, "a special role for a worker number or a neighbour slot; empty slots (neighbour −1) that are not masked."
+    _with_variants,
+    "special treatment of a worker id or a neighbour slot; empty slots (neighbour −1) that are not masked.",
 )
 def relabelling(case: Case) -> None:
     """Renumbering the workers, with their data and their graph, only renumbers the result."""
     problem = case.problem(noise=0.0)
-    own, other = (Run(case, problem=problem, network=Drawing, seed=seed) for seed in (3, 4))
-    before = {when: own.models.clone() for when in own.advance()}
-    if not torch.equal(own.models, other.after()) and vars(own.net).get("by_number"):
+    original = Run(case, problem=problem, network=Drawing, seed=3)
+    reseeded = Run(case, problem=problem, network=Drawing, seed=4)
+    before = {when: original.models.clone() for when in original.advance()}
+    if not torch.equal(original.models, reseeded.after()) and vars(original.net).get("by_number"):
         raise NotApplicable("it draws random numbers by worker number")
     order = torch.tensor([*range(1, case.n, 2), *range(0, case.n, 2)])
     period = range(case.schedule.period or case.rounds)
     schedule = graphs.cycle([case.schedule(k).to_dense()[order][:, order] for k in period])
-    _unless_refused(case.algorithm.check, schedule, reason="it refuses the renumbered schedule")
+    _skip_if_incompatible(case.algorithm.check, schedule, reason="it refuses the renumbered schedule")
     run = Run(replace(case, schedule=schedule), problem=Problem(problem.h[order], problem.b[order]))
     for when in run.advance():
         expect_close(run.models, before[when][order], f"{when} in the order {order.tolist()}, a model", 1e-11)
 
 
-@LAWS.add(_orders, "a counter or a tensor that is kept on the algorithm or on the network instead of in the state.")
+@LAWS.add(
+    _with_variants, "a counter or a tensor that is kept on the algorithm or on the network instead of in the state."
+)
 def resume(case: Case) -> None:
     """A run that continues from a checkpoint equals the uninterrupted run, bit for bit."""
-    whole, resumed = Run(case), Run(case)
-    whole.after(3)
-    table = copy.deepcopy(checkpoint.capture_table(whole.state, whole.net, whole.rounds))
+    uninterrupted = Run(case)
+    resumed = Run(case)
+    uninterrupted.after(3)
+    table = copy.deepcopy(checkpoint.capture_table(uninterrupted.state, uninterrupted.net, uninterrupted.rounds))
     resumed.steps = case.local_steps * checkpoint.restore(table, resumed.state, resumed.net)
-    resumed.expect_like(whole)
+    resumed.expect_like(uninterrupted)
 
 
 @LAWS.add(
     list,
-    "net.mean or net.gather, which are for metrics and free of charge. Use net.average and set averages_all = True.",
+    "net.mean or net.gather, which are meant for metrics and are not metered. Use net.average and set averages_all = True.",
 )
 def metering(case: Case) -> None:
-    """Workers learn of each other only by metered messages, and the meter counts the bytes that are sent."""
+    """Workers communicate only through metered messages, and the meter counts exactly the bytes that are sent."""
     run = Run(case, network=Weighing)
     net: Any = run.net
     net.begin_weighing()
     for when in run.advance():
-        expect(not net.unmetered, f"{when}, it has called {net.unmetered}")
+        expect(not net.unmetered, f"{when}, the algorithm has called {net.unmetered}")
         expect(
-            run.algorithm.averages_all or not net.collective, "it exchanges with all workers, but averages_all is False"
+            run.algorithm.averages_all or not net.collective,
+            "the algorithm exchanges with all workers, but averages_all is False",
         )
         metered = int(net.meter.bits.sum())
         expect(metered == net.bits, f"{when}, {metered} bits are metered and {net.bits} were sent")
@@ -247,21 +256,23 @@ def metering(case: Case) -> None:
     "communicate is overridden without send and receive, or lends = True although sent rows change before receive.",
 )
 def exchange(case: Case) -> None:
-    """communicate is send followed by receive."""
+    """Calling communicate has the same effect as calling send and then receive."""
     Split(case).expect_like(Run(case), 1e-13)
 
 
 # -- what the class claims -------------------------------------------------------------------------------------------
 
 
-@LAWS.add(_if(lambda a: not a.reevaluates), "the class lacks reevaluates = True.")
+@LAWS.add(_if_claimed(lambda a: not a.reevaluates), "the class lacks reevaluates = True.")
 def one_gradient(case: Case) -> None:
-    """Unless it sets reevaluates, compute asks only for the gradient at the worker's model."""
+    """Unless the class sets reevaluates = True, compute asks only for the gradient at the worker's own model."""
     OwnModel(case).after()
 
 
 @LAWS.add(
-    _if(lambda a: not (a.reads_gradient or has_idle_workers(a))),  # `Opaque` cannot follow a step of some rows
+    _if_claimed(
+        lambda a: not (a.reads_gradient or has_idle_workers(a))
+    ),  # `Opaque` cannot follow a step of only some workers
     "reads_gradient = False, perhaps inherited, although compute uses the gradient.",
 )
 def unread_gradient(case: Case) -> None:
@@ -270,17 +281,18 @@ def unread_gradient(case: Case) -> None:
 
 
 @LAWS.add(
-    _if(lambda a: a.overlaps, lambda cases: [replace(case, overlap=True) for case in cases]),
+    _if_claimed(lambda a: a.overlaps, lambda cases: [replace(case, overlap=True) for case in cases]),
     "receive overwrites the model with the received average. Add the change instead, as net.receive does.",
 )
 def overlap(case: Case) -> None:
     """With overlaps = True, the steps between send and receive are not lost."""
-    moved, idle = (Run(case, problem=problem).after() for problem in (case.problem(), case.flat()))
+    moved = Run(case, problem=case.problem()).after()
+    idle = Run(case, problem=case.flat()).after()
     expect((moved - idle).abs().max() > 1e-12, f"after {case.rounds} rounds, the gradients have had no effect")
 
 
 @LAWS.add(
-    _orders,
+    _with_variants,
     "a step size that differs between the ends of an edge; a property of W that is missing in `requires`. A method that "
     "conserves nothing returns () from invariant.",
 )
@@ -295,9 +307,9 @@ def conservation(case: Case) -> None:
 
 
 @LAWS.add(
-    _if(lambda a: a.unites and a.requires),
+    _if_claimed(lambda a: a.unites and a.requires),
     "a wrong sign or too large a consensus step; a property of W that is missing in `requires`. Personalized methods set "
-    "unites = False. " + _FILTERS,
+    "unites = False. " + _FILTERING_HINT,
 )
 def consensus(case: Case) -> None:
     """Without gradients, models that start apart approach each other on every schedule that is accepted."""
@@ -312,10 +324,14 @@ def rate(case: Case) -> None:
     if _inherits_rate_of_another_send(type(case.algorithm)):
         raise NotApplicable("not claimed: the class has its own send, and no rate of its own")
     claimed = case.algorithm.rate(case.schedule(0)) if case.schedule.static else None
-    if claimed is None or case.n == 1:
-        raise NotApplicable("not claimed" if claimed is None else "needs two workers")
-    run, gap = Run(case.with_sgd(0.1), problem=case.flat(), x=case.apart()), max(abs(1 - claimed), 0.005)
-    models, states = [], []
+    if claimed is None:
+        raise NotApplicable("not claimed")
+    if case.n == 1:
+        raise NotApplicable("needs two workers")
+    run = Run(case.with_sgd(0.1), problem=case.flat(), x=case.apart())
+    gap = max(abs(1 - claimed), 0.005)
+    models = []
+    states = []
     for _ in run.advance(max(60, int(5 / gap))):
         models.append(run.models.clone())
         states.append(torch.cat([x for x in tree.leaves(run.state).values() if x.shape == run.models.shape], 1))
@@ -328,7 +344,7 @@ def rate(case: Case) -> None:
     near = int((distances > 1e-3 * distances[0]).sum())  # a method may be linear only near the consensus
     starts = [0, near] if near < len(models) - 30 and distances[near] > 1e-5 else [0]
     measured = [factor(torch.stack(models[first:])) for first in starts]
-    # An eigenvalue 0 of W can hide the slowest mode of the state from the models. Differences leave out the state's limit.
+    # An eigenvalue 0 of W can hide the slowest mode of the state from the models. Taking differences removes the state's limit.
     if torch.linalg.matrix_rank(case.schedule(0).to_dense(), atol=1e-12) < case.n and measured[0] < claimed:
         measured.append(factor(torch.stack(states).diff(dim=0)))
     holds = any(abs(value - claimed) <= 0.01 * gap for value in measured)
@@ -336,38 +352,44 @@ def rate(case: Case) -> None:
 
 
 @LAWS.add(
-    _if(lambda a: a.exact), "a tracked gradient or a correction whose sum is wrong from the start, or a biased method."
+    _if_claimed(lambda a: a.exact),
+    "a tracked gradient or a correction whose sum is wrong from the start, or a biased method.",
 )
 def exact(case: Case) -> None:
     """With exact = True, a constant learning rate reaches the optimum although the workers' data differ."""
-    problem, errors = case.problem(noise=0.0), []
+    problem = case.problem(noise=0.0)
+    errors = []
     for lr in (0.1, 0.02):
-        run, error = Run(case.with_sgd(lr), problem=problem), 1.0
+        run = Run(case.with_sgd(lr), problem=problem)
+        error = 1.0
         while run.rounds < 200 / lr and error < 1e6:
-            error, former = float((run.after(20) - problem.optimum).abs().max()), error
+            previous_error = error
+            error = float((run.after(20) - problem.optimum).abs().max())
             if error < 1e-6:
                 return
-            if 0 < abs(error - former) < 1e-12:
+            if 0 < abs(error - previous_error) < 1e-12:
                 break
         errors.append(f"{error:.3g} after {run.rounds} rounds with lr={lr}")
     raise Broken(f"the distance to the optimum is {', and '.join(errors)}")
 
 
 @LAWS.add(
-    _if(lambda a: a.restarts),
-    "restart keeps memory of the former graph. If that cannot be mended, set restarts = False. " + _FILTERS,
+    _if_claimed(lambda a: a.restarts),
+    "restart keeps state that belongs to the previous graph. If that cannot be fixed, set restarts = False. "
+    + _FILTERING_HINT,
 )
 def restart(case: Case) -> None:
-    """After the loss of a worker, the others continue, keep what is conserved, and approach each other."""
+    """After a worker fails, the others continue, keep the sums of invariant(state), and approach each other."""
     if case.n < 3:
         raise NotApplicable("needs three workers")
-    schedule, left = graphs.as_schedule(graphs.path(case.n - 1)), torch.arange(1, case.n)
-    _unless_refused(case.algorithm.check, schedule, reason="it refuses the remaining graph")
+    schedule = graphs.as_schedule(graphs.path(case.n - 1))
+    survivors = torch.arange(1, case.n)
+    _skip_if_incompatible(case.algorithm.check, schedule, reason="it refuses the remaining graph")
     run = Run(case.with_sgd(0.0), problem=case.flat(), x=case.apart())
     run.after(2)
     for optimizer in tree.optimizers(run.state).values():
         optimizer.forget()  # an outer optimizer's momentum rightly survives a restart, and would move the models
-    run.restart(Network(schedule), case.apart()[left], left)
+    run.restart(Network(schedule), case.apart()[survivors], survivors)
     totals = _totals(run.algorithm, run.state)
     for when in run.advance():
         _expect_totals(_totals(run.algorithm, run.state), totals, when)
@@ -376,7 +398,7 @@ def restart(case: Case) -> None:
 
 
 @LAWS.add(
-    _if(lambda a: a.may_be_left_out),
+    _if_claimed(lambda a: a.may_be_left_out),
     "may_be_left_out = True, perhaps inherited, although the state keeps gradients or messages.",
 )
 def left_out(case: Case) -> None:
@@ -392,28 +414,29 @@ def left_out(case: Case) -> None:
 
 @LAWS.add(
     list,
-    "state about neighbours that is missing in `memory`; a counter without the axis of workers. A method that needs common "
-    "rounds sets follows_rounds = True, and one whose momentum moves the mean conserves_without_rounds = False.",
+    "state about neighbours that is missing in `memory`; a counter without a leading worker dimension. A method that needs "
+    "common rounds sets follows_rounds = True. One whose momentum moves the mean sets conserves_without_rounds = False.",
 )
 def asynchronous(case: Case) -> None:
-    """If the asynchronous clock accepts it, it resumes exactly there, and keeps what is conserved unless it says otherwise."""
-    clock, updates = Asynchronous(), case.n * case.rounds
-    _unless_refused(clock.check, case.algorithm, case.schedule)
+    """Asynchronous runs resume exactly, and keep the sums of invariant(state) unless conserves_without_rounds = False."""
+    clock = Asynchronous()
+    updates = case.n * case.rounds
+    _skip_if_incompatible(clock.check, case.algorithm, case.schedule)
 
     def started(case: Case, problem: Problem, x: Tensor) -> Any:
         return clock.start(copy.deepcopy(case.algorithm), problem.evaluate, case.schedule, x)
 
-    whole, resumed = (started(case, case.problem(), case.together()) for _ in range(2))
-    whole.advance(updates // 2)
-    resumed.restore(copy.deepcopy(whole.table()))
-    for run in (whole, resumed):
+    uninterrupted = started(case, case.problem(), case.together())
+    resumed = started(case, case.problem(), case.together())
+    uninterrupted.advance(updates // 2)
+    resumed.restore(copy.deepcopy(uninterrupted.table()))
+    for run in (uninterrupted, resumed):
         run.advance(updates)
-    expect_close(resumed.models, whole.models, "after a checkpoint, a model")
-    # A parameter server hands out its own model, so there the workers start together.
+    expect_close(resumed.models, uninterrupted.models, "after a checkpoint, a model")
     if case.algorithm.conserves_without_rounds:
-        run = started(
-            case.with_sgd(0.0), case.flat(), case.together() if case.algorithm.averages_gradients else case.apart()
-        )
+        # A parameter server hands out its own model, so its workers must start from the same one.
+        x = case.together() if case.algorithm.averages_gradients else case.apart()
+        run = started(case.with_sgd(0.0), case.flat(), x)
         totals = _totals(case.algorithm, run.progress.state)
         run.advance(updates)
         _expect_totals(_totals(case.algorithm, run.progress.state), totals, f"after {updates} steps")
@@ -424,8 +447,8 @@ def asynchronous(case: Case) -> None:
     "state about neighbours that is missing in `memory`; overlaps = True although receive overwrites the model or sends again.",
 )
 def live(case: Case) -> None:
-    """If the live clock accepts it, exchanges in pairs in real time keep what is conserved."""
-    _unless_refused(refuse_unless_pairwise, case.algorithm)
+    """If the algorithm supports the live clock, its pairwise exchanges in real time keep the sums of invariant(state)."""
+    _skip_if_incompatible(refuse_unless_pairwise, case.algorithm)
     if not case.algorithm.conserves_without_rounds:
         raise NotApplicable("not claimed")
     algorithm = case.with_sgd(0.0).algorithm
@@ -456,11 +479,13 @@ def wrap(case: Case) -> None:
 
 
 def _inherits_rate_of_another_send(cls: type) -> bool:
+    """Return whether `send` is overridden below the class that defines `rate`, so that the inherited rate may not apply."""
     nearest = next(vars(base) for base in cls.__mro__ if vars(base).keys() & {"send", "rate"})
     return "rate" not in nearest
 
 
-def _unless_refused(check: Callable[..., None], *arguments: Any, reason: str = "not claimed") -> None:
+def _skip_if_incompatible(check: Callable[..., None], *arguments: Any, reason: str = "not claimed") -> None:
+    """Call `check(*arguments)`, and skip the current case with `reason` if it raises `Incompatible`."""
     try:
         check(*arguments)
     except graphs.Incompatible:
@@ -477,8 +502,12 @@ def _expect_totals(found: list[Tensor], wanted: list[Tensor], when: str) -> None
 
 
 def _expect_approach(run: Run) -> None:
-    """Compression errors that do not vanish leave some disagreement, so less is asked then."""
-    first = distance = consensus_distance(run.case.apart())
+    """Raise `Broken` unless the consensus distance falls to 10 % of its initial value within 2,000 rounds.
+
+    Compression errors that do not vanish leave some disagreement, so 80 % suffices for such algorithms.
+    """
+    first = consensus_distance(run.case.apart())
+    distance = first
     while run.rounds < 2000 and distance < 1e6 * first:
         distance = consensus_distance(run.after(20))
         if distance <= (0.1 if run.algorithm.errors_vanish else 0.8) * first:

@@ -22,12 +22,13 @@ from gossip.state.layout import Layout
 from gossip.step_size.search import prepare
 from gossip.testing.laws import expect, expect_close
 
-N, D = 8, 13
+N = 8
+D = 13
 
 
 @dataclass(frozen=True)
 class Problem:
-    """f_i(x) = Σ_c h_ic (x_c − b_ic)² / 2, with noise of amplitude `noise` in the gradients."""
+    """A quadratic test problem, f_i(x) = Σ_c h_ic (x_c − b_ic)² / 2, with noise of amplitude `noise` in the gradients."""
 
     h: Tensor
     b: Tensor
@@ -46,7 +47,7 @@ class Problem:
         return g.to(x.dtype)
 
     def evaluate(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
-        """Gradients (m, d) and losses (m,)."""
+        """Return the gradients (m, d) and the losses (m,) of the given workers at x."""
         return self.gradient(x, workers, step), (self.h[workers] * (x - self.b[workers]).square()).sum(1) / 2
 
     @property
@@ -55,13 +56,13 @@ class Problem:
 
 
 def start(n: int = N, d: int = D) -> Tensor:
-    """Different rows for the workers to start at."""
+    """Return initial models (n, d) that differ between the workers."""
     return rng.uniform(rng.key(7, "start", torch.arange(n)), d) - 0.5
 
 
 @functools.cache
 def schedules() -> dict[str, graphs.Schedule]:
-    """Mixings by their number of workers: regular and irregular, directed, and changing."""
+    """Return the default test schedules by name, smallest first. They include irregular, directed and time-varying graphs."""
     mixings = {
         "complete(2)": graphs.complete(2),
         "path(3)": graphs.path(3),
@@ -100,19 +101,19 @@ class Case:
         return Problem.drawn(self.n, self.d, noise)
 
     def flat(self) -> Problem:
-        """The problem whose gradients are zero."""
+        """Return a problem whose gradients are zero everywhere."""
         return Problem.drawn(self.n, self.d, noise=0.0, curvature=0.0)
 
     def together(self) -> Tensor:
-        """(n, d): a common start."""
+        """Return initial models (n, d) that are equal for all workers."""
         return torch.linspace(-1, 1, self.d, dtype=self.dtype).repeat(self.n, 1)
 
     def apart(self) -> Tensor:
-        """(n, d): a start of each worker's own."""
+        """Return initial models (n, d) that differ between the workers."""
         return start(self.n, self.d).to(self.dtype)
 
     def with_sgd(self, lr: float) -> "Case":
-        """With plain SGD as the local optimizer, for laws that weight decay or Adam would break."""
+        """Return this case with plain SGD as the local optimizer, for laws that weight decay or Adam would break."""
         algorithm: Any = self.algorithm
         options = dataclasses.fields(algorithm) if dataclasses.is_dataclass(algorithm) else ()
         if not any(option.name == "optimizer" for option in options):
@@ -122,8 +123,9 @@ class Case:
 
 
 def accepted(algorithm: Algorithm, mixings: dict[str, graphs.Schedule], layout: Layout) -> list[Case]:
-    """A case for each mixing that the algorithm accepts; `Incompatible` if there is none."""
-    cases, refusal = [], None
+    """Return a case for each mixing that the algorithm accepts. Raise `Incompatible` if it accepts none."""
+    cases = []
+    refusal = None
     for name, schedule in mixings.items():
         try:
             check(algorithm, schedule)
@@ -132,18 +134,20 @@ def accepted(algorithm: Algorithm, mixings: dict[str, graphs.Schedule], layout: 
         else:
             cases.append(Case(prepare(algorithm, schedule, layout.d, layout), schedule, name, layout.d, layout=layout))
     if not cases:
-        raise graphs.Incompatible(f"No graph of the checks is accepted. Pass a small one as mixing=. {refusal}")
+        raise graphs.Incompatible(
+            f"The algorithm accepts none of the test graphs. Pass a small graph that it accepts as mixing=. {refusal}"
+        )
     return cases
 
 
 class Snapshot(NamedTuple):
-    """Copies of the leaves of a state, and the metered (messages, bits) of each edge."""
+    """A copy of the tensors of an algorithm's state, and the metered (messages, bits) of each edge."""
 
     leaves: dict[str, Tensor]
     edges: dict[tuple[int, int], tuple[int, int]]
 
     def expect(self, wanted: "Snapshot", when: str, tolerance: float = 1e-10) -> None:
-        """Raise `Broken` unless both are equal."""
+        """Raise `Broken` unless this snapshot equals `wanted`, with the tensors compared up to `tolerance`."""
         expect(
             self.leaves.keys() == wanted.leaves.keys(),
             f"{when}, the state has {[*self.leaves]}, not {[*wanted.leaves]}",
@@ -153,13 +157,13 @@ class Snapshot(NamedTuple):
         expect(self.edges == wanted.edges, f"{when}, the metered (messages, bits) are {self.edges}, not {wanted.edges}")
 
     def of(self, workers: Sequence[int]) -> "Snapshot":
-        """The part that a process with these workers has."""
+        """Return the part of the snapshot that a process with these workers would have."""
         leaves = {name: leaf[list(workers)] if leaf.ndim else leaf for name, leaf in self.leaves.items()}
         return Snapshot(leaves, {edge: sent for edge, sent in self.edges.items() if edge[0] in workers})
 
 
 class Run(Rounds):
-    """The rounds of a case. It has its own copy of the algorithm, as a process would."""
+    """Runs the rounds of a case. Each run has its own copy of the algorithm, as a process would."""
 
     def __init__(
         self,
@@ -172,17 +176,19 @@ class Run(Rounds):
         network: Callable[..., Network] = Network,
         seed: int = 3,
     ) -> None:
-        algorithm, net = copy.deepcopy(case.algorithm), network(case.schedule, placement, transport, seed)
+        algorithm = copy.deepcopy(case.algorithm)
+        net = network(case.schedule, placement, transport, seed)
         state = algorithm.init((case.together() if x is None else x)[net.workers], net)
         super().__init__(algorithm, net, state, local_steps=case.local_steps, overlap=case.overlap)
-        self.case, self.problem = case, problem or case.problem()
+        self.case = case
+        self.problem = problem or case.problem()
 
     def evaluate(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Gradients and losses on the batch of this step."""
+        """Return the gradients and the losses at x for the current step."""
         return self.problem.evaluate(x, self.net.workers, self.steps)
 
     def gradient(self) -> Any:
-        """The `grad` of the next step."""
+        """Return the gradient function that the algorithm gets as `grad` in the next step."""
         return BatchGradient(self.evaluate)
 
     @torch.no_grad()
@@ -194,7 +200,7 @@ class Run(Rounds):
             yield f"after round {self.rounds}"
 
     def after(self, rounds: int | None = None) -> Tensor:
-        """The models after some more rounds."""
+        """Run `rounds` more rounds, by default as many as the case has, and return the models."""
         for _ in self.advance(rounds):
             pass
         return self.models
@@ -203,10 +209,10 @@ class Run(Rounds):
         return Snapshot({name: leaf.clone() for name, leaf in tree.leaves(self.state).items()}, self.net.meter.edges)
 
     def history(self) -> dict[str, Snapshot]:
-        """Snapshots after each round of the case."""
+        """Run the rounds of the case, and return a snapshot after each, keyed by "after round k"."""
         return {when: self.snapshot() for when in self.advance()}
 
     def expect_like(self, other: "Run", tolerance: float = 0.0) -> None:
-        """Run both, and raise `Broken` after the first round in which they differ."""
+        """Advance this run and `other` together, and raise `Broken` after the first round in which they differ."""
         for when, _ in zip(self.advance(), other.advance()):
             self.snapshot().expect(other.snapshot(), when, tolerance)

@@ -3,12 +3,12 @@
 import torch
 from torch import Tensor
 
-DELAYS = 4  # consecutive terms that are stacked: one worker's recursion may have this order
+DELAYS = 4  # at least this many consecutive terms are stacked, because one worker's recursion may have this order
 FLOOR = 1e-9  # modes below this size are left out: the terms begin near 1, and have rounding errors of 1e-16
 
 
 def slowest_mode(terms: Tensor) -> float:
-    """The largest |z_j| of a sequence (rounds, …) whose k-th term is Σ_j a_j z_j^k; 0 if all terms vanish.
+    """Return the largest |z_j| of a sequence (rounds, …) whose k-th term is Σ_j a_j z_j^k, or 0 if all terms vanish.
 
     A ratio of norms is off by some percent if modes oscillate, repeat or lie close together. The matrix pencil method is not:
     the sequence spans a space of vectors over time, and the z_j are the eigenvalues of the shift by one round in that space.
@@ -17,9 +17,10 @@ def slowest_mode(terms: Tensor) -> float:
     >>> round(slowest_mode((1 + k) * 0.9**k * k.cos() + 5 * 0.88**k), 4)
     0.9
     """
-    stacked = terms.reshape(len(terms), -1).unfold(0, max(DELAYS, len(terms) // 4 // terms[0].numel()), 1).flatten(1)
-    vectors, sizes, _ = torch.linalg.svd(stacked, full_matrices=False)
-    basis = vectors[:, sizes > FLOOR * max(1.0, float(sizes[0]))]
+    delays = max(DELAYS, len(terms) // 4 // terms[0].numel())
+    stacked = terms.reshape(len(terms), -1).unfold(0, delays, 1).flatten(1)
+    vectors, singular_values, _ = torch.linalg.svd(stacked, full_matrices=False)
+    basis = vectors[:, singular_values > FLOOR * max(1.0, float(singular_values[0]))]
     if not basis.shape[1]:
         return 0.0
     return float(torch.linalg.eigvals(torch.linalg.pinv(basis[:-1]) @ basis[1:]).abs().max())

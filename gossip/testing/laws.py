@@ -1,4 +1,4 @@
-"""What a law is, and how a list of laws is checked and reported."""
+"""Defines a law, which is a conformance test with its cases, and checks a list of laws and reports the result."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,19 +21,27 @@ class LawViolation(AssertionError):
         self, message: str, law: str = "", case: Any = None, *, violations: Sequence["LawViolation"] = ()
     ) -> None:
         super().__init__(message)
-        self.law, self.case, self.violations = law, case, tuple(violations)
+        self.law = law
+        self.case = case
+        self.violations = tuple(violations)
 
 
 class Broken(AssertionError):
-    """What the check of one case has observed."""
+    """Raised when a law fails on one case. The message says what was observed."""
 
 
 class NotApplicable(Exception):
-    """A law says nothing about this case, for the given reason."""
+    """Raised when a law does not apply to a case. The message gives the reason."""
 
 
 class Law(NamedTuple):
-    """`check(case)` raises if the law does not hold; its docstring states the law. `cases(subject)` begins with the smallest."""
+    """A conformance test.
+
+    Attributes:
+        check: raises if the law does not hold for a case. Its docstring states the law.
+        cases: returns the test cases for a subject, smallest first.
+        cause: the usual cause of a failure.
+    """
 
     check: Callable[[Any], None]
     cases: Callable[[Any], Iterable[Any]]
@@ -44,13 +52,13 @@ class Laws(dict[str, Law]):
     """Laws by name, in the order in which they are checked."""
 
     def add(self, cases: Callable[[Any], Iterable[Any]], cause: str) -> Callable[[Any], Any]:
-        """A decorator that makes a function the law of its name, with the usual cause of a failure."""
+        """Return a decorator that registers a function as a law under its name, with its cases and usual cause of failure."""
 
-        def added(check: Any) -> Any:
+        def register(check: Any) -> Any:
             self[check.__name__] = Law(check, cases, cause)
             return check
 
-        return added
+        return register
 
 
 @dataclass
@@ -85,15 +93,23 @@ def verify(
     """Check the chosen laws in order, each up to its first failure, and raise one `LawViolation` for all failures.
 
     Args:
-        explain_refusal: for a case that has raised an error, the message if the subject refuses to run it at all. Only the first
-            refusal is reported, and the law goes on with its other cases.
-        consequences: law → the later laws that usually fail with it.
+        explain_refusal: is called with a case that raised an error. It returns a message if the subject rejects that case
+            altogether, and otherwise None. Only the first rejection is reported, and the law continues with its other cases.
+        consequences: maps a law to the later laws that usually fail with it.
     """
-    chosen, left_out = _names(list(laws) if only is None else only, laws), _names(skip, laws)
-    report, failures = Report(name), _Failures(name, consequences or {})
-    for key in (key for key in laws if key in chosen):
-        law, count, reason = laws[key], 0, "skipped on request" if key in left_out else "not claimed"
-        for case in () if key in left_out else law.cases(subject):
+    chosen = _checked_names(list(laws) if only is None else only, laws)
+    left_out = _checked_names(skip, laws)
+    report = Report(name)
+    failures = _Failures(name, consequences or {})
+    for key, law in laws.items():
+        if key not in chosen:
+            continue
+        if key in left_out:
+            report.skipped[key] = "skipped on request"
+            continue
+        count = 0
+        reason = "not claimed"
+        for case in law.cases(subject):
             try:
                 with torch.no_grad():
                     law.check(case)
@@ -115,10 +131,11 @@ def verify(
 
 
 class _Failures:
-    """The violations of one check. A refusal, and an error that stops several laws, are listed once."""
+    """Collects the violations of one check. A rejected case, and an error that stops several laws, are listed only once."""
 
     def __init__(self, name: str, consequences: Mapping[str, Sequence[str]]) -> None:
-        self._name, self._consequences = name, consequences
+        self._name = name
+        self._consequences = consequences
         self._violations: list[LawViolation] = []
         self._broken: list[str] = []
         self._stopped: dict[str, list[str]] = {}  # the text of an error → the laws that it has stopped
@@ -130,7 +147,8 @@ class _Failures:
             self._append(message, key, case, error)
 
     def add(self, key: str, law: Law, case: Any, error: Exception) -> None:
-        observed, cause = str(error), law.cause
+        observed = str(error)
+        cause = law.cause
         if not isinstance(error, Broken):
             observed = f"{type(error).__name__}: {error}"
             self._stopped.setdefault(observed, []).append(key)
@@ -138,7 +156,7 @@ class _Failures:
                 return
             cause = f"the error above, if it names one. Otherwise {cause}"
         elif earlier := [each for each in self._broken if key in self._consequences.get(each, ())]:
-            cause = f'the violation of "{earlier[0]}", so mend that first. Otherwise {cause}'
+            cause = f'the violation of "{earlier[0]}", so fix that first. Otherwise {cause}'
         self._broken.append(key)
         message = (
             f'{self._name} breaks the law "{key}". {law.check.__doc__}\n'
@@ -163,7 +181,7 @@ class _Failures:
         raise LawViolation("\n".join(lines), first.law, first.case, violations=self._violations) from error
 
 
-def _names(names: Sequence[str], laws: Mapping[str, Law]) -> Sequence[str]:
+def _checked_names(names: Sequence[str], laws: Mapping[str, Law]) -> Sequence[str]:
     names = [names] if isinstance(names, str) else list(names)
     for name in names:
         if name not in laws:
@@ -172,13 +190,13 @@ def _names(names: Sequence[str], laws: Mapping[str, Law]) -> Sequence[str]:
 
 
 def expect(condition: Any, observed: str) -> None:
-    """Like `assert`, but also under `python -O`."""
+    """Raise `Broken` with the message `observed` unless the condition holds. Unlike `assert`, this works under `python -O`."""
     if not condition:
         raise Broken(observed)
 
 
 def expect_close(found: Tensor, wanted: Tensor, what: str, tolerance: float = 1e-10) -> None:
-    """Equal up to a tolerance, which is relative to the largest number if that is above 1."""
+    """Raise `Broken` unless the tensors agree within `tolerance`, which is relative if the largest wanted magnitude exceeds 1."""
     expect(found.shape == wanted.shape, f"{what} has shape {tuple(found.shape)} instead of {tuple(wanted.shape)}")
     if not torch.equal(found, wanted):
         gap = float(torch.where(found == wanted, 0, found.double() - wanted.double()).abs().max())

@@ -1,4 +1,4 @@
-"""Workers of the live clock whose exchanges happen in a given order, so that a law has the same result in every run."""
+"""Drives real-time (`Live`) workers through exchanges in a fixed order, so that a law has the same result in every run."""
 
 import copy
 import tempfile
@@ -21,7 +21,7 @@ TIMEOUT = 30.0
 
 @contextmanager
 def on_a_path(algorithm: Algorithm, x: Tensor) -> Iterator[list[Live]]:
-    """A connected worker for each row of x (n, d). All finish at the end, without a final average."""
+    """Yield a `Live` worker for each row of x (n, d), connected in a path graph. On exit they finish without a final average."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack, ThreadPoolExecutor(len(x)) as pool:
 
         def start(rank: int) -> Live:
@@ -36,21 +36,24 @@ def on_a_path(algorithm: Algorithm, x: Tensor) -> Iterator[list[Live]]:
 
 
 def interleave(slow: Live, middle: Live, fast: Live) -> None:
-    """Exchanges of three neighbours: one inside another, then one that both ends begin. Local steps lie in between."""
+    """Run overlapping exchanges among three workers on a path, with local steps in between.
+
+    First one exchange takes place while another is pending. Then both ends of an edge begin an exchange at the same time.
+    """
     with slow.hold():
-        _begin(middle, slow)
+        _begin_exchange(middle, slow)
         middle.step(torch.zeros_like)
-        _begin(fast, middle)
+        _begin_exchange(fast, middle)
         _await_end(fast, middle)
     _await_end(middle, slow)
     with middle.hold(), fast.hold():
-        _begin(middle, fast)
-        _begin(fast, middle)
+        _begin_exchange(middle, fast)
+        _begin_exchange(fast, middle)
         fast.step(torch.zeros_like)
     _await_end(middle, fast)
 
 
-def _begin(worker: Live, peer: Live) -> None:
+def _begin_exchange(worker: Live, peer: Live) -> None:
     worker.cut = lambda: frozenset(edge.pair for edge in worker.edges.values() if edge.peer != peer.rank)
     expect(worker.exchange(), f"worker {worker.rank} cannot begin an exchange with worker {peer.rank}")
 

@@ -19,11 +19,12 @@ from gossip.testing.laws import expect
 
 
 class Borrowing(Run):
-    """Returns every gradient in the same buffer, as `Oracle` and `wrap` do."""
+    """A run that returns every gradient in the same buffer, as `Oracle` and `wrap` do, and detects writes to that buffer."""
 
     def __init__(self, case: Case) -> None:
         super().__init__(case)
-        self._buffer, self._copy = torch.zeros_like(self.models), torch.zeros_like(self.models)
+        self._buffer = torch.zeros_like(self.models)
+        self._copy = torch.zeros_like(self.models)
 
     def evaluate(self, x: Tensor) -> tuple[Tensor, Tensor]:
         self.expect_untouched()
@@ -35,7 +36,7 @@ class Borrowing(Run):
 
 
 class Opaque(Run):
-    """Returns NaN for a gradient, which only the optimizers exchange for the real numbers."""
+    """A run that gives the algorithm NaN in place of each gradient. Only the optimizers receive the real gradient."""
 
     def __init__(self, case: Case) -> None:
         super().__init__(case)
@@ -52,14 +53,14 @@ class Opaque(Run):
 
 
 class OwnModel(Run):
-    """Offers only the gradient at the models."""
+    """A run that offers the algorithm only the gradient at the workers' current models."""
 
     def gradient(self) -> StaleGradient:
         return StaleGradient(self.evaluate(self.models)[0], self.models.clone(), self.algorithm)
 
 
 class Split(Run):
-    """Calls `send` and `receive` instead of `communicate`."""
+    """A run that calls `send` and `receive` instead of `communicate`."""
 
     def communicate(self) -> None:
         self.net.begin(self.rounds - 1)
@@ -68,7 +69,7 @@ class Split(Run):
 
 
 class Drawing(Network):
-    """Notes in `by_number` whether the algorithm has drawn keys for single workers, or chosen its own partners."""
+    """A network that sets `by_number` if the algorithm draws random keys per worker, or chooses its own partners."""
 
     def keys(self, shared: bool = False) -> Tensor:
         if not shared:
@@ -81,19 +82,23 @@ class Drawing(Network):
 
 
 class Weighing(Network):
-    """Counts the bits of messages to neighbours without the meter, and notes other ways to reach workers.
+    """A network that counts the bits sent to neighbours independently of the meter, and records any other communication.
 
     Attributes:
-        bits: sent so far. For collectives, the meter is trusted.
-        unmetered: the last call that is not metered.
-        collective: whether all workers have exchanged at once.
+        bits: the bits sent so far. For collectives, the meter is trusted.
+        unmetered: the name of the last call that is not metered.
+        collective: whether a collective among all workers has taken place.
     """
 
-    bits, unmetered, collective = 0, "", False
+    bits = 0
+    unmetered = ""
+    collective = False
 
     def begin_weighing(self) -> None:
-        """Call it after `init`, which may compare the workers' starts."""
-        self.bits, self.unmetered, self.collective = int(self.meter.bits.sum()), "", False
+        """Reset the counts. Call this after `init`, which may communicate to compare the workers' initial models."""
+        self.bits = int(self.meter.bits.sum())
+        self.unmetered = ""
+        self.collective = False
 
     def send(self, *parts: Tensor | Payload) -> None:
         senders = self.neighbours[self.neighbours >= 0]
@@ -104,13 +109,13 @@ class Weighing(Network):
     def send_each(self, *parts: Tensor | Payload) -> None:
         used = self.out_neighbours.flatten() >= 0
         if not self.forwards:
-            self.bits += 8 * sum(
-                int(row_bytes(p if isinstance(p, Payload) else p.flatten(0, 1))[used].sum()) for p in parts
-            )
+            for part in parts:
+                message = part if isinstance(part, Payload) else part.flatten(0, 1)
+                self.bits += 8 * int(row_bytes(message)[used].sum())
         super().send_each(*parts)
 
     def _meter_edges(self, edges: Edges, bits: int) -> None:
-        if edges.collective is not None:  # along the graph
+        if edges.collective is not None:  # a collective that is routed along the graph
             self.bits += bits * int(edges.size.sum())
         super()._meter_edges(edges, bits)
 
@@ -132,13 +137,20 @@ class Weighing(Network):
 
     @contextlib.contextmanager
     def _among_all(self) -> Iterator[None]:
-        uncounted, self.collective = int(self.meter.bits.sum()) - self.bits, True
+        uncounted = int(self.meter.bits.sum()) - self.bits
+        self.collective = True
         yield
         self.bits = int(self.meter.bits.sum()) - uncounted
 
 
 def row_bytes(message: Tensor | Payload) -> Tensor:
-    """(m,) int64: the bytes of each row of a message."""
-    parts, used = (message.parts(), message.used) if isinstance(message, Payload) else ((message,), None)
-    fixed = sum(part[0].numel() * part.element_size() for part in (parts if used is None else parts[:-1]))
-    return torch.full((len(parts[0]),), fixed) + (0 if used is None else used)
+    """Return the size in bytes of each row of a message, as int64 (m,)."""
+    if isinstance(message, Payload):
+        parts = message.parts()
+        used = message.used
+    else:
+        parts = (message,)
+        used = None
+    fixed_parts = parts if used is None else parts[:-1]
+    fixed_bytes = sum(part[0].numel() * part.element_size() for part in fixed_parts)
+    return torch.full((len(parts[0]),), fixed_bytes) + (0 if used is None else used)

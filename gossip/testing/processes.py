@@ -23,9 +23,10 @@ TIMEOUT = 300.0  # seconds, most of them for importing torch on a busy machine
 
 
 def wrapped(case: Case, seed: int) -> list[tuple[Tensor, int]]:
-    """For each worker, its models after each round (rounds, d), and the bits that it has sent."""
+    """Run a case under `wrap`, a process per worker. Return each worker's models after each round (rounds, d) and bits sent."""
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
-        folder, workers = Path(name), []
+        folder = Path(name)
+        workers = []
         matrices = [case.schedule(k) for k in range(case.schedule.period or case.rounds)]
         # cloudpickle also sends classes that are defined in a notebook or in the main script
         (folder / "case").write_bytes(cloudpickle.dumps((vars(case) | {"schedule": matrices}, seed)))
@@ -54,11 +55,13 @@ def _wait(workers: list[subprocess.Popen], folder: Path) -> None:
 
 
 def work() -> None:
-    """An ordinary training loop of one worker."""
-    folder, rank = Path(sys.argv[1]), int(sys.argv[2])
+    """Run the training loop of one worker process, and save its results. The folder and the rank come from `sys.argv`."""
+    folder = Path(sys.argv[1])
+    rank = int(sys.argv[2])
     options, seed = cloudpickle.loads((folder / "case").read_bytes())
     case: Any = Case(**options | {"schedule": graphs.cycle(options["schedule"])})
-    layout, problem = case.layout, case.problem()
+    layout = case.layout
+    problem = case.problem()
     named = [(name, torch.nn.Parameter(view.clone())) for name, view in layout.views(case.together()[0]).items()]
     transport = connect(rank, case.n, (folder / "store").as_uri(), backend="gloo", timeout=TIMEOUT)
     optimizer = wrap(case.algorithm.optimizer(named), case.algorithm, case.schedule, transport=transport, seed=seed)

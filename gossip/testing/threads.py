@@ -1,4 +1,4 @@
-"""Placements without processes: each block of workers is a thread, and their messages pass through queues."""
+"""Imitates a multi-process run with threads: each block of workers gets a thread, and messages pass through queues."""
 
 import copy
 import queue
@@ -19,23 +19,27 @@ Buffers = dict[int, list[Tensor]]
 
 
 class PeerEnded(Broken):
-    """A thread waits for another that has returned or failed."""
+    """Raised when a thread waits for a message from a thread that has already returned or failed."""
 
 
 class ThreadTransport:
-    """The part of `gossip.Transport` that a network uses.
+    """Implements the methods of `gossip.Transport` that a network uses, with queues between threads.
 
     Attributes:
         handed: the number of bytes that were sent.
         buffers: the addresses of all message buffers.
     """
 
-    staged = stretches = True
+    staged = True
+    stretches = True
 
     def __init__(self, rank: int, queues: dict[tuple, queue.Queue], size: int) -> None:
-        self.rank, self.size, self.handed = rank, size, 0
+        self.rank = rank
+        self.size = size
+        self.handed = 0
         self.buffers: set[int] = set()
-        self._queues, self._incoming = queues, deque[Buffers]()
+        self._queues = queues
+        self._incoming = deque[Buffers]()
 
     def prepare(self, outgoing: Buffers, incoming: Buffers, headers: bool = True) -> tuple[Buffers, Buffers]:
         return outgoing, incoming
@@ -63,7 +67,7 @@ class ThreadTransport:
                 on_header(peer)
 
     def note_staging(self, reason: str) -> None:
-        """There is nothing to say, as threads never use NCCL."""
+        """Do nothing, because threads never use NCCL."""
 
     def wait(self, future: Any, round: int) -> None:
         future.result(timeout=TIMEOUT)
@@ -92,7 +96,7 @@ class ThreadTransport:
 
 
 def in_threads(blocks: Sequence[Sequence[int]], function: Callable[[Placement, Any], Any]) -> list[Any]:
-    """Run `function(placement, transport)` for each block of workers in its own thread; returns the results by rank."""
+    """Run `function(placement, transport)` for each block of workers in its own thread, and return the results by rank."""
     size = len(blocks)
     queues: dict[tuple, queue.Queue] = {
         (kind, i, j): queue.Queue() for kind in ("message", "item") for i in range(size) for j in range(size)
@@ -109,6 +113,8 @@ def in_threads(blocks: Sequence[Sequence[int]], function: Callable[[Placement, A
 
     with ThreadPoolExecutor(size) as pool:
         futures = [pool.submit(run, rank) for rank in range(size)]
-    if errors := [error for future in futures if (error := future.exception()) is not None]:
-        raise min(errors, key=lambda error: isinstance(error, PeerEnded))  # the cause before its consequences
+    errors = [error for future in futures if (error := future.exception()) is not None]
+    if errors:
+        # A `PeerEnded` is only a consequence of another thread's error, so any other error is raised first.
+        raise min(errors, key=lambda error: isinstance(error, PeerEnded))
     return [future.result() for future in futures]
