@@ -1,1 +1,1 @@
-"""Byzantine workers: their attacks, the network that carries them, and the rules that withstand them."""
+"""Byzantine workers: attacks, a network that simulates them, and robust aggregation rules."""

@@ -38,11 +38,13 @@ class AttackedNetwork(Network):
         unknown = [i for i in (*attack.workers, getattr(attack, "victim", 0)) if i >= self.n]
         if unknown or len(attack.workers) >= self.n:
             raise ValueError(
-                f"{type(attack).__name__} of the workers {list(attack.workers)} in a run of {self.n}. They count from 0 to "
-                f"{self.n - 1}, and one at least is honest. Give others."
+                f"The worker ids of {type(attack).__name__} must be from 0 to {self.n - 1}, and at least one of the {self.n} "
+                f"workers must be honest, got workers={list(attack.workers)}"
+                + (f" and victim={getattr(attack, 'victim', 0)}" if hasattr(attack, "victim") else "")
             )
         self.attack = attack
-        is_attacker = torch.zeros(self.n + 1, dtype=torch.bool)  # the last place is for a missing neighbour, −1
+        # The extra last entry is read for the index −1, which marks a missing neighbour.
+        is_attacker = torch.zeros(self.n + 1, dtype=torch.bool)
         is_attacker[list(attack.workers)] = True
         self._is_attacker = is_attacker
         self.honest = (~is_attacker[:-1]).nonzero()[:, 0]
@@ -59,30 +61,31 @@ class AttackedNetwork(Network):
     def send_each(self, *parts: Tensor | Payload) -> None:
         if self.attack.omniscient:
             raise Incompatible(
-                f"{type(self.attack).__name__} reads the models that workers send to all, and this algorithm sends each "
-                "neighbour a message of its own. Take SignFlip or Noise, or another algorithm."
+                f"{type(self.attack).__name__} needs workers to send the same model to all their neighbours, but this algorithm "
+                "sends each neighbour a different message. Use SignFlip or Noise, or another algorithm."
             )
         self._parts = ()
         super().send_each(*parts)
 
     def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
-        self._refuse_all()
+        self._check_collective_allowed()
         super().start_average(x, served, in_place=in_place, by=by)
 
     def send_to_all(self, payload: Payload, *, by: str = "ring", overlap: bool = False) -> None:
-        self._refuse_all()
+        self._check_collective_allowed()
         super().send_to_all(payload, by=by, overlap=overlap)
 
     def follow_all(self, by: str = "ring") -> None:
         if by == "graph":  # attackers would also pass on the messages of others
-            self._refuse_all()
+            self._check_collective_allowed()
         super().follow_all(by)
 
-    def _refuse_all(self) -> None:
+    def _check_collective_allowed(self) -> None:
+        """Raise `Incompatible` if the attack replaces messages, which it cannot do in a collective operation."""
         if type(self.attack).__call__ is not Attack.__call__:
             raise Incompatible(
-                f"{type(self.attack).__name__} on an algorithm that sends to all workers at once. An attack replaces messages "
-                "between neighbours, so it would do nothing here. Use DPSGD with graphs.complete(n), or the attack LabelFlip."
+                f"{type(self.attack).__name__} would have no effect on an algorithm that sends to all workers at once, because "
+                "it replaces only messages between neighbours. Use DPSGD with graphs.complete(n), or the attack LabelFlip."
             )
 
     def receive(self, *into: Tensor, scale: float = 1.0) -> None:
@@ -92,9 +95,10 @@ class AttackedNetwork(Network):
             heard = part[neighbours.clamp(min=0)]
             messages = self._attack_messages(heard, part, slots)
             if messages is not None:
-                t, k = slots
-                change = self.weights[t, k].view(-1, *[1] * (part.ndim - 1)).to(part) * (messages - heard[t, k])
-                buffer.index_add_(0, upload(t, buffer.device), change.to(buffer), alpha=scale)
+                targets, columns = slots
+                weights = self.weights[targets, columns].view(-1, *[1] * (part.ndim - 1)).to(part)
+                change = weights * (messages - heard[targets, columns])
+                buffer.index_add_(0, upload(targets, buffer.device), change.to(buffer), alpha=scale)
 
     def receive_each(self, *into: Tensor) -> tuple[Tensor, ...]:
         buffers = super().receive_each(*into)
@@ -106,26 +110,31 @@ class AttackedNetwork(Network):
         return buffers
 
     def _attacked_slots(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
-        """The (targets, slots) at which an honest worker has an attacker as neighbour; and the neighbours of the round."""
+        """Return the indices (targets, slots) where an honest worker receives from an attacker, and the neighbour table."""
         neighbours = self.neighbours
-        t, k = (self._is_attacker[neighbours] & ~self._is_attacker[:-1, None]).nonzero(as_tuple=True)
-        return (t, k), neighbours
+        targets, columns = (self._is_attacker[neighbours] & ~self._is_attacker[:-1, None]).nonzero(as_tuple=True)
+        return (targets, columns), neighbours
 
     def _attack_messages(self, heard: Tensor, own: Tensor | None, slots: tuple[Tensor, Tensor]) -> Tensor | None:
-        """The messages of the attackers (S, …). None if no honest worker hears an attacker, or the part is not floating-point."""
-        (t, k), neighbours = slots, self.neighbours
-        if not len(t) or not heard.is_floating_point():
+        """Return the messages (S, …) that the attackers send to honest workers.
+
+        Return None if no honest worker has an attacker as a neighbour, or if `heard` is not floating-point.
+        """
+        targets, columns = slots
+        neighbours = self.neighbours
+        if not len(targets) or not heard.is_floating_point():
             return None
         honest = (neighbours >= 0) & ~self._is_attacker[neighbours]
         flat = heard.flatten(2) if heard.ndim > 2 else heard[..., None]
         own_messages = flat[:, 0] if own is None else own.reshape(len(own), -1)
         keys = rng.key(self.seed, "attack", self.round, self.workers)
-        seen = Seen(flat, own_messages, honest, self.weights, t, k, neighbours[t, k], keys)
-        messages, shape = self.attack(seen), (len(t), flat.shape[2])
+        seen = Seen(flat, own_messages, honest, self.weights, targets, columns, neighbours[targets, columns], keys)
+        messages = self.attack(seen)
+        shape = (len(targets), flat.shape[2])
         if not isinstance(messages, Tensor) or messages.numel() not in (shape[1], math.prod(shape)):
             found = f"the shape {tuple(messages.shape)}" if isinstance(messages, Tensor) else type(messages).__name__
             raise ValueError(
-                f"{type(self.attack).__name__} returned {found}. An attack returns one row for each of `seen.targets`. "
-                f"Return a tensor of the shape {shape}."
+                f"{type(self.attack).__name__} must return a tensor of the shape {shape}, with one row for each of "
+                f"`seen.targets`, but returned {found}"
             )
         return messages.reshape(-1, *heard.shape[2:]).to(heard)

@@ -37,7 +37,10 @@ class Seen(NamedTuple):
     keys: Tensor
 
     def around(self) -> tuple[Tensor, Tensor, Tensor]:
-        """Messages of each target (first) and its neighbours (S, K + 1, d), which of them are honest, and the number of these."""
+        """Return the messages in each target's neighbourhood, a mask of the honest ones, and the number of honest ones.
+
+        The messages have the shape (S, K + 1, d), with the target's own message first.
+        """
         t = self.targets
         honest = upload(torch.cat([torch.ones_like(self.honest[t, :1]), self.honest[t]], 1), self.own.device)
         return torch.cat([self.own[t][:, None], self.heard[t]], 1), honest, honest.sum(1, keepdim=True)
@@ -60,17 +63,13 @@ class Attack:
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             if isinstance(value, float) and not math.isfinite(value):
-                raise ValueError(
-                    f"{name}={value} is no finite number, and nobody mixes such a message in. Give another."
-                )
+                raise ValueError(f"{name} must be a finite number, got {value}")
         object.__setattr__(self, "workers", several(self.workers))
         if any(i < 0 for i in self.workers) or len(set(self.workers)) < len(self.workers):
-            raise ValueError(
-                f"workers={list(self.workers)} attack. They are whole numbers from 0, each once. Give for example [0, 3]."
-            )
+            raise ValueError(f"workers must be distinct integers >= 0, got {list(self.workers)}")
 
     def __call__(self, seen: Seen) -> Tensor:
-        """(S, d) the message of each attacker to each target."""
+        """Return the message (S, d) that each attacker sends to each of its targets."""
         return seen.heard[seen.targets, seen.slots]
 
 
@@ -127,9 +126,9 @@ class InnerProduct(Attack):
 
 @dataclass(frozen=True)
 class ALittleIsEnough(Attack):
-    """ "A little is enough": sends the honest mean μ minus z standard deviations (Baruch et al. 2019, arXiv 1902.06156).
+    """The attack "a little is enough" (Baruch et al. 2019, arXiv 1902.06156): sends the honest mean minus z standard deviations.
 
-    μ and σ are the mean and the deviation of the target and its honest neighbours, per coordinate.
+    The mean and the standard deviation are taken per coordinate, over the target and its honest neighbours.
 
     Args:
         workers: the attackers.
@@ -142,21 +141,21 @@ class ALittleIsEnough(Attack):
     z: float | None = None
 
     def deviations(self, n: int) -> float:
-        """z for n workers."""
+        """Return the number of standard deviations z for a run of n workers."""
         if self.z is not None:
             return self.z
         m = len(self.workers)
-        share = (n - m - (math.floor(n / 2 + 1) - m)) / (n - m)
-        if not 0 < share < 1:
+        quantile = (n - m - (math.floor(n / 2 + 1) - m)) / (n - m)
+        if not 0 < quantile < 1:
             raise ValueError(
-                f"{m} attackers of {n} workers are too many for the z of the paper. It needs fewer than half. Give z, such as 1."
+                f"{m} attackers of {n} workers are too many for the default z, which needs fewer than half. Pass z, such as z=1."
             )
-        return NormalDist().inv_cdf(share)
+        return NormalDist().inv_cdf(quantile)
 
     def __call__(self, seen: Seen) -> Tensor:
-        z, honest, count = seen.around()
-        mean = (z * honest[..., None]).sum(1) / count
-        square = ((z - mean[:, None]).square() * honest[..., None]).sum(1)
+        messages, honest, count = seen.around()
+        mean = (messages * honest[..., None]).sum(1) / count
+        square = ((messages - mean[:, None]).square() * honest[..., None]).sum(1)
         sigma = (square / (count - 1).clamp(min=1)).sqrt()
         return mean - self.deviations(len(seen.own)) * sigma
 
@@ -174,12 +173,13 @@ class Dissensus(Attack):
     epsilon: float = 1.5
 
     def __call__(self, seen: Seen) -> Tensor:
-        t = seen.targets
-        own, weights = seen.own[t], seen.weights[t] * seen.honest[t]
-        pull = torch.einsum("sk,skd->sd", weights.to(own), seen.heard[t] - own[:, None])
+        targets = seen.targets
+        own = seen.own[targets]
+        weights = seen.weights[targets] * seen.honest[targets]
+        pull = torch.einsum("sk,skd->sd", weights.to(own), seen.heard[targets] - own[:, None])
         attacker_weights = torch.zeros(len(seen.own), dtype=seen.weights.dtype)
-        attacker_weights.index_add_(0, t, seen.weights[t, seen.slots])
-        return own - self.epsilon * pull / attacker_weights[t][:, None].to(own)
+        attacker_weights.index_add_(0, targets, seen.weights[targets, seen.slots])
+        return own - self.epsilon * pull / attacker_weights[targets][:, None].to(own)
 
 
 @dataclass(frozen=True)
@@ -198,7 +198,7 @@ class Mimic(Attack):
         whole("victim", self.victim, 0)
         if self.victim in self.workers:
             raise ValueError(
-                f"victim={self.victim} is one of the attackers {list(self.workers)}. They copy an honest worker. Give another."
+                f"victim must be an honest worker, but {self.victim} is one of the attackers {list(self.workers)}"
             )
 
     def __call__(self, seen: Seen) -> Tensor:

@@ -31,17 +31,17 @@ class Heard(NamedTuple):
 
     @property
     def number(self) -> Tensor:
-        """(m,) the number of inputs."""
+        """The number of inputs (m,) that each worker has, including its own model."""
         return self.there.sum(1)
 
     @property
     def far(self) -> Tensor:
-        """(m, S) distances of the inputs from the worker's own model; ∞ for a missing input."""
+        """The distances (m, S) of the inputs from the worker's own model; ∞ for a missing input."""
         return self.z.sub(self.z[:, :1]).norm(dim=2).masked_fill(~self.there, torch.inf)
 
     @property
     def apart(self) -> Tensor:
-        """(m, S, S) distances between the inputs; ∞ if one is missing."""
+        """The pairwise distances (m, S, S) between the inputs; ∞ if one of the two is missing."""
         pairs = self.there[:, :, None] & self.there[:, None]
         mode = "donot_use_mm_for_euclid_dist"  # the faster mode is inexact for distant attackers
         return torch.cdist(self.z, self.z, compute_mode=mode).masked_fill(~pairs, torch.inf)
@@ -51,7 +51,7 @@ Rule = Callable[[Heard], Tensor]  # returns the new models (m, d)
 
 
 def bound_(z: Tensor) -> Tensor:
-    """Limit received models (m, S, d) in place, so that sums of their squared distances are finite. NaN becomes the limit.
+    """Clamp the received models (m, S, d) in place, so that sums of their squared distances are finite. NaN becomes the limit.
 
     The limit is far beyond any honest model: 10¹⁴ in float32 for S d = 10⁹. A rule then treats NaN, infinite and huge messages
     like any other distant one, where 0 · ∞ would have made its result NaN.
@@ -67,12 +67,12 @@ def bound_(z: Tensor) -> Tensor:
 
 
 def mean(heard: Heard) -> Tensor:
-    """Plain weighted averaging, W x, which tolerates no attacker."""
+    """Return the plain weighted average W x, which tolerates no attacker."""
     return _weighted_sum(heard.a, heard.z)
 
 
 def clip_second(heard: Heard) -> Tensor:
-    """Self-centred clipping at the distance of the second farthest neighbour, or of the only one.
+    """Aggregate by self-centred clipping, at the distance of the second farthest neighbour, or of the only neighbour.
 
     He et al. 2022, arXiv 2202.01545, with the radius of the authors' code. It withstands one attacker per worker, whatever f is.
     """
@@ -80,74 +80,79 @@ def clip_second(heard: Heard) -> Tensor:
     distance[:, 0] = -1
     farthest = distance.topk(min(2, distance.shape[1]), 1).values
     radius = torch.where(farthest[:, -1:] < 0, farthest[:, :1], farthest[:, -1:]).clamp(min=0)
-    return _clipped(heard, radius)
+    return _clipped_step(heard, radius)
 
 
 def clip_he(heard: Heard) -> Tensor:
-    """Self-centred clipping with the adaptive radius of He et al. 2022.
+    """Aggregate by self-centred clipping, with the adaptive radius of He et al. 2022.
 
-    Self-centred clipping at t² = Σ a_j ‖x_j − x_i‖² / b, the sum over the nearest inputs, without the farthest of weight b.
+    The radius t has t² = Σ a_j ‖x_j − x_i‖² / b. The sum leaves out the farthest inputs, of total weight b.
 
     He et al. 2022, arXiv 2202.01545, in the form without an oracle of Gaucher et al. 2025 (arXiv 2405.03449).
     """
-    distance, weight, total = _by_distance(heard)
+    distance, weight, total = _sort_by_distance(heard)
     is_near = total < 1 - heard.b[:, None] - _TOLERANCE
     square = (weight * distance.square()).masked_fill(~is_near, 0).sum(1)
-    return _clipped(heard, (square / heard.b).sqrt().masked_fill(heard.b == 0, torch.inf)[:, None])
+    radius = (square / heard.b).sqrt().masked_fill(heard.b == 0, torch.inf)
+    return _clipped_step(heard, radius[:, None])
 
 
 def clip_plus(heard: Heard) -> Tensor:
-    """Self-centred clipping at the radius within which inputs have weight 1 − 2b (CS+, Gaucher et al. 2025, arXiv 2405.03449)."""
-    distance, _, total = _by_distance(heard)
+    """Aggregate by self-centred clipping, at the radius that contains inputs of total weight 1 − 2b.
+
+    This is CS+ of Gaucher et al. 2025 (arXiv 2405.03449).
+    """
+    distance, _, total = _sort_by_distance(heard)
     within = (total <= 1 - 2 * heard.b[:, None] + _TOLERANCE) & distance.isfinite()
     radius = torch.where(within, distance, 0).amax(1)
-    return _clipped(heard, radius.masked_fill(heard.b == 0, torch.inf)[:, None])
+    return _clipped_step(heard, radius.masked_fill(heard.b == 0, torch.inf)[:, None])
 
 
 def gts(heard: Heard) -> Tensor:
-    """Geometrically trimmed sum (GTS), which drops the most distant neighbours.
+    """Return the geometrically trimmed sum (GTS), which drops the most distant neighbours.
 
     x_i + Σ a_j (x_j − x_i) without the farthest inputs of total weight b; one may be removed in part (weighted NNA).
     """
     order = heard.far.masked_fill(~heard.there, -1).argsort(dim=1, descending=True, stable=True)
     a = heard.a.gather(1, order)
     dropped = (heard.b[:, None] - (a.cumsum(1) - a)).clamp(min=0).minimum(a)
-    rest = a - dropped
-    rest.masked_fill_(
-        rest <= 8 * torch.finfo(a.dtype).eps * heard.b[:, None], 0
-    )  # a rounding error would let an attacker in
-    kept = torch.zeros_like(a).scatter(1, order, rest)
+    remaining = a - dropped
+    # Remove rounding residues, because even a tiny weight would let an attacker's huge values in.
+    remaining.masked_fill_(remaining <= 8 * torch.finfo(a.dtype).eps * heard.b[:, None], 0)
+    kept = torch.zeros_like(a).scatter(1, order, remaining)
     return _weighted_step(kept, heard.z)
 
 
 def trimmed_mean(heard: Heard) -> Tensor:
-    """The coordinate-wise trimmed mean, without the f largest and f smallest values (Yin et al. 2018, arXiv 1803.01498)."""
+    """Return the coordinate-wise mean without the f largest and f smallest values (Yin et al. 2018, arXiv 1803.01498)."""
     cut = torch.minimum(heard.f, (heard.number - 1) // 2)[:, None]
-    return _mean_of_places(heard, cut, heard.number[:, None] - cut)
+    return _mean_of_ranks(heard, cut, heard.number[:, None] - cut)
 
 
 def median(heard: Heard) -> Tensor:
-    """The coordinate-wise median. For an even number of inputs it is the mean of the two middle ones."""
-    return _mean_of_places(heard, (heard.number[:, None] - 1) // 2, heard.number[:, None] // 2 + 1)
+    """Return the coordinate-wise median. For an even number of inputs it is the mean of the two middle ones."""
+    return _mean_of_ranks(heard, (heard.number[:, None] - 1) // 2, heard.number[:, None] // 2 + 1)
 
 
 def geometric_median(heard: Heard, steps: int = 8, nu: float = 0.1) -> Tensor:
-    """The geometric median, by Weiszfeld's algorithm from the worker's model (RFA; Pillutla et al. 2019, arXiv 1912.13445).
+    """Return the geometric median of the inputs (RFA; Pillutla et al. 2019, arXiv 1912.13445).
+
+    It is approximated by Weiszfeld's algorithm, starting from the worker's own model.
 
     Args:
-        steps: number of steps.
-        nu: the smallest distance by which it divides.
+        steps: the number of iterations.
+        nu: a lower bound on the distances, which avoids division by zero.
     """
     x = heard.z[:, 0]
     for _ in range(steps):
-        c = 1 / (heard.z - x[:, None]).norm(dim=2).clamp(min=nu)
-        c.masked_fill_(~heard.there, 0)
-        x = _weighted_sum(c / c.sum(1, keepdim=True), heard.z)
+        weights = 1 / (heard.z - x[:, None]).norm(dim=2).clamp(min=nu)
+        weights.masked_fill_(~heard.there, 0)
+        x = _weighted_sum(weights / weights.sum(1, keepdim=True), heard.z)
     return x
 
 
 def krum(heard: Heard, best: int = 1) -> Tensor:
-    """Multi-Krum: the mean of the `best` inputs with the lowest scores (Blanchard et al. 2017, arXiv 1703.02757).
+    """Return the mean of the `best` inputs with the lowest Krum scores (Multi-Krum; Blanchard et al. 2017, arXiv 1703.02757).
 
     The score is the sum of the squared distances to the n − f − 2 nearest inputs.
     """
@@ -158,30 +163,32 @@ def krum(heard: Heard, best: int = 1) -> Tensor:
 
 
 def nearest(heard: Heard) -> Tensor:
-    """The mean of the n − f inputs nearest to the own model (NNA; Farhadkhani et al. 2023, MoNNA)."""
+    """Return the mean of the n − f inputs nearest to the worker's own model (NNA; Farhadkhani et al. 2023, MoNNA)."""
     return _weighted_sum(_mean_weights(heard.far, heard.number - heard.f), heard.z)
 
 
 def ios(heard: Heard) -> Tensor:
-    """Iterative outlier scissor (IOS), which removes outliers one by one.
+    """Return the weighted mean after removing f outliers, one at a time (iterative outlier scissor, IOS; Wu et al. 2023).
 
-    Removes f times the input farthest from the weighted mean of the rest, but never the own model (Wu et al. 2023, IOS).
+    Each iteration removes the input farthest from the weighted mean of the remaining ones, but never the worker's own model.
     """
-    c = heard.a.clone()
+    weights = heard.a.clone()
     for k in range(int(heard.f.max())):
-        distance = (heard.z - _weighted_sum(c / c.sum(1, keepdim=True), heard.z)[:, None]).norm(dim=2)
-        distance.masked_fill_(~heard.there | (c == 0), -1)[:, 0] = -1
+        distance = (heard.z - _weighted_sum(weights / weights.sum(1, keepdim=True), heard.z)[:, None]).norm(dim=2)
+        distance.masked_fill_(~heard.there | (weights == 0), -1)
+        distance[:, 0] = -1
         farthest = distance.argmax(1, keepdim=True)
-        c.scatter_(1, farthest, c.gather(1, farthest).masked_fill((heard.f > k)[:, None] & (farthest > 0), 0))
-    return _weighted_sum(c / c.sum(1, keepdim=True), heard.z)
+        removes = (heard.f > k)[:, None] & (farthest > 0)
+        weights.scatter_(1, farthest, weights.gather(1, farthest).masked_fill(removes, 0))
+    return _weighted_sum(weights / weights.sum(1, keepdim=True), heard.z)
 
 
 def premixed(heard: Heard) -> Heard:
-    """Replaces each input by the mean of the n − f inputs nearest to it (NNM; Allouah et al. 2023, arXiv 2302.01772)."""
+    """Replace each input by the mean of the n − f inputs nearest to it (NNM; Allouah et al. 2023, arXiv 2302.01772)."""
     m, s = heard.there.shape
     number = (heard.number - heard.f)[:, None].expand(m, s).flatten()
-    c = _mean_weights(heard.apart.flatten(0, 1), number).view(m, s, s)
-    return heard._replace(z=(c @ heard.z).masked_fill(~heard.there[..., None], 0))
+    weights = _mean_weights(heard.apart.flatten(0, 1), number).view(m, s, s)
+    return heard._replace(z=(weights @ heard.z).masked_fill(~heard.there[..., None], 0))
 
 
 RULES: dict[str, Rule] = {
@@ -196,69 +203,70 @@ RULES: dict[str, Rule] = {
 def refuse_options(rule: str | Rule, byzantine: int | Sequence[int], weight: float | Sequence[float] | None) -> None:
     """Raise `ValueError` for an unknown rule, or for invalid numbers or weights of attackers."""
     if isinstance(rule, str) and rule not in RULES:
-        raise ValueError(
-            f"rule={rule!r} is no rule of gossip.robust. It has {', '.join(RULES)}. Give one of these names, or a function."
-        )
-    if any(not isinstance(f, WHOLE) or f < 0 for f in ([byzantine] if isinstance(byzantine, NUMBER) else byzantine)):
-        raise ValueError(
-            f"byzantine={byzantine!r} counts attackers among neighbours. It is a whole number of at least 0, or one per worker. "
-            "Give 1 for a start."
-        )
-    weights = () if weight is None else [weight] if isinstance(weight, NUMBER) else weight
+        raise ValueError(f"rule must be a function or one of {', '.join(RULES)}, got {rule!r}")
+    counts = [byzantine] if isinstance(byzantine, NUMBER) else byzantine
+    if any(not isinstance(f, WHOLE) or f < 0 for f in counts):
+        raise ValueError(f"byzantine must be an integer >= 0, or one such integer per worker, got {byzantine!r}")
+    if weight is None:
+        return
+    weights = [weight] if isinstance(weight, NUMBER) else weight
     if any(not 0 <= b < 1 for b in weights):
         raise ValueError(
-            f"weight={weight!r} is what attackers weigh in a row of W. It is at least 0 and below 1. Give None for byzantine "
-            "times the largest weight."
+            f"weight, the total weight of attackers in a row of W, must be in [0, 1), got {weight!r}. Pass None to use "
+            "byzantine times the largest weight of a neighbour."
         )
 
 
 def _weighted_sum(c: Tensor, z: Tensor) -> Tensor:
-    """Σ_j c_ij z_ij, (m, d)."""
+    """Return the weighted sums Σ_j c_ij z_ij, of the shape (m, d)."""
     return torch.bmm(c.to(z.dtype)[:, None], z).squeeze(1)
 
 
 def _weighted_step(c: Tensor, z: Tensor) -> Tensor:
-    """x_i + Σ_j c_ij (z_ij − x_i), x_i the own model."""
+    """Return x_i + Σ_j c_ij (z_ij − x_i), where x_i is the worker's own model, the first of its inputs z."""
     c = c.clone()
     c[:, 0] = 1 - c[:, 1:].sum(1)
     return _weighted_sum(c, z)
 
 
-def _clipped(heard: Heard, radius: Tensor) -> Tensor:
-    """x_i + Σ a_j clip(x_j − x_i, radius); radius (m, 1)."""
+def _clipped_step(heard: Heard, radius: Tensor) -> Tensor:
+    """Return x_i + Σ a_j clip(x_j − x_i), where each difference is clipped to the norm `radius` (m, 1)."""
     factor = (radius / heard.far.clamp(min=1e-300)).clamp(max=1).nan_to_num(0.0)
     factor = torch.where(heard.far <= radius, 1, factor)
     return _weighted_step((heard.a * factor).masked_fill(~heard.there, 0), heard.z)
 
 
-def _by_distance(heard: Heard) -> tuple[Tensor, Tensor, Tensor]:
-    """Distances from the own model, ascending; the weights in this order; and their cumulative sum."""
+def _sort_by_distance(heard: Heard) -> tuple[Tensor, Tensor, Tensor]:
+    """Sort the inputs by distance from the worker's own model. Return their distances, weights and cumulative weights."""
     distance, order = heard.far.sort(dim=1, stable=True)
     weight = heard.a.gather(1, order)
     return distance, weight, weight.cumsum(1)
 
 
 def _mean_weights(score: Tensor, number: Tensor) -> Tensor:
-    """(m, S) weights for the mean of the `number` (m,) inputs with the least score."""
+    """Return weights (m, S) that average the `number` (m,) inputs with the lowest scores."""
     number = number.clamp(min=1)[:, None]
     rank = score.argsort(dim=1, stable=True).argsort(dim=1)
     return (rank < number).to(score.dtype) / number
 
 
-def _mean_of_places(heard: Heard, low: Tensor, high: Tensor) -> Tensor:
-    """Per coordinate, the mean of the sorted inputs from place `low` to `high` − 1, both (m, 1)."""
-    place = torch.arange(heard.there.shape[1], device=low.device)
-    inside = (place >= low) & (place < high)
-    summed, always = tuple(inside.any(0).tolist()), tuple(inside.all(0).tolist())
+def _mean_of_ranks(heard: Heard, low: Tensor, high: Tensor) -> Tensor:
+    """Sort the inputs in each coordinate, and return the mean of those with ranks from `low` to `high` − 1, both (m, 1)."""
+    rank = torch.arange(heard.there.shape[1], device=low.device)
+    inside = (rank >= low) & (rank < high)
+    summed = tuple(inside.any(0).tolist())
+    always = tuple(inside.all(0).tolist())
     total = torch.zeros_like(heard.z[:, 0])
-    for k, z in enumerate(_sorted(heard, summed, always)):
+    for k, z in enumerate(_sort_coordinates(heard, summed, always)):
         if summed[k]:
             total += z if always[k] else z.masked_fill_(~inside[:, k, None], 0)
     return total.div_(high - low)
 
 
-def _sorted(heard: Heard, summed: tuple[bool, ...], always: tuple[bool, ...]) -> list[Tensor]:
-    """Per coordinate, the inputs in ascending order, S tensors (m, d), as far as `comparators` needs it. Missing ones are last.
+def _sort_coordinates(heard: Heard, summed: tuple[bool, ...], always: tuple[bool, ...]) -> list[Tensor]:
+    """Sort the inputs in each coordinate, and return them as S tensors (m, d) in ascending order, with missing inputs last.
+
+    The order is only as complete as the sum over the `summed` ranks needs; see `comparators`.
 
     Rows are long and S is small, and `torch.sort` along the short axis takes a hundred times as long.
     """
@@ -268,9 +276,11 @@ def _sorted(heard: Heard, summed: tuple[bool, ...], always: tuple[bool, ...]) ->
             part[~present] = torch.inf
     buffer = torch.empty_like(z[0])
     for i, j, smaller, larger in comparators(summed, always):
-        low, high = z[i], z[j]
+        low = z[i]
+        high = z[j]
         if smaller:
-            z[i], buffer = torch.minimum(low, high, out=buffer), low
+            z[i] = torch.minimum(low, high, out=buffer)
+            buffer = low
         if larger:
             torch.maximum(low, high, out=high)
     return z
@@ -278,27 +288,37 @@ def _sorted(heard: Heard, summed: tuple[bool, ...], always: tuple[bool, ...]) ->
 
 @lru_cache(maxsize=256)
 def comparators(summed: tuple[bool, ...], always: tuple[bool, ...]) -> list[tuple[int, int, bool, bool]]:
-    """Batcher's sorting network for S inputs, without the steps that a sum over some places does not need.
+    """Return Batcher's sorting network for S inputs, without the comparisons that a sum over some ranks does not need.
 
     Args:
-        summed: which places are used.
-        always: which of them every worker sums up, so that their order does not matter.
+        summed: for each rank, whether any worker includes it in its sum.
+        always: for each rank, whether every worker includes it. The order among these ranks does not matter.
 
     Returns:
-        (i, j, whether the smaller input is needed, which goes to i, whether the larger one is, which goes to j).
+        A tuple (i, j, smaller, larger) for each comparison. The smaller input goes to i and the larger to j, and the two flags
+        say which of these results are needed.
 
     >>> comparators((False, True, False), (False, True, False))  # the median of three
     [(0, 2, True, True), (0, 1, False, True), (1, 2, True, False)]
     """
-    count, pairs = len(summed), []
-    p = half = 1 << (count - 1).bit_length() >> 1
+    count = len(summed)
+    pairs = []
+    # p, q and r are named as in Knuth's merge exchange (The Art of Computer Programming, Algorithm 5.2.2M).
+    half = (1 << (count - 1).bit_length()) >> 1
+    p = half
     while p:
-        q, r, gap = half, 0, p
+        q = half
+        r = 0
+        gap = p
         while gap:
             pairs += [(i, i + gap) for i in range(count - gap) if i & p == r]
-            q, r, gap = q // 2, p, q - p
+            gap = q - p
+            q //= 2
+            r = p
         p //= 2
-    used, any_order, kept = [*summed], [*always], []
+    used = [*summed]
+    any_order = [*always]
+    kept = []
     for i, j in reversed(pairs):
         if (used[i] or used[j]) and not (any_order[i] and any_order[j]):
             kept.append((i, j, used[i], used[j]))

@@ -129,11 +129,9 @@ def test_weighted_and_unweighted_nna_belong_together():
 
 
 def test_a_worker_needs_more_honest_neighbours_than_attackers():
-    with pytest.raises(
-        gossip.Incompatible, match=r"byzantine=1 on a graph in which worker 0 has 2 neighbours in round 0"
-    ):
+    with pytest.raises(gossip.Incompatible, match=r"byzantine=1 is too large: worker 0 has 2 neighbours in round 0"):
         gossip.check(gossip.RobustGossip(), SCHEDULES["ring"])
-    with pytest.raises(gossip.Incompatible, match="for 3 workers on a graph of 8"):
+    with pytest.raises(gossip.Incompatible, match="each of the 8 workers, got 3 numbers"):
         gossip.check(gossip.RobustGossip(byzantine=(0, 1, 0)), SCHEDULES["dense"])
     for wrong in ({"rule": "krumm"}, {"byzantine": -1}, {"byzantine": (1, 0.5)}, {"weight": 1.0}):
         with pytest.raises(ValueError, match=next(iter(wrong))):
@@ -209,12 +207,14 @@ def test_attacks_are_refused_where_they_cannot_be():
     relay = gossip.RelaySGD(sgd())
     tree = graphs.as_schedule(graphs.relay_tree(N))
     assert attacked(attacks.SignFlip((1,)), relay, schedule=tree).isfinite().all()
-    with pytest.raises(gossip.Incompatible, match="Mimic reads the models .* Take SignFlip or Noise"):
+    with pytest.raises(
+        gossip.Incompatible, match="Mimic needs workers to send the same model .* Use SignFlip or Noise"
+    ):
         attacked(attacks.Mimic((1,), 2), relay, schedule=tree)
-    for workers, words in (((8,), "count from 0 to 7"), (tuple(range(8)), "one at least is honest")):
+    for workers, words in (((8,), "must be from 0 to 7"), (tuple(range(8)), "at least one .* must be honest")):
         with pytest.raises(ValueError, match=words):
             attacked(attacks.SignFlip(workers))
-    with pytest.raises(ValueError, match="each once"):
+    with pytest.raises(ValueError, match="must be distinct"):
         attacks.SignFlip((1, 1))
     with pytest.raises(ValueError, match="one of the attackers"):
         attacks.Mimic((1,), 1)
@@ -290,7 +290,7 @@ def test_honest_workers_alone_are_measured():
         (["attack=sign_flip", "launch=workers"], "cannot be used with launch=workers.*Use launch=here"),
         (["attack=sign_flip", "clock=asynchronous"], "cannot be used with an attack.*Set attack=none"),
         (["attack=label_flip", "task=quadratic"], "has no labels"),
-        (["attack=sign_flip", "attack.workers=[12]"], "count from 0 to 11"),
+        (["attack=sign_flip", "attack.workers=[12]"], "must be from 0 to 11"),
     ],
 )
 def test_an_attack_is_refused_before_the_run(overrides, words):
@@ -302,7 +302,9 @@ def test_an_attack_is_refused_before_the_run(overrides, words):
 def test_an_attack_that_would_do_nothing_is_refused(algorithm):
     """Averages over all are no messages between neighbours; a worker with wrong labels has its part in them."""
     run = partial(gossip.simulate, ZERO, algorithm, graphs.complete(4), 1, x0=torch.zeros(2))
-    with pytest.raises(gossip.Incompatible, match="SignFlip on an algorithm that sends to all workers at once"):
+    with pytest.raises(
+        gossip.Incompatible, match="SignFlip would have no effect on an algorithm that sends to all workers at once"
+    ):
         list(run(attack=attacks.SignFlip()))
     with pytest.warns(UserWarning, match="LabelFlip does nothing here: function has no method flip_labels"):
         assert len(list(run(attack=attacks.LabelFlip()))) == 1
