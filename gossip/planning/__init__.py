@@ -1,4 +1,4 @@
-"""`plan(model, batch)`: which algorithm, graph and options to give to `wrap`, after measuring this very run."""
+"""`plan(model, batch)` measures the model and the network, and chooses the algorithm, graph and options for `wrap`."""
 
 from gossip.planning.candidates import Choice, choices
 from gossip.planning.planned import Planned, plan

@@ -1,4 +1,4 @@
-"""What `plan` compares: methods on graphs, with local steps and overlap."""
+"""The candidates that `plan` compares: combinations of an algorithm, a graph, a number of local steps and overlap."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,7 +24,7 @@ from graphs.routed_links import RoutedLinks
 LOCAL_STEPS = (1, 2, 4, 8, 16, 32)
 # The paper's momentum of 0.9 is for rounds of hundreds of steps.
 OUTER = partial(torch.optim.SGD, lr=0.7, momentum=0.5, nesterov=True)
-# What both planners add when they advise gossip; see docs/results/benchmark.md.
+# Both planners print this caveat when they recommend gossip; see docs/results/benchmark.md.
 UNTUNED_RIVAL = "DiLoCo was tried with one outer optimizer only. Tune both its momenta before you rule it out."
 
 
@@ -32,10 +32,10 @@ class Method(NamedTuple):
     """An algorithm that the planner tries.
 
     Attributes:
-        algorithm: with all that it needs but `by`.
-        local_steps: the numbers that are tried.
-        factor: of the slowdown, for what its messages lose beyond the law.
-        drift: factors of the heterogeneity that it suffers from, with SGD and with an adaptive optimizer.
+        algorithm: the algorithm, with all its options set except `by`.
+        local_steps: the numbers of local steps that are tried.
+        factor: a multiplier of the slowdown, for compression losses that `Law` does not model.
+        drift: multipliers of the heterogeneity, with SGD and with an adaptive optimizer.
         overlaps: whether overlap is tried, if the algorithm has it.
     """
 
@@ -46,7 +46,7 @@ class Method(NamedTuple):
     overlaps: bool = True
 
     def lags(self, mixing: Schedule | Topology) -> Lags:
-        """Of its exchanges."""
+        """Return how slowly this method mixes on a graph, with exact messages and with its compressor; see `lag`."""
         if self.algorithm.averages_all:
             return Lags()
         exact = lag(mixing)
@@ -57,13 +57,16 @@ class Method(NamedTuple):
     def slowdown(
         self, lags: Lags, local_steps: int, overlap: bool, heterogeneity: float, *, adaptive: bool, law: Law = LAW
     ) -> float:
-        """By the law; `adaptive` for Adam and the like, which does no harm where gradients are averaged first."""
+        """Estimate how many times more steps this method needs than an all-reduce.
+
+        Set `adaptive` for optimizers such as Adam. It has no effect on methods that average the gradients before the step.
+        """
         age = law.age(lags, local_steps, overlap, outer=self.algorithm.get_outer_optimizer() is not None)
         adaptive = adaptive and self.algorithm.steps_locally
         return self.factor * law.slowdown(age, heterogeneity * self.drift[adaptive], adaptive)
 
 
-METHODS = {  # of equals, the first is taken
+METHODS = {  # In a tie, the earlier method wins.
     "all-reduce": Method(AllReduce(), (1,)),
     "PowerSGD, rank 4": Method(PowerSGD(rank=4), (1,), factor=1.1),
     "local SGD": Method(SlowMo(beta=0.0), LOCAL_STEPS[1:]),
@@ -82,7 +85,7 @@ METHODS = {  # of equals, the first is taken
 
 @dataclass(frozen=True)
 class Choice:
-    """An algorithm on a graph with options, and what a round of it takes.
+    """A candidate of `plan`: an algorithm, a graph and options, with the predicted time of a round and slowdown.
 
     Attributes:
         name: a description in words.
@@ -107,7 +110,7 @@ class Choice:
 
     @property
     def score(self) -> float:
-        """The seconds that it needs for as much progress as one step with an all-reduce makes."""
+        """The seconds needed for as much progress as one all-reduce step makes. Lower is better."""
         return self.seconds / self.local_steps * self.slowdown
 
     @property
@@ -117,33 +120,35 @@ class Choice:
 
     @property
     def options(self) -> dict[str, Any]:
-        """The keywords that `wrap` needs for it; empty if the defaults do."""
-        own = {"local_steps": self.local_steps, "overlap": self.overlap}
-        return {name: value for name, value in own.items() if value != getattr(Choice, name)}
+        """The keyword arguments that `wrap` needs for this choice, without those that have their default values."""
+        options = {"local_steps": self.local_steps, "overlap": self.overlap}
+        return {name: value for name, value in options.items() if value != getattr(Choice, name)}
 
 
 def choices(cost: Cost, n: int, bytes: float, profile: Profile | None = None) -> list[Choice]:
-    """The choices that `plan` compares for this cost model, number of workers and model size, with the fastest first."""
+    """Return the choices that `plan` compares for this cost model, number of workers and model size, with the fastest first."""
     if n == 1:
         return [Choice("one worker", DPSGD(), graphs.complete(1), float(cost.first_steps(1)), 1.0)]
-    mixings, everybody, profile = _mixings(cost, n, bytes), {"": graphs.complete(n)}, profile or Profile()
+    mixings = _candidate_graphs(cost, n, bytes)
+    all_to_all = {"": graphs.complete(n)}
+    profile = profile or Profile()
     found: list[Choice] = []
     for name, method in METHODS.items():
-        for graph, mixing in (everybody if method.algorithm.averages_all else mixings).items():
+        for graph, mixing in (all_to_all if method.algorithm.averages_all else mixings).items():
             if isinstance(mixing, Topology) or "static" not in method.algorithm.requires:
                 found += _variants(name, graph, mixing, cost, bytes, profile)
     return sorted(found, key=lambda c: c.score)
 
 
 def retime(choice: Choice, cost: Cost, bytes: float, profile: Profile) -> Choice:
-    """The same choice at another cost."""
+    """Return the choice with the time of its round recomputed for another cost model."""
     sizes = message_sizes(choice.algorithm, choice.mixing.n, bytes, profile)
     timing = time_round(choice.algorithm, choice.mixing, cost, sizes, profile.busy.get(choice.method, 0.0))
     return replace(choice, seconds=timing.round(choice.local_steps, choice.overlap))
 
 
 def has_hypercube(n: int) -> bool:
-    """Whether n workers form a hypercube other than a ring.
+    """Return whether n workers can form a hypercube that is larger than a ring of four.
 
     >>> [n for n in range(40) if has_hypercube(n)]
     [8, 16, 32]
@@ -151,7 +156,8 @@ def has_hypercube(n: int) -> bool:
     return n >= 8 and n.bit_count() == 1
 
 
-def _mixings(cost: Cost, n: int, bytes: float) -> dict[str, Schedule | Topology]:
+def _candidate_graphs(cost: Cost, n: int, bytes: float) -> dict[str, Schedule | Topology]:
+    """Return the candidate graphs by name, without those that need a link that the network does not have."""
     mixings: dict[str, Schedule | Topology] = {
         "ring": graphs.ring(n),
         "one-peer exponential": graphs.one_peer_exponential(n),
@@ -164,7 +170,7 @@ def _mixings(cost: Cost, n: int, bytes: float) -> dict[str, Schedule | Topology]
         mixings["the network's lines"] = cost.links.lines.topology
     if cost.links.n is not None:
         compute = cost.first_steps(n).tolist()
-        with suppress(ValueError):  # no such graph along these links
+        with suppress(ValueError):  # These links may not allow such a graph.
             mixings["ring along the links"] = graphs.design.ring(cost.links, bytes, compute, directed=False, n=n)
         with suppress(ValueError):
             mixings["graph from edge swaps"] = graphs.design.search(cost.links, bytes, compute, n=n)
@@ -172,6 +178,7 @@ def _mixings(cost: Cost, n: int, bytes: float) -> dict[str, Schedule | Topology]
 
 
 def _has_links(cost: Cost, mixing: Schedule | Topology) -> bool:
+    """Return whether the cost model has a link for every edge of the graph."""
     paths = paths_of(graphs.as_schedule(mixing))
     try:
         cost.links.refuse_gaps(paths.source, paths.target)
@@ -183,7 +190,7 @@ def _has_links(cost: Cost, mixing: Schedule | Topology) -> bool:
 def _variants(
     name: str, graph: str, mixing: Schedule | Topology, cost: Cost, bytes: float, profile: Profile
 ) -> Iterator[Choice]:
-    """A method on a graph with each number of local steps, with and without overlap."""
+    """Yield the choices for one method on one graph: each number of local steps, with and without overlap."""
     method = METHODS[name]
     algorithm: Any = method.algorithm
     sizes = message_sizes(algorithm, mixing.n, bytes, profile)
@@ -195,11 +202,25 @@ def _variants(
         mixing = graph_of_links(cost, mixing.n)
     timing = time_round(algorithm, mixing, cost, sizes, profile.busy.get(name, 0.0))
     lags = method.lags(mixing)
-    h = UNKNOWN if profile.heterogeneity is None else profile.heterogeneity
+    heterogeneity = UNKNOWN if profile.heterogeneity is None else profile.heterogeneity
     overlaps = (False, True) if method.overlaps and algorithm.overlaps else (False,)
     for steps, overlap in product(method.local_steps, overlaps):
-        words = ", ".join(filter(None, [name, graph, f"{steps} local steps" * (steps > 1), "overlap" * overlap]))
-        plain, adaptive = (method.slowdown(lags, steps, overlap, h, adaptive=kind) for kind in (False, True))
+        description = name
+        if graph:
+            description += f", {graph}"
+        if steps > 1:
+            description += f", {steps} local steps"
+        if overlap:
+            description += ", overlap"
         yield Choice(
-            words, algorithm, mixing, timing.round(steps, overlap), plain, steps, overlap, adaptive, name, graph
+            name=description,
+            algorithm=algorithm,
+            mixing=mixing,
+            seconds=timing.round(steps, overlap),
+            slowdown=method.slowdown(lags, steps, overlap, heterogeneity, adaptive=False),
+            local_steps=steps,
+            overlap=overlap,
+            adaptive_slowdown=method.slowdown(lags, steps, overlap, heterogeneity, adaptive=True),
+            method=name,
+            graph=graph,
         )

@@ -1,4 +1,4 @@
-"""`plan`, which measures and chooses, and its result, which applies the choice."""
+"""`plan`, which measures a run and ranks the ways to train, and its result `Planned`, which applies the best one."""
 
 from collections.abc import Iterator, Mapping
 from copy import copy
@@ -40,9 +40,9 @@ class Planned:
     Attributes:
         choices: all choices, with the fastest first.
         cost: the measured seconds of steps and messages.
-        bytes: the size of the model.
-        profile: what else was measured, such as `profile.heterogeneity`.
-        chosen: the choice that `wrap` has applied; None before.
+        bytes: the size of the model in bytes.
+        profile: the other measurements, such as `profile.heterogeneity`.
+        chosen: the choice that `wrap` has applied; None until `wrap` is called.
     """
 
     choices: tuple[Choice, ...]
@@ -61,13 +61,15 @@ class Planned:
 
     @property
     def _plain(self) -> Choice:
+        """The best choice that needs no options of `wrap`."""
         return next(c for c in self.choices if not c.options)
 
     def __str__(self) -> str:
-        """A line for the best choice of each method and the best without options, and the advice in sentences."""
-        best, adaptive = self.choices[0], min(self.choices, key=lambda c: c.adaptive_score)
-        shown = {c.method: c.name for c in reversed(self.choices)}
-        rows = [c for c in self.choices if c.name in (*shown.values(), self._plain.name, adaptive.name)]
+        """Return a table with the best choice of each method and the best choice without options, followed by advice."""
+        best = self.choices[0]
+        adaptive = min(self.choices, key=lambda c: c.adaptive_score)
+        best_by_method = {c.method: c.name for c in reversed(self.choices)}
+        rows = [c for c in self.choices if c.name in (*best_by_method.values(), self._plain.name, adaptive.name)]
         width = max(len(c.name) for c in rows)
         lines = [f"{'':{width}}{'ms a step':>12}{'slowdown':>10}{'in all':>10}"]
         for c in rows:
@@ -75,13 +77,14 @@ class Planned:
             lines.append(f"{c.name:{width}}{step:>12.4g}{c.slowdown:>10.2f}{1e3 * c.score:>10.4g}")
         if len(self.choices) == 1:
             return "\n".join(lines)
-        h = self.profile.heterogeneity
-        lines += [
-            "",
-            f"The workers' gradients could not be compared, so a heterogeneity of {UNKNOWN} is assumed."
-            if h is None
-            else f"The heterogeneity of the workers' gradients is {h:.2f}, where 0 means identical data.",
-        ]
+        heterogeneity = self.profile.heterogeneity
+        lines.append("")
+        if heterogeneity is None:
+            lines.append(f"The workers' gradients could not be compared, so a heterogeneity of {UNKNOWN} is assumed.")
+        else:
+            lines.append(
+                f"The heterogeneity of the workers' gradients is {heterogeneity:.2f}, where 0 means identical data."
+            )
         reason = "they differ by less than the error of the predicted slowdown, or than tuning may gain"
         gossiping = {ranking.get_family(c.name) for c in self.choices if c.graph}
         lines += ranking.describe_ranking(best.name, self._estimate_spans(), gossiping, "SGD", reason)
@@ -95,7 +98,7 @@ class Planned:
         return "\n".join(lines)
 
     def _estimate_spans(self) -> dict[str, ranking.Span]:
-        """The seconds that each method may take with SGD for the progress of one step with an exact average."""
+        """Return each method's range of seconds, with SGD, for as much progress as one all-reduce step makes."""
         without_waiting = ranking.compute_share_without_waiting(self.cost, self.choices[0].mixing.n)
         spans = []
         for c in self.choices:
@@ -107,30 +110,33 @@ class Planned:
         return ranking.merge_spans(spans)
 
     def wrap(self, optimizer: torch.optim.Optimizer, **options: Any) -> Any:
-        """`gossip.wrap` with the best choice for this optimizer, and its options. Every process calls it.
+        """Call `gossip.wrap` with the best choice for this optimizer, and return the result. Every process must call this.
 
         An optimizer with `betas` or `eps` counts as adaptive, like Adam. Choices that cannot run with the given options are
         passed over. `chosen` then holds the one that was applied.
 
         Args:
             optimizer: any torch optimizer over this worker's parameters.
-            options: of `gossip.wrap`. `local_steps` and `overlap` replace the plan's. The transport is the one given to `plan`.
+            options: keyword arguments of `gossip.wrap`. `local_steps` and `overlap` replace the plan's. The transport is the one
+                given to `plan`.
         """
         if self._transport is not None and not {"transport", "process_group", "timeout"} & options.keys():
             options["transport"] = self._transport
         adaptive = bool({"betas", "eps"} & getattr(optimizer, "defaults", {}).keys())
 
-        def order(c: Choice) -> tuple[int, float]:
-            differs = sum(
-                options.get(name, getattr(c, name)) != getattr(c, name) for name in ("local_steps", "overlap")
-            )
-            return differs, _score(c, adaptive)
+        def sort_key(choice: Choice) -> tuple[int, float]:
+            mismatches = 0
+            for name in ("local_steps", "overlap"):
+                planned = getattr(choice, name)
+                mismatches += options.get(name, planned) != planned
+            return mismatches, _score(choice, adaptive)
 
-        ranked = sorted(self.choices, key=order)
-        # if none fits, `wrap` says what is wrong with the options
-        choice = next((c for c in ranked if _fits(c, optimizer, options)), None) or self._plain
+        ranked = sorted(self.choices, key=sort_key)
+        # If no choice fits, `wrap` raises an error that explains what is wrong with the options.
+        choice = next((c for c in ranked if _is_compatible(c, optimizer, options)), None) or self._plain
         wrapped = wrap(optimizer, choice.algorithm, choice.mixing, **choice.options | options)
-        vars(self).update(chosen=choice, _adaptive=adaptive)  # what `replan` compares with; the findings stay frozen
+        # `replan` compares with this choice. The dataclass stays frozen, to protect the measurements.
+        vars(self).update(chosen=choice, _adaptive=adaptive)
         return wrapped
 
     def replan(self, report: Mapping[str, float], transport: Transport | None = None) -> str | None:
@@ -142,39 +148,40 @@ class Planned:
         """
         if "rounds timed" not in report:
             raise ValueError(
-                "The report has no rounds, as that of a live optimizer. A plan compares the seconds of rounds. Call gossip.plan "
-                "before the next wrap, to measure the links again."
+                "replan needs the timings of synchronous rounds, but the report has no rounds (a live optimizer has none). Call "
+                "gossip.plan before the next wrap, to measure the links again."
             )
         transport = transport or connect()
         rounds = max(1, report["rounds timed"])
         waited = {j: report.get(f"seconds waited for {j}", 0.0) / rounds for j in range(transport.size)}
-        said = self.replanned(transport.gather(waited))
-        return transport.deal([said] * transport.size, "replan: say whether another choice is faster")
+        advice = self.replanned(transport.gather(waited))
+        return transport.deal([advice] * transport.size, "replan: say whether another choice is faster")
 
     def replanned(self, waits: list[dict[int, float]]) -> str | None:
-        """Like `replan`, from the seconds per round `waits[i][j]` that each worker i waited for each worker j."""
-        n, first = len(waits), self.chosen or self._plain
-        compute = first.local_steps * self.cost.first_steps(n)
+        """Return the advice of `replan`, given the seconds per round `waits[i][j]` that worker i waited for worker j."""
+        n = len(waits)
+        current = self.chosen or self._plain
+        compute = current.local_steps * self.cost.first_steps(n)
         latency = torch.as_tensor(self.cost.links.latency, dtype=torch.float64).expand(n, n).clone()
-        slower: tuple[float, int, int] = (0.0, 0, 0)
-        for i, each in enumerate(waits):
-            j = max(each, key=lambda j: each[j])
-            late = sum(each.values()) - max(0.0, first.seconds - float(compute[i]))
+        worst_delay: tuple[float, int, int] = (0.0, 0, 0)
+        for i, worker_waits in enumerate(waits):
+            j = max(worker_waits, key=lambda j: worker_waits[j])
+            late = sum(worker_waits.values()) - max(0.0, current.seconds - float(compute[i]))
             if late > 0 and j != i:
                 latency[j, i] += late
-                slower = max(slower, (late, j, i))
-        late, j, i = slower
-        if late < (FASTER - 1) * first.seconds:  # no round has become so much longer
+                worst_delay = max(worst_delay, (late, j, i))
+        late, j, i = worst_delay
+        if late < (FASTER - 1) * current.seconds:  # no round has become so much longer
             return None
         cost = replace(self.cost, links=replace(self.cost.links, latency=latency.tolist()))
         score = partial(_score, adaptive=self._adaptive)
         best = min((c for c in choices(cost, n, self.bytes, self.profile) if self.chosen or not c.options), key=score)
-        ahead = score(retime(first, cost, self.bytes, self.profile)) / score(best)
-        if ahead < FASTER:
+        speedup = score(retime(current, cost, self.bytes, self.profile)) / score(best)
+        if speedup < FASTER:
             return None
         return (
             f"Worker {i} waits {1e3 * late:.3g} ms a round longer for worker {j} than was measured at the start. {best.name} "
-            f"would now be {ahead:.2g} times as fast as {first.name}."
+            f"would now be {speedup:.2g} times as fast as {current.name}."
         )
 
 
@@ -182,8 +189,8 @@ def _score(choice: Choice, adaptive: bool) -> float:
     return choice.adaptive_score if adaptive else choice.score
 
 
-def _fits(choice: Choice, optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> bool:
-    """Whether `wrap` takes a choice with this optimizer and these options."""
+def _is_compatible(choice: Choice, optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> bool:
+    """Return whether `wrap` accepts a choice with this optimizer and these options."""
     checked = fill_defaults(WrapOptions, select_options(WrapOptions, {**choice.options, **options}))
     schedule = as_schedule(choice.mixing)
     try:
@@ -205,7 +212,7 @@ def plan(
     loss: Loss | None = None,
     seconds: float = 0.5,
 ) -> Planned:
-    """Measure this run's steps, links and gradients, and choose how to train on them. Every process calls it.
+    """Measure step times, link speeds and gradient heterogeneity, and choose how to train. Every process must call this.
 
     .. math:: \\min_{\\mathrm{choices}} \\frac{τ}{H} \\, s
 
@@ -236,45 +243,57 @@ def plan(
     ('one worker', 1)
     >>> gossip.disconnect()
     """
-    given, transport = transport, transport or connect()
-    counted = {
+    user_transport = transport
+    transport = transport or connect()
+    saved_counters = {
         name: copy(getattr(transport, name))
         for name in ("messages", "bytes", "rounds", "waited", "waited_for", "exchanging")
     }
     parameters = trained(model)
     itemsize = max([4, *(p.element_size() for p in parameters)])  # `wrap` sends rows of float32 at least
-    n, d = transport.size, sum(p.numel() for p in parameters)
+    n = transport.size
+    d = sum(p.numel() for p in parameters)
     device = parameters[0].device if parameters else CPU
-    steps = transport.gather(time_gradient(model, batch, loss))
-    profile, between = Profile(itemsize, [tuple(p.shape) for p in parameters]), graphs.Links()
+    step_seconds = transport.gather(time_gradient(model, batch, loss))
+    profile = Profile(itemsize, [tuple(p.shape) for p in parameters])
+    measured_links = graphs.Links()
     if n > 1:
-        busy = _busy(d, device, transport)
+        busy = _measure_busy_seconds(d, device, transport)
         profile = replace(profile, busy=busy, heterogeneity=measure_heterogeneity(model, batch, loss, transport))
-        between = links(exchanges(transport, seconds))
+        measured_links = links(exchanges(transport, seconds))
     through_gloo = transport.staged or device.type == "cpu"  # under NCCL, overlap hides only the first hop
-    cost, bytes = Cost(Constant(steps), between, relay=through_gloo), float(itemsize * d)
-    agreed = _agreed(choices(cost, n, bytes, profile), transport)
-    vars(transport).update(counted)  # so that a report on this transport is of training alone
-    return Planned(agreed, cost, bytes, profile, _transport=given)
+    cost = Cost(Constant(step_seconds), measured_links, relay=through_gloo)
+    bytes = float(itemsize * d)
+    agreed = _agree_on_choices(choices(cost, n, bytes, profile), transport)
+    vars(transport).update(saved_counters)  # so that a report on this transport is of training alone
+    return Planned(agreed, cost, bytes, profile, _transport=user_transport)
 
 
-def _busy(d: int, device: torch.device, transport: Transport) -> dict[str, float]:
-    """`Profile.busy`. The measured links include the work of D-PSGD, so it is subtracted."""
-    every = transport.gather({name: time_exchange(method.algorithm, d, device) for name, method in METHODS.items()})
-    return {name: max(0.0, median(own[name] - own["D-PSGD"] for own in every)) for name in METHODS}
+def _measure_busy_seconds(d: int, device: torch.device, transport: Transport) -> dict[str, float]:
+    """Measure each method's processor time per exchange, for `Profile.busy`.
+
+    The measured link times already include the work of D-PSGD, so its time is subtracted.
+    """
+    gathered = transport.gather({name: time_exchange(method.algorithm, d, device) for name, method in METHODS.items()})
+    return {name: max(0.0, median(times[name] - times["D-PSGD"] for times in gathered)) for name in METHODS}
 
 
-def _agreed(found: list[Choice], transport: Transport) -> tuple[Choice, ...]:
-    """Rank 0's order, numbers, graphs and averages: another processor rounds otherwise, and its searches may end elsewhere."""
+def _agree_on_choices(found: list[Choice], transport: Transport) -> tuple[Choice, ...]:
+    """Return the choices with rank 0's order, estimates, graphs and all-reduce algorithms, so that all processes agree.
+
+    Another processor may round differently, and so its searches may give other results.
+    """
     facts = [(c.name, c.seconds, c.slowdown, c.adaptive_slowdown, c.algorithm.get_collective()) for c in found]
     edges = {c.graph: c.mixing.edge_index for c in found if c.graph and isinstance(c.mixing, Topology)}
     facts, edges = transport.deal([(facts, edges)] * transport.size, "plan: agree on the choices")
-    own, mixings = {c.name: c for c in found}, {graph: Topology(transport.size, e) for graph, e in edges.items()}
+    by_name = {c.name: c for c in found}
+    mixings = {graph: Topology(transport.size, e) for graph, e in edges.items()}
     agreed = []
     for name, seconds, slowdown, adaptive, by in facts:
-        c: Any = own[name]
-        c = replace(
-            c, seconds=seconds, slowdown=slowdown, adaptive_slowdown=adaptive, mixing=mixings.get(c.graph, c.mixing)
-        )
-        agreed.append(c if by is None else replace(c, algorithm=replace(c.algorithm, by=by)))
+        local = by_name[name]
+        mixing = mixings.get(local.graph, local.mixing)
+        choice: Any = replace(local, seconds=seconds, slowdown=slowdown, adaptive_slowdown=adaptive, mixing=mixing)
+        if by is not None:
+            choice = replace(choice, algorithm=replace(choice.algorithm, by=by))
+        agreed.append(choice)
     return tuple(agreed)

@@ -18,14 +18,15 @@ from graphs import Schedule, Topology, as_schedule
 from graphs.numbers import whole
 
 WARMUP = 2  # rounds in which buffers are allocated
-SHORT_AXIS = 16  # of the parameters of a model that takes only the fixed time of its operations
+SHORT_AXIS = 16  # With axes this short, an exchange takes only the fixed overhead of its operations.
 
 
 class _TimedTask:
-    """A task whose gradients are fixed random rows. It notes when the first gradient of each step is asked for."""
+    """A task with fixed random gradients, which records the time at which each step requests its first gradient."""
 
     def __init__(self, layout: Layout, n: int) -> None:
-        self.layout, self.n = layout, n
+        self.layout = layout
+        self.n = n
         noise = torch.randn(n, layout.d, generator=torch.Generator().manual_seed(0), device="cpu")
         self.noise = noise.to(layout.device, torch.promote_types(layout.dtype, torch.float32))
         self.began: dict[int, float] = {}
@@ -39,7 +40,7 @@ class _TimedTask:
         return self.noise, x.new_ones(len(x))
 
     def seconds_per_step(self) -> float:
-        """The median time from one step to the next, after the warm-up."""
+        """Return the median time from one step to the next, after the warm-up."""
         times = list(self.began.values())[WARMUP:]
         return median(later - earlier for earlier, later in pairwise(times))
 
@@ -47,7 +48,7 @@ class _TimedTask:
 def measure_processing(
     algorithm: Algorithm, mixing: Schedule | Tensor | Topology, model: nn.Module | Layout, rounds: int = 3
 ) -> float:
-    """The seconds that a worker computes for one exchange on this machine: to compress, decode and add up messages.
+    """Measure the seconds that a worker spends on this machine to compress, decode and sum the messages of one exchange.
 
     It simulates some rounds with random gradients on the model's device, with torch's present number of threads, and subtracts
     the steps of the local optimizer. The operating system's work for sockets is not included. The model is not changed.
@@ -68,25 +69,29 @@ def measure_processing(
     >>> cost = gossip.Cost(gossip.work.Constant(0.01), processing=seconds)
     """
     if not isinstance(model, nn.Module | Layout):
-        raise ValueError(f"model is a {type(model).__name__}. Its shapes are needed. Give a module or a gossip.Layout.")
+        raise ValueError(f"model must be a torch module or a gossip.Layout, got {type(model).__name__}")
     layout = model if isinstance(model, Layout) else Layout.of(model)
-    steps, n = WARMUP + whole("rounds", rounds, 1) + 1, as_schedule(mixing).n
-    total = fixed = _time_exchange(algorithm, mixing, layout, steps)
-    if (small := _shrink(layout)).d < layout.d:
+    steps = WARMUP + whole("rounds", rounds, 1) + 1
+    n = as_schedule(mixing).n
+    total = _time_exchange(algorithm, mixing, layout, steps)
+    fixed = total
+    small = _shrink(layout)
+    if small.d < layout.d:
         try:
             fixed = min(total, _time_exchange(algorithm, mixing, small, steps))
         except (ValueError, RuntimeError) as error:
             fixed = 0.0
             warnings.warn(
-                f"The fixed time of the operations is divided by n={n}, as {type(algorithm).__name__} does not run on a smaller "
-                f"model ({error}). Leave out its own layout or shapes to have that time measured.",
+                f"Cannot measure the fixed overhead of an exchange, because {type(algorithm).__name__} does not run on a smaller "
+                f"model ({error}). The whole time is divided by n={n}, which underestimates it. Omit the algorithm's layout or "
+                "shapes option to have the overhead measured.",
                 stacklevel=2,
             )
     return fixed + (total - fixed) / n
 
 
 def _shrink(layout: Layout) -> Layout:
-    """The same parameters with short axes."""
+    """Return the layout with every axis of every parameter cut to at most `SHORT_AXIS`."""
     small = Layout.of(
         (name, torch.empty([min(size, SHORT_AXIS) for size in shape], device="meta"))
         for name, shape in zip(layout.names, layout.shapes)
@@ -95,7 +100,7 @@ def _shrink(layout: Layout) -> Layout:
 
 
 def _time_exchange(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, layout: Layout, steps: int) -> float:
-    """Seconds of one simulated exchange of all workers."""
+    """Measure the seconds of one simulated exchange among all workers, without the optimizer's step."""
     n = as_schedule(mixing).n
     task = _TimedTask(layout, n)
     for _ in simulate(task, algorithm, mixing, steps, every=steps):

@@ -13,7 +13,7 @@ from gossip.cost.timeline import Sent, Timeline, seconds_per_round
 from gossip.network.paths import paths_of
 from graphs import Schedule, Topology, as_schedule
 
-ROUNDS = 12  # of the timeline
+ROUNDS = 12  # the number of rounds that are simulated to estimate the time of one
 
 
 @dataclass(frozen=True)
@@ -21,10 +21,10 @@ class Profile:
     """What `plan` knows of a model besides its bytes.
 
     Attributes:
-        itemsize: bytes of a number in a message that is not compressed.
-        shapes: of the parameters; None for a square matrix.
-        busy: by method, the seconds that a worker computes for an exchange with one neighbour, beyond those of D-PSGD.
-        heterogeneity: the share of the gradients' variance that lies between workers; None if it is unknown.
+        itemsize: the bytes per element of an uncompressed message.
+        shapes: the shapes of the parameters; None stands for one square matrix.
+        busy: for each method, the seconds that a worker computes for an exchange with one neighbour, beyond those of D-PSGD.
+        heterogeneity: the fraction of the gradients' variance that lies between workers; None if it is unknown.
     """
 
     itemsize: int = 4
@@ -49,7 +49,7 @@ class Timing(NamedTuple):
     rest: float
 
     def round(self, local_steps: int = 1, overlap: bool = False) -> float:
-        """A whole round.
+        """Return the seconds of a whole round with `local_steps` steps, with or without overlap.
 
         >>> timing = Timing(step=3, first=8, flight=5, rest=1)
         >>> timing.round(), timing.round(overlap=True), timing.round(4), timing.round(4, overlap=True)
@@ -61,12 +61,15 @@ class Timing(NamedTuple):
 
 
 def averages_whole(algorithm: Algorithm) -> bool:
-    """Whether it takes an all-reduce. Rounded or compressed averages are a reduce-scatter and an all-gather instead."""
+    """Return whether the algorithm uses a plain all-reduce, with neither rounding nor compression.
+
+    A rounded or compressed average is a reduce-scatter and an all-gather instead.
+    """
     return algorithm.averages_all and algorithm.get_message_dtype() is None and not algorithm.has_lossy_compressor()
 
 
 def message_sizes(algorithm: Algorithm, n: int, bytes: float, profile: Profile) -> list[float]:
-    """Bytes of the messages of a round, one after the other: to each neighbour, or of each tensor that is averaged."""
+    """Return the bytes of each successive message of a round, per neighbour or per averaged tensor."""
     shapes = None if profile.shapes is None else tuple(map(tuple, profile.shapes))
     return list(_record_sizes(algorithm, n, bytes, profile.itemsize, shapes))
 
@@ -81,21 +84,25 @@ def _record_sizes(
 def time_round(
     algorithm: Algorithm, mixing: Schedule | Topology, cost: Cost, sizes: Sequence[float], busy: float
 ) -> Timing:
-    """The `Timing` of an algorithm with these `message_sizes`; `busy`: see `Profile`."""
-    processing, cost = cost.processing, replace(cost, processing=0.0)  # once in a round, and not for each message
-    schedule, idle = as_schedule(mixing), replace(cost, work=Constant(0.0))
+    """Return the `Timing` of one round, given the algorithm's `message_sizes` and its processor time `busy` (see `Profile`)."""
+    # Processing is charged once per round, and not for each message.
+    processing = cost.processing
+    cost = replace(cost, processing=0.0)
+    schedule = as_schedule(mixing)
+    idle = replace(cost, work=Constant(0.0))
     if algorithm.get_collective() == "graph" and not averages_whole(algorithm):
         step = float(cost.first_steps(schedule.n).max())
-        first, flight = (_time_hops_along(each, schedule, sizes[0]) for each in (cost, idle))
+        first = _time_graph_average(cost, schedule, sizes[0])
+        flight = _time_graph_average(idle, schedule, sizes[0])
         return Timing(step, first, flight, busy + processing)
     by = (algorithm.get_collective() or False) if averages_whole(algorithm) else False
     flights = {size: seconds_per_round(idle, schedule, size, ROUNDS, by) for size in set(sizes)}
     if algorithm.has_lossy_compressor() and not algorithm.averages_all:
-        # It encodes one message, and decodes those of all neighbours.
+        # A worker encodes one message, and decodes those of all its neighbours.
         busy *= int((schedule(0).to_dense() != 0).sum(1).max()) / 2
-    hidden = (
-        2 if algorithm.averages_all and not averages_whole(algorithm) and hides_all_steps(cost) else 1
-    )  # the all-gather
+    hidden = 1  # the number of messages that overlap can hide
+    if algorithm.averages_all and not averages_whole(algorithm) and hides_all_steps(cost):
+        hidden = 2  # The all-gather is relayed in the background too.
     relayed = sum(flights[size] for size in sizes[1:hidden])
     return Timing(
         step=float(cost.first_steps(schedule.n).max()),
@@ -105,9 +112,10 @@ def time_round(
     )
 
 
-def _time_hops_along(cost: Cost, schedule: Schedule, segment: float) -> float:
-    """Seconds of a round with a compressed average by "graph", in steady state."""
-    timeline, ends = Timeline(cost, schedule.n), []
+def _time_graph_average(cost: Cost, schedule: Schedule, segment: float) -> float:
+    """Return the steady-state seconds of a round whose compressed average is routed along the graph (`by="graph"`)."""
+    timeline = Timeline(cost, schedule.n)
+    ends = []
     first = Sent(segment, by="graph", segment=math.ceil(segment), paths=paths_of(schedule))
     for k in range(ROUNDS):
         timeline.round(k, schedule(k), first, first._replace(relayed=True))

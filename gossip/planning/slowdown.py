@@ -1,4 +1,4 @@
-"""How many times the steps of an all-reduce a method needs for the same accuracy: a rough law, fitted to small simulations.
+"""A rough formula, fitted to small simulations, for how many times more steps than an all-reduce a method needs.
 
 `python -m experiments.studies.planning_slowdown` runs them, and prints the errors of the law and the constants that fit best.
 """
@@ -16,14 +16,14 @@ UNKNOWN = 0.3  # the heterogeneity that is assumed where it was not measured: th
 
 
 class Lags(NamedTuple):
-    """The `lag` of a mixing with exact messages, and with the algorithm's own. Both are 0 for an exact average."""
+    """The `lag` of a graph with uncompressed messages, and with the algorithm's compressor. Both are 0 for an exact average."""
 
     exact: float = 0.0
     own: float = 0.0
 
 
 class Law(NamedTuple):
-    """The slowdown s, from the age A of a gradient and the heterogeneity h of the workers' data.
+    """The fitted formula for the slowdown s, from the age A of a gradient and the heterogeneity h of the workers' data.
 
     .. math:: A = ω (H (S + o) + (H − 1) / 2), \\quad S = S_0 + κ (S_C − S_0), \\quad s = 1 + (a + b h) A
 
@@ -48,12 +48,12 @@ class Law(NamedTuple):
     damped: float = 0.03  # e
 
     def age(self, lags: Lags, local_steps: int, overlap: bool, outer: bool = False) -> float:
-        """A."""
+        """Return A, the mean number of steps for which a gradient stays with its worker before it is mixed."""
         lag = lags.exact + self.compression * (lags.own - lags.exact)
         return (self.outer if outer else 1.0) * (local_steps * (lag + overlap) + (local_steps - 1) / 2)
 
     def slowdown(self, age: float, heterogeneity: float, adaptive: bool = False) -> float:
-        """s; `adaptive` for Adam and the like on local gradients."""
+        """Return the slowdown s. Set `adaptive` if an optimizer such as Adam is applied to local gradients."""
         if adaptive:
             return self.floor + self.bias * heterogeneity + self.damped * age
         return 1 + (self.noise + self.drift * heterogeneity) * age
@@ -64,7 +64,9 @@ LAW = Law()
 
 @cache_by_value(16)  # several methods ask for the same graph
 def lag(mixing: Schedule | Topology, compressor: Compressor | None = None) -> float:
-    """S = Σ_{k ≥ 1} Ξ_k / Ξ_0, where Ξ_k is what k exchanges leave of a random disagreement; at most 64 are counted.
+    """Measure how slowly a graph mixes, as the sum of the relative consensus distances after each exchange.
+
+    S = Σ_{k ≥ 1} Ξ_k / Ξ_0, where Ξ_k is the consensus distance of random models after k exchanges. At most 64 are counted.
 
     For a symmetric W it is the mean of λ² / (1 − λ²) over all eigenvalues but 1. With a compressor the exchanges are CHOCO's.
 

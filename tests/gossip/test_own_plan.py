@@ -199,7 +199,7 @@ def test_after_a_resume_only_the_new_rounds_are_compared():
 
 
 def test_the_report_of_a_live_optimizer_is_refused():
-    with pytest.raises(ValueError, match="has no rounds, as that of a live optimizer"):
+    with pytest.raises(ValueError, match="has no rounds .*a live optimizer"):
         Planned((), gossip.Cost(), MODEL).replan({"steps": 100}, Alone())
 
 

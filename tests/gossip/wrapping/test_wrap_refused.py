@@ -260,6 +260,6 @@ def test_the_state_of_another_worker_is_refused_where_it_holds_former_exchanges(
 
 def test_a_plan_for_a_dictionary_asks_for_a_loss(alone):
     with pytest.raises(
-        ValueError, match=r"The batch is a dictionary.*Give loss=lambda model, batch: model\(\*\*batch\)\.loss"
+        ValueError, match=r"The batch is a dictionary.*pass loss=lambda model, batch: model\(\*\*batch\)\.loss"
     ):
         gossip.plan(nn.Linear(2, 1), {"input": torch.ones(1, 2)}, alone)
