@@ -1,4 +1,4 @@
-"""The algorithms of the field, one file each."""
+"""The training algorithms, one in each module."""
 
 from gossip.algorithms.adagossip import AdaGossip
 from gossip.algorithms.adpsgd import ADPSGD

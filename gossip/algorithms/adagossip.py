@@ -17,7 +17,17 @@ from graphs.numbers import number
 
 
 class State(NamedTuple):
-    """x, hat, lag, own: as in `Choco`, where lag is e; u: the running mean of e²; weight: (m, 1), 1 − βᵗ."""
+    """The state of `AdaGossip`.
+
+    Attributes:
+        x: the models.
+        hat: the public copies x̂ of the models.
+        lag: e = Σ_j W_ij x̂_j − x̂_i.
+        u: the running mean of e².
+        weight: the bias correction 1 − βᵗ, (m, 1).
+        own: the compressor's state.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     hat: Tensor
@@ -67,13 +77,15 @@ class AdaGossip(Algorithm):
     def __post_init__(self) -> None:
         check_gamma(number("gamma", self.gamma), self.compressor)
         if not 0 <= self.beta < 1:
-            raise ValueError(f"beta={self.beta!r} is not in [0, 1). It is the decay of a running mean. Start at 0.999.")
+            raise ValueError(f"beta must be in [0, 1), got {self.beta!r}")
 
     def rate(self, W: Tensor) -> None:
-        """None: the recursion is not linear."""
+        """Return None, because the update is not linear and so has no fixed consensus rate."""
 
     def init(self, x: Tensor, net: Network) -> State:
-        lag, u, weight = torch.zeros_like(x), torch.zeros_like(x), x.new_zeros(len(x), 1)
+        lag = torch.zeros_like(x)
+        u = torch.zeros_like(x)
+        weight = x.new_zeros(len(x), 1)
         return State(x, net.common(x), lag, u, weight, memory_of(self.compressor, x), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -89,6 +101,6 @@ class AdaGossip(Algorithm):
         net.receive(state.lag)
         state.u.mul_(self.beta).addcmul_(state.lag, state.lag, value=1 - self.beta)
         state.weight.mul_(self.beta).add_(1 - self.beta)
-        size = torch.div(state.u, state.weight, out=net.scratch(state.u)).sqrt_().add_(1e-8)
-        state.x.addcdiv_(state.lag, size.clamp_(min=self.gamma), value=self.gamma)
+        denominator = torch.div(state.u, state.weight, out=net.scratch(state.u)).sqrt_().add_(1e-8)
+        state.x.addcdiv_(state.lag, denominator.clamp_(min=self.gamma), value=self.gamma)
         return state

@@ -35,5 +35,5 @@ class ADPSGD(DPSGD):
     needs_asynchronous_clock = True
 
     def _name_in_checkpoints(self) -> str:
-        """A live run continues under either class."""
+        """Return "DPSGD" for this class too, so that either class can load the checkpoints of a live run."""
         return "DPSGD" if type(self) is ADPSGD else super()._name_in_checkpoints()

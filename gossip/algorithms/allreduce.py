@@ -22,7 +22,13 @@ WAYS = ("ring", "doubling", "direct", "graph", "server", "neighbours")
 
 
 class State(NamedTuple):
-    """x: models, equal on all workers; g: the gradients held until they are averaged."""
+    """The state of `AllReduce`.
+
+    Attributes:
+        x: the models, which are equal on all workers.
+        g: the gradients, which are held until they are averaged.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     g: Tensor
@@ -91,16 +97,16 @@ class AllReduce(Algorithm):
 
     def __post_init__(self) -> None:
         if self.by not in WAYS:
-            raise ValueError(f"by={self.by!r} is no way to average gradients. Give one of {', '.join(WAYS)}.")
+            raise ValueError(f"by must be one of {', '.join(WAYS)}, got {self.by!r}")
         if dtype_of(self._sent_dtype) is not None and self.by == "server":
             raise ValueError(
-                f"message_dtype={self.message_dtype!r} with by='server'. The server gets gradients in the dtype of the model. "
-                "Give by='direct', or no message_dtype."
+                f"message_dtype={self.message_dtype!r} cannot be used with by='server', because the server receives gradients in "
+                "the dtype of the model. Use by='direct', or omit message_dtype."
             )
 
     @property
     def _sent_dtype(self) -> MessageDtype:
-        """`message_dtype`, unless a subclass uses that name for a value of another kind."""
+        """The option `message_dtype`, or None if a subclass has redefined that name to hold an unrelated value."""
         if self.message_dtype is None or str(self.message_dtype).removeprefix("torch.") in rounding.HALVES:
             return self.message_dtype
         return None if is_redefined(type(self), "message_dtype") else self.message_dtype
@@ -121,7 +127,10 @@ class AllReduce(Algorithm):
         return State(x, torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 
     def adopt_gradient_buffer(self, state: State, get_buffer: Callable[[], Tensor]) -> State:
-        """Average in that buffer, which saves two copies in each step. A subclass may need its gradient for longer."""
+        """Average the gradients in `wrap`'s gradient buffer, which saves two copies in each step.
+
+        Subclasses keep a separate buffer, because they may need the gradient for longer.
+        """
         return state._replace(g=get_buffer()) if type(self) is AllReduce else state
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -129,12 +138,12 @@ class AllReduce(Algorithm):
         return state
 
     def skip(self, state: State) -> State:
-        """This worker contributes no gradient."""
+        """Contribute a zero gradient to the average."""
         state.g.zero_()
         return state
 
     def rate(self, W: Tensor) -> None:
-        """None: models that are equal at the start stay equal, and others never become equal."""
+        """Return None, because there is no consensus rate: equal models stay equal, and different ones never converge."""
 
     def send(self, state: State, net: Network) -> None:
         if self.by == "neighbours":
@@ -151,7 +160,7 @@ class AllReduce(Algorithm):
             # The sum needs no copy: if it fails halfway, the gradient is dropped in any case.
             net.start_average(state.g, served, in_place=True, by=by)
             net.finish_average(state.g)
-        else:  # this network leaves out some rows, or refuses
+        else:  # This network overrides `average`, to leave out some workers or to raise an error.
             net.average(state.g, served, by=by)
 
     def receive(self, state: State, net: Network) -> State:

@@ -15,8 +15,17 @@ from graphs.numbers import whole, within
 
 
 class State(NamedTuple):
-    """x: models; z: each token where it is, elsewhere as it was last seen; told: the model that each token knows of a worker;
-    here: (m, 1), whether a worker has a token; at: the worker of each token; r: scratch space."""
+    """The state of `APIBCD`.
+
+    Attributes:
+        x: the models.
+        z: for each token, its value at its current worker, and the last value seen at the others.
+        told: for each token, the model that each worker last added to it.
+        here: whether each worker holds a token, (m, 1).
+        at: the current worker of each token.
+        r: a scratch buffer.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     z: tuple[Tensor, ...]
@@ -59,7 +68,7 @@ class APIBCD(Walk, Algorithm):
 
     lends = True
     requires = frozenset({"column_stochastic", "nonnegative", "static", "contractive"})  # weights are probabilities
-    unites = False  # a worker keeps a model of its own, near to the tokens
+    unites = False  # each worker keeps a personalized model, close to the tokens
     optimizer_input = "the gradient plus the pull to the tokens"
 
     def __post_init__(self) -> None:
@@ -67,41 +76,46 @@ class APIBCD(Walk, Algorithm):
         within("pull", self.pull, 0, float("inf"))
 
     def rate(self, W: Tensor) -> None:
-        """None, because the tokens are passed on and not averaged."""
+        """Return None, because the tokens are passed on and not averaged, so there is no consensus rate."""
 
     def init(self, x: Tensor, net: Network) -> State:
-        at, mean = tuple(torch.tensor(k * net.n // self.tokens) for k in range(self.tokens)), net.mean(x)
+        at = tuple(torch.tensor(k * net.n // self.tokens) for k in range(self.tokens))
+        mean = net.mean(x)
         z = tuple(torch.where(has_model((a,), net, x) > 0, mean, x) for a in at)
         told = tuple(x.clone() for _ in at)
         return State(x, z, told, has_model(at, net, x), at, torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
-        g, active = grad(state.x), state.here[:, 0] > 0
-        r, x = g[active], state.x[active]
+        g = grad(state.x)
+        active = state.here[:, 0] > 0
+        direction = g[active]
+        x = state.x[active]
         for z in state.z:
-            r.add_(x, alpha=self.pull).sub_(z[active], alpha=self.pull)
-        state.r.zero_()[active] = r
+            direction.add_(x, alpha=self.pull).sub_(z[active], alpha=self.pull)
+        state.r.zero_()[active] = direction
         step(state.opt, state.x, state.r, active)
         return state
 
     def send(self, state: State, net: Network) -> None:
         for at, z, told in zip(state.at, state.z, state.told):
-            i = has_model((at,), net, state.x)[:, 0] > 0
-            z[i] += (state.x[i] - told[i]) / net.n
-            told[i] = state.x[i]
-        self._follow(state, net, 0)
+            holder = has_model((at,), net, state.x)[:, 0] > 0
+            z[holder] += (state.x[holder] - told[holder]) / net.n
+            told[holder] = state.x[holder]
+        self._route_token(state, net, 0)
         net.send(state.z[0])
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.z[0])
         for m in range(1, self.tokens):
-            self._follow(state, net, m)
+            self._route_token(state, net, m)
             net.mix(state.z[m])
         state.here.copy_(has_model(state.at, net, state.x))
         return state
 
-    def _follow(self, state: State, net: Network, m: int) -> None:
-        """Draw the next worker of token m, to which the next message goes."""
-        at, before = state.at[m], int(state.at[m])
-        at.fill_(next_worker(net, at, rng.uniform(rng.key(net.seed, "walk", net.round, m)[None], 1)[0, 0]))
+    def _route_token(self, state: State, net: Network, m: int) -> None:
+        """Draw the next worker of token m, and route the next message to that worker."""
+        at = state.at[m]
+        before = int(state.at[m])
+        draw = rng.uniform(rng.key(net.seed, "walk", net.round, m)[None], 1)[0, 0]
+        at.fill_(next_worker(net, at, draw))
         net.follow(moves((before,), (int(at),), net.n))

@@ -12,7 +12,15 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; y: tracked gradients; g: the gradients of the last step; begun: whether the first step was made."""
+    """The state of `AugDGM`.
+
+    Attributes:
+        x: the models.
+        y: the tracked gradients.
+        g: the gradients of the last step.
+        begun: whether the first step has been taken.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     y: Tensor
@@ -54,7 +62,8 @@ class AugDGM(Algorithm):
         return state.x, state.y
 
     def init(self, x: Tensor, net: Network) -> State:
-        zeros, begun = torch.zeros_like, torch.zeros((), dtype=torch.int64)
+        zeros = torch.zeros_like
+        begun = torch.zeros((), dtype=torch.int64)
         return State(x, zeros(x), zeros(x), begun, LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -64,7 +73,10 @@ class AugDGM(Algorithm):
         return state
 
     def rate(self, W: Tensor) -> float | None:
-        """The rate of x ← W x. `check_algorithm` would not test an inherited rate, as this class has its own `send`."""
+        """Return the consensus rate of x ← W x.
+
+        The override is needed because `check_algorithm` does not test an inherited rate in a class that defines `send`.
+        """
         return super().rate(W)
 
     def send(self, state: State, net: Network) -> None:

@@ -15,13 +15,28 @@ from gossip.state.sums import add_in_turn
 from gossip.step_size.lag import LagWatch
 from gossip.step_size.limits import check_gamma, step_size
 
-STEPPED, OVERLAPPED = 1, 2  # the bits of `State.begun`
+# The bit flags of `State.begun`.
+STEPPED = 1
+OVERLAPPED = 2
 
 
 class State(NamedTuple):
-    """x: models; v: tracked gradients; m: what they track; h, g: the public copies of x and v; mix_h, mix_g: (W − I) H and
-    (W − I) G; dx, dv: (W − I) Q of the last message; begun: whether there was a step, and whether an overlapped exchange;
-    own: what the compressors remember."""
+    """The state of `BEER`.
+
+    Attributes:
+        x: the models.
+        v: the tracked gradients.
+        m: the local gradient estimates that v tracks.
+        h: the public copies of x.
+        g: the public copies of v.
+        mix_h: (W − I) H.
+        mix_g: (W − I) G.
+        dx: (W − I) Q for the last message about x.
+        dv: (W − I) Q for the last message about v.
+        begun: bit flags for whether there has been a step (`STEPPED`) and an overlapped exchange (`OVERLAPPED`).
+        own: the compressor's states for x and for v.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     v: Tensor
@@ -97,9 +112,10 @@ class BEER(Algorithm):
 
     def __post_init__(self) -> None:
         check_gamma(self.gamma, self.compressor)
-        for name, what in (("alpha", "how fast the copies follow"), ("momentum", "the weight of a new gradient")):
-            if not 0 < (value := getattr(self, name)) <= 1:
-                raise ValueError(f"{name}={value!r} is not in (0, 1]. It is {what}. Start at 1.")
+        for name in ("alpha", "momentum"):
+            value = getattr(self, name)
+            if not 0 < value <= 1:
+                raise ValueError(f"{name} must be in (0, 1], got {value!r}")
 
     @property
     def step(self) -> float:
@@ -107,7 +123,7 @@ class BEER(Algorithm):
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:
-        return None  # of two coupled recursions
+        return None  # The two coupled recursions have no closed-form rate.
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.v
@@ -116,19 +132,21 @@ class BEER(Algorithm):
         return state.x - state.h
 
     def runs_overlapped_form(self, state: State) -> bool:
-        """Whether the models are mixed after a message has arrived, and not before it leaves."""
+        """Return whether the models are mixed after a message arrives (overlap), instead of before it is sent."""
         return bool(state.begun & OVERLAPPED)
 
     def init(self, x: Tensor, net: Network) -> State:
         v, m, g, mix_h, mix_g, dx, dv = (torch.zeros_like(x) for _ in range(7))
-        own, begun = (memory_of(self.compressor, x), memory_of(self.compressor, x)), torch.zeros((), dtype=torch.int64)
+        own = (memory_of(self.compressor, x), memory_of(self.compressor, x))
+        begun = torch.zeros((), dtype=torch.int64)
         opt = LocalOptimizer(self.optimizer, x)
         return State(x, v, m, net.common(x), g, mix_h, mix_g, dx, dv, begun, own, opt)
 
     def compute(self, state: State, grad: Gradient) -> State:
-        new, g = self.momentum if state.begun & STEPPED else 1.0, grad(state.x)
-        add_in_turn((state.v, new, g), (state.v, -new, state.m))
-        state.m.lerp_(g, new)
+        weight = self.momentum if state.begun & STEPPED else 1.0
+        g = grad(state.x)
+        add_in_turn((state.v, weight, g), (state.v, -weight, state.m))
+        state.m.lerp_(g, weight)
         state.begun.bitwise_or_(STEPPED)
         state.opt.step(state.x, state.v)
         return state
@@ -162,5 +180,5 @@ class BEER(Algorithm):
         return state
 
     def _mix_models(self, state: State) -> None:
-        """X ← X + γ (W − I) Ĥ, with the last message."""
+        """Apply the consensus step X ← X + γ (W − I) Ĥ, where Ĥ includes the last message."""
         add_in_turn((state.x, self.step, state.mix_h), (state.x, self.step * (1 - self.alpha), state.dx))

@@ -16,7 +16,15 @@ from graphs.subclasses import shadowable
 
 
 class State(NamedTuple):
-    """x, hat: the two states x and x̂; z: the model, which is the state that is sent next; digit: 1 if that is x."""
+    """The state of `CECA`.
+
+    Attributes:
+        x: the first state, x.
+        hat: the second state, x̂.
+        z: the models: a copy of the state that is sent next.
+        digit: 1 if x is sent next, and 0 if x̂ is.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     hat: Tensor
@@ -63,18 +71,20 @@ class CECA(Algorithm):
     def check(self, schedule: Schedule) -> None:
         """Check `requires`, and that each round has the edges of `graphs.one_peer_ceca`, for some numbering of the workers."""
         super().check(schedule)
-        n, rounds = schedule.n, stages(schedule.n)
-        before = torch.arange(n)
+        n = schedule.n
+        rounds = stages(schedule.n)
+        predecessor = torch.arange(n)
         for k in range(math.lcm(len(rounds), len(schedule.rounds))):
-            one, e = rounds[k % len(rounds)]
+            digit, e = rounds[k % len(rounds)]
             edges = (schedule(k).to_dense() != 0) & ~torch.eye(n, dtype=torch.bool)
-            before = edges.int().argmax(1) if k == 0 else before
-            wanted = torch.arange(n)
-            for _ in range(e + one):
-                wanted = before[wanted]
-            if not torch.equal(edges, torch.nn.functional.one_hot(wanted, n).bool()):
+            if k == 0:  # The first round defines the cyclic order of the workers.
+                predecessor = edges.int().argmax(1)
+            expected_senders = torch.arange(n)
+            for _ in range(e + digit):
+                expected_senders = predecessor[expected_senders]
+            if not torch.equal(edges, torch.nn.functional.one_hot(expected_senders, n).bool()):
                 raise Incompatible(
-                    f"Round {k} of this schedule is not that of CECA. Its two states need a fixed order of neighbours. Use "
+                    f"CECA needs a fixed order of neighbours, but round {k} of this schedule has different edges. Use "
                     f"graphs.one_peer_ceca({n}), or schedule=one_peer_ceca on the command line."
                 )
 
@@ -83,7 +93,7 @@ class CECA(Algorithm):
         return True
 
     def rate(self, W: Tensor) -> None:
-        """None, because the average is exact after finitely many rounds."""
+        """Return None, because the average is exact after finitely many rounds, so there is no consensus rate."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.hat
@@ -93,21 +103,22 @@ class CECA(Algorithm):
 
     def compute(self, state: State, grad: Gradient) -> State:
         sent, other = (state.x, state.hat) if state.digit else (state.hat, state.x)
-        g = grad(self.params(state))  # first: if it raises, the state is unchanged
+        g = grad(self.params(state))  # This comes first, so that an exception leaves the state unchanged.
         other.sub_(sent)
         state.opt.step(sent, g)
-        other.add_(sent)  # the same update
+        other.add_(sent)  # Both states get the same update.
         return state
 
     def params(self, state: State) -> Tensor:
-        """The state that is sent next."""
+        """Return the models, which are whichever of x and x̂ is sent next."""
         return state.z.copy_(state.x if state.digit else state.hat)
 
     def send(self, state: State, net: Network) -> None:
         net.send(state.x if state.digit else state.hat)
 
     def receive(self, state: State, net: Network) -> State:
-        r, rounds = net.receive_each()[0], stages(net.n)
+        r = net.receive_each()[0]
+        rounds = stages(net.n)
         if rounds:
             _, e = rounds[net.round % len(rounds)]
             a = (e + 1) / (2 * e + 1)

@@ -20,8 +20,15 @@ from gossip.step_size.limits import check_gamma, damped_rate, step_size
 
 
 class State(NamedTuple):
-    """x: models; hat: the public copies x̂; lag: Σ_j W_ij x̂_j − x̂_i, kept as one row; own: what the
-    compressor remembers."""
+    """The state of `Choco`.
+
+    Attributes:
+        x: the models.
+        hat: the public copies x̂ of the models.
+        lag: Σ_j W_ij x̂_j − x̂_i, as one running sum.
+        own: the compressor's state.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     hat: Tensor
@@ -105,7 +112,7 @@ class Choco(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        # x̂ changes in a pass of its own, while the message is on its way. So a row that is refused leaves it unchanged.
+        # x̂ is updated in a separate pass after the send, so a message that the network rejects leaves x̂ unchanged.
         q = compress_difference(self.compressor, state.x.to(state.hat.device), state.hat, net, state.own)
         net.send(q)
         q.add_to(state.hat)
@@ -114,7 +121,10 @@ class Choco(Algorithm):
         return self._receive(state, net)
 
     def _receive(self, state: State, net: Network, *updates: Update) -> State:
-        """lag_i += Σ_j W_ij q_j − q_i; then x_i += γ lag_i and other updates by the new lag, all in one pass."""
+        """Receive the messages, and apply the consensus step and the extra `updates` in one pass over memory.
+
+        First lag_i += Σ_j W_ij q_j − q_i. Then x_i += γ lag_i, and the `updates` use the new lag too.
+        """
         with on_device_of(state.x, state.lag) as x:
             net.receive_and_update(state.lag, Update(x, self.step), *updates)
         if self.lag_watch:

@@ -45,8 +45,8 @@ class ClippedGossip(Algorithm):
     def __post_init__(self) -> None:
         if isinstance(self.tau, str) or not self.tau > 0:
             raise ValueError(
-                f"tau={self.tau!r} is not positive. It is the largest pull of a neighbour, a distance of models. Start near the "
-                "distance of honest neighbours, or at 1."
+                f"tau must be positive, got {self.tau!r}. It is the clipping radius; choose about the distance between the "
+                "models of honest neighbours."
             )
 
     def rate(self, W: Tensor) -> float | None:

@@ -17,8 +17,16 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models, equal on all workers; e: gradients that were not sent yet; lead: x − w; late: whether a local step has
-    followed the last message; own: the memory of the compression, or None without one."""
+    """The state of `CompressedAllReduce`.
+
+    Attributes:
+        x: the models, which are equal on all workers.
+        e: the accumulated gradients that have not been sent yet.
+        lead: the look-ahead x − w.
+        late: whether a local step has followed the last message.
+        own: the state of the compressed average, or None without compression.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     e: Tensor
@@ -87,22 +95,20 @@ class CompressedAllReduce(Algorithm):
         refuse_classes(self.compressor)
         refuse_way(self.by)
         if isinstance(self.ahead, str) or self.ahead is None or not 0 <= self.ahead <= 2:
-            raise ValueError(
-                f"ahead={self.ahead!r} is not in [0, 2]. It is by how many steps a late gradient looks ahead. Start at 1."
-            )
+            raise ValueError(f"ahead must be in [0, 2], got {self.ahead!r}")
 
     @conditional_flag(True)
     def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """False with a compressor, because its errors do not vanish."""
+        """Whether a constant learning rate reaches the exact optimum. With a lossy compressor it does not: its errors persist."""
         return declared and not self.has_lossy_compressor()
 
     @conditional_flag(True)
     def errors_vanish(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """False with a compressor: on heterogeneous data, no worker's own gradient tends to 0."""
+        """Whether compression errors vanish. With a lossy compressor they do not, as local gradients need not tend to 0."""
         return declared and not self.has_lossy_compressor()
 
     def rate(self, W: Tensor) -> None:
-        """None: models that are equal at the start stay equal, and others never become equal."""
+        """Return None, because there is no consensus rate: equal models stay equal, and different ones never converge."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
@@ -121,7 +127,7 @@ class CompressedAllReduce(Algorithm):
         return state
 
     def skip(self, state: State) -> State:
-        """This worker contributes no gradient, but looks ahead like the others."""
+        """Contribute no gradient, but look ahead in the next `receive` like the other workers."""
         state.late.fill_(1)
         return state
 
@@ -130,7 +136,7 @@ class CompressedAllReduce(Algorithm):
         if self._compresses(net):
             self._make_average(state.x, net).start(state.e, net, state.own)
         else:
-            sent = _temporary(state.e, net).copy_(state.e) if net.at_once else state.e.clone()
+            sent = _temporary_like(state.e, net).copy_(state.e) if net.at_once else state.e.clone()
             net.start_average(sent, in_place=net.at_once, by=self.by)
             state.e.zero_()
 
@@ -139,7 +145,9 @@ class CompressedAllReduce(Algorithm):
             self._make_average(state.x, net).start_relay(net, state.own)
 
     def receive(self, state: State, net: Network) -> State:
-        x, lead, q = state.x, state.lead, _temporary(state.x, net)
+        x = state.x
+        lead = state.lead
+        q = _temporary_like(state.x, net)
         if self._compresses(net):
             self._make_average(x, net).finish(q, net, state.own)
         else:
@@ -161,6 +169,10 @@ class CompressedAllReduce(Algorithm):
         return make_average(split_layers(self.compressor, x.shape[1], 1, 0), net.n, by=self.by)
 
 
-def _temporary(x: Tensor, net: Network) -> Tensor:
-    """Memory like the rows. Many workers reuse it, as new pages are slow. A single one needs it back for its activations."""
+def _temporary_like(x: Tensor, net: Network) -> Tensor:
+    """Return an uninitialized buffer with the shape of x.
+
+    Several simulated workers reuse the network's scratch buffer, because touching new pages is slow. A single worker gets a new
+    tensor, so that the memory is free again for its activations.
+    """
     return net.scratch(x) if len(x) > 1 else torch.empty_like(x)

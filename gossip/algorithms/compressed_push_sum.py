@@ -16,8 +16,20 @@ from gossip.step_size.limits import check_gamma, step_size
 
 
 class State(NamedTuple):
-    """x: biased numerators; w: push-sum weights (m, 1); z: the models x / w; c: the common start; hat: the public copies x̂;
-    lag: Σ_j P_ij x̂_j − x̂_i; r: scratch space; dw: Σ_j P_ij w_j − w_i; own: what the compressor remembers."""
+    """The state of `CompressedPushSum`.
+
+    Attributes:
+        x: the push-sum numerators.
+        w: the push-sum weights (m, 1), which sum to n.
+        z: the models x / w.
+        c: the initial model that all workers have in common.
+        hat: the public copies x̂ of the models.
+        lag: Σ_j P_ij x̂_j − x̂_i, as one running sum.
+        r: a scratch buffer.
+        dw: Σ_j P_ij w_j − w_i.
+        own: the compressor's state.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     w: Tensor
@@ -33,7 +45,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class CompressedPushSum(Algorithm):
-    """Stochastic gradient push whose models travel compressed, for directed graphs.
+    """Stochastic gradient push with compressed messages, for directed graphs.
 
     .. math::
         x_i &← x_i − η g_i(z_i), \\quad q_i = C(x_i − \\hat x_i), \\quad \\hat x_i ← \\hat x_i + q_i \\\\
@@ -77,7 +89,7 @@ class CompressedPushSum(Algorithm):
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:
-        return None  # known without compression only, where it is SGP's
+        return None  # The rate is known only without compression, where it equals SGP's.
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.w
@@ -86,7 +98,9 @@ class CompressedPushSum(Algorithm):
         return state.x - state.w * state.c - state.hat
 
     def init(self, x: Tensor, net: Network) -> State:
-        zeros, w, own = torch.zeros_like, x.new_ones(len(x), 1), memory_of(self.compressor, x)
+        zeros = torch.zeros_like
+        w = x.new_ones(len(x), 1)
+        own = memory_of(self.compressor, x)
         opt = LocalOptimizer(self.optimizer, x)
         return State(x, w, x.clone(), net.common(x), zeros(x), zeros(x), zeros(x), zeros(w), own, opt)
 
@@ -109,5 +123,5 @@ class CompressedPushSum(Algorithm):
         return state
 
     def params(self, state: State) -> Tensor:
-        """z = x / w."""
+        """Return the de-biased models z = x / w."""
         return torch.div(state.x, state.w, out=state.z)

@@ -19,8 +19,20 @@ log = logging.getLogger("gossip")
 
 
 class State(NamedTuple):
-    """x, hat, lag, own, opt: as in `Choco`; e: the drift correction; p: the momentum of the gossip updates; strengths: κ and s,
-    (m, 2); peak: the largest learning rate so far, (m, 1); due: 1 from an exchange until the next local step, (m, 1)."""
+    """The state of `CorrectedChoco`.
+
+    Attributes:
+        x: the models.
+        hat: the public copies x̂ of the models.
+        lag: Σ_j W_ij x̂_j − x̂_i, as one running sum.
+        own: the compressor's state.
+        opt: the local optimizer.
+        e: the drift correction.
+        p: the momentum of the gossip updates.
+        strengths: κ and s, (m, 2).
+        peak: the largest learning rate so far, (m, 1).
+        due: 1 from an exchange until the next local step, (m, 1).
+    """
 
     x: Tensor
     hat: Tensor
@@ -75,7 +87,8 @@ class CorrectedChoco(Choco):
     beta: float = 0.9
 
     momenta = ("e", "p")
-    memory = frozenset()  # e sums to zero only if all workers exchange together, so the clocks without rounds refuse it
+    # e sums to zero only if all workers exchange together. An empty `memory` makes the asynchronous clocks reject this class.
+    memory = frozenset()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -85,11 +98,14 @@ class CorrectedChoco(Choco):
 
     @conditional_flag(True)
     def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """False with `correction=0`, because the momentum term decays by β and so only reduces the bias."""
+        """Whether a constant learning rate reaches the exact optimum.
+
+        With `correction=0` it does not, because the momentum term decays by β and so only reduces the bias.
+        """
         return declared and self.correction != 0
 
     def rate(self, W: Tensor) -> None:
-        """None, because it depends on κ and s, which are derived when a run starts."""
+        """Return None, because the consensus rate depends on κ and s, which are derived when a run starts."""
 
     def invariant(self, state: Any) -> tuple[Tensor, ...]:
         return state.x, state.e, state.p
@@ -99,15 +115,16 @@ class CorrectedChoco(Choco):
         if None in (self.correction, self.share):
             derived = default_correction(net.schedule, self.compressor, x.shape[1], self.step, self.beta)
         if derived == 0 and net.n > 1 and (self.correction, self.share) == (None, None):
-            _warn_of_no_room(repr(self.compressor), self.step)
+            _warn_no_stable_correction(repr(self.compressor), self.step)
         strengths = x.new_empty(len(x), 2)
         strengths[:, 0] = derived if self.correction is None else self.correction
         strengths[:, 1] = SHARE * derived if self.share is None else self.share
-        peak, due = x.new_zeros(len(x), 1), x.new_zeros(len(x), 1)
+        peak = x.new_zeros(len(x), 1)
+        due = x.new_zeros(len(x), 1)
         return State(*super().init(x, net), torch.zeros_like(x), torch.zeros_like(x), strengths, peak, due)
 
     def compute(self, state: Any, grad: Gradient) -> Any:
-        lr = state.opt.lr  # before the step, after which the scheduler changes it
+        lr = state.opt.lr  # Read it first, because the scheduler changes it after the step.
         super().compute(state, grad)
         return self._correct(state, lr)
 
@@ -116,7 +133,9 @@ class CorrectedChoco(Choco):
         return self._correct(state, state.opt.lr)
 
     def _correct(self, state: State, lr: float) -> State:
-        factor = state.due * torch.where(state.peak.clamp_(min=lr) > 0, lr / state.peak, 1.0)
+        """Add (η / η_max) (e + p) to the models, if this is the first local step since an exchange."""
+        peak = state.peak.clamp_(min=lr)
+        factor = state.due * torch.where(peak > 0, lr / peak, 1.0)
         state.x.addcmul_(state.e, factor).addcmul_(state.p, factor)
         state.due.zero_()
         return state
@@ -128,8 +147,8 @@ class CorrectedChoco(Choco):
         return state
 
 
-@cache  # once, as a state is made anew after every change of members
-def _warn_of_no_room(compressor: str, gamma: float) -> None:
+@cache  # Warn only once, although `init` runs again whenever a worker joins or leaves.
+def _warn_no_stable_correction(compressor: str, gamma: float) -> None:
     log.warning(
         "CorrectedChoco with %s and gamma=%g has no stable correction on this graph, so it runs as Choco. Use "
         "NearestRounding(bits=3).",

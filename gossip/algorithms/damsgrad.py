@@ -14,7 +14,18 @@ from graphs.numbers import within
 
 
 class State(NamedTuple):
-    """x: models; u: tracked second moments; m, v, hat: own moments, and the largest v so far, v̂; d: the direction; t: steps."""
+    """The state of `DAMSGrad`.
+
+    Attributes:
+        x: the models.
+        u: the tracked second moments.
+        m: the local first moments.
+        v: the local second moments.
+        hat: v̂, the largest v so far.
+        d: the step direction.
+        t: the number of steps so far.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     u: Tensor
@@ -72,9 +83,9 @@ class DAMSGrad(Algorithm):
 
     def init(self, x: Tensor, net: Network) -> State:
         u, m, v, hat, d = (torch.zeros_like(x) for _ in range(5))
-        return State(
-            x, u, m, v, hat, d, x.new_zeros(len(x), 1), LocalOptimizer(self.optimizer, x, momentum=not self.beta1)
-        )
+        t = x.new_zeros(len(x), 1)
+        opt = LocalOptimizer(self.optimizer, x, momentum=not self.beta1)
+        return State(x, u, m, v, hat, d, t, opt)
 
     def compute(self, state: State, grad: Gradient) -> State:
         _, u, m, v, hat, d, t, _ = state
@@ -82,7 +93,9 @@ class DAMSGrad(Algorithm):
         t.add_(1)
         m.lerp_(g, 1 - self.beta1)
         v.mul_(self.beta2).addcmul_(g, g, value=1 - self.beta2)
-        u.sub_(hat).add_(torch.maximum(hat, v, out=hat)).clamp_(min=0)  # rounding
+        u.sub_(hat)
+        torch.maximum(hat, v, out=hat)
+        u.add_(hat).clamp_(min=0)  # Rounding errors could make u negative.
         torch.div(u, 1 - self.beta2**t, out=d).sqrt_().add_(self.eps)
         torch.div(m, d, out=d).div_(1 - self.beta1**t)
         state.opt.step(state.x, d)

@@ -13,7 +13,14 @@ from graphs.numbers import within
 
 
 class State(NamedTuple):
-    """x: models; old: models after the last exchange; u: η m, by which that exchange moved them."""
+    """The state of `DecentLaM`.
+
+    Attributes:
+        x: the models.
+        old: the models after the last exchange.
+        u: η m, the momentum, by which the last round moved the models.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     old: Tensor
@@ -62,10 +69,11 @@ class DecentLaM(Algorithm):
         within("beta", self.beta, 0, 1)
 
     def rate(self, W: Tensor) -> float:
-        """The largest root of z² − (λ + β) z + β = 0 over the eigenvalues λ < 1 of W."""
+        """Return the consensus rate: the largest |z| with z² − (λ + β) z + β = 0, over the eigenvalues λ < 1 of W."""
         lam = torch.linalg.eigvalsh(W.to_dense())[:-1].to(torch.complex128)
-        half, split = (lam + self.beta) / 2, ((lam + self.beta) ** 2 / 4 - self.beta).sqrt()
-        return float(torch.cat(((half + split).abs(), (half - split).abs(), torch.zeros(1))).max())
+        midpoint = (lam + self.beta) / 2
+        offset = ((lam + self.beta) ** 2 / 4 - self.beta).sqrt()
+        return float(torch.cat(((midpoint + offset).abs(), (midpoint - offset).abs(), torch.zeros(1))).max())
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)

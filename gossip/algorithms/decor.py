@@ -14,8 +14,17 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; g: noisy gradients; key: (m,) what a worker's own noise is drawn from; edges: (m, K) the same of each
-    edge; sign: (m, K) ±1, 0 without a neighbour; t: (m,) how often it was drawn."""
+    """The state of `Decor`.
+
+    Attributes:
+        x: the models.
+        g: the noisy gradients.
+        key: the random key of each worker's independent noise, (m,).
+        edges: the random key of each edge's noise, (m, K).
+        sign: the sign ±1 of each edge's noise, or 0 if there is no neighbour, (m, K).
+        t: how often noise has been drawn, (m,).
+        opt: the local optimizer.
+    """
 
     x: Tensor
     g: Tensor
@@ -76,10 +85,12 @@ class Decor(Algorithm):
         return () if self.sigma else (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        own, others = net.workers[:, None], net.neighbours
-        edges = rng.key(net.seed, "edge", torch.minimum(own, others), torch.maximum(own, others)).to(x.device)
+        worker = net.workers[:, None]
+        neighbours = net.neighbours
+        edges = rng.key(net.seed, "edge", torch.minimum(worker, neighbours), torch.maximum(worker, neighbours))
+        edges = edges.to(x.device)
         key = rng.key(net.seed, "noise", net.workers).to(x.device)
-        sign = torch.where(others < 0, 0, (others - own).sign()).to(x)
+        sign = torch.where(neighbours < 0, 0, (neighbours - worker).sign()).to(x)
         t = torch.zeros(len(x), dtype=torch.int64, device=x.device)
         return State(x, torch.zeros_like(x), key, edges, sign, t, LocalOptimizer(self.optimizer, x))
 
@@ -94,11 +105,13 @@ class Decor(Algorithm):
         return self.compute(state, torch.zeros_like)
 
     def compute(self, state: State, grad: Gradient) -> State:
-        clip, sigma = cast("float", self.clip), cast("float", self.sigma)
+        clip = cast("float", self.clip)
+        sigma = cast("float", self.sigma)
         g = noisy(grad(state.x), clip, sigma, rng.key(0, "step", state.key, state.t), out=state.g)
-        for edge, sign in zip(state.edges.unbind(1) if self.correlated else (), state.sign.unbind(1)):
-            z = rng.normal(rng.key(0, "step", edge, state.t), g.shape[1], g.dtype)
-            g.addcmul_(z, sign[:, None], value=clip * self.correlated)
+        if self.correlated:
+            for edge, sign in zip(state.edges.unbind(1), state.sign.unbind(1)):
+                z = rng.normal(rng.key(0, "step", edge, state.t), g.shape[1], g.dtype)
+                g.addcmul_(z, sign[:, None], value=clip * self.correlated)
         state.t.add_(1)
         state.opt.step(state.x, g)
         return state

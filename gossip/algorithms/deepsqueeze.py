@@ -16,7 +16,15 @@ from gossip.step_size.limits import check_gamma, damped_rate, step_size
 
 
 class State(NamedTuple):
-    """x: models; c: the common start; e: C(v) − v of the last message, minus the error; own: what the compressor remembers."""
+    """The state of `DeepSqueeze`.
+
+    Attributes:
+        x: the models.
+        c: the initial model that all workers have in common.
+        e: C(v) − v for the last message, which is the negative of the compression error.
+        own: the compressor's state.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     c: Tensor
@@ -92,13 +100,14 @@ class DeepSqueeze(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        alone = (net.neighbours < 0).all(1)  # nobody hears them in this round, so they have sent nothing
-        kept = state.e[alone]
+        # A worker without neighbours sends nothing in this round, so its error must stay unchanged.
+        isolated = (net.neighbours < 0).all(1)
+        isolated_errors = state.e[isolated]
         v = torch.sub(state.x, state.e, out=state.e).sub_(state.c)
         q = compress(self.compressor, v, net.keys(), state.own)
         net.send(q)
         q.add_to(state.e.neg_())
-        state.e[alone] = kept
+        state.e[isolated] = isolated_errors
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.x, scale=self.step)  # x_i += γ (Σ_j W_ij q_j − q_i)

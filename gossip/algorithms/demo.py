@@ -22,8 +22,15 @@ DEFAULT_COMPRESSOR = TopK(1 / 128, chunk=4096)
 
 
 class State(NamedTuple):
-    """x: the models; m: the momenta, padded to whole chunks; c: a buffer for their cosine transform; own: what the compressor
-    remembers. With `topk`, m is not padded, and c and own are None."""
+    """The state of `DeMo`.
+
+    Attributes:
+        x: the models.
+        m: the momenta, padded to whole chunks unless `topk` is set.
+        c: a buffer for their cosine transform; None with `topk`.
+        own: the compressor's state; None with `topk`.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     m: Tensor
@@ -55,7 +62,7 @@ class DeMo(Algorithm):
             paper's.
         compressor: C. The paper keeps the largest 32 of every 4,096 coefficients.
         beta: β in [0, 1).
-        chunk: numbers that are transformed together.
+        chunk: the number of elements that are transformed together.
         accumulate: "gradient" adds g to the momentum, "update" adds η g.
         by: the all-gather algorithm: "ring" takes n − 1 steps, "doubling" ⌈log₂ n⌉, "direct" one, and "graph" as many as the
             graph's diameter.
@@ -90,27 +97,27 @@ class DeMo(Algorithm):
         whole("chunk", self.chunk, 1)
         within("beta", self.beta, 0, 1)
         if self.accumulate not in ("gradient", "update"):
-            raise ValueError(f'accumulate={self.accumulate!r} is unknown. Give "gradient" for g, or "update" for η g.')
+            raise ValueError(f'accumulate must be "gradient" or "update", got {self.accumulate!r}')
         if self.topk is not None:
             whole("topk", self.topk, 1)
             if self.compressor != DEFAULT_COMPRESSOR:
                 raise ValueError(
-                    f"topk={self.topk} with compressor={self.compressor!r}. Each says which coefficients are sent. Give one "
-                    "of them."
+                    f"topk={self.topk} cannot be used with compressor={self.compressor!r}, because both select the "
+                    "coefficients that are sent. Pass only one of them."
                 )
 
     def bind(self, layout: Layout) -> "DeMo":
-        """The algorithm specialized to a model's parameters, with their axes in memory order."""
+        """Return the algorithm with `shapes` set to the model's, with their axes in memory order, if `topk` needs them."""
         if self.topk is None or self.shapes is not None:
             return self
-        axes = (
-            sorted(zip(strides, shape), key=lambda axis: -axis[0])
-            for strides, shape in zip(layout.strides, layout.shapes)
-        )
-        return replace(self, shapes=tuple(tuple(size for _, size in each) for each in axes))
+        shapes = []
+        for strides, shape in zip(layout.strides, layout.shapes):
+            axes = sorted(zip(strides, shape), key=lambda axis: -axis[0])
+            shapes.append(tuple(size for _, size in axes))
+        return replace(self, shapes=tuple(shapes))
 
     def rate(self, W: Tensor) -> None:
-        """None: models that are equal at the start stay equal, and others never become equal."""
+        """Return None, because there is no consensus rate: equal models stay equal, and different ones never converge."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.m,)
@@ -118,7 +125,8 @@ class DeMo(Algorithm):
     def init(self, x: Tensor, net: Network) -> State:
         if self.topk is not None:
             return State(x, torch.zeros_like(x), None, None, LocalOptimizer(self.optimizer, x))
-        m = x.new_zeros(len(x), -(-x.shape[1] // self.chunk) * self.chunk)
+        padded_size = -(-x.shape[1] // self.chunk) * self.chunk
+        m = x.new_zeros(len(x), padded_size)
         return State(x, m, torch.zeros_like(m), memory_of(self.compressor, m), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -135,11 +143,11 @@ class DeMo(Algorithm):
             net.send_to_all(q, by=self.by)
             state.m.sub_(blocks.decode(q.dense()))
             return
-        B = cosines(self.chunk).to(state.m)
-        torch.mm(state.m.view(-1, self.chunk), B.T, out=state.c.view(-1, self.chunk))
+        basis = cosines(self.chunk).to(state.m)
+        torch.mm(state.m.view(-1, self.chunk), basis.T, out=state.c.view(-1, self.chunk))
         q = compress(self.compressor, state.c, net.keys(), state.own)
         net.send_to_all(q, by=self.by)
-        state.m.view(-1, self.chunk).addmm_(q.dense().view(-1, self.chunk), B, alpha=-1)
+        state.m.view(-1, self.chunk).addmm_(q.dense().view(-1, self.chunk), basis, alpha=-1)
 
     def receive(self, state: State, net: Network) -> State:
         if self.topk is not None:
@@ -147,7 +155,7 @@ class DeMo(Algorithm):
             state.opt.step(state.x, blocks.decode(mean_over_senders(net), signs=True).expand_as(state.x).contiguous())
             return state
         G = mean_over_senders(net).view(-1, self.chunk) @ cosines(self.chunk).to(state.m)
-        rounding = G.abs().amax(1, keepdim=True) * (self.chunk * torch.finfo(G.dtype).eps)
-        signs = G.sign().masked_fill_(G.abs() <= rounding, 0)  # of an error it says nothing
+        rounding_error = G.abs().amax(1, keepdim=True) * (self.chunk * torch.finfo(G.dtype).eps)
+        signs = G.sign().masked_fill_(G.abs() <= rounding_error, 0)  # The sign of a rounding error is meaningless.
         state.opt.step(state.x, signs.view(1, -1)[:, : state.x.shape[1]].expand_as(state.x).contiguous())
         return state

@@ -39,9 +39,7 @@ class DFedSAM(Algorithm):
 
     def __post_init__(self) -> None:
         if not 0 <= self.rho < math.inf:
-            raise ValueError(
-                f"rho={self.rho!r} is not a finite number of at least 0. It is the length of the ascent step. Start at 0.01."
-            )
+            raise ValueError(f"rho must be a finite number >= 0, got {self.rho!r}")
 
     def init(self, x: Tensor, net: Network) -> ModelState:
         return ModelState(x, LocalOptimizer(self.optimizer, x))

@@ -12,7 +12,15 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; y: tracked gradients; g: the last gradients; r: g^k − g^{k−1}, which is not added to y yet."""
+    """The state of `DIGing`.
+
+    Attributes:
+        x: the models.
+        y: the tracked gradients.
+        g: the gradients of the last step.
+        r: g^k − g^{k−1}, which has not been added to y yet.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     y: Tensor
@@ -54,7 +62,10 @@ class DIGing(Algorithm):
     optimizer_input = "the tracked gradient"
 
     def rate(self, W: Tensor) -> None:
-        """None: disagreement shrinks by the SLEM of W, but at W = 11ᵀ/n this is not mini-batch SGD."""
+        """Return None, although disagreement shrinks by the SLEM of W.
+
+        A rate of 0 at W = 11ᵀ/n would claim that the method is then mini-batch SGD, which it is not.
+        """
 
     def init(self, x: Tensor, net: Network) -> State:
         zeros = torch.zeros_like

@@ -24,15 +24,24 @@ from graphs.numbers import whole, within
 from graphs.subclasses import shadowable
 
 DTYPES = (*rounding.HALVES, "int8")
-PIECES, SMALLEST_PIECE = 32, 1 << 20  # a rounded average takes the columns in turn, which bounds its buffers
+# A rounded average handles the model piece by piece, which bounds the size of its buffers.
+PIECES = 32
+SMALLEST_PIECE = 1 << 20
 
 
 class State(NamedTuple):
-    """x: θ, the models; phi: φ, the models after the last exchange; sent: θ as it was sent, then D; opt: the inner
-    optimizer; outer: one for each fragment.
+    """The state of `DiLoCo` and `NoLoCo`.
 
-    Only with a compressor: e: what DiLoCo has not sent yet; hat: NoLoCo's public copies ŝ; lag: Σ_j W_ij ŝ_j − ŝ_i; own: the
-    memory of the compression, for each fragment.
+    Attributes:
+        x: θ, the models.
+        phi: φ, the models after the last exchange.
+        sent: θ as it was sent, and afterwards the pseudo-gradient D.
+        opt: the inner optimizer.
+        outer: the outer optimizer of each fragment.
+        e: the changes that DiLoCo has not sent yet; None without a compressor.
+        hat: NoLoCo's public copies ŝ; None without a compressor.
+        lag: NoLoCo's Σ_j W_ij ŝ_j − ŝ_i; None without a compressor.
+        own: the compressor's state for each fragment; None without a compressor.
     """
 
     x: Tensor
@@ -49,29 +58,29 @@ class State(NamedTuple):
     def begin(
         cls, x: Tensor, optimizer: OptimizerFactory, outer: OptimizerFactory, fragments: int, offload: bool = False
     ) -> "State":
-        """The state of workers that start at x (m, d)."""
+        """Return the initial state of workers whose models are x (m, d)."""
         if fragments > 1 and needs_whole_rows(outer):
             raise ValueError(
                 f"fragments={fragments} cannot be used with an outer optimizer that steps whole matrices, such as Muon, because "
                 "a fragment may end inside a matrix. Use fragments=1, or an element-wise outer optimizer such as SGD."
             )
         phi = maybe_offload(x, offload).clone()
-        each = tuple(LocalOptimizer(outer, part) for part in phi.tensor_split(fragments, 1))
-        return cls(x, phi, torch.zeros_like(phi), LocalOptimizer(optimizer, x), each)
+        outer_optimizers = tuple(LocalOptimizer(outer, part) for part in phi.tensor_split(fragments, 1))
+        return cls(x, phi, torch.zeros_like(phi), LocalOptimizer(optimizer, x), outer_optimizers)
 
     def fragment(self, round: int) -> tuple[Tensor, Tensor, Tensor, Any]:
-        """The part of x, phi and sent that is exchanged in this round, and its outer optimizer."""
+        """Return the columns of x, phi and sent that are exchanged in this round, and their outer optimizer."""
         x, phi, sent = (self.part(rows, round) for rows in self[:3])
         return x, phi, sent, self.outer[round % len(self.outer)]
 
     def part(self, rows: Tensor, round: int) -> Tensor:
-        """The columns of rows (m, d) that are exchanged in this round."""
+        """Return the columns of `rows` (m, d) that are exchanged in this round."""
         return rows.tensor_split(len(self.outer), 1)[round % len(self.outer)]
 
 
 @dataclass(frozen=True)
 class DiLoCo(Algorithm):
-    """Distributed low-communication training, by an exact average.
+    """Distributed low-communication training, with an exact average over all workers.
 
     .. math::
         θ_i ← θ_i − η \\, \\mathrm{opt}(g_i(θ_i)) \\; (H \\text{ times}), \\quad
@@ -116,7 +125,7 @@ class DiLoCo(Algorithm):
             the first three all become direct. With graph, short messages are then forwarded whole to all workers, and D is their
             mean without the second compression.
         compressor: C, such as `NearestRounding(bits=2)` for MuLoCo's 2 bits, or 4 for those of Streaming DiLoCo.
-        beta: β in [0, 1], the share of the compression error that is kept: 0.9 in MuLoCo's configs; 0 for no error feedback.
+        beta: β in [0, 1], the fraction of the compression error that is kept: 0.9 in MuLoCo's configs; 0 for no error feedback.
 
     >>> import gossip, graphs
     >>> h, b = torch.tensor([[1.0], [3.0]]), torch.tensor([[1.0], [-1.0]])       # f_i(x) = h_i (x − b_i)² / 2
@@ -159,12 +168,15 @@ class DiLoCo(Algorithm):
 
     @conditional_flag(True)
     def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """False with a compressor, because the error feedback forgets errors at the rate β."""
+        """Whether a constant learning rate reaches the exact optimum.
+
+        With a lossy compressor it does not, because the error feedback forgets errors at the rate β.
+        """
         return declared and not self.has_lossy_compressor()
 
     @conditional_flag(True)
     def errors_vanish(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """False with a compressor: on heterogeneous data, no worker's own pseudo-gradient tends to 0."""
+        """Whether compression errors vanish. With a lossy compressor they do not: local pseudo-gradients need not tend to 0."""
         return declared and not self.has_lossy_compressor()
 
     @shadowable
@@ -172,7 +184,7 @@ class DiLoCo(Algorithm):
         return self.fragments
 
     def rate(self, W: Tensor) -> None:
-        """None: models that are equal at the start stay equal, and others never become equal."""
+        """Return None, because there is no consensus rate: equal models stay equal, and different ones never converge."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x if state.e is None else state.phi,)
@@ -214,12 +226,16 @@ class DiLoCo(Algorithm):
         return state
 
     def _choose_format(self, state: State, net: Network) -> "_MessageFormat":
-        """The messages of this round's fragment. A single worker sends nothing, so it neither compresses nor rounds."""
+        """Return the message format (compressed, rounded or exact) for this round's fragment.
+
+        A single worker sends nothing, so it neither compresses nor rounds.
+        """
         _, phi, sent, _ = state.fragment(net.round)
         dtype = dtype_of(self.message_dtype, DTYPES)
         if net.n > 1 and state.e is not None:
             fragment = net.round % self.fragments
-            average, error = self._make_average(state, net, fragment), state.part(state.e, net.round)
+            average = self._make_average(state, net, fragment)
+            error = state.part(state.e, net.round)
             return _CompressedChanges(net, phi, sent, average, state.own[fragment], error, self.beta)
         if net.n > 1 and dtype is not None:
             return _RoundedChanges(net, phi, sent, dtype, self.by)
@@ -231,21 +247,23 @@ class DiLoCo(Algorithm):
 
 
 def check_compressor(compressor: Compressor, message_dtype: MessageDtype) -> None:
-    """Raise `ValueError` if it is no compressor, or if messages are to be both compressed and rounded."""
+    """Raise `ValueError` if `compressor` is not a compressor instance, or is lossy and combined with a `message_dtype`."""
     refuse_classes(compressor)
     if message_dtype is not None and not lossless(compressor):
         raise ValueError(
-            f"compressor={compressor!r} with message_dtype={message_dtype!r}. Each sets the format of the messages. Give one of "
-            "them."
+            f"compressor={compressor!r} cannot be used with message_dtype={message_dtype!r}, because both set the format of the "
+            "messages. Pass only one of them."
         )
 
 
 @dataclass
 class _MessageFormat(ABC):
-    """A way from the models θ to D, for one round. It keeps nothing of its own, so each of its steps may use a new object.
+    """The messages of one round, which turn the models θ into the averaged pseudo-gradient D.
+
+    An instance holds no state of its own, so `start` and `finish` may be called on different instances.
 
     Attributes:
-        phi, sent: this round's fragment of these leaves of the state.
+        phi, sent: this round's fragment of the state's fields of the same names.
     """
 
     net: Network
@@ -259,19 +277,22 @@ class _MessageFormat(ABC):
 
     @abstractmethod
     def start(self, theta: Tensor) -> None:
-        """Send the first message about the models (m, d)."""
+        """Start the exchange of the models `theta` (m, d) by sending its first message."""
 
     def start_relay(self) -> None:  # noqa: B027
-        """With overlap, let further messages follow in the background."""
+        """Let the remaining hops of an overlapped exchange run in the background."""
 
     @abstractmethod
     def finish(self, remainder: Tensor | None = None) -> None:
-        """Write D into `sent`. If the models θ are given as `remainder`, they become θ − θ′."""
+        """Finish the exchange and write the pseudo-gradient D into `sent`.
+
+        If the models θ are passed as `remainder`, subtract the models θ′ that were sent from them, in place.
+        """
 
 
 @dataclass
 class _ExactModels(_MessageFormat):
-    """D = φ − (1/n) Σ_i θ_i′, by an all-reduce of the models."""
+    """An all-reduce of the uncompressed models, which gives D = φ − (1/n) Σ_i θ_i′."""
 
     by: str
 
@@ -287,17 +308,20 @@ class _ExactModels(_MessageFormat):
 
 @dataclass
 class _RoundedChanges(_MessageFormat):
-    """D = −(1/n) Σ_i (θ_i′ − φ), where θ_i′ − φ is the worker's share in the rounded mean of the changes θ_i − φ."""
+    """An average of the changes θ_i − φ, rounded to `dtype`.
+
+    D = −(1/n) Σ_i (θ_i′ − φ), where θ_i′ − φ is what worker i contributes to the rounded mean.
+    """
 
     dtype: torch.dtype
     by: str
 
     @property
     def leaves_remainder(self) -> bool:
-        return True  # what was rounded off
+        return True  # The rounding error stays in θ.
 
     def start(self, theta: Tensor) -> None:
-        if theta.device != self.sent.device:  # offload
+        if theta.device != self.sent.device:  # The state is offloaded.
             theta = self.sent.copy_(theta)
         changes = torch.sub(theta, self.phi, out=self.sent)
         rounding.start_average(self._split(changes)[0], self.net, self.dtype, by=self.by)
@@ -309,12 +333,12 @@ class _RoundedChanges(_MessageFormat):
         pieces = self._split(self.sent)
         remainders = [None] * len(pieces) if remainder is None else self._split(remainder.sub_(self.phi))
         for number, (piece, unsent) in enumerate(zip(pieces, remainders)):
-            if number > 0:  # the first one is in flight
+            if number > 0:  # `start` has already sent the first piece.
                 rounding.start_average(piece, self.net, self.dtype, by=self.by)
             rounding.finish_change(piece, unsent, self.net, self.dtype)
 
     def _split(self, rows: Tensor) -> tuple[Tensor, ...]:
-        """The columns that are averaged in turn. With overlap, all are in flight at once."""
+        """Split the columns into pieces that are averaged one after another. With overlap, there is a single piece."""
         if not self.net.at_once:
             return (rows,)
         return rows.split(max(SMALLEST_PIECE, -(-rows.shape[1] // PIECES)), 1)
@@ -322,7 +346,10 @@ class _RoundedChanges(_MessageFormat):
 
 @dataclass
 class _CompressedChanges(_MessageFormat):
-    """e_i ← β e_i + φ − θ_i′, q_i = C(e_i), e_i ← e_i − q_i, D = C((1/n) Σ_i q_i)."""
+    """An average of the changes φ − θ_i′, compressed with error feedback.
+
+    e_i ← β e_i + φ − θ_i′, q_i = C(e_i), e_i ← e_i − q_i, D = C((1/n) Σ_i q_i).
+    """
 
     average: CompressedAverage
     memory: Memory

@@ -14,7 +14,15 @@ from graphs.numbers import whole
 
 
 class State(NamedTuple):
-    """x: models; g: gradients, held until the models are mixed; due: whether g awaits its step; peak: η_max."""
+    """The state of `DSGDAC`.
+
+    Attributes:
+        x: the models.
+        g: the gradients, which are held until the models are mixed.
+        due: whether g has yet to be applied.
+        peak: η_max, the largest learning rate since round `start`.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     g: Tensor
@@ -57,22 +65,21 @@ class DSGDAC(Algorithm):
     def __post_init__(self) -> None:
         whole("start", self.start, 0)
         if not 0 <= self.power < math.inf:
-            raise ValueError(
-                f"power={self.power!r} is not a finite number of at least 0. It is p in γ = (η / η_max)^p. Start at 3."
-            )
+            raise ValueError(f"power must be a finite number >= 0, got {self.power!r}")
 
     def rate(self, W: Tensor) -> None:
-        """None: it depends on the learning rates."""
+        """Return None, because the consensus rate depends on the learning rates."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        due, peak = torch.zeros((), dtype=torch.int64), torch.zeros((), dtype=x.dtype)
+        due = torch.zeros((), dtype=torch.int64)
+        peak = torch.zeros((), dtype=x.dtype)
         return State(x, torch.zeros_like(x), due, peak, LocalOptimizer(self.optimizer, x))
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
-        """Restart as usual, but keep η_max."""
+        """Restart like the base class, but keep the largest learning rate so far, η_max."""
         new = super().restart(state, x, rows, net)
         new.peak.copy_(net.gather(state.peak.repeat(len(x))).max())
         return new
@@ -89,7 +96,8 @@ class DSGDAC(Algorithm):
         lr = state.peak.new_tensor(state.opt.lr)
         if net.round <= self.start or lr > state.peak:
             state.peak.copy_(lr)
-        net.receive(state.x, scale=float((lr / state.peak) ** self.power) if state.peak else 1.0)
+        gamma = float((lr / state.peak) ** self.power) if state.peak else 1.0
+        net.receive(state.x, scale=gamma)
         if state.due:
             state.opt.step(state.x, state.g)
             state.due.zero_()

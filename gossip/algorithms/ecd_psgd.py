@@ -14,8 +14,19 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; old: those of the last exchange; c: the common start; hat: the copies x̂ − c; lag: Σ_j W_ij x̂_j − x̂_i;
-    r: scratch space; s: exchanges so far, −1 for workers that start apart; own: what the compressor remembers."""
+    """The state of `ECDPSGD`.
+
+    Attributes:
+        x: the models.
+        old: the models at the last exchange.
+        c: the initial model that all workers have in common.
+        hat: x̂ − c, where x̂ are the public copies.
+        lag: Σ_j W_ij x̂_j − x̂_i, as one running sum.
+        r: a scratch buffer.
+        s: the number of exchanges so far; it starts at −1 if the workers start from different models.
+        own: the compressor's state.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     old: Tensor
@@ -66,14 +77,16 @@ class ECDPSGD(Algorithm):
         refuse_biased(self.compressor, "ECDPSGD")
 
     def rate(self, W: Tensor) -> float | None:
-        return None  # known without compression only, where it is D-PSGD's
+        return None  # The rate is known only without compression, where it equals D-PSGD's.
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
-        return (state.x,) if lossless(self.compressor) else ()  # errors of the copies go into the models
+        return (state.x,) if lossless(self.compressor) else ()  # Compression errors in the copies enter the models.
 
     def init(self, x: Tensor, net: Network) -> State:
-        zeros, s = torch.zeros_like, torch.tensor(int(net.together(x)) - 1)
-        own, opt = memory_of(self.compressor, x), LocalOptimizer(self.optimizer, x)
+        zeros = torch.zeros_like
+        s = torch.tensor(int(net.together(x)) - 1)
+        own = memory_of(self.compressor, x)
+        opt = LocalOptimizer(self.optimizer, x)
         return State(x, x.clone(), net.common(x), zeros(x), zeros(x), zeros(x), s, own, opt)
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -82,14 +95,15 @@ class ECDPSGD(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         s = int(state.s.add_(1))
-        if not s:  # workers that start apart first send whole models
+        if not s:  # Workers that start from different models first send them uncompressed.
             net.send(torch.sub(state.x, state.c, out=state.hat))
             state.old.copy_(state.x)
             return
         state.x.sub_(state.old).add_(state.c).add_(state.hat).add_(state.lag)
         z = torch.lerp(state.old, state.x, s / 2, out=state.r).sub_(state.c)
         state.old.copy_(state.x)
-        net.send(q := compress(self.compressor, z, net.keys(), state.own))
+        q = compress(self.compressor, z, net.keys(), state.own)
+        net.send(q)
         q.add_to(state.hat.mul_(1 - 2 / s), 2 / s)
 
     def receive(self, state: State, net: Network) -> State:

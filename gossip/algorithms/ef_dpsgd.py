@@ -18,8 +18,17 @@ from gossip.step_size.limits import check_gamma, step_size
 
 
 class State(NamedTuple):
-    """x: models; e: compression errors; hat: the models x̂ that the neighbours know; lag: Σ_j W_ij x̂_j − x̂_i; begun: whether
-    x̂ was sent; own: what the compressor remembers."""
+    """The state of `EFDPSGD`.
+
+    Attributes:
+        x: the models.
+        e: the compression errors.
+        hat: the public copies x̂ of the models.
+        lag: Σ_j W_ij x̂_j − x̂_i, as one running sum.
+        begun: whether the neighbours know x̂ yet.
+        own: the compressor's state.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     e: Tensor
@@ -68,9 +77,7 @@ class EFDPSGD(Algorithm):
     def __post_init__(self) -> None:
         check_gamma(self.gamma, self.compressor)
         if not 0 <= self.discount <= 1:
-            raise ValueError(
-                f"discount={self.discount!r} is not in [0, 1]. It is the share of the error that is fed back. Start at 1."
-            )
+            raise ValueError(f"discount must be in [0, 1], got {self.discount!r}")
 
     @property
     def step(self) -> float:
@@ -78,7 +85,7 @@ class EFDPSGD(Algorithm):
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:
-        return None  # known without compression only, where it is D-PSGD's
+        return None  # The rate is known only without compression, where it equals D-PSGD's.
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x + state.e,) if self.discount == 1 else ()  # a discounted error is lost
@@ -88,8 +95,10 @@ class EFDPSGD(Algorithm):
 
     @net_optional
     def init(self, x: Tensor, net: Network) -> State:
-        zeros, begun = torch.zeros_like, torch.tensor(int(net.together(x)))
-        own, opt = memory_of(self.compressor, x), LocalOptimizer(self.optimizer, x)
+        zeros = torch.zeros_like
+        begun = torch.tensor(int(net.together(x)))
+        own = memory_of(self.compressor, x)
+        opt = LocalOptimizer(self.optimizer, x)
         return State(x, zeros(x), x.clone(), zeros(x), begun, own, opt)
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -101,8 +110,9 @@ class EFDPSGD(Algorithm):
             state.begun.fill_(1)
             net.send(state.hat.copy_(state.x))
             return
-        wanted = state.e.add_(state.x).add_(state.lag, alpha=self.step)
-        net.send(q := compress_difference(self.compressor, wanted, state.hat, net, state.own))
+        target = state.e.add_(state.x).add_(state.lag, alpha=self.step)
+        q = compress_difference(self.compressor, target, state.hat, net, state.own)
+        net.send(q)
         q.add_to(state.hat)
         state.e.sub_(state.hat).mul_(self.discount)
         state.x.copy_(state.hat)

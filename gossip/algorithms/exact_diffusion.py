@@ -14,8 +14,15 @@ from graphs import Incompatible, Schedule
 
 
 class State(NamedTuple):
-    """x: models; c: corrections per local step, from the displacements by gossip so far (their mean is 0);
-    steps: local steps of this round; rounds: exchanges done."""
+    """The state of `ExactDiffusion`.
+
+    Attributes:
+        x: the models.
+        c: the correction per local step, accumulated from past gossip updates; its mean over the workers is 0.
+        steps: the number of local steps since the last exchange.
+        rounds: the number of rounds so far.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     c: Tensor
@@ -72,26 +79,29 @@ class ExactDiffusion(Algorithm):
             smallest = float(torch.linalg.eigvalsh(schedule(0).to_dense())[0])
             if smallest <= -1 / 3 + 1e-9:
                 raise Incompatible(
-                    f"ExactDiffusion(lazy=False) is D² and got a W with λ_min = {smallest:.6f}. D² needs λ_min(W) > −1/3. Use "
-                    "lazy=True, which takes W̄ = (W + I)/2, or more self weight."
+                    f"ExactDiffusion(lazy=False) is D², which needs λ_min(W) > −1/3, got λ_min = {smallest:.6f}. Use "
+                    "lazy=True, which mixes with (W + I)/2, or give each worker a larger self weight."
                 )
 
     def rate(self, W: Tensor) -> float | None:
-        """The largest root of z² − 2λz + λ = 0 over the eigenvalues λ < 1 of W̄: √λ₂ where they are positive."""
+        """Return the consensus rate: the largest |z| with z² − 2λz + λ = 0, over the eigenvalues λ < 1 of W̄.
+
+        If these eigenvalues are positive, the rate is √λ₂.
+        """
         if self.nids:
-            return None  # nothing shrinks in the first round
+            return None  # NIDS does not reduce the disagreement in its first round.
         lam = torch.linalg.eigvalsh(W.to_dense())[:-1]
         lam = ((1 + lam) / 2 if self.lazy else lam).to(torch.complex128)
-        split = (lam * lam - lam).sqrt()
-        return float(torch.cat(((lam + split).abs(), (lam - split).abs(), torch.zeros(1))).max())
+        offset = (lam * lam - lam).sqrt()
+        return float(torch.cat(((lam + offset).abs(), (lam - offset).abs(), torch.zeros(1))).max())
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.c
 
     @net_optional
     def init(self, x: Tensor, net: Network) -> State:
-        none = torch.zeros((), dtype=torch.int64)
-        return State(x, torch.zeros_like(x), none, none.clone(), LocalOptimizer(self.optimizer, x))
+        zero = torch.zeros((), dtype=torch.int64)
+        return State(x, torch.zeros_like(x), zero, zero.clone(), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
         state.opt.step(state.x, grad(state.x))

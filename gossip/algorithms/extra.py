@@ -12,8 +12,15 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; sent: the models after the last exchange, which are the message; c: corrections per local step (their mean
-    is 0); steps: local steps of this round."""
+    """The state of `EXTRA`.
+
+    Attributes:
+        x: the models.
+        sent: the models after the last exchange, which are the next message.
+        c: the correction per local step; its mean over the workers is 0.
+        steps: the number of local steps since the last exchange.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     sent: Tensor
@@ -57,7 +64,7 @@ class EXTRA(Algorithm):
     anchors = ("sent",)
 
     def rate(self, W: Tensor) -> float:
-        """√((1 + λ₂)/2), the modulus of the roots of z² − (1 + λ) z + (1 + λ)/2 = 0."""
+        """Return the consensus rate √((1 + λ₂)/2), which is the modulus of the roots of z² − (1 + λ) z + (1 + λ)/2 = 0."""
         return float(((1 + torch.linalg.eigvalsh(W.to_dense())[-2]) / 2).sqrt())
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
@@ -81,10 +88,11 @@ class EXTRA(Algorithm):
         net.send(state.sent)
 
     def receive(self, state: State, net: Network) -> State:
-        twice = 2 * max(1, int(state.steps))
-        state.x.sub_(state.c, alpha=twice)
-        net.receive(state.c, scale=1 / twice)
-        state.x.add_(state.c, alpha=twice)  # x_i += Σ_j W_ij sent_j − sent_i, and c_i half of that by local step
+        # With u_i = Σ_j W_ij sent_j − sent_i, this computes x_i += u_i and c_i += u_i / (2 · steps), without a buffer for u.
+        twice_steps = 2 * max(1, int(state.steps))
+        state.x.sub_(state.c, alpha=twice_steps)
+        net.receive(state.c, scale=1 / twice_steps)
+        state.x.add_(state.c, alpha=twice_steps)
         state.sent.copy_(state.x)
         state.steps.zero_()
         return state

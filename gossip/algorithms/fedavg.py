@@ -21,8 +21,15 @@ SERVER = 0
 
 
 class State(NamedTuple):
-    """x: the common model at the server and the sampled workers, elsewhere the last one; sampled: (m,) bool, who takes
-    part in this round; fetched: (m,), the last round for which a worker got the common model; drawn: the round of the sample."""
+    """The state of `FedAvg`.
+
+    Attributes:
+        x: the global model at the server and the sampled workers; the other workers keep their last model.
+        sampled: whether each worker takes part in this round, (m,) bool.
+        fetched: the last round for which each worker received the global model, (m,).
+        drawn: the round for which the workers were sampled.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     sampled: Tensor
@@ -45,7 +52,7 @@ class FedAvg(Algorithm):
 
     Args:
         optimizer: a factory of the local optimizer.
-        count: K, the workers of a round; None for all. If fewer are left after a fault, all take part.
+        count: K, the number of workers in a round; None for all. If fewer are left after a fault, all take part.
         samples: n_i of every worker. If None, `simulate` and the command take the sizes of the task's partition, or equal sizes
             if it has none. Under `wrap`, give them yourself. If they differ, `objective=samples` does not also scale the
             gradients, so each sample is weighted once.
@@ -74,38 +81,38 @@ class FedAvg(Algorithm):
             is_list = isinstance(given, Sequence) and not isinstance(given, str)
             if not is_list or not all(isinstance(size, NUMBER) and 0 < size < math.inf for size in given):
                 raise ValueError(
-                    f"samples={self.samples!r:.80} is no list of positive numbers. They weigh the workers' models. Give the "
-                    "number of samples of every worker, or None."
+                    f"samples must be a list of positive numbers (each worker's sample count) or None, got {self.samples!r:.80}"
                 )
             object.__setattr__(self, "samples", tuple(given))
 
     def check(self, schedule: Schedule) -> None:
-        """Only the number of workers matters."""
+        """Check `count` and `samples` against the number of workers. The edges of the schedule are not used."""
         if self.count is not None and self.count > schedule.n:
-            raise Incompatible(
-                f"count={self.count} with n={schedule.n}. A round samples so many different workers. Give at most n."
-            )
+            raise Incompatible(f"count must be at most the number of workers ({schedule.n}), got {self.count}")
         if self.samples is not None and len(self.samples) != schedule.n:
             raise Incompatible(
-                f"samples has {len(self.samples)} numbers, and there are {schedule.n} workers. Give one for each worker."
+                f"samples must have one entry for each of the {schedule.n} workers, got {len(self.samples)} entries"
             )
 
     def with_sample_counts(self, counts: Sequence[int]) -> "FedAvg":
-        """The algorithm with these sample counts, unless `samples` was given."""
+        """Return the algorithm with `samples` set to `counts`, unless the user has set `samples`."""
         return self if self.samples is not None else replace(self, samples=counts)
 
     def rate(self, W: Tensor) -> None:
-        """None: it does not mix by W."""
+        """Return None, because the algorithm does not mix with W, so there is no consensus rate."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
-        """The sum of the models is conserved only if all workers take part, with equal weights."""
+        """Return the models if their sum is conserved, which needs all workers to take part with equal weights."""
         return (state.x,) if self.count is None and self.samples is None else ()
 
     def init(self, x: Tensor, net: Network) -> State:
-        sampled, fetched = torch.zeros(len(x), dtype=torch.bool), torch.zeros(len(x), dtype=torch.int64)
+        sampled = torch.zeros(len(x), dtype=torch.bool)
+        fetched = torch.zeros(len(x), dtype=torch.int64)
         state = State(x, sampled, fetched, torch.tensor(0), LocalOptimizer(self.optimizer, x))
         self._draw(state, net, 0)
-        net.used_own_links = True  # so that even a cut before the first exchange is known not to concern it
+        net.used_own_links = (
+            True  # FedAvg ignores the graph, so even an edge cut before the first exchange does not affect it.
+        )
         return state
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
@@ -117,11 +124,11 @@ class FedAvg(Algorithm):
         return super().restart(state, x.div_(net.mean(is_newest)), rows, net)
 
     def select_active_rows(self, state: State) -> Tensor:
-        """The sampled workers."""
+        """Return a mask of the workers that are sampled for this round."""
         return state.sampled
 
     def select_model_rows(self, state: State) -> Tensor:
-        """The workers that have received the newest global model."""
+        """Return a mask of the sampled workers, which have received the newest global model."""
         return state.sampled
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -129,20 +136,21 @@ class FedAvg(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        net.follow(_replace_rows((SERVER,), *self._weigh_sample(state, net), net.n))
+        net.follow(_transfer_matrix((SERVER,), *self._weigh_sample(state, net), net.n))
         net.send(state.x)
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.x)
         senders, weights = self._weigh_sample(state, net)
         receivers = self._draw(state, net, net.round + 1)
-        net.follow(_replace_rows(receivers, (SERVER,), (1.0,), net.n))
+        net.follow(_transfer_matrix(receivers, (SERVER,), (1.0,), net.n))
         net.mix(state.x)
-        net.follow(_replace_rows(receivers, senders, weights, net.n))  # both hops, for buffers that are mixed
+        # The optimizer's or model's buffers may be mixed afterwards. They need one matrix that combines both hops.
+        net.follow(_transfer_matrix(receivers, senders, weights, net.n))
         return state
 
     def _draw(self, state: State, net: Network, round: int) -> tuple[int, ...]:
-        """Let the state have the sample of this round, and return it."""
+        """Sample the workers of a round, record them in the state, and return them."""
         sample = _sample_workers(net.seed, round, net.n, self.count or net.n)
         state.drawn.fill_(round)
         state.sampled.copy_(torch.isin(net.workers, torch.tensor(sample)))
@@ -150,7 +158,7 @@ class FedAvg(Algorithm):
         return sample
 
     def _weigh_sample(self, state: State, net: Network) -> tuple[tuple[int, ...], tuple[float, ...]]:
-        """The sampled workers, and their weights in the mean."""
+        """Return the sampled workers and their weights in the mean."""
         sample = _sample_workers(net.seed, int(state.drawn), net.n, self.count or net.n)
         sizes = [1.0 if self.samples is None else self.samples[net.meter.ids[row]] for row in sample]
         total = sum(sizes)
@@ -164,9 +172,14 @@ def _sample_workers(seed: int, round: int, n: int, count: int) -> tuple[int, ...
 
 
 @lru_cache(maxsize=64)
-def _replace_rows(receivers: tuple[int, ...], senders: tuple[int, ...], weights: tuple[float, ...], n: int) -> Tensor:
-    """W in which each receiver gets the weighted sum of the senders' rows, and the other workers keep theirs."""
-    to, of = torch.tensor(receivers), torch.tensor(senders)
-    own = torch.tensor(sorted({*range(n)} - {*receivers}), dtype=torch.int64)
-    values = torch.tensor([1.0] * len(own) + [*weights] * len(to), dtype=torch.float64)
-    return matrix(torch.cat((own, to.repeat_interleave(len(of)))), torch.cat((own, of.repeat(len(to)))), values, n)
+def _transfer_matrix(
+    receivers: tuple[int, ...], senders: tuple[int, ...], weights: tuple[float, ...], n: int
+) -> Tensor:
+    """Return the mixing matrix that gives each receiver the weighted sum of the senders' models. Other workers keep theirs."""
+    targets = torch.tensor(receivers)
+    sources = torch.tensor(senders)
+    unchanged = torch.tensor(sorted({*range(n)} - {*receivers}), dtype=torch.int64)
+    rows = torch.cat((unchanged, targets.repeat_interleave(len(sources))))
+    columns = torch.cat((unchanged, sources.repeat(len(targets))))
+    values = torch.tensor([1.0] * len(unchanged) + [*weights] * len(targets), dtype=torch.float64)
+    return matrix(rows, columns, values, n)

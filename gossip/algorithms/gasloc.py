@@ -18,7 +18,15 @@ from graphs.numbers import within
 
 
 class State(NamedTuple):
-    """x: θ, the models; phi: φ, the models after the last exchange; ahead: φ − y⁻; sent: scratch space for y."""
+    """The state of `GASLoC`.
+
+    Attributes:
+        x: θ, the models.
+        phi: φ, the models after the last exchange.
+        ahead: φ − y⁻.
+        sent: a scratch buffer for y.
+        opt: the inner optimizer.
+    """
 
     x: Tensor
     phi: Tensor
@@ -85,19 +93,19 @@ class GASLoC(Algorithm):
         for name, size in (("outer_lr", self.outer_lr), ("pull", self.pull)):
             within(name, size, 0, math.inf)
             if not size:
-                raise ValueError(f"{name}={size} is not positive. It is a step size. Start at 1.")
+                raise ValueError(f"{name} must be positive, got {size}")
 
     def check(self, schedule: Schedule) -> None:
         """Check `requires`, and that `pull` is small enough for the models to converge to each other."""
         super().check(schedule)
         if schedule.n > 1 and self.pull >= (limit := largest_pull(schedule, self.pull, self.beta)):
             raise Incompatible(
-                f"GASLoC with pull={self.pull:g} and beta={self.beta:g} on this schedule. The models meet with a pull below "
-                f"{limit:.3g} only, and drift apart with more. Lower pull or beta."
+                f"GASLoC needs a pull below {limit:.3g} on this schedule with beta={self.beta:g}, got pull={self.pull:g}. The "
+                "models would drift apart. Lower pull or beta."
             )
 
     def rate(self, W: Tensor) -> None:
-        """None: with momentum, disagreement oscillates."""
+        """Return None, because momentum makes the disagreement oscillate, so there is no fixed consensus rate."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
@@ -115,7 +123,7 @@ class GASLoC(Algorithm):
         net.send(rounded(state.sent, self.message_dtype))
 
     def receive(self, state: State, net: Network) -> State:
-        net.receive(state.sent, scale=self.pull)  # first, so that a failure leaves the models as they are
+        net.receive(state.sent, scale=self.pull)  # This comes first, so that a failure leaves the models unchanged.
         with on_device_of(state.x, state.phi) as y:
             torch.lerp(state.phi, y, self.outer_lr, out=y)
             momentum = state.ahead.add_(state.phi.sub_(y), alpha=-1).mul_(self.beta)  # β (y − y⁻)

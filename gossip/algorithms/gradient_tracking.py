@@ -14,7 +14,14 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; y: tracked gradients; g: the gradients of the last step."""
+    """The state of `GradientTracking`.
+
+    Attributes:
+        x: the models.
+        y: the tracked gradients.
+        g: the gradients of the last step.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     y: Tensor

@@ -13,7 +13,16 @@ from graphs import slem
 
 
 class State(NamedTuple):
-    """x: models; last: x⁻; v: local estimates of the gradient; y: tracked estimates; begun: (m, 1), 1 after the first step."""
+    """The state of `GTHSGD`.
+
+    Attributes:
+        x: the models.
+        last: x⁻, the previous models.
+        v: the local gradient estimates.
+        y: the tracked gradient estimates.
+        begun: 1 after the first step, (m, 1).
+        opt: the local optimizer.
+    """
 
     x: Tensor
     last: Tensor
@@ -25,7 +34,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class GTHSGD(Algorithm):
-    """Gradient tracking with the hybrid estimator of STORM. Both gradients are of this step's batch; x⁻ is the previous model.
+    """Gradient tracking with the hybrid estimator of STORM. Both gradients use this step's batch; x⁻ is the previous model.
 
     .. math::
         v_i^+ &= g_i(x_i) + (1 − β) (v_i − g_i(x_i^−)) \\\\
@@ -58,12 +67,10 @@ class GTHSGD(Algorithm):
 
     def __post_init__(self) -> None:
         if not 0 <= self.beta <= 1:
-            raise ValueError(
-                f"beta={self.beta!r} is not in [0, 1]. It is the weight of the new gradient. Start at 0.1."
-            )
+            raise ValueError(f"beta must be in [0, 1], got {self.beta!r}")
 
     def rate(self, W: Tensor) -> float | None:
-        """The SLEM for β = 1. For other β none is declared, as the method is then not mini-batch SGD at W = 11ᵀ/n."""
+        """Return the SLEM of W if β = 1, and otherwise None, because the method is then not mini-batch SGD at W = 11ᵀ/n."""
         return slem(W) if self.beta == 1 else None
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:

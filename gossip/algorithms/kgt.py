@@ -12,8 +12,15 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; last: those after the last exchange; e: corrections η_c c per local step (their mean is 0);
-    steps: (m, 1) local steps since the last exchange."""
+    """The state of `KGT`.
+
+    Attributes:
+        x: the models.
+        last: the models after the last exchange.
+        e: η_c c, the correction per local step; its mean over the workers is 0.
+        steps: the number of local steps since the last exchange, (m, 1).
+        opt: the local optimizer.
+    """
 
     x: Tensor
     last: Tensor
@@ -38,7 +45,7 @@ class KGT(Algorithm):
 
     Args:
         optimizer: a factory of the local optimizer.
-        eta_s: η_s, the share of the local progress that is kept; below 1 it is slower and steadier.
+        eta_s: η_s, the fraction of the local progress that is kept; below 1 the method is slower and steadier.
 
     >>> import gossip, graphs
     >>> h, b = torch.tensor([[1.0], [3.0]]).double(), torch.tensor([[1.0], [-1.0]]).double()     # f_i(x) = h_i (x − b_i)² / 2
@@ -59,9 +66,7 @@ class KGT(Algorithm):
 
     def __post_init__(self) -> None:
         if not 0 < self.eta_s <= 1:
-            raise ValueError(
-                f"eta_s={self.eta_s!r} is not in (0, 1]. It is the share of the local progress that is kept. Start at 1."
-            )
+            raise ValueError(f"eta_s must be in (0, 1], got {self.eta_s!r}")
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.e
@@ -80,7 +85,10 @@ class KGT(Algorithm):
         return state
 
     def rate(self, W: Tensor) -> float | None:
-        """The rate of x ← W x. `check_algorithm` would not test an inherited rate, as this class has its own `send`."""
+        """Return the consensus rate of x ← W x.
+
+        The override is needed because `check_algorithm` does not test an inherited rate in a class that defines `send`.
+        """
         return super().rate(W)
 
     def send(self, state: State, net: Network) -> None:

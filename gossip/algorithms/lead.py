@@ -15,8 +15,19 @@ from gossip.step_size.limits import check_gamma, step_size
 
 
 class State(NamedTuple):
-    """x: models; e: η D, the dual variable; h: what the neighbours know; lag: Σ_j W_ij h_j − h_i; r: scratch space;
-    steps: local steps of this round; begun: whether the first round is over; own: what the compressor remembers."""
+    """The state of `LEAD`.
+
+    Attributes:
+        x: the models.
+        e: η D, the scaled dual variable.
+        h: H, the public copies that the neighbours know.
+        lag: Σ_j W_ij h_j − h_i, as one running sum.
+        r: a scratch buffer.
+        steps: the number of local steps since the last exchange.
+        begun: whether the first round is over.
+        own: the compressor's state.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     e: Tensor
@@ -75,9 +86,7 @@ class LEAD(Algorithm):
         check_gamma(self.gamma, self.compressor)
         refuse_biased(self.compressor, "LEAD")
         if not 0 < self.alpha <= 1:
-            raise ValueError(
-                f"alpha={self.alpha!r} is not in (0, 1]. It says how fast H follows the models. Start at 0.5."
-            )
+            raise ValueError(f"alpha must be in (0, 1], got {self.alpha!r}")
 
     @property
     def step(self) -> float:
@@ -85,15 +94,17 @@ class LEAD(Algorithm):
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:
-        return None  # of two coupled recursions
+        return None  # The two coupled recursions have no closed-form rate.
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.e
 
     def init(self, x: Tensor, net: Network) -> State:
-        zeros, none = torch.zeros_like, torch.zeros((), dtype=torch.int64)
-        own, opt = memory_of(self.compressor, x), LocalOptimizer(self.optimizer, x)
-        return State(x, zeros(x), net.common(x), zeros(x), zeros(x), none, none.clone(), own, opt)
+        zeros = torch.zeros_like
+        zero = torch.zeros((), dtype=torch.int64)
+        own = memory_of(self.compressor, x)
+        opt = LocalOptimizer(self.optimizer, x)
+        return State(x, zeros(x), net.common(x), zeros(x), zeros(x), zero, zero.clone(), own, opt)
 
     def compute(self, state: State, grad: Gradient) -> State:
         state.opt.step(state.x, grad(state.x))

@@ -13,7 +13,14 @@ from graphs.numbers import within
 
 
 class State(NamedTuple):
-    """x: models; y: tracked momentum; m: own momentum."""
+    """The state of `MomentumTracking`.
+
+    Attributes:
+        x: the models.
+        y: the tracked momentum.
+        m: the local momentum.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     y: Tensor
@@ -57,12 +64,11 @@ class MomentumTracking(Algorithm):
         within("beta", self.beta, 0, 1)
 
     def init(self, x: Tensor, net: Network) -> State:
-        return State(
-            x, torch.zeros_like(x), torch.zeros_like(x), LocalOptimizer(self.optimizer, x, momentum=not self.beta)
-        )
+        opt = LocalOptimizer(self.optimizer, x, momentum=not self.beta)
+        return State(x, torch.zeros_like(x), torch.zeros_like(x), opt)
 
     def compute(self, state: State, grad: Gradient) -> State:
-        g = grad(state.x)  # first: if it raises, the state is unchanged
+        g = grad(state.x)  # This comes first, so that an exception leaves the state unchanged.
         state.y.sub_(state.m)
         torch.add(g, state.m, alpha=self.beta, out=state.m)
         state.opt.step(state.x, state.y.add_(state.m))

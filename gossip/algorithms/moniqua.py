@@ -16,7 +16,14 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; sent: as they were sent, near which the neighbours' are read; own: x̂_ii, as the neighbours read them."""
+    """The state of `MoniquaSGD`.
+
+    Attributes:
+        x: the models.
+        sent: the models as they were sent, which are the reference for decoding the neighbours' models.
+        own: x̂_ii, each worker's model as its neighbours decode it.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     sent: Tensor
@@ -71,22 +78,20 @@ class MoniquaSGD(Algorithm):
     def __post_init__(self) -> None:
         if self.theta is None:
             raise ValueError(
-                "theta=None, but MoniquaSGD needs a bound on how far apart neighbours ever are in any coordinate. Start at θ "
-                "= η max|g| / (1 − SLEM(W)). One too small stops the run with a message, and one too large costs precision."
+                "MoniquaSGD needs theta, a bound on the difference between neighbours in any coordinate, got theta=None. Try θ "
+                "= η max|g| / (1 − SLEM(W)). Too small a value stops the run with an error, and too large a one costs precision."
             )
         _ = self.quantiser  # checks theta and bits
         if isinstance(self.gamma, str) or not 0 < self.gamma <= 1:
-            raise ValueError(
-                f"gamma={self.gamma!r} is not in (0, 1]. It is how far models move to their neighbours. Take 1 for 8 bits."
-            )
+            raise ValueError(f"gamma must be in (0, 1], got {self.gamma!r}")
 
     @property
     def quantiser(self) -> Moniqua:
-        """Q_δ on the circle."""
+        """The quantizer Q_δ, which rounds the models modulo B."""
         return Moniqua(cast("float", self.theta), self.bits)
 
     def rate(self, W: Tensor) -> None:
-        """None: disagreement shrinks only to the level of the rounding errors."""
+        """Return None, because disagreement shrinks only to the level of the rounding errors."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
@@ -102,38 +107,40 @@ class MoniquaSGD(Algorithm):
     def send(self, state: State, net: Network) -> None:
         codes = self.quantiser(state.sent.copy_(state.x), net.keys(shared=True))
         checksums = [
-            self._read(own.copy_(q), sent) for own, sent, q in split_for_cache(state.own, state.sent, codes.dense())
+            self._decode_near(own.copy_(q), sent)
+            for own, sent, q in split_for_cache(state.own, state.sent, codes.dense())
         ]
         net.send(codes, torch.cat(checksums))
 
     def receive(self, state: State, net: Network) -> State:
         W = net.weights.to(state.x)
-        for i, x, sent, own, q, expected, w in split_for_cache(net.workers, *state[:3], *net.receive_each(), W):
+        for workers, x, sent, own, q, expected, w in split_for_cache(net.workers, *state[:3], *net.receive_each(), W):
             for k in range(q.shape[1]):
-                near = q[:, k]
-                checksum = self._read(near, sent)  # near = x̂_ij
-                if (wrong := (checksum != expected[:, k])[:, 0] & (w[:, k] != 0)).any():
-                    self._refuse(int(i[wrong.cpu()][0]), net.round, (near - sent)[wrong][0])
-                x.addcmul_(near.sub_(own), w[:, k, None], value=self.gamma)
+                decoded = q[:, k]
+                checksum = self._decode_near(decoded, sent)  # decoded = x̂_ij
+                wrong = (checksum != expected[:, k])[:, 0] & (w[:, k] != 0)
+                if wrong.any():
+                    self._raise_decoding_error(int(workers[wrong.cpu()][0]), net.round, (decoded - sent)[wrong][0])
+                x.addcmul_(decoded.sub_(own), w[:, k, None], value=self.gamma)
         return state
 
-    def _read(self, q: Tensor, y: Tensor) -> Tensor:
-        """Move q (m, d) near y, in place; return the checksum of its turns."""
-        turns = torch.sub(y, q).div_(self.quantiser.modulus).round_()
-        # whole and not negative, so a small sum is exact in any order
-        terms = torch.addcmul(turns, turns, turns, value=2)
+    def _decode_near(self, q: Tensor, y: Tensor) -> Tensor:
+        """Decode q (m, d) in place by adding the multiples of the modulus that bring it nearest y; return their checksum."""
+        wraps = torch.sub(y, q).div_(self.quantiser.modulus).round_()
+        # The terms are non-negative integers, so a small sum is exact in any order of summation.
+        terms = torch.addcmul(wraps, wraps, wraps, value=2)
         total = terms.sum(1, keepdim=True)
         if not (total < 1 / torch.finfo(terms.dtype).eps).all():
             total = as_double(terms).sum(1, keepdim=True)
-        q.add_(turns, alpha=self.quantiser.modulus)
-        if widest(q.device) != torch.float64:  # the same 64 bits, in a type that this device has
+        q.add_(wraps, alpha=self.quantiser.modulus)
+        if widest(q.device) != torch.float64:  # This device has no float64, so send the same 64 bits as an integer.
             return upload(as_double(total).view(torch.int64), q.device)
         return total.double()
 
-    def _refuse(self, worker: int, round: int, apart: Tensor) -> None:
+    def _raise_decoding_error(self, worker: int, round: int, difference: Tensor) -> None:
         raise ValueError(
-            f"Worker {worker} cannot read a neighbour's model in round {round}. Some coordinate of the two is "
-            f"theta={self.theta:g} or more apart, so it would be wrong by a multiple of {self.quantiser.modulus:g} (the farthest "
-            f"readable is {float(apart.abs().max()):.4g}). Take a larger theta, a smaller learning rate or gamma, or more bits "
-            f"than {self.bits}."
+            f"Worker {worker} cannot decode a neighbour's model in round {round}. The two models differ by theta={self.theta:g} "
+            f"or more in some coordinate, which would be wrong by a multiple of {self.quantiser.modulus:g} (the largest decoded "
+            f"difference is {float(difference.abs().max()):.4g}). Use a larger theta, a smaller learning rate or gamma, or "
+            f"more bits than {self.bits}."
         )

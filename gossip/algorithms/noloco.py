@@ -93,20 +93,18 @@ class NoLoCo(Algorithm):
         within("pull", self.pull, 0, math.inf)
         whole("fragments", self.fragments, 1)
         if not self.pull:
-            raise ValueError(
-                f"pull={self.pull} lets the models drift apart. It draws the models of neighbours together. Start at 1."
-            )
+            raise ValueError(f"pull must be positive, got {self.pull}. Without a pull, the models drift apart.")
         check_compressor(self.compressor, self.message_dtype)
         check_gamma(self.gamma, self.compressor)
 
     @conditional_flag(Algorithm.requires)
     def requires(self, declared: frozenset[str]) -> frozenset[str]:  # type: ignore[bad-override]
-        """With a compressor, the schedule must also have the properties that `Choco` requires."""
+        """The properties that the schedule must have. With a lossy compressor, they are those that `Choco` requires."""
         return Choco.requires if self.has_lossy_compressor() else declared
 
     @conditional_flag(Algorithm.memory)
     def memory(self, declared: frozenset[str]) -> frozenset[str]:  # type: ignore[bad-override]
-        """With a compressor, the public copies."""
+        """The fields of the state that remember earlier messages. With a lossy compressor, they are those of `Choco`."""
         return Choco.memory if self.has_lossy_compressor() else declared
 
     @shadowable
@@ -119,26 +117,29 @@ class NoLoCo(Algorithm):
         super().check(schedule)
         if schedule.period is not None and gcd(schedule.period, self.fragments) > 1:
             raise Incompatible(
-                f"NoLoCo with fragments={self.fragments} on a schedule of period {schedule.period}. The two have a common "
-                "divisor, so each fragment would see only some of the rounds. Take another number of fragments."
+                f"fragments={self.fragments} has a common divisor with the schedule's period {schedule.period}, so NoLoCo would "
+                "send each fragment over only some of the graphs. Choose another number of fragments."
             )
-        limit = self._limit(schedule)
+        limit = self._pull_limit(schedule)
         if self.pull >= limit:
             raise Incompatible(
-                f"NoLoCo with pull={self.pull:g} on this schedule. The models meet with a pull below {limit:.3g} only, and drift "
-                "apart with more. Lower pull, or the learning rate or the momentum of outer."
+                f"NoLoCo needs a pull below {limit:.3g} on this schedule, got pull={self.pull:g}. The models would drift apart. "
+                "Lower pull, or the learning rate or the momentum of outer."
             )
 
-    def _limit(self, schedule: Schedule) -> float:
-        """The largest stable c if it is known for the outer optimizer and the schedule, otherwise ∞."""
-        beta, alpha, nesterov = self._outer_sgd()
+    def _pull_limit(self, schedule: Schedule) -> float:
+        """Return the largest stable `pull`, or ∞ if it is unknown for this outer optimizer and schedule."""
+        beta, alpha, nesterov = self._outer_sgd_options()
         if schedule.n == 1 or self.gamma == "auto" or not beta:
             return math.inf
-        beta *= self.step if self.gamma is not None else min(self.step, self.safe_gamma(schedule))
+        if self.gamma is None:
+            beta *= min(self.step, self.safe_gamma(schedule))
+        else:
+            beta *= self.step
         return largest_pull(schedule, self.pull * beta, alpha, nesterov, self.fragments) / beta
 
     def safe_gamma(self, schedule: Schedule) -> float:
-        """The γ up to which the outer momentum is stable however far the public copies lag behind; ∞ if none is known.
+        """Return the largest γ for which the outer momentum is stable however far the public copies lag, or ∞ if unknown.
 
         If ŝ ← ŝ + δ (s − ŝ), an eigenvalue λ of W is stable for γ c β (1 − λ) < (1 − α) (1 − α + α δ) / (α (1 − δ)). δ is near
         0 for a number that the compressor clips or leaves out. With Nesterov's momentum, that limit is larger by 1/α.
@@ -149,12 +150,12 @@ class NoLoCo(Algorithm):
         """
         if lossless(self.compressor) or schedule.n == 1 or not (schedule.static and schedule.symmetric):
             return math.inf
-        beta, alpha, nesterov = self._outer_sgd()
+        beta, alpha, nesterov = self._outer_sgd_options()
         load = self.pull * beta * (1 - extremes(schedule(0)).last) * alpha ** (1 + nesterov)
         return (1 - alpha) ** 2 / load if load > 0 and alpha < 1 else math.inf
 
-    def _outer_sgd(self) -> tuple[float, float, bool]:
-        """β, α and whether the momentum is Nesterov's; β is 0 if the outer optimizer is not SGD."""
+    def _outer_sgd_options(self) -> tuple[float, float, bool]:
+        """Return the outer optimizer's learning rate β, momentum α and Nesterov flag. β is 0 if that optimizer is not SGD."""
         outer = self.outer([torch.nn.Parameter(torch.zeros(1, 1))])
         outer = outer[0] if isinstance(outer, tuple) else outer
         if not isinstance(outer, torch.optim.SGD):
@@ -168,7 +169,7 @@ class NoLoCo(Algorithm):
         return self.fragments > 1
 
     def rate(self, W: Tensor) -> None:
-        """None: it depends on the outer optimizer."""
+        """Return None, because the consensus rate depends on the outer optimizer."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
@@ -183,7 +184,7 @@ class NoLoCo(Algorithm):
         if lossless(self.compressor):
             return state
         hat = maybe_offload(net.common(x), self.offload).mul_(self.pull)
-        own = tuple(memory_of(self._compressor(state, k), state.part(hat, k)) for k in range(self.fragments))
+        own = tuple(memory_of(self._fragment_compressor(state, k), state.part(hat, k)) for k in range(self.fragments))
         return state._replace(hat=hat, lag=torch.zeros_like(hat), own=own)
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -198,19 +199,19 @@ class NoLoCo(Algorithm):
             return
         k = net.round % self.fragments
         hat = state.part(state.hat, k)
-        q = compress_difference(self._compressor(state, k), sent, hat, net, state.own[k])
+        q = compress_difference(self._fragment_compressor(state, k), sent, hat, net, state.own[k])
         net.send(q)
         q.add_to(hat)
 
     def receive(self, state: State, net: Network) -> State:
         x, phi, sent, outer = state.fragment(net.round)
         if state.hat is None:
-            net.receive(sent, scale=self.step)  # s_i + γ (Σ_j W_ij s_j − s_i), of which G is made in place
+            net.receive(sent, scale=self.step)  # sent = s_i + γ (Σ_j W_ij s_j − s_i), which becomes G in place below
         else:
             net.receive_and_update(state.part(state.lag, net.round), Update(sent, self.step))
         outer.step(phi, sent.sub_(phi, alpha=self.pull).neg_())
         x.copy_(phi)
         return state
 
-    def _compressor(self, state: State, fragment: int) -> Compressor:
+    def _fragment_compressor(self, state: State, fragment: int) -> Compressor:
         return restrict(self.compressor, state.x.shape[1], self.fragments, fragment)

@@ -18,7 +18,15 @@ from graphs.subclasses import shadowable
 
 
 class State(NamedTuple):
-    """x: models; p, q: of each neighbour the directions on both sides of each matrix, one behind the other; t: exchanges."""
+    """The state of `PowerGossip`.
+
+    Attributes:
+        x: the models.
+        p: for each neighbour, the right factors of all matrices, concatenated.
+        q: for each neighbour, the left factors of all matrices, concatenated.
+        t: the number of exchanges so far.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     p: Tensor
@@ -69,22 +77,22 @@ class PowerGossip(Algorithm):
         return LowRank(self.rank)
 
     def bind(self, layout: Layout) -> "PowerGossip":
-        """The algorithm specialized to a model's parameters, unless `layout` was given."""
+        """Return the algorithm with the model's layout filled in, unless the user has set `layout`."""
         return self if self.layout is not None else replace(self, layout=layout)
 
     def rate(self, W: Tensor) -> None:
-        """None: it depends on how many directions the models differ in."""
+        """Return None, because the consensus rate depends on the number of directions in which the models differ."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
     @shadowable
     def traffic_period(self) -> int:
-        return 2  # p and q in turn
+        return 2  # Rounds alternate between sending p and q.
 
     def init(self, x: Tensor, net: Network) -> State:
-        places = net.neighbours.shape
-        p, q = (x.new_zeros(*places, sum(sizes)) for sizes in zip(*self._sizes(x.shape[1])))
+        slots_shape = net.neighbours.shape
+        p, q = (x.new_zeros(*slots_shape, sum(sizes)) for sizes in zip(*self._factor_sizes(x.shape[1])))
         return State(x, p, q, torch.zeros((), dtype=torch.int64), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -94,37 +102,48 @@ class PowerGossip(Algorithm):
     def send(self, state: State, net: Network) -> None:
         key = net.keys(shared=True)[:1]
         for number, (X, p, q) in enumerate(self._matrices(state)):
-            spare = rng.normal(rng.key(number, "directions", key), p.shape[2:].numel(), p.dtype)
-            p.copy_(directions(p, spare.view(p.shape[2:]).to(p)))
-            # all neighbours at once, else X would be copied for each; X @ p takes twice as long
+            fallback = rng.normal(rng.key(number, "directions", key), p.shape[2:].numel(), p.dtype)
+            p.copy_(directions(p, fallback.view(p.shape[2:]).to(p)))
+            # Multiply for all neighbours at once, or X would be copied for each. X @ p would take twice as long.
             q.copy_((p.mT.flatten(1, 2) @ X.mT).unflatten(1, p.shape[1::2]).mT)
         net.send_each(state.p if state.t % 2 else state.q)
 
     def receive(self, state: State, net: Network) -> State:
         sign = torch.where(net.neighbours > net.workers[:, None], 1.0, -1.0).to(state.x)
         weight = (sign * net.weights.to(state.x))[..., None, None]
-        own, (other,) = state.p if state.t % 2 else state.q, net.receive_each()
+        own = state.p if state.t % 2 else state.q
+        (other,) = net.receive_each()
         own.sub_(other).mul_(sign[..., None])  # (X_i − X_j) p with i < j, the same numbers at both ends
         for X, p, q in self._matrices(state):
             X.baddbmm_((weight * q).transpose(1, 2).flatten(2), p.mT.flatten(1, 2), alpha=-1)
         state.t.add_(1)
         return state
 
-    def _sizes(self, d: int) -> list[tuple[int, int]]:
-        """How many numbers of p and of q each parameter has."""
-        return [
-            (min(a, b, self.rank) * b, min(a, b, self.rank) * a) if b else (a, a)
-            for a, b in get_matrix_shapes(self.layout, d)
-        ]
+    def _factor_sizes(self, d: int) -> list[tuple[int, int]]:
+        """Return the number of elements of p and of q for each parameter."""
+        sizes = []
+        for rows, columns in get_matrix_shapes(self.layout, d):
+            if columns:
+                rank = min(rows, columns, self.rank)
+                sizes.append((rank * columns, rank * rows))
+            else:  # A vector is sent uncompressed.
+                sizes.append((rows, rows))
+        return sizes
 
     def _matrices(self, state: State) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Each matrix X (m, a, b) with its p (m, K, b, r) and q (m, K, a, r), turned in odd rounds; vectors have p = 1."""
-        d, odd = state.x.shape[1], bool(state.t % 2)
-        sides = (side.split(sizes, 2) for side, sizes in zip((state.p, state.q), zip(*self._sizes(d))))
+        """Yield each weight matrix X (m, a, b) with its factors p (m, K, b, r) and q (m, K, a, r).
+
+        In odd rounds, X is transposed and the factors swap roles. A vector is a matrix with one column and p = 1.
+        """
+        d = state.x.shape[1]
+        odd = bool(state.t % 2)
+        sides = (side.split(sizes, 2) for side, sizes in zip((state.p, state.q), zip(*self._factor_sizes(d))))
         rows = state.x.split([a * (b or 1) for a, b in get_matrix_shapes(self.layout, d)], 1)
         for (a, b), X, p, q in zip(get_matrix_shapes(self.layout, d), rows, *sides):
             if not b:
                 yield X[..., None], X.new_ones(*p.shape[:2], 1, 1), (p if odd else q)[..., None]
                 continue
-            X, p, q = X.unflatten(1, (a, b)), p.unflatten(2, (b, -1)), q.unflatten(2, (a, -1))
+            X = X.unflatten(1, (a, b))
+            p = p.unflatten(2, (b, -1))
+            q = q.unflatten(2, (a, -1))
             yield (X.mT, q, p) if odd else (X, p, q)

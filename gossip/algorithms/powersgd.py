@@ -19,8 +19,15 @@ from graphs.numbers import whole
 
 
 class State(NamedTuple):
-    """x: models, equal on all workers; e: gradients that were not applied yet; p, q: the factors of all matrices, one behind
-    the other. Parameters that are sent whole are in p."""
+    """The state of `PowerSGD`.
+
+    Attributes:
+        x: the models, which are equal on all workers.
+        e: the accumulated gradients that have not been applied yet.
+        p: the left factors of all matrices, and the uncompressed parameters' gradients, concatenated.
+        q: the right factors of all matrices, concatenated.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     e: Tensor
@@ -75,30 +82,33 @@ class PowerSGD(Algorithm):
         refuse_way(self.by)
 
     def bind(self, layout: Layout) -> "PowerSGD":
-        """The algorithm specialized to a model's parameters, unless `layout` was given."""
+        """Return the algorithm with the model's layout filled in, unless the user has set `layout`."""
         return self if self.layout is not None else replace(self, layout=layout)
 
     def estimate_message_bytes(
         self, n: int, model_bytes: float, itemsize: int = 4, shapes: Sequence[Sequence[int]] | None = None
     ) -> list[float]:
-        """The left factors with the tensors that are not compressed, then the right factors."""
-        left = right = 0
+        """Return the bytes of the two all-reduces: the left factors with the uncompressed tensors, then the right factors."""
+        left = 0
+        right = 0
         for rows, columns in get_matrix_shapes(shapes, round(model_bytes / itemsize)):
             if self.rank * (rows + columns) < rows * columns:
-                left, right = left + self.rank * rows, right + self.rank * columns
+                left += self.rank * rows
+                right += self.rank * columns
             else:
                 left += rows * (columns or 1)
         return [itemsize * count for count in (left, right) if count] or [0.0]
 
     def rate(self, W: Tensor) -> None:
-        """None: models that are equal at the start stay equal, and others never become equal."""
+        """Return None, because there is no consensus rate: equal models stay equal, and different ones never converge."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
         plan = self._plan(x)
-        p, q = x.new_zeros(len(x), plan.p_size), x.new_zeros(len(x), plan.q_size)
+        p = x.new_zeros(len(x), plan.p_size)
+        q = x.new_zeros(len(x), plan.q_size)
         return State(x, torch.zeros_like(x), p, q, LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -106,18 +116,21 @@ class PowerSGD(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        plan, e, p, q = self._plan(state.x), state.e, state.p, state.q
-        # random directions replace those that are zero, as at the start, or that depend on others
-        spare = rng.normal(net.keys(shared=True)[:1], plan.longest * self.rank, e.dtype).to(e.device)
-        spare = spare.view(plan.longest, self.rank)
+        plan = self._plan(state.x)
+        e = state.e
+        p = state.p
+        q = state.q
+        # Random directions replace columns that are zero, as at the start, or linearly dependent.
+        fallback = rng.normal(net.keys(shared=True)[:1], plan.longest * self.rank, e.dtype).to(e.device)
+        fallback = fallback.view(plan.longest, self.rank)
 
-        orthonormalize_(q, plan.q_batches, spare)
+        orthonormalize_(q, plan.q_batches, fallback)
         for E, P, Q in plan.batches(e, p, q):
             P.copy_(E @ Q)
         plan.move_uncompressed(e, p)
         net.average(p, by=self.by)
 
-        orthonormalize_(p, plan.p_batches, spare)
+        orthonormalize_(p, plan.p_batches, fallback)
         for E, P, Q in plan.batches(e, p, q):
             Q.copy_((P.mT @ E).mT)
             E.baddbmm_(P, Q.mT, alpha=-1)
@@ -125,7 +138,8 @@ class PowerSGD(Algorithm):
             net.average(q, by=self.by)
 
     def receive(self, state: State, net: Network) -> State:
-        plan, g = self._plan(state.x), net.scratch(state.x)
+        plan = self._plan(state.x)
+        g = net.scratch(state.x)
         # The product is computed for one worker and copied, so that all have the same bits.
         for G, P, Q in plan.batches(g[:1], state.p[:1], state.q[:1]):
             G.baddbmm_(P, Q.mT, beta=0)

@@ -30,7 +30,7 @@ class PrivateHeads(Algorithm):
         optimizer: a factory of the local optimizer.
         private: names of parameters or modules, or patterns such as "*.bias". None is the last layer, or nothing in a task
             without layers. `wrap` knows the names from `model=`, or from an optimizer of `named_parameters()`.
-        layout: that of the model, which the engines fill in.
+        layout: the model's layout, which the trainer and `wrap` fill in.
 
     >>> import gossip, graphs
     >>> heads = PrivateHeads(private="bias", layout=Layout.of(torch.nn.Linear(2, 1)))
@@ -54,33 +54,38 @@ class PrivateHeads(Algorithm):
             object.__setattr__(self, "private", tuple(map(str, names)))
 
     def bind(self, layout: Layout) -> "PrivateHeads":
-        """The algorithm for this model; `ValueError` if the names do not fit it."""
+        """Return the algorithm for a model's layout. Raise `ValueError` if `private` matches no parameter, or all of them."""
         bound = dataclasses.replace(self, layout=layout)
         if not bound._shared:
             raise ValueError(
-                f"private={self.private!r} covers the whole model, so nothing would be sent. Name only some of {_listed(layout)}."
+                f"private={self.private!r} covers the whole model, so nothing would be sent. Name only some of "
+                f"{_format_names(layout)}."
             )
         return bound
 
     @cached_property
     def _shared(self) -> list[slice]:
-        """The ranges of columns that are sent."""
+        """The slices of the flat parameter vector that are shared with the neighbours."""
         if self.layout is None and self.private:
             raise ValueError(
                 f"private={self.private!r} names parameters, but the task has no model. Pass layout=gossip.Layout.of(model)."
             )
         if self.layout is None or self.private == ():
             return [slice(None)]
-        private, ranges, start = _selected(self.layout, self.private), [], 0
-        for kept, group in itertools.groupby(zip(self.layout.names, self.layout.sizes), lambda p: p[0] in private):
+        private = _select_parameters(self.layout, self.private)
+        ranges = []
+        start = 0
+        for is_private, group in itertools.groupby(
+            zip(self.layout.names, self.layout.sizes), lambda p: p[0] in private
+        ):
             stop = start + sum(size for _, size in group)
-            if not kept:
+            if not is_private:
                 ranges.append(slice(start, stop))
             start = stop
         return ranges
 
     def rate(self, W: Tensor) -> None:
-        """None: the heads never agree."""
+        """Return None, because the private heads never reach consensus."""
 
     def invariant(self, state: ModelState) -> tuple[Tensor, ...]:
         return (state.x,)
@@ -104,22 +109,22 @@ class PrivateHeads(Algorithm):
         return state
 
 
-def _selected(layout: Layout, patterns: Sequence[str] | None) -> set[str]:
-    """The names of the parameters that match a pattern, or those of the last layer."""
+def _select_parameters(layout: Layout, patterns: Sequence[str] | None) -> set[str]:
+    """Return the names of the parameters that match a pattern. Without patterns, return those of the last layer."""
     last = layout.names[-1]
     if last.startswith("parameter "):
         raise ValueError(
-            "PrivateHeads chooses parameters by name, and this optimizer's have none. Pass model= to gossip.wrap."
+            "PrivateHeads selects parameters by name, but this optimizer's parameters have no names. Pass model= to gossip.wrap."
         )
     selected: set[str] = set()
     for pattern in patterns or [last.rpartition(".")[0] or last]:
         found = {name for name in layout.names if fnmatch.fnmatchcase(f"{name}.", f"{pattern}.*")}
         if not found:
-            raise ValueError(f"private={pattern!r} matches no trained parameter. Choose from {_listed(layout)}.")
+            raise ValueError(f"private={pattern!r} matches no trained parameter. Choose from {_format_names(layout)}.")
         selected |= found
     return selected
 
 
-def _listed(layout: Layout) -> str:
+def _format_names(layout: Layout) -> str:
     names = layout.names
     return ", ".join(names if len(names) <= 12 else (*names[:4], "…", *names[-8:]))

@@ -16,7 +16,15 @@ from graphs.numbers import whole
 
 
 class State(NamedTuple):
-    """x: models; g: scratch space for noisy gradients; key, t: (m,) the keys of the noise, and how often it was drawn."""
+    """The state of `PrivateSGD`.
+
+    Attributes:
+        x: the models.
+        g: a scratch buffer for the noisy gradients.
+        key: the random key of each worker's noise, (m,).
+        t: how often noise has been drawn, (m,).
+        opt: the local optimizer.
+    """
 
     x: Tensor
     g: Tensor

@@ -14,7 +14,13 @@ from graphs.subclasses import shadowable
 
 
 class State(NamedTuple):
-    """x: models; y: control variates in units of a step (their mean is 0)."""
+    """The state of `ProxSkip`.
+
+    Attributes:
+        x: the models.
+        y: the control variates, in units of a step; their mean over the workers is 0.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     y: Tensor
@@ -57,20 +63,18 @@ class ProxSkip(Algorithm):
 
     def __post_init__(self) -> None:
         if not 0 < self.p <= 1:
-            raise ValueError(f"p={self.p!r} is not in (0, 1]. It is the probability of an exchange. Start at 0.5.")
+            raise ValueError(f"p must be a probability in (0, 1], got {self.p!r}")
         if not 1 <= self.chi < math.inf:
-            raise ValueError(f"chi={self.chi!r} is not a finite number of at least 1. It damps the mixing. Start at 1.")
+            raise ValueError(f"chi must be a finite number >= 1, got {self.chi!r}")
         if self.dual_step is not None and not 0 < self.dual_step <= 1:
-            raise ValueError(
-                f"dual_step={self.dual_step!r} is not in (0, 1]. It is the step size of the control variates. Leave it out."
-            )
+            raise ValueError(f"dual_step must be in (0, 1] or None, got {self.dual_step!r}")
 
     @shadowable
     def follows_rounds(self) -> bool:
         return True
 
     def rate(self, W: Tensor) -> None:
-        """None, because it depends on which rounds have an exchange."""
+        """Return None, because the consensus rate depends on which rounds have an exchange."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.y

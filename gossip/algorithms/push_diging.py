@@ -12,7 +12,16 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: biased numerators; w: push-sum weights (m, 1), Σ w = n; z: the models x / w; y: tracked gradients; g: the last ones."""
+    """The state of `PushDIGing`.
+
+    Attributes:
+        x: the push-sum numerators.
+        w: the push-sum weights (m, 1), which sum to n.
+        z: the models x / w.
+        y: the tracked gradients.
+        g: the gradients of the last step.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     w: Tensor
@@ -54,7 +63,8 @@ class PushDIGing(Algorithm):
     optimizer_input = "the tracked gradient"
 
     def init(self, x: Tensor, net: Network) -> State:
-        zeros, w = torch.zeros_like, x.new_ones(len(x), 1)
+        zeros = torch.zeros_like
+        w = x.new_ones(len(x), 1)
         return State(x, w, x.clone(), zeros(x), zeros(x), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -65,5 +75,5 @@ class PushDIGing(Algorithm):
         return state
 
     def params(self, state: State) -> Tensor:
-        """z = x / w."""
+        """Return the de-biased models z = x / w."""
         return torch.div(state.x, state.w, out=state.z)

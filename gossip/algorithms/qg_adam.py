@@ -14,7 +14,18 @@ from graphs.numbers import within
 
 
 class State(NamedTuple):
-    """x: models; old: models after the last exchange; m, v: m̂ and v̂; d, s: the direction and what it is divided by; t: steps."""
+    """The state of `QGAdam`.
+
+    Attributes:
+        x: the models.
+        old: the models after the last exchange.
+        m: m̂, the quasi-global first moment.
+        v: v̂, the quasi-global second moment.
+        d: the step direction.
+        s: the denominator of the step direction.
+        t: the number of steps so far.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     old: Tensor
@@ -69,24 +80,22 @@ class QGAdam(Algorithm):
         within("eps", self.eps, 0, math.inf)
 
     def rate(self, W: Tensor) -> None:
-        """None: the pull of gossip is normalised."""
+        """Return None, because the gossip update is normalized before it enters the momentum, so the update is not linear."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
-        return ()  # steps along a direction that gossip has had too
+        return ()  # The step direction includes normalized gossip updates, so no sum is conserved.
 
     def init(self, x: Tensor, net: Network) -> State:
         m, v, d, s = (torch.zeros_like(x) for _ in range(4))
-        return State(
-            x, x.clone(), m, v, d, s, x.new_zeros(len(x), 1), LocalOptimizer(self.optimizer, x, momentum=not self.beta1)
-        )
+        t = x.new_zeros(len(x), 1)
+        return State(x, x.clone(), m, v, d, s, t, LocalOptimizer(self.optimizer, x, momentum=not self.beta1))
 
     def compute(self, state: State, grad: Gradient) -> State:
         _, _, m, v, d, s, t, _ = state
         g = grad(state.x)
         t.add_(1)
-        torch.mul(v, self.beta2, out=s).addcmul_(g, g, value=1 - self.beta2).div_(1 - self.beta2**t).sqrt_().add_(
-            self.eps
-        )
+        torch.mul(v, self.beta2, out=s).addcmul_(g, g, value=1 - self.beta2)
+        s.div_(1 - self.beta2**t).sqrt_().add_(self.eps)
         torch.add(g, m, alpha=self.beta1, out=d).div_(1 - self.beta1**t).div_(s)
         state.opt.step(state.x, d)
         return state

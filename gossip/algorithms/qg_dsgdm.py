@@ -13,7 +13,16 @@ from graphs.numbers import within
 
 
 class State(NamedTuple):
-    """x: models; old: models after the last exchange; u: η m̂; ahead: x + β u, for Nesterov; steps: since the exchange."""
+    """The state of `QGDSGDm`.
+
+    Attributes:
+        x: the models.
+        old: the models after the last exchange.
+        u: η m̂, the scaled momentum.
+        ahead: x + β u for Nesterov momentum, and otherwise None.
+        steps: the number of local steps since the last exchange.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     old: Tensor
@@ -72,13 +81,20 @@ class QGDSGDm(Algorithm):
         within("mu", self.mu, 0, 1)
 
     def rate(self, W: Tensor) -> float | None:
-        """That of (x, u) ← (λ (x − c u), μ u + (1 − μ)(x − x⁺)) over the eigenvalues λ < 1 of a symmetric W."""
+        """Return the consensus rate if W is symmetric, and otherwise None.
+
+        It is the largest spectral radius of (x, u) ← (λ (x − c u), μ u + (1 − μ)(x − x⁺)) over the eigenvalues λ < 1 of W.
+        """
         W = W.to_dense()
         if not torch.allclose(W, W.T):
             return None
-        lam, c = torch.linalg.eigvalsh(W)[:-1], self.beta ** (1 + self.nesterov)
-        rows = lam, -c * lam, (1 - self.mu) * (1 - lam), self.mu + (1 - self.mu) * c * lam
-        return float(torch.linalg.eigvals(torch.stack(rows, 1).view(-1, 2, 2)).abs().max()) if len(lam) else 0.0
+        lam = torch.linalg.eigvalsh(W)[:-1]
+        c = self.beta ** (1 + self.nesterov)
+        if not len(lam):
+            return 0.0
+        entries = (lam, -c * lam, (1 - self.mu) * (1 - lam), self.mu + (1 - self.mu) * c * lam)
+        transitions = torch.stack(entries, 1).view(-1, 2, 2)
+        return float(torch.linalg.eigvals(transitions).abs().max())
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
@@ -91,7 +107,9 @@ class QGDSGDm(Algorithm):
         )
 
     def compute(self, state: State, grad: Gradient) -> State:
-        x, u, ahead = state.x, state.u, state.ahead
+        x = state.x
+        u = state.u
+        ahead = state.ahead
         g = grad(x)
         if ahead is not None:
             torch.add(x, u, alpha=self.beta, out=ahead)

@@ -18,8 +18,16 @@ from graphs.subclasses import warn_user
 
 
 class State(NamedTuple):
-    """x: the models where there is one, elsewhere the last that was there; here: (m, 1) whether there is one; weight: (m, 1) of
-    gradients, 1/(n π_i); r: scratch space; at: the worker of each model."""
+    """The state of `RandomWalk`.
+
+    Attributes:
+        x: the walking model at each worker that holds one, and the last model seen at the others.
+        here: whether each worker holds a model, (m, 1).
+        weight: the gradient weights 1/(n π_i), (m, 1).
+        r: a scratch buffer.
+        at: the current worker of each model.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     here: Tensor
@@ -30,7 +38,7 @@ class State(NamedTuple):
 
 
 class Walk:
-    """A mixin for algorithms whose active workers are those at which `here` (m, 1) of the state is positive.
+    """A mixin for random-walk algorithms, in which a worker is active only if its entry of `state.here` (m, 1) is positive.
 
     A subclass with its own `compute` may use the rows of all workers. So it has idle workers only if it also defines
     `select_active_rows`, which may return that of `super()`. Otherwise its definition warns.
@@ -50,12 +58,12 @@ class Walk:
             )
 
     def select_active_rows(self, state: Any) -> Tensor:
-        """The workers that the walks are at."""
+        """Return a mask of the workers that a walk is currently visiting."""
         return state.here[:, 0] > 0
 
 
 def _is_built_in(cls: type, name: str) -> bool:
-    """Whether a class has this attribute from an algorithm of the library."""
+    """Return whether `cls` gets the attribute `name` from one of this library's algorithms, and not from a user's class."""
     owner = next((base for base in cls.__mro__ if name in vars(base)), object)
     return owner.__module__.startswith("gossip.algorithms.")
 
@@ -100,10 +108,11 @@ class RandomWalk(Walk, Algorithm):
         within("jump", self.jump, 0, 1)
 
     def rate(self, W: Tensor) -> None:
-        """None, because the models are passed on and not averaged."""
+        """Return None, because the models are passed on and not averaged, so there is no consensus rate."""
 
     def init(self, x: Tensor, net: Network) -> State:
-        n, weight = net.n, x.new_ones(len(x), 1)
+        n = net.n
+        weight = x.new_ones(len(x), 1)
         if not net.schedule.doubly_stochastic:
             pi = stationary((1 - self.jump) * net.schedule(0).to_dense() + self.jump / n)
             weight.div_(n * pi[net.workers, None].to(x))
@@ -111,20 +120,25 @@ class RandomWalk(Walk, Algorithm):
         return State(x, has_model(at, net, x), weight, torch.zeros_like(x), at, LocalOptimizer(self.optimizer, x))
 
     def select_model_rows(self, state: State) -> Tensor:
-        """The workers that have a model."""
+        """Return a mask of the workers that currently hold a walking model."""
         return state.here[:, 0] > 0
 
     def compute(self, state: State, grad: Gradient) -> State:
-        g, active = grad(state.x), state.here[:, 0] > 0
+        g = grad(state.x)
+        active = state.here[:, 0] > 0
         state.r.zero_()[active] = g[active] * state.weight[active]
         step(state.opt, state.x, state.r, active)
         return state
 
     def send(self, state: State, net: Network) -> None:
-        n, before = net.n, tuple(map(int, state.at))
+        n = net.n
+        before = tuple(map(int, state.at))
         draws = rng.uniform(rng.key(net.seed, "walk", net.round)[None], 2 * self.models).view(2, -1)
-        for at, jumps, u in zip(state.at, *draws):
-            at.fill_(int(u * n if jumps < self.jump else next_worker(net, at, u)))
+        for at, jump_draw, target_draw in zip(state.at, *draws):
+            if jump_draw < self.jump:
+                at.fill_(int(target_draw * n))
+            else:
+                at.fill_(next_worker(net, at, target_draw))
         net.follow(moves(before, tuple(map(int, state.at)), n))
         net.send(state.x)
 
@@ -135,35 +149,40 @@ class RandomWalk(Walk, Algorithm):
 
 
 def step(opt: Any, x: Tensor, g: Tensor, active: Tensor) -> None:
-    """One step of the `active` rows (m,) along g. The others and their buffers stay.
+    """Take an optimizer step along g for the `active` workers (m,). The others keep their models and optimizer buffers.
 
-    If the momentum of workers that wait for a model faded, those that it leaves for longer would count less.
+    If the momentum of idle workers decayed, the data of rarely visited workers would count less.
     """
     if active.all():
         opt.step(x, g)
         return
-    moved, waiting = x.clone(), ~active
-    kept = {name: buffer[waiting] for name, buffer in opt.tensors.items() if buffer.ndim == 2}
+    moved = x.clone()
+    idle = ~active
+    idle_buffers = {name: buffer[idle] for name, buffer in opt.tensors.items() if buffer.ndim == 2}
     opt.step(moved, g)
     x[active] = moved[active]
-    if kept:
-        opt.load({name: opt.tensors[name].index_put_((waiting,), old) for name, old in kept.items()}, opt.plain)
+    if idle_buffers:
+        opt.load({name: opt.tensors[name].index_put_((idle,), old) for name, old in idle_buffers.items()}, opt.plain)
 
 
 def next_worker(net: Network, at: Tensor, u: Tensor) -> int:
-    """The next worker of a model at worker `at`, drawn by W's column with the uniform number `u`."""
+    """Return the next worker of a walk at worker `at`, drawn from that column of W with the uniform random number `u`."""
     cumulative = net.schedule(net.round).select(1, int(at)).to_dense().cumsum(0)
     return int(torch.searchsorted(cumulative, u * cumulative[-1], right=True))
 
 
 def has_model(at: tuple[Tensor, ...], net: Network, like: Tensor) -> Tensor:
-    """(m, 1): 1 at workers that have a model, else 0."""
+    """Return a tensor (m, 1) that is 1 for the local workers listed in `at`, and 0 for the others."""
     return torch.isin(net.workers, torch.stack(at))[:, None].to(like)
 
 
 @lru_cache(maxsize=4096)
 def moves(before: tuple[int, ...], after: tuple[int, ...], n: int) -> Tensor:
-    """W of a round in which models move from workers `before` to `after`: the mean of the arriving models, else the own one."""
-    to, own = torch.tensor(after), torch.tensor(sorted({*range(n)} - {*after}), dtype=torch.int64)
-    share = torch.cat((torch.ones(len(own)), 1 / torch.bincount(to)[to]))
-    return matrix(torch.cat((own, to)), torch.cat((own, torch.tensor(before))), share, n)
+    """Return the mixing matrix that moves models from the workers `before` to the workers `after`.
+
+    A worker gets the mean of the models that arrive at it. If none arrives, it keeps its model.
+    """
+    targets = torch.tensor(after)
+    unchanged = torch.tensor(sorted({*range(n)} - {*after}), dtype=torch.int64)
+    weights = torch.cat((torch.ones(len(unchanged)), 1 / torch.bincount(targets)[targets]))
+    return matrix(torch.cat((unchanged, targets)), torch.cat((unchanged, torch.tensor(before))), weights, n)

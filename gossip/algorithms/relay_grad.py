@@ -15,7 +15,14 @@ from graphs import Schedule
 
 
 class State(NamedTuple):
-    """x: models; last: those after the last exchange; m: (m, K, d) what each neighbour relayed last."""
+    """The state of `RelayGrad`.
+
+    Attributes:
+        x: the models.
+        last: the models after the last exchange.
+        m: the sum of updates that each neighbour relayed last, (m, K, d).
+        opt: the local optimizer.
+    """
 
     x: Tensor
     last: Tensor
@@ -62,7 +69,7 @@ class RelayGrad(Algorithm):
         refuse_unless_tree(self, schedule)
 
     def rate(self, W: Tensor) -> None:
-        """None: models that differ without gradients stay apart."""
+        """Return None, because the models are never mixed, so their disagreement does not shrink."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)

@@ -14,7 +14,15 @@ from graphs import Incompatible, Schedule
 
 
 class State(NamedTuple):
-    """x: models; x0: models at the start; m, c: (m, K, …) what each neighbour relayed last, and of how many models."""
+    """The state of `RelaySGD`.
+
+    Attributes:
+        x: the models.
+        x0: the initial models.
+        m: the sum of models that each neighbour relayed last, (m, K, d).
+        c: the number of models in each of these sums, (m, K, 1).
+        opt: the local optimizer.
+    """
 
     x: Tensor
     x0: Tensor
@@ -63,7 +71,7 @@ class RelaySGD(Algorithm):
         refuse_unless_tree(self, schedule)
 
     def rate(self, W: Tensor) -> float | None:
-        return None  # exact after finitely many rounds
+        return None  # The average is exact after finitely many rounds.
 
     def init(self, x: Tensor, net: Network) -> State:
         m, c = (x.new_zeros(*net.neighbours.shape, d) for d in (x.shape[1], 1))
@@ -91,11 +99,11 @@ class RelaySGD(Algorithm):
 
 
 def refuse_unless_tree(algorithm: Algorithm, schedule: Schedule) -> None:
-    """`Incompatible` unless the edges of W form a tree."""
+    """Raise `Incompatible` unless the edges of W form a tree."""
     W = schedule(0).to_dense()
     edges = int((W - torch.diag(W.diagonal())).count_nonzero()) // 2
     if edges != schedule.n - 1:
         raise Incompatible(
-            f"{type(algorithm).__name__} on a graph of {schedule.n} workers and {edges} edges. It relays over a tree, which has "
-            "one edge fewer than workers. Use graphs.tree, path, star, relay_tree or another tree."
+            f"{type(algorithm).__name__} needs a tree, which has one edge fewer than workers, got a graph of {schedule.n} "
+            f"workers and {edges} edges. Use graphs.tree, path, star, relay_tree or another tree."
         )

@@ -62,7 +62,7 @@ class RobustGossip(Algorithm):
 
     @property
     def is_mean(self) -> bool:
-        """Whether the rule is W x."""
+        """Whether the rule is the plain weighted mean W x, without premixing."""
         return self.rule in ("mean", robust.mean) and not self.premix
 
     def check(self, schedule: Schedule) -> None:
@@ -71,19 +71,21 @@ class RobustGossip(Algorithm):
         for option in (self.byzantine, self.weight):
             if isinstance(option, Sequence) and len(option) != schedule.n:
                 raise Incompatible(
-                    f"RobustGossip has an option for {len(option)} workers on a graph of {schedule.n}. There is one number for "
-                    f"all or one for each. Give {schedule.n}."
+                    "RobustGossip's byzantine and weight must each be one number, or one number for each of the "
+                    f"{schedule.n} workers, got {len(option)} numbers"
                 )
-        for k in () if self.is_mean else schedule.rounds:
+        if self.is_mean:
+            return
+        for k in schedule.rounds:
             W = schedule(k).to_dense()
             degree = (W - torch.diag(W.diagonal())).count_nonzero(dim=1)
-            f = self._of(self.byzantine, torch.arange(schedule.n))
-            lacking = (degree <= 2 * f) & (f > 0)
-            if lacking.any():
-                i = int(lacking.nonzero()[0])
+            f = self._per_worker(self.byzantine, torch.arange(schedule.n))
+            too_few_honest = (degree <= 2 * f) & (f > 0)
+            if too_few_honest.any():
+                i = int(too_few_honest.nonzero()[0])
                 raise Incompatible(
-                    f"RobustGossip with byzantine={self.byzantine} on a graph in which worker {i} has {int(degree[i])} "
-                    f"neighbours in round {k}. More than half of them must be honest. Lower byzantine, or take a denser graph."
+                    f"byzantine={self.byzantine} is too large: worker {i} has {int(degree[i])} neighbours in round {k}, and "
+                    "RobustGossip needs more than half of them to be honest. Lower byzantine, or use a denser graph."
                 )
 
     def rate(self, W: Tensor) -> float | None:
@@ -104,27 +106,30 @@ class RobustGossip(Algorithm):
 
     def receive(self, state: ModelState, net: Network) -> ModelState:
         rule = RULES[self.rule] if isinstance(self.rule, str) else self.rule
-        for x, heard in self._heard(state.x, net):
+        for x, heard in self._rule_inputs(state.x, net):
             x.copy_(rule(robust.premixed(heard) if self.premix else heard))
         return state
 
-    def _heard(self, x: Tensor, net: Network) -> Iterator[tuple[Tensor, Heard]]:
-        """The models of some workers at a time, as many as fit the cache, and the inputs of the rule."""
+    def _rule_inputs(self, x: Tensor, net: Network) -> Iterator[tuple[Tensor, Heard]]:
+        """Yield the models and the inputs of the aggregation rule, for groups of workers that fit in the cache."""
         (y,) = net.receive_each()
         W = net.weights.to(x)
-        f = self._of(self.byzantine, net.workers).to(x.device)
-        b = f * W.sort(1).values[:, -1:].sum(1) if self.weight is None else self._of(self.weight, net.workers).to(x)
+        f = self._per_worker(self.byzantine, net.workers).to(x.device)
+        if self.weight is None:
+            b = f * W.sort(1).values[:, -1:].sum(1)  # f times the largest weight of a neighbour
+        else:
+            b = self._per_worker(self.weight, net.workers).to(x)
         present = torch.cat([net.workers[:, None], net.neighbours], 1).to(x.device) >= 0
         weights = torch.cat([1 - W.sum(1, keepdim=True), W], 1)
-        scratch = None  # of the first workers, the most at a time
+        scratch = None  # The first group is the largest, so later groups can reuse its buffer.
         for own, others, *rest in split_for_cache(x, y, weights, present, f, b):
             scratch = torch.cat([own[:, None], others], 1, out=None if scratch is None else scratch[: len(own)])
             if not self.is_mean:
                 robust.bound_(scratch[:, 1:])
             yield own, Heard(scratch, *rest)
 
-    def _of(self, option: float | Sequence[float], workers: Tensor) -> Tensor:
-        """The numbers of these workers."""
-        return (
-            torch.tensor(option).expand(len(workers)) if isinstance(option, NUMBER) else torch.tensor(option)[workers]
-        )
+    def _per_worker(self, option: float | Sequence[float], workers: Tensor) -> Tensor:
+        """Return the value of `option` for each of `workers`. The option is one number for all, or one for each worker."""
+        if isinstance(option, NUMBER):
+            return torch.tensor(option).expand(len(workers))
+        return torch.tensor(option)[workers]

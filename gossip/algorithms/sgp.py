@@ -14,7 +14,14 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: biased numerators; w: push-sum weights (m, 1), Σ w = n; z: the models x / w."""
+    """The state of `SGP`.
+
+    Attributes:
+        x: the push-sum numerators.
+        w: the push-sum weights (m, 1), which sum to n.
+        z: the models x / w.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     w: Tensor
@@ -65,5 +72,5 @@ class SGP(Algorithm):
         return state
 
     def params(self, state: State) -> Tensor:
-        """z = x / w."""
+        """Return the de-biased models z = x / w."""
         return torch.div(state.x, state.w, out=state.z)

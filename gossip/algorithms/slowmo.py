@@ -19,7 +19,14 @@ BUFFERS = ("keep", "reset", "average")
 
 
 class State(NamedTuple):
-    """x: models; x0: models after the last average; u: slow momentum, in units of models."""
+    """The state of `SlowMo`.
+
+    Attributes:
+        x: the models.
+        x0: the models after the last global average.
+        u: the slow momentum, in the units of the parameters.
+        opt: the local optimizer.
+    """
 
     x: Tensor
     x0: Tensor
@@ -29,7 +36,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class SlowMo(Algorithm):
-    """Slow momentum on the exact average of every `period` rounds.
+    """Gossip SGD that takes an exact average every `period` rounds, and applies slow momentum to that average.
 
     .. math::
         u ← β u + x_0 − \\frac1n Σ_i x_i, \\quad x_0 ← x_0 − α u, \\quad x_i ← x_0
@@ -80,25 +87,25 @@ class SlowMo(Algorithm):
         within("beta", self.beta, 0, 1)
         whole("period", self.period, 1)
         if self.buffers not in BUFFERS:
-            raise ValueError(f"buffers={self.buffers!r} is none of the choices. Give one of {', '.join(BUFFERS)}.")
+            raise ValueError(f"buffers must be one of {', '.join(BUFFERS)}, got {self.buffers!r}")
 
     @shadowable
     def follows_rounds(self) -> bool:
         return self.period > 1
 
     def check(self, schedule: Schedule) -> None:
-        """W needs to be doubly stochastic where it is used; it need not connect the workers."""
+        """Check that W is doubly stochastic if there are gossip rounds. W need not connect the workers."""
         if self.period > 1:
             require(self, schedule, "doubly_stochastic")
 
     def rate(self, W: Tensor) -> None:
-        """None: all models are equal after an average."""
+        """Return None, because each global average makes all models equal, so there is no consensus rate."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        net.used_graph |= self.period > 1  # its gossip steps avoid cut links
+        net.used_graph |= self.period > 1  # The gossip rounds use the graph, and so must avoid cut links.
         return State(x, x.clone(), torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:

@@ -23,8 +23,16 @@ from gossip.state.outer_step import add_change, step_outer
 
 
 class State(NamedTuple):
-    """x: θ, the models; phi: φ, the models after the last exchange; e: what was not sent yet; own: what the compressor
-    remembers; opt, outer: the two optimizers."""
+    """The state of `SparseLoCo`.
+
+    Attributes:
+        x: θ, the models.
+        phi: φ, the models after the last exchange.
+        e: the error feedback: the changes that have not been sent yet.
+        own: the compressor's state.
+        opt: the inner optimizer.
+        outer: the outer optimizer.
+    """
 
     x: Tensor
     phi: Tensor
@@ -101,12 +109,10 @@ class SparseLoCo(Algorithm):
     def __post_init__(self) -> None:
         refuse_way(self.by)
         if isinstance(self.beta, str) or not 0 <= self.beta <= 1:
-            raise ValueError(
-                f"beta={self.beta!r} is not in [0, 1]. It is the share of what was not sent that is kept. Start at 0.95."
-            )
+            raise ValueError(f"beta must be in [0, 1], got {self.beta!r}")
 
     def rate(self, W: Tensor) -> None:
-        """None: models that are equal at the start stay equal, and others never become equal."""
+        """Return None, because there is no consensus rate: equal models stay equal, and different ones never converge."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.phi,)
@@ -133,9 +139,10 @@ class SparseLoCo(Algorithm):
         if net.at_once:
             net.send_to_all(q, by=self.by)
         else:
-            net.attach(x)  # θ′ is no leaf of the state, so that a run without overlap needs no memory for it
+            net.attach(x)  # θ′ is not a field of the state, so that a run without overlap needs no memory for it.
             net.send_to_all(q, by=self.by, overlap=True)
-        if isinstance(sent := _decoded(q), Sparse):
+        sent = _decode(q)
+        if isinstance(sent, Sparse):
             sent.add_to(e, -1.0)
         else:
             e.sub_(sent)
@@ -145,7 +152,7 @@ class SparseLoCo(Algorithm):
             if net.at_once:
                 mean = x
             else:
-                mean = net.detach()  # θ′, whose memory is then free
+                mean = net.detach()  # This is θ′. After the next line, its memory is reused for the mean.
                 x.sub_(mean)
             mean[1:] = mean_over_senders(net, self.over_senders, out=mean[:1])
             step_outer(state.outer, state.phi, mean, x, keeps=not net.at_once)
@@ -153,13 +160,18 @@ class SparseLoCo(Algorithm):
 
 
 def mean_over_senders(net: Network, senders_only: bool = True, out: Tensor | None = None) -> Tensor:
-    """(1, d): the mean of what all workers sent, coordinate by coordinate over those that sent something but 0, or over all."""
-    messages = net.decoded_from_all(_decoded)
-    first, _ = head = next(messages)
+    """Return the coordinate-wise mean (1, d) of the messages that all workers sent.
+
+    With `senders_only`, each coordinate is averaged over the workers that sent a nonzero value for it, and otherwise over all.
+    """
+    messages = net.decoded_from_all(_decode)
+    head = next(messages)
+    first, _ = head
     if out is None:
         out = first.values.new_empty(1, first.d) if isinstance(first, Sparse) else torch.empty_like(first[:1])
-    rows = (_row(payload, i) for payload, i in itertools.chain([head], messages))
-    if isinstance(first, Sparse) and 4 * net.n * first.values.shape[1] <= first.d:  # so all indices fit half a model
+    rows = (_worker_message(payload, i) for payload, i in itertools.chain([head], messages))
+    # The kernel needs all messages at once. Use it only if their indices take at most half the memory of a model.
+    if isinstance(first, Sparse) and 4 * net.n * first.values.shape[1] <= first.d:
         rows = list(rows)
         if sparse_kernel.average_messages(out, cast("list[sparse_kernel.Row]", rows), senders_only):
             return out
@@ -175,19 +187,22 @@ def mean_over_senders(net: Network, senders_only: bool = True, out: Tensor | Non
             senders.scatter_add_(0, index, (values != 0).to(senders.dtype))
     if not senders_only:
         return out.div_(net.n)
-    size = max(1, min(len(total), at_a_time(total.device)))  # in parts, as the counts are converted first
+    # Divide in chunks, because the division makes a floating-point copy of the counts.
+    size = max(1, min(len(total), at_a_time(total.device)))
     for part, counts in zip(total.split(size), senders.clamp_(min=1).split(size)):
         part.div_(counts)
     return out
 
 
-def _row(rows: Sparse | Tensor, i: int) -> sparse_kernel.Row | Tensor:
-    """The message of one worker: its indices and values (1, k), or its numbers (d,)."""
-    return (rows.index[i : i + 1].long(), rows.values[i : i + 1]) if isinstance(rows, Sparse) else rows[i]
+def _worker_message(rows: Sparse | Tensor, i: int) -> sparse_kernel.Row | Tensor:
+    """Return worker i's message: its indices and values (1, k) if it is sparse, and otherwise a dense vector (d,)."""
+    if isinstance(rows, Sparse):
+        return rows.index[i : i + 1].long(), rows.values[i : i + 1]
+    return rows[i]
 
 
-def _decoded(payload: Payload) -> Sparse | Tensor:
-    """A message as values with their indices if it is sparse, else as rows (m, d)."""
+def _decode(payload: Payload) -> Sparse | Tensor:
+    """Decode a message into values and indices if it is sparse, and otherwise into a dense tensor (m, d)."""
     while isinstance(payload, Indexed):
         payload = payload.indexed()
     return payload if isinstance(payload, Sparse) else payload.dense()

@@ -21,8 +21,16 @@ from graphs.numbers import number, whole
 
 
 class State(NamedTuple):
-    """x: θ, the models; phi: φ, the models after the last exchange; e: the error feedback; sent: θ when the last message was
-    sent; opt, outer: the two optimizers."""
+    """The state of `SPICE`.
+
+    Attributes:
+        x: θ, the models.
+        phi: φ, the models after the last exchange.
+        e: the error feedback.
+        sent: θ at the time of the last message.
+        opt: the inner optimizer.
+        outer: the outer optimizer.
+    """
 
     x: Tensor
     phi: Tensor
@@ -60,8 +68,8 @@ class SPICE(Algorithm):
     Args:
         optimizer: a factory of the inner optimizer (the paper: AdamW).
         outer: a factory of the outer optimizer (the paper: a rate of 0.8 or 0.9, and Nesterov's momentum of 0.1 to 0.3).
-        density: the share of each block that is sent, in (0, 1]; at least one number.
-        block: numbers per block, at most 4,096. Blocks run across the parameters' boundaries.
+        density: the fraction of each block that is sent, in (0, 1]; at least one element.
+        block: the number of elements per block, at most 4,096. Blocks run across the parameters' boundaries.
         beta: β in [0, 1], the decay of the error feedback.
 
     >>> import functools, torch, gossip, graphs                                  # two workers whose changes are constant
@@ -80,7 +88,7 @@ class SPICE(Algorithm):
 
     requires = frozenset({"row_stochastic", "nonnegative", "contractive"})
     overlaps = True
-    concurrent_exchanges = False  # each would take the same φ − θ
+    concurrent_exchanges = False  # Concurrent exchanges would each apply the same φ − θ.
     reads_gradient = False
     errors_vanish = False
     unites = False
@@ -89,31 +97,28 @@ class SPICE(Algorithm):
 
     def __post_init__(self) -> None:
         if not 0 < number("density", self.density) <= 1:
-            raise ValueError(
-                f"density={self.density!r} is not in (0, 1]. It is the share of the numbers that is sent. Start at 0.03125."
-            )
+            raise ValueError(f"density must be in (0, 1], got {self.density!r}")
         if whole("block", self.block, 1) > LARGEST_BLOCK:
             raise ValueError(
-                f"block={self.block} is above {LARGEST_BLOCK}. An index within a block has 12 bits. Give a smaller block."
+                f"block must be at most {LARGEST_BLOCK}, because an index within a block has 12 bits, got {self.block}"
             )
         if not 0 <= number("beta", self.beta) <= 1:
-            raise ValueError(
-                f"beta={self.beta!r} is not in [0, 1]. It is the share of what was not sent that is kept. Start at 0.95."
-            )
+            raise ValueError(f"beta must be in [0, 1], got {self.beta!r}")
 
     def estimate_message_bytes(
         self, n: int, model_bytes: float, itemsize: int = 4, shapes: Sequence[Sequence[int]] | None = None
     ) -> list[float]:
-        """The chosen values, and 1.5 bytes for the index of each."""
+        """Return the bytes of the one message: the selected values, plus 1.5 bytes for the index of each."""
         count = TopK(self.density, chunk=self.block).kept(round(model_bytes / itemsize))
         return [count * (itemsize + 1.5)]
 
     def rate(self, W: Tensor) -> None:
-        """None: which numbers are mixed depends on the gradients."""
+        """Return None, because the gradients decide which coordinates are mixed, so there is no fixed consensus rate."""
 
     def init(self, x: Tensor, net: Network) -> State:
         phi = x.clone()
-        inner, outer = LocalOptimizer(self.optimizer, x), LocalOptimizer(self.outer, phi)
+        inner = LocalOptimizer(self.optimizer, x)
+        outer = LocalOptimizer(self.outer, phi)
         return State(x, phi, torch.zeros_like(x), x.clone(), inner, outer)
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -148,12 +153,12 @@ class SPICE(Algorithm):
 
 
 def _borrow_buffers(net: Network, x: Tensor) -> tuple[Tensor, ...]:
-    """Two buffers like x that the network keeps between rounds. New memory would take a third of the time of an exchange."""
+    """Return two buffers like x, which the network reuses in every round. Allocating them would take a third of an exchange."""
     return net.scratch(x.expand(2, -1, -1)).unbind()
 
 
 def _average_with_peers(own: Tensor, received: Payload, net: Network) -> Tensor:
-    """For each number of the rows `own` (m, d), the weighted mean of it and of the values that peers sent for it.
+    """Return the weighted mean of each element of `own` (m, d) and the values that peers sent for that element.
 
     `received` has a row for each of the network's m · K slots. Differences are summed, so that equal values stay as they are.
     """
@@ -168,22 +173,23 @@ def _average_with_peers(own: Tensor, received: Payload, net: Network) -> Tensor:
 
 
 def _decode_slots(received: Payload, weights: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-    """Indices, values and their weights, each (m, ·), of as many peers at a time as take about the memory of the models."""
+    """Yield the received indices, values and mixing weights, each (m, ·), for one group of peers at a time.
+
+    A group takes about as much memory as the models.
+    """
     m, slots = weights.shape
-    if not isinstance(
-        received, BlockwiseSparse
-    ):  # an attack has replaced messages by whole rows; 0 stands for no value
+    if not isinstance(received, BlockwiseSparse):
+        # An attack has replaced the messages by dense vectors, in which 0 means that no value was sent.
         rows = received.dense().unflatten(0, (m, slots))
         index = torch.arange(rows.shape[2], device=rows.device).expand(m, -1)
         for slot in range(slots):
             yield index, rows[:, slot], weights[:, slot, None] * (rows[:, slot] != 0)
         return
     k = received.values.shape[1]
-    at_once = max(1, received.d // max(1, 4 * k))
-    for first in range(0, slots, at_once):
-        group = slice(first, first + at_once)
-        messages = received.like(
-            tuple(part.unflatten(0, (m, slots))[:, group].flatten(0, 1) for part in received.parts())
-        )
+    group_size = max(1, received.d // max(1, 4 * k))
+    for first in range(0, slots, group_size):
+        group = slice(first, first + group_size)
+        parts = tuple(part.unflatten(0, (m, slots))[:, group].flatten(0, 1) for part in received.parts())
+        messages = received.like(parts)
         weight = weights[:, group, None].expand(-1, -1, k).flatten(1)
         yield messages.decode_index().view(m, -1), messages.values.reshape(m, -1), weight

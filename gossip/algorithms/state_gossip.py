@@ -52,10 +52,11 @@ class StateGossip(Algorithm):
     def __post_init__(self) -> None:
         if isinstance(self.buffers, str):
             raise ValueError(
-                f"buffers={self.buffers!r} is one name. It takes a list of names. Give [{self.buffers!r}]."
+                f"buffers must be a list of names, got the string {self.buffers!r}. Pass [{self.buffers!r}]."
             )
-        for name, rounds in self.buffers.items() if isinstance(self.buffers, Mapping) else ():
-            whole(f"buffers[{name!r}]", rounds, 1)
+        if isinstance(self.buffers, Mapping):
+            for name, rounds in self.buffers.items():
+                whole(f"buffers[{name!r}]", rounds, 1)
 
     @shadowable
     def follows_rounds(self) -> bool:
@@ -77,28 +78,31 @@ class StateGossip(Algorithm):
         return state
 
     def rate(self, W: Tensor) -> float | None:
-        """The rate of x ← W x. `check_algorithm` would not test an inherited rate, as this class has its own `send`."""
+        """Return the consensus rate of x ← W x.
+
+        The override is needed because `check_algorithm` does not test an inherited rate in a class that defines `send`.
+        """
         return super().rate(W)
 
     def send(self, state: ModelState, net: Network) -> None:
-        net.send(state.x, *self._rows(state.opt.tensors, net.round))
+        net.send(state.x, *self._buffers_to_average(state.opt.tensors, net.round))
 
     def receive(self, state: ModelState, net: Network) -> ModelState:
         buffers = state.opt.tensors
-        net.receive(state.x, *self._rows(buffers, net.round))
+        net.receive(state.x, *self._buffers_to_average(buffers, net.round))
         rows = {name: b for name, b in buffers.items() if b.ndim == 2}
-        state.opt.load(rows, state.opt.plain)  # under wrap they are copies
+        state.opt.load(rows, state.opt.plain)  # Under `wrap` the buffers are copies, which must be written back.
         return state
 
-    def _rows(self, buffers: dict[str, Tensor], round: int) -> list[Tensor]:
-        """The buffers that are averaged in this round, each of the model's size."""
+    def _buffers_to_average(self, buffers: dict[str, Tensor], round: int) -> list[Tensor]:
+        """Return the optimizer buffers that are averaged in this round. Each has the size of the model."""
         rows = {name: buffer for name, buffer in buffers.items() if buffer.ndim == 2}
         if self.buffers is None:
             return list(rows.values())
         if unknown := set(self.buffers) - set(rows):
             raise ValueError(
-                f"buffers={list(self.buffers)}, but the optimizer has {', '.join(rows) or 'none'}. Only these can be averaged. "
-                f"Leave out {', '.join(sorted(unknown))}."
+                f"buffers={list(self.buffers)} names buffers that the optimizer does not have: {', '.join(sorted(unknown))}. "
+                f"The optimizer has {', '.join(rows) or 'none'}."
             )
-        every = self.buffers if isinstance(self.buffers, Mapping) else dict.fromkeys(self.buffers, 1)
-        return [rows[name] for name, rounds in every.items() if (round + 1) % rounds == 0]
+        periods = self.buffers if isinstance(self.buffers, Mapping) else dict.fromkeys(self.buffers, 1)
+        return [rows[name] for name, rounds in periods.items() if (round + 1) % rounds == 0]

@@ -14,8 +14,17 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """y: the workers' copies; x: the walking model where it is, elsewhere as it was last seen; z: dual variables; here: (m, 1),
-    1/n at the worker that has the model, else 0; at: who that is; r: scratch space."""
+    """The state of `Walkman`.
+
+    Attributes:
+        y: the workers' copies of the model.
+        x: the walking model at its current worker, and the last value seen at the others.
+        z: the dual variables.
+        here: 1/n at the worker that holds the model and 0 elsewhere, (m, 1).
+        at: the worker that holds the model.
+        r: a scratch buffer.
+        opt: the local optimizer.
+    """
 
     y: Tensor
     x: Tensor
@@ -28,7 +37,9 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class Walkman(Walk, Algorithm):
-    """One model x walks by W, as in `RandomWalk`. The worker i that holds it updates its copy y_i and its dual variable z_i.
+    """ADMM with one model x that makes a random walk by W, as in `RandomWalk`.
+
+    The worker i that holds x updates its copy y_i and its dual variable z_i.
 
     .. math::
         y_i^+ = x + z_i − η g_i(y_i), \\quad z_i^+ = z_i + x − y_i^+, \\quad
@@ -65,37 +76,46 @@ class Walkman(Walk, Algorithm):
     exact = True
 
     def rate(self, W: Tensor) -> None:
-        """None, because the model is passed on and not averaged."""
+        """Return None, because the model is passed on and not averaged, so there is no consensus rate."""
 
     def init(self, x: Tensor, net: Network) -> State:
-        at, mean = torch.tensor(0), net.mean(x)
+        at = torch.tensor(0)
+        mean = net.mean(x)
         here = has_model((at,), net, x) / net.n
         walking = torch.where(here > 0, mean, x)
-        y, z = (x, x - mean) if self.dual else (mean.expand_as(x).clone(), torch.zeros_like(x))
+        if self.dual:
+            y = x
+            z = x - mean
+        else:
+            y = mean.expand_as(x).clone()
+            z = torch.zeros_like(x)
         return State(y, walking, z, here, at, torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 
     def params(self, state: State) -> Tensor:
         return state.y if self.dual else state.x
 
     def select_model_rows(self, state: State) -> Tensor:
-        """All copies y, or with `dual=False` the walking model x."""
+        """Return a mask of the workers whose models are evaluated: all, or with `dual=False` the holder of the walking model."""
         here = state.here[:, 0] > 0
         return torch.ones_like(here) if self.dual else here
 
     def compute(self, state: State, grad: Gradient) -> State:
-        g, i, (y, x, z) = grad(self.params(state)), state.here[:, 0] > 0, state[:3]
+        g = grad(self.params(state))
+        i = state.here[:, 0] > 0
+        y, x, z = state[:3]
         state.r.zero_()[i] = g[i]
-        old = y[i]
+        old_y = y[i]
         y[i] = x[i] + z[i]
         step(state.opt, y, state.r, i)
-        new = x[i] + z[i] - y[i] if self.dual else z[i]
-        x[i] += state.here[i] * ((y[i] - new) - (old - z[i]))
-        z[i] = new
+        new_z = x[i] + z[i] - y[i] if self.dual else z[i]
+        x[i] += state.here[i] * ((y[i] - new_z) - (old_y - z[i]))
+        z[i] = new_z
         return state
 
     def send(self, state: State, net: Network) -> None:
         before = int(state.at)
-        state.at.fill_(next_worker(net, state.at, rng.uniform(rng.key(net.seed, "walk", net.round)[None], 1)[0, 0]))
+        draw = rng.uniform(rng.key(net.seed, "walk", net.round)[None], 1)[0, 0]
+        state.at.fill_(next_worker(net, state.at, draw))
         net.follow(moves((before,), (int(state.at),), net.n))
         net.send(state.x)
 

@@ -311,7 +311,7 @@ def test_ceca_is_its_matrix_form(n):
 def test_ceca_is_dpsgd_for_a_power_of_two_and_wants_its_own_schedule():
     one_peer = SCHEDULES["one peer"]
     assert same(trajectory(gossip.CECA(sgd(LR)), one_peer), trajectory(gossip.DPSGD(sgd(LR)), one_peer))
-    with pytest.raises(gossip.Incompatible, match=r"Round 1 of this schedule is not that of CECA.*one_peer_ceca\(6\)"):
+    with pytest.raises(gossip.Incompatible, match=r"CECA needs .* round 1 of this schedule.*one_peer_ceca\(6\)"):
         gossip.check(gossip.CECA(), graphs.one_peer_exponential(6))
 
 

@@ -155,19 +155,19 @@ def test_a_pull_beyond_its_limit_is_refused():
         limit = 2 * 1.5 / factor / 0.7 / (1 + 1 / 3)  # λ_n = −1/3 on a ring of even size
         below = trajectory(NoLoCo(outer=outer, pull=0.95 * limit), graphs.ring(N), 200, flat, start())
         assert gossip.consensus_distance(below[-1]) < 1e-2 * gossip.consensus_distance(below[0])
-        with pytest.raises(graphs.Incompatible, match=f"with a pull below {limit:.3g} only"):
+        with pytest.raises(graphs.Incompatible, match=f"needs a pull below {limit:.3g} on"):
             trajectory(NoLoCo(outer=outer, pull=1.01 * limit), graphs.ring(N))
         with pytest.warns(UserWarning, match="forced although incompatible"):
             above = trajectory(NoLoCo(outer=outer, pull=1.05 * limit), graphs.ring(N), 200, flat, start(), force=True)
         assert gossip.consensus_distance(above[-1]) > 10 * gossip.consensus_distance(above[0])
-    with pytest.raises(graphs.Incompatible, match="with a pull below 2.14 only"):
+    with pytest.raises(graphs.Incompatible, match="needs a pull below 2.14 on"):
         trajectory(NoLoCo(pull=5), graphs.matchings(graphs.complete(N)))
 
 
 def test_momentum_that_drives_models_apart_on_a_periodic_schedule_is_refused():
     outer, schedule = partial(torch.optim.SGD, lr=0.7, momentum=0.9), graphs.one_peer_exponential(N)
     NoLoCo().check(schedule)
-    with pytest.raises(graphs.Incompatible, match="pull=1 .* with a pull below 0.0985 only"):
+    with pytest.raises(graphs.Incompatible, match="pull below 0.0985 on .* pull=1[.]"):
         NoLoCo(outer=outer).check(schedule)
     NoLoCo(outer=outer, pull=0.09).check(schedule)
 
@@ -176,7 +176,7 @@ def test_the_limit_of_a_pull_is_that_after_a_warm_up_from_zero():
     warm = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda round: min(1.0, round / 10))
     outer = gossip.scheduled(partial(torch.optim.SGD, lr=0.5), warm)
     NoLoCo(outer=outer, pull=2.9).check(graphs.as_schedule(graphs.ring(N)))
-    with pytest.raises(graphs.Incompatible, match="with a pull below 3 only"):  # 2 / (1 + 1/3) / 0.5
+    with pytest.raises(graphs.Incompatible, match="needs a pull below 3 on"):  # 2 / (1 + 1/3) / 0.5
         NoLoCo(outer=outer, pull=3.1).check(graphs.as_schedule(graphs.ring(N)))
 
 
@@ -194,7 +194,7 @@ def test_fragments_bound_the_message_and_meet_every_round_of_a_schedule():
     schedule = graphs.one_peer_exponential(N)
     *_, last = gossip.simulate(PROBLEM.gradient, NoLoCo(fragments=13), schedule, 1, x0=torch.zeros(D))
     assert last.bits == N * 32
-    with pytest.raises(graphs.Incompatible, match="fragments=6 on a schedule of period 3"):
+    with pytest.raises(graphs.Incompatible, match="fragments=6 has a common divisor .* period 3"):
         trajectory(NoLoCo(fragments=6), schedule)
     for cls in (DiLoCo, NoLoCo):
         with pytest.raises(ValueError, match="fragments is 0"):
@@ -205,7 +205,7 @@ def test_fragments_bound_the_message_and_meet_every_round_of_a_schedule():
         (SparseLoCo, {"beta": 2.0}),
         (DeMo, {"beta": 1.0}),
     ):
-        with pytest.raises(ValueError, match="{}={}".format(*next(iter(options.items())))):
+        with pytest.raises(ValueError, match="{0}={1}|{0} must be .*, got {1}".format(*next(iter(options.items())))):
             cls(**options)
 
 

@@ -197,9 +197,12 @@ def test_averaged_momentum_is_its_formula():
     *_, (_, state) = gossip.lockstep(adam, lambda x, k: problem.gradient(x, net.workers, k), net, state, 2)
     spread = {name: float((t - t[0]).abs().max()) for name, t in state.opt.tensors.items() if t.ndim}
     assert spread["exp_avg_sq"] < 1e-12 < 0.01 < spread["exp_avg"]
-    with pytest.raises(ValueError, match="the optimizer has exp_avg, exp_avg_sq.*Leave out momentum"):
+    with pytest.raises(ValueError, match="does not have: momentum.*has exp_avg, exp_avg_sq"):
         final(gossip.StateGossip(adam.optimizer, buffers=["momentum"]), RING, problem, 1)
-    for buffers, told in (("exp_avg_sq", "is one name"), ({"exp_avg": 0}, "is 0. It must be an integer of at least 1")):
+    for buffers, told in (
+        ("exp_avg_sq", "must be a list of names"),
+        ({"exp_avg": 0}, "is 0. It must be an integer of at least 1"),
+    ):
         with pytest.raises(ValueError, match=told):
             gossip.StateGossip(buffers=buffers)
 
@@ -293,7 +296,7 @@ def test_gossip_on_gradients_never_mixes_the_models():
     assert same(trajectory(algorithm, schedule, problem=problem), formula)
     apart, together = (final(a, schedule, problem, 150).std(0).mean() for a in (algorithm, gossip.DPSGD(sgd(0.05))))
     assert apart > 5 * together
-    with pytest.raises(ValueError, match="by='star' is no way.*ring, doubling, direct, graph, server, neighbours"):
+    with pytest.raises(ValueError, match="one of ring, doubling, direct, graph, server, neighbours, got 'star'"):
         gossip.AllReduce(by="star")
     with pytest.raises(gossip.Incompatible, match="AllReduce requires a schedule that is doubly stochastic"):
         gossip.check(algorithm, graphs.static(graphs.uniform(graphs.star(N))))

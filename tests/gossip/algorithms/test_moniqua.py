@@ -174,7 +174,7 @@ def test_what_is_nearer_than_theta_is_read_and_what_is_farther_than_it_can_be_re
                 assert (gossiped(algorithm, x, 1)[0].mean(0) - x.mean(0)).abs().max() < 1e-12
             else:
                 with pytest.raises(
-                    ValueError, match=r"Worker [456] cannot read a neighbour's model in round 0. .*theta=1 "
+                    ValueError, match=r"Worker [456] cannot decode a neighbour's model in round 0. .*theta=1 "
                 ):
                     gossiped(algorithm, x, 1)
 
@@ -225,19 +225,19 @@ def _misread(rank, size, store):
 @pytest.mark.integration
 def test_messages_from_other_processes_are_checked(tmp_path):
     first, second = values(launch(_misread, 2, tmp_path))
-    assert "Worker 0 cannot read" in first
-    assert "Worker 2 cannot read" in second
+    assert "Worker 0 cannot decode" in first
+    assert "Worker 2 cannot decode" in second
     assert all("in round 7" in said and "theta=1 " in said for said in (first, second))
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({}, r"theta=None, but MoniquaSGD needs a bound on how far apart neighbours ever are"),
+        ({}, r"MoniquaSGD needs theta, a bound on the difference between neighbours.*theta=None"),
         ({"theta": -1.0}, "theta must be positive and finite, got -1.0"),
         ({"theta": 1.0, "bits": 1}, "bits must be an integer from 2 to 8, got 1"),
-        ({"theta": 1.0, "gamma": 0.0}, r"gamma=0.0 is not in \(0, 1\]"),
-        ({"theta": 1.0, "gamma": "auto"}, r"gamma='auto' is not in \(0, 1\]"),
+        ({"theta": 1.0, "gamma": 0.0}, r"gamma must be in \(0, 1\], got 0.0"),
+        ({"theta": 1.0, "gamma": "auto"}, r"gamma must be in \(0, 1\], got 'auto'"),
     ],
 )
 def test_bad_options_are_refused(options, message):
@@ -256,7 +256,7 @@ def configured(*overrides):
 def test_the_command_wants_theta_and_runs(tmp_path):
     with pytest.raises(Exception, match="theta=None") as caught:
         train.run(configured("algorithm=moniqua"), tmp_path)
-    assert "MoniquaSGD needs a bound" in command_line.format_error(caught.value)
+    assert "MoniquaSGD needs theta" in command_line.format_error(caught.value)
     train.run(configured("algorithm=moniqua", "algorithm.theta=20", "rounds=20"), tmp_path, say=(said := []).append)
     assert records.read(tmp_path).status["status"] == "done"
     assert not [line for line in said if "warning" in line]

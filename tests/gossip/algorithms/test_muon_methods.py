@@ -254,7 +254,7 @@ def test_the_late_allreduce_is_stable_where_its_roots_say(beta, ahead, limit):
 
 @pytest.mark.parametrize("ahead", [-1, 3, None, "1"])
 def test_ahead_is_a_number_in_its_range(ahead):
-    with pytest.raises(ValueError, match="ahead=.* is not in"):
+    with pytest.raises(ValueError, match="ahead must be in"):
         CompressedAllReduce(ahead=ahead)
 
 

@@ -132,7 +132,7 @@ def test_one_bad_worker_pulls_no_harder_than_the_radius():
 
 @pytest.mark.parametrize("tau", [0.0, -1, "inf"])
 def test_a_radius_is_positive(tau):
-    with pytest.raises(ValueError, match="tau=.* is not positive"):
+    with pytest.raises(ValueError, match="tau must be positive"):
         ClippedGossip(tau=tau)
 
 

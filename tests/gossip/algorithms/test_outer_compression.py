@@ -103,7 +103,7 @@ def test_options_that_do_not_go_together_are_refused():
         (NoLoCo, {"message_dtype": "float16"}),
         (DeMo, {"topk": 4}),
     ):
-        with pytest.raises(ValueError, match="Give one of them"):
+        with pytest.raises(ValueError, match="Pass only one of them"):
             cls(compressor=Sign(), **option)
 
 

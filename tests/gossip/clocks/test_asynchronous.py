@@ -691,7 +691,7 @@ def test_options_that_mean_nothing(options, says):
         (gossip.CECA(), RING, {}, r"CECA .* depends on the number of the round"),
         (gossip.NoLoCo(fragments=2), RING, {}, r"NoLoCo .* depends on the number of the round"),
         (gossip.RobustGossip(), graphs.as_schedule(graphs.complete(N)), {}, r"two workers meet at a time.*honest"),
-        (gossip.NoLoCo(outer=sgd(0.7, momentum=0.9)), RING, {}, r"meet with a pull below 0.543 only"),
+        (gossip.NoLoCo(outer=sgd(0.7, momentum=0.9)), RING, {}, r"needs a pull below 0.543 on"),
     ],
 )
 def test_what_cannot_run_is_refused_with_a_remedy(algorithm, schedule, options, says):
