@@ -1,4 +1,4 @@
-"""How strong the two terms of corrected CHOCO may be: the mean-square stability of its gossip without gradients."""
+"""The default strength of corrected CHOCO's two extra terms, from the mean-square stability of gossip without gradients."""
 
 import math
 from typing import Any
@@ -11,14 +11,14 @@ from gossip.compress.compressor import compress, lossless
 from gossip.compress.surrogate import surrogate_of
 from graphs import Schedule, extremes
 
-SHARE = 4.0  # default share per unit of correction
-STRONGEST = 0.05  # of the default corrections
-MARGIN = 4.0  # between the default and the limit, for the gradients that the analysis leaves out
-DENSE = 512  # workers up to which all eigenvalues are used; above, the smallest stands for all
+SHARE = 4.0  # the default `share`, as a multiple of the default `correction`
+STRONGEST = 0.05  # the largest default `correction`
+MARGIN = 4.0  # the stability limit divided by the default; a margin for the gradients, which the analysis leaves out
+DENSE = 512  # Up to this many workers, all eigenvalues are used. Above it, only the smallest is.
 
 
 def noise_gain(eigenvalues: Tensor, gamma: float, delta: float, correction: float, share: float, beta: float) -> float:
-    """The factor G by which gossip returns the variance of compression errors; it converges in mean square if G < 1.
+    """Return the factor G by which gossip feeds back the variance of compression errors. It is mean-square stable if G < 1.
 
     The compressor is taken to be C(v) = δ v + w, with uncorrelated w of variance δ (1 − δ) v², which is exact for random-k. An
     eigenvalue λ of W then gives the linear system
@@ -40,20 +40,22 @@ def noise_gain(eigenvalues: Tensor, gamma: float, delta: float, correction: floa
     x, hat, e, p, w = torch.eye(5, dtype=torch.float64, device="cpu")  # each quantity is a row of its coefficients
     y = x + e + p
     v = y - hat
-    new = hat + delta * v + w
-    u = -moving * new
-    rows = y + u, new, (e + correction * u) * (correction > 0), beta * (p + share * u)
+    new_hat = hat + delta * v + w
+    u = -moving * new_hat
+    rows = y + u, new_hat, (e + correction * u) * (correction > 0), beta * (p + share * u)
     step, noise = torch.stack(torch.broadcast_tensors(*rows), 1).split((4, 1), 2)
     if len(moving) and torch.linalg.eigvals(step).abs().max() >= 1:
         return math.inf
-    both = torch.einsum("nij,nkl->nikjl", step, step).reshape(-1, 16, 16)
-    covariance = torch.linalg.solve(torch.eye(16).to(both) - both, (noise @ noise.mT).reshape(-1, 16, 1)).view(-1, 4, 4)
+    kronecker = torch.einsum("nij,nkl->nikjl", step, step).reshape(-1, 16, 16)
+    covariance = torch.linalg.solve(
+        torch.eye(16).to(kronecker) - kronecker, (noise @ noise.mT).reshape(-1, 16, 1)
+    ).view(-1, 4, 4)
     variance = float((v[:4] @ covariance @ v[:4]).sum()) + (len(pulls) - len(moving)) / (delta * (2 - delta))
     return delta * (1 - delta) * variance / len(pulls)
 
 
 def default_correction(schedule: Schedule, compressor: Any, d: int, gamma: float, beta: float) -> float:
-    """A quarter of the largest κ that is stable with the share s = 4 κ, at most 0.05; 0 if the analysis finds none.
+    """Return the default correction κ: a quarter of the largest stable κ (with s = 4 κ), at most 0.05, or 0 if none is stable.
 
     >>> import gossip, graphs
     >>> ring, signs = graphs.as_schedule(graphs.ring(16)), gossip.Sign(bucket=256)
@@ -62,17 +64,24 @@ def default_correction(schedule: Schedule, compressor: Any, d: int, gamma: float
     """
     if schedule.n == 1 or not d:
         return 0.0
-    W, delta = schedule(0), _typical_delta(compressor, d)
+    W = schedule(0)
+    delta = _typical_delta(compressor, d)
     eigenvalues = torch.linalg.eigvalsh(W.to_dense()) if schedule.n <= DENSE else torch.tensor([extremes(W).last])
-    # A coarse grid, so that workers on different processors find the same value.
-    for correction in (float(f"{STRONGEST * 0.8**k:.2g}") for k in range(16 if delta > 0 else 0)):
+    if not delta > 0:
+        return 0.0
+    # The grid is coarse, so that workers on different processors find the same value.
+    for k in range(16):
+        correction = float(f"{STRONGEST * 0.8**k:.2g}")
         if noise_gain(eigenvalues, gamma, delta, MARGIN * correction, MARGIN * SHARE * correction, beta) < 1:
             return correction
     return 0.0
 
 
 def _typical_delta(compressor: Any, d: int) -> float:
-    """δ on rows with the heavy tails of real updates (Laplace's); at most the share of the numbers that a message moves."""
+    """Measure the compressor's contraction factor δ on Laplace-distributed vectors, which have the heavy tails of real updates.
+
+    The result is at most the fraction of elements that are nonzero in a message.
+    """
     if lossless(compressor):
         return 1.0
     trial = surrogate_of(compressor, d)
@@ -80,4 +89,6 @@ def _typical_delta(compressor: Any, d: int) -> float:
     a, b, c, e = rng.normal(keys, 4 * trial.size, torch.float32).chunk(4, 1)
     x = a * b + c * e
     sent = compress(trial.compressor, x, keys, None).dense()
-    return min(1 - float((sent - x).square().sum() / x.square().sum()), float((sent != 0).float().mean()))
+    relative_error = float((sent - x).square().sum() / x.square().sum())
+    density = float((sent != 0).float().mean())
+    return min(1 - relative_error, density)

@@ -1,4 +1,4 @@
-"""The warning that compression leaves a part of a model behind.
+"""A warning for runs in which compression keeps a part of the model from being averaged.
 
 The check needs at least 80 exchanges, and can miss a loss of a few points of accuracy.
 
@@ -25,64 +25,79 @@ log = logging.getLogger(__name__)
 A = TypeVar("A", bound=Algorithm)
 GammaCheck = Callable[[Algorithm, float], bool | None]  # whether gossip alone is stable at a γ; None if unknown
 
-EVERY = 20  # exchanges between two looks
-LOOKS = 4  # successive looks at which a part must be behind
+EVERY = 20  # the number of exchanges between two checks
+LOOKS = 4  # the number of successive checks at which a part must be behind
 # The limits of `LagWatch`. They separate the good from the bad runs of `experiments.studies.compression_choice`.
-DISTANCE, PULLS, GROWTH = 0.15, 5.0, 1.1
-SAMPLE = 1024  # numbers of a part that are looked at
-SMALLEST = 256  # numbers of the smallest part
-RANGES = 128  # parts of a long row without layout
-HALVINGS = 4  # of an unstable γ, in the search for one to advise
+DISTANCE = 0.15
+PULLS = 5.0
+GROWTH = 1.1
+SAMPLE = 1024  # the number of elements that are sampled from each part
+SMALLEST = 256  # Parts with fewer elements are not watched.
+RANGES = 128  # the largest number of parts into which a model without matrices is split
+HALVINGS = 4  # how often an unstable γ is halved in the search for a stable one to recommend
 
 
 class LagWatch:
     """Logs one warning if a part of worker 0's model stays far from where an exchange without compression would put it.
 
     With u = x − x̂, which is not sent yet, and l = (W − I) x̂, an exchange moves x by γ l, and one without compression by about
-    l − u. The rest r = (1 − γ) l − u is large if messages are too small for a tensor, or if they force a small γ. A part is
+    l − u. The residual r = (1 − γ) l − u is large if messages are too small for a tensor, or if they force a small γ. A part is
     behind if ‖r‖ > `DISTANCE` · ‖x‖ and either ‖r‖ > `PULLS` · ‖γ l‖, or ‖r‖ has grown by the factor `GROWTH` since the last
-    look, as it does if γ or the learning rate is too large.
+    check, as it does if γ or the learning rate is too large.
 
     Only a sample of one worker's state is read, so nothing is sent or changed, and a run of many processes warns once.
 
     Args:
-        layout: its matrices and kernels are the parts. Vectors are left out: many start at 0, so their norm is no yardstick.
-            Without any matrix, the parts are ranges of the row.
-        d: the length of a row.
-        check_gamma: tells these two apart. It is called only for a warning of growth, so it may be slow.
+        layout: the model's layout, whose matrices and kernels are the watched parts. Vectors are left out, because many start at
+            0, so their norm is no useful scale. Without any matrix, the parts are ranges of the flat parameter vector.
+        d: the number of parameters.
+        check_gamma: tells whether γ or the learning rate causes a growing residual. It is called only for such a warning, so it
+            may be slow.
     """
 
-    _check_gamma: GammaCheck | None = None  # of a watch that was pickled
+    _check_gamma: GammaCheck | None = None  # An unpickled watch has only this default.
 
     def __init__(self, layout: Layout | None, d: int, *, check_gamma: GammaCheck | None = None) -> None:
         self._check_gamma = check_gamma
-        self.parts, self.d = _matrices(layout) or _ranges(d), d
-        self.exchanges, self.done = 0, not self.parts
-        self.behind = torch.zeros(len(self.parts), dtype=torch.int64, device="cpu")  # at how many successive looks
-        self.rest = torch.zeros(len(self.parts), dtype=torch.float64, device="cpu")  # ‖r‖ at the last one
+        self.parts = _matrices(layout) or _ranges(d)
+        self.d = d
+        self.exchanges = 0
+        self.done = not self.parts
+        # For each part: at how many successive checks it was behind, and ‖r‖ at the last check.
+        self.behind = torch.zeros(len(self.parts), dtype=torch.int64, device="cpu")
+        self.rest = torch.zeros(len(self.parts), dtype=torch.float64, device="cpu")
 
     def __getstate__(self) -> dict[str, Any]:
-        """Without the check of γ, which holds the run's schedule: a user's schedule need not be picklable."""
+        """Return the state to pickle, without `_check_gamma`, which holds the run's schedule and so may not be picklable."""
         return {name: value for name, value in vars(self).items() if name != "_check_gamma"}
 
     def observe(self, algorithm: Any, state: Any, net: Network, lag: str = "lag", moved: float = 0.0) -> None:
-        """Count an exchange. Call it when the leaf `lag` holds the new l; x has moved by `moved` · l so far."""
-        if self.done or net.n == 1 or 0 not in (workers := net.workers.tolist()):
+        """Count an exchange, and every `EVERY` exchanges check whether a part of the model is behind.
+
+        Call this once the state's field named `lag` holds the new l, and x has moved by `moved` · l in this exchange.
+        """
+        if self.done or net.n == 1:
+            return
+        workers = net.workers.tolist()
+        if 0 not in workers:
             return
         self.exchanges += 1
         if self.exchanges % EVERY or state.x.shape[1] != self.d:
             return
-        sample, gamma = self._sample(state, workers.index(0)), algorithm.step
+        sample = self._sample(state, workers.index(0))
+        gamma = algorithm.step
         pull = getattr(sample, lag)
         if moved:
             sample = sample._replace(x=sample.x - moved * pull)
         rows = sample.x, gamma * pull, (1 - gamma) * pull - algorithm.unsent(sample)
-        size, pulled, rest = (row.view(-1, SAMPLE).norm(dim=1) for row in rows)
-        grows, self.rest = rest > GROWTH * self.rest, rest
-        self.behind = (self.behind + 1) * ((rest > DISTANCE * size) & ((rest > PULLS * pulled) | grows))
+        norm, step_norm, residual = (row.view(-1, SAMPLE).norm(dim=1) for row in rows)
+        grows = residual > GROWTH * self.rest
+        self.rest = residual
+        is_behind = (residual > DISTANCE * norm) & ((residual > PULLS * step_norm) | grows)
+        self.behind = (self.behind + 1) * is_behind
         if self.behind.max() >= LOOKS:
             self.done = True
-            worst = int(torch.where(self.behind >= LOOKS, rest / size, 0).argmax())
+            worst = int(torch.where(self.behind >= LOOKS, residual / norm, 0).argmax())
             if grows[worst]:
                 remedy = f"The distance keeps growing. {_remedy_for_growth(algorithm, self._check_gamma)}"
             else:
@@ -92,32 +107,34 @@ class LagWatch:
                 "compression would put it, so the workers drift apart and may lose accuracy. %s",
                 self.parts[worst][0],
                 self.exchanges,
-                100 * float(rest[worst] / size[worst]),
+                100 * float(residual[worst] / norm[worst]),
                 remedy,
             )
 
     def _sample(self, state: Any, row: int) -> Any:
-        """The state of one worker in main memory and float64, with the sampled columns only."""
+        """Return the sampled columns of one worker's state, on the CPU and in float64."""
 
         def pick(leaf: Tensor) -> Tensor:
-            own = leaf[row : row + 1]
-            own = own.index_select(1, upload(self._columns, own.device)) if own.shape[1] == self.d else own
-            return own.cpu().double()
+            values = leaf[row : row + 1]
+            if values.shape[1] == self.d:
+                values = values.index_select(1, upload(self._columns, values.device))
+            return values.cpu().double()
 
         leaves = {name: leaf for name, leaf in state._asdict().items() if isinstance(leaf, Tensor) and leaf.ndim == 2}
         return state._replace(**{name: pick(leaf) for name, leaf in leaves.items()})
 
     @cached_property
     def _columns(self) -> Tensor:
-        """`SAMPLE` columns of each part. Steps of a large prime spread them over the rows and columns of any matrix."""
+        """The indices of the `SAMPLE` elements read from each part. A large prime stride spreads them over any matrix."""
         steps = torch.arange(SAMPLE, device="cpu") * 2_654_435_761
         return torch.cat([start + steps % size for _, start, size in self.parts])
 
 
 def attach_watch(algorithm: A, layout: Layout | None, d: int, *, check_gamma: GammaCheck | None = None) -> A:
-    """A copy of the algorithm with a new `lag_watch`, if it has this attribute and loses something by compression.
+    """Return a copy of the algorithm with a new `lag_watch`, or the algorithm itself if it needs none.
 
-    The watch is no field, so the copy is equal to the algorithm, and `dataclasses.replace` drops the watch.
+    It needs one if it has this attribute and a lossy compressor. The watch is not a dataclass field, so the copy is equal to the
+    algorithm, and `dataclasses.replace` drops the watch.
     """
     if not algorithm.needs_lag_watch():
         return algorithm
@@ -127,9 +144,12 @@ def attach_watch(algorithm: A, layout: Layout | None, d: int, *, check_gamma: Ga
 
 
 def _matrices(layout: Layout | None) -> list[tuple[str, int, int]]:
-    """The name, first column and size of each parameter that is large enough and has several axes."""
-    parts, start = [], 0
-    for name, shape, size in zip(layout.names, layout.shapes, layout.sizes) if layout is not None else ():
+    """Return the name, offset and size of each parameter that has several axes and at least `SMALLEST` elements."""
+    if layout is None:
+        return []
+    parts = []
+    start = 0
+    for name, shape, size in zip(layout.names, layout.shapes, layout.sizes):
         if len(shape) > 1 and size >= SMALLEST:
             parts.append((f"{name} of shape {tuple(shape)}", start, size))
         start += size
@@ -137,29 +157,30 @@ def _matrices(layout: Layout | None) -> list[tuple[str, int, int]]:
 
 
 def _ranges(d: int) -> list[tuple[str, int, int]]:
-    """The same for ranges of about equal length."""
+    """Split d parameters into ranges of about equal length, and return the name, offset and size of each."""
     count = min(RANGES, max(1, d // SAMPLE)) if d >= SMALLEST else 0
     bounds = [(d * i // count, d * (i + 1) // count) for i in range(count)]
     return [(f"the part x[{start}:{stop}] of the model", start, stop - start) for start, stop in bounds]
 
 
 def _remedy_for_growth(algorithm: Any, check_gamma: GammaCheck | None) -> str:
-    """The learning rate if gossip alone is stable, and otherwise a γ at which it is."""
-    compressor, gamma = algorithm.compressor, algorithm.step
-    if check_gamma is None or (is_stable := check_gamma(algorithm, gamma)) is None:
+    """Return advice for a growing residual: a lower learning rate if gossip alone is stable, and otherwise a stable γ."""
+    compressor = algorithm.compressor
+    gamma = algorithm.step
+    is_stable = None if check_gamma is None else check_gamma(algorithm, gamma)
+    if check_gamma is None or is_stable is None:
         return f"Lower the learning rate, or else gamma from {gamma:g}."
     if is_stable:
         remedy = f"Lower the learning rate, to half at first: gossip alone is stable at gamma={gamma:g}."
-        if _has_blocks(compressor):
+        if _is_block_quantizer(compressor):
             return remedy
         return f"{remedy} If the warning stays, compress less. {_remedy(compressor, gamma)}"
     halves = (gamma / 2**k for k in range(1, HALVINGS + 1))
-    for other in (float(f"{value:.2g}") for value in (getattr(compressor, "gamma", gamma), *halves)):
+    for value in (getattr(compressor, "gamma", gamma), *halves):
+        other = float(f"{value:.2g}")
         if other != gamma and check_gamma(algorithm, other):
             change = "Lower" if other < gamma else "Raise"
-            return (
-                f"Gossip alone is unstable here. {change} gamma from {gamma:g}, to {other:g} say, where it is stable."
-            )
+            return f"Gossip alone is unstable here. {change} gamma from {gamma:g} to {other:g}, where it is stable."
     return (
         f"Gossip alone is unstable at gamma={gamma:g}, and at 1/{2**HALVINGS} of it. Use gossip.NearestRounding(bits=4) with "
         "gamma=None (compressor=nearest compressor.bits=4 algorithm.gamma=null)."
@@ -167,7 +188,8 @@ def _remedy_for_growth(algorithm: Any, check_gamma: GammaCheck | None) -> str:
 
 
 def _remedy(compressor: Any, gamma: float) -> str:
-    if not _has_blocks(compressor):
+    """Return advice on the compressor, γ or learning rate for a part of the model that stays behind."""
+    if not _is_block_quantizer(compressor):
         return (
             "Use gossip.Sign(bucket=256) or gossip.NearestRounding(bits=2) with gamma=None "
             "(in the command: compressor=block_sign or compressor=nearest, and algorithm.gamma=null)."
@@ -177,6 +199,6 @@ def _remedy(compressor: Any, gamma: float) -> str:
     return "Lower the learning rate, or use gossip.NearestRounding(bits=4) (compressor=nearest compressor.bits=4)."
 
 
-def _has_blocks(compressor: Any) -> bool:
-    """Whether it sends every number, with a scale for each block."""
+def _is_block_quantizer(compressor: Any) -> bool:
+    """Return whether the compressor is a quantizer that sends every element, with one scale for each block."""
     return isinstance(compressor, Sign | NearestRounding) and compressor.bucket is not None

@@ -1,4 +1,4 @@
-"""The consensus step size γ of algorithms that compress: a number, the compressor's start value, or a probe's."""
+"""Validation and defaults of the consensus step size γ, for algorithms that compress their messages."""
 
 from typing import Any
 
@@ -11,31 +11,31 @@ from graphs import slem
 
 
 def check_gamma(gamma: float | str | None, compressor: Any) -> None:
-    """A consensus step size: a number in (0, 2], None where the compressor has a start value, or "auto"."""
+    """Raise `ValueError` unless `gamma` is a number in (0, 2], "auto", or None with a compressor that has a default γ."""
     name = type(compressor).__name__
     refuse_classes(compressor)
-    own: Any = compressor
-    start, reason = None, ""
+    default = None
+    reason = ""
     try:
-        start = own.gamma  # of a compressor that no γ suits, a ValueError
+        default = compressor.gamma  # This raises ValueError for a compressor that is unstable with every γ.
     except AttributeError as error:
         reason = str(error) if hasattr(type(compressor), "gamma") else "It has no property `gamma`"
     if gamma == "auto":
         return
-    if gamma is None and start is None:
+    if gamma is None and default is None:
         raise ValueError(
-            f"gamma=None, but {name} names no start value. {reason}. Pass gamma, at first a number near the compressor's "
-            'δ, or gamma="auto".'
+            f"gamma=None, but the compressor {name} has no default consensus step size. {reason}. Pass "
+            'gamma="auto", or a number near the compressor\'s δ.'
         )
     if isinstance(gamma, str) or not 0 < step_size(gamma, compressor) <= 2:
         raise ValueError(
-            f"gamma={gamma!r} is not in (0, 2]. It is the consensus step size. Start at 1 for light compression and near the "
-            'compressor\'s δ for heavy compression, or let "auto" find it.'
+            f"gamma must be in (0, 2], got {gamma!r}. Use a consensus step size of about 1 for light compression and near the "
+            'compressor\'s δ for heavy compression, or gamma="auto".'
         )
 
 
 def step_size(gamma: float | str | None, compressor: Any, d: int | None = None) -> float:
-    """γ as a number: as given, or the compressor's start value, if possible that for rows of d numbers.
+    """Return `gamma`, or the compressor's default if it is None. With `d`, that default is adjusted to a model of d parameters.
 
     >>> import gossip
     >>> step_size(0.3, gossip.TopK(0.01)), step_size(None, gossip.Sign())
@@ -45,7 +45,7 @@ def step_size(gamma: float | str | None, compressor: Any, d: int | None = None) 
     """
     if isinstance(gamma, str):
         raise ValueError(
-            f'gamma="{gamma}" is not known yet. A probe finds it before the run. Call gossip.prepare(algorithm, mixing, d), as '
+            f'gamma="{gamma}" has not been resolved to a number yet. Call gossip.prepare(algorithm, mixing, d) first, as '
             "gossip.simulate, gossip.wrap and the command do."
         )
     if gamma is not None:
@@ -54,7 +54,10 @@ def step_size(gamma: float | str | None, compressor: Any, d: int | None = None) 
 
 
 def _kept_of_ratio(compressor: Any, d: int) -> float:
-    """The share that a sparsifier keeps of rows of d numbers, divided by its ratio; at most 1. Short rows may round it down."""
+    """Return the fraction of d elements that a sparsifier really keeps, divided by its nominal ratio, and at most 1.
+
+    The result is below 1 if the number of kept elements is rounded down, which matters for short vectors.
+    """
     if hasattr(compressor, "layers"):
         return min(_kept_of_ratio(layer, size) for layer, size in compressor.layers(d))
     if d and hasattr(compressor, "kept") and hasattr(compressor, "ratio"):
@@ -65,7 +68,9 @@ def _kept_of_ratio(compressor: Any, d: int) -> float:
 
 
 def damped_rate(W: Tensor, gamma: float, compressor: Any) -> float | None:
-    """The SLEM of I − γ (I − W), the rate without compression; None with it, where only bounds are known.
+    """Return the consensus rate of gossip with the step size γ, which is the SLEM of I − γ (I − W).
+
+    With a lossy compressor only bounds are known, and the result is None.
 
     >>> import gossip, graphs
     >>> W = graphs.metropolis(graphs.complete(4))

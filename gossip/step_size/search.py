@@ -1,4 +1,4 @@
-"""The probe: which consensus step sizes γ are stable, found by gossip alone on the actual W and compressor."""
+"""The search for a stable consensus step size γ, by trials of gossip without gradients on the run's graph and compressor."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) ->
     """Find the largest stable consensus step size γ for models of d parameters, by bisection to within 8 %.
 
     Each trial runs gossip without gradients, from Gaussian vectors of a few hundred numbers (enough for the compressor to keep
-    the same share as of the model). A γ counts as unstable if the compression error in the last rounds is not smaller than in the
-    middle of the trial, or has grown relative to the disagreement. The γ that theory prescribes is 10³ to 10⁵ times smaller than
-    the largest stable one (arXiv 1902.00340). The same γ is stable with noisy gradients. The result is deterministic, and the
-    search takes a few seconds.
+    the same fraction as of the model). A γ counts as unstable if the compression error in the last rounds is not smaller than in
+    the middle of the trial, or has grown relative to the disagreement. The γ that theory prescribes is 10³ to 10⁵ times smaller
+    than the largest stable one (arXiv 1902.00340). The same γ is stable with noisy gradients. The result is deterministic, and
+    the search takes a few seconds.
 
     Args:
         algorithm: an algorithm with the fields `compressor` and `gamma`, which the trials replace. Its method `unsent` gives the
             compression error.
         mixing: the schedule, the matrix W, or the topology.
-        d: how many numbers a model has.
+        d: the number of parameters of the model.
 
     Raises:
         ValueError: the algorithm has no such fields; or no γ is stable.
@@ -64,7 +64,8 @@ def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) ->
     >>> probe(gossip.Choco(compressor=gossip.TopK(0.2)), graphs.ring(8), 50)
     Probe(gamma=0.48, limit=0.64)
     """
-    schedule, plain = as_schedule(mixing), _plain(algorithm)
+    schedule = as_schedule(mixing)
+    plain = _with_plain_sgd(algorithm)
     if schedule.n == 1 or not d:
         return Probe(1.0, CAP)
     compressor: Any = plain.compressor
@@ -74,39 +75,49 @@ def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) ->
         tried = dataclasses.replace(plain, compressor=trial.compressor, gamma=gamma)
         return _stable(tried, schedule, trial.size, trial.rounds, trial.rounds)
 
+    # Find a stable `low` and an unstable `high`, then bisect on a logarithmic scale.
     low = min(CAP, max(1e-4, getattr(compressor, "gamma", trial.gamma)))
+    high = low
     if is_stable(low):
-        high = low
-        while low < CAP and (high := min(CAP, 1.6 * low)) and is_stable(high):
+        while low < CAP:
+            high = min(CAP, 1.6 * low)
+            if not is_stable(high):
+                break
             low = high
     else:
-        high = low
-        while not is_stable(low := low / 1.6):
-            high = low
+        low /= 1.6
+        while not is_stable(low):
             if low < 1e-5:
                 raise ValueError(
                     f"No consensus step size above {low:.0e} is stable with {compressor}. {_remedy(plain, d)}"
                 )
+            high = low
+            low /= 1.6
     while low < CAP and high / low > 1.08:
         middle = (low * high) ** 0.5
-        low, high = (middle, high) if is_stable(middle) else (low, middle)
+        if is_stable(middle):
+            low = middle
+        else:
+            high = middle
     return Probe(float(f"{min(1.0, SAFETY * low):.2g}"), float(f"{low:.2g}"))
 
 
 def _remedy(algorithm: Any, d: int) -> str:
-    """What makes gossip stable if no γ does."""
-    compressor, alpha = algorithm.compressor, algorithm.get_copy_step_size()
+    """Return advice for the case that gossip is unstable with every γ."""
+    compressor = algorithm.compressor
+    alpha = algorithm.get_copy_step_size()
     if alpha is not None and unbiased(compressor) and hasattr(compressor, "omega"):
         largest = 1 / (1 + compressor.omega(d))
         if alpha > largest:
             return (
-                f"Such errors need an alpha of at most 1/(1 + ω). Set alpha={largest:.2g}, or use a finer compressor."
+                "An unbiased compressor needs an alpha of at most 1/(1 + ω). "
+                f"Set alpha={largest:.2g}, or use a finer compressor."
             )
-    return "It is no contraction. Use another compressor, or its rescaled form."
+    return "The compressor is not a contraction. Use another compressor, or its rescaled form."
 
 
 def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) -> bool:
-    """Whether gossip without gradients diverges at the algorithm's γ, for models of d parameters. It runs one short trial.
+    """Return whether gossip without gradients diverges at the algorithm's γ, in one short trial for models of d parameters.
 
     The command runs this check before training. Because it may take seconds, `gossip.simulate` and `gossip.wrap` run it only once
     the workers drift apart, to choose the advice in their warning.
@@ -114,7 +125,7 @@ def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology
     Args:
         algorithm: one with the fields `compressor` and `gamma`.
         mixing: the schedule, the matrix W, or the topology.
-        d: how many numbers a model has.
+        d: the number of parameters of the model.
 
     Raises:
         ValueError: the algorithm has no such fields; or gamma is "auto".
@@ -124,7 +135,8 @@ def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology
     >>> [unstable(gossip.Choco(compressor=gossip.QSGD(7, rescaled=True), gamma=0.3), graphs.ring(8), d) for d in (100, 10_000)]
     [False, True]
     """
-    schedule, plain = as_schedule(mixing), _plain(algorithm)
+    schedule = as_schedule(mixing)
+    plain = _with_plain_sgd(algorithm)
     if schedule.n == 1 or not d or algorithm.adapts_gamma:
         return False
     compressor = plain.compressor
@@ -134,23 +146,26 @@ def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology
 
 
 def stable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int, rounds: int | None = None) -> bool:
-    """Whether gossip from Gaussian rows of d numbers, without gradients, converges under the algorithm's γ.
+    """Return whether gossip without gradients converges at the algorithm's γ, starting from Gaussian vectors of length d.
 
-    By default, `rounds` is enough for every number to be sent 16 times, and at least 1600. Fewer rounds only distinguish
+    By default, `rounds` is enough for every element to be sent 16 times, and at least 1600. Fewer rounds only distinguish
     growth from decay.
 
     >>> import graphs, gossip
     >>> [stable(gossip.Choco(compressor=gossip.TopK(0.2), gamma=gamma), graphs.ring(8), 50) for gamma in (0.3, 1.0)]
     [True, False]
     """
-    plain = _plain(algorithm)
+    plain = _with_plain_sgd(algorithm)
     enough = surrogate_of(plain.compressor, d).rounds
     return _stable(plain, as_schedule(mixing), d, rounds or enough, enough)
 
 
 def _stable(algorithm: Algorithm, schedule: Schedule, d: int, rounds: int, enough: int) -> bool:
-    """Whether disagreement and compression error vanish within `enough` rounds; in fewer, whether the error shrinks."""
-    return _outcome(_Trial(algorithm, schedule.digest, d, rounds, enough, schedule))
+    """Return whether gossip is stable in a trial of `rounds` rounds.
+
+    With at least `enough` rounds, disagreement and compression error must be vanishing. With fewer, the error need only shrink.
+    """
+    return _run_trial(_Trial(algorithm, schedule.digest, d, rounds, enough, schedule))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -164,12 +179,18 @@ class _Trial:
 
 
 @cache_by_value(1024)  # the jobs of a sweep repeat the same trials
-def _outcome(trial: _Trial) -> bool:
-    algorithm, schedule, d, rounds, enough = trial.algorithm, trial.schedule, trial.d, trial.rounds, trial.enough
+def _run_trial(trial: _Trial) -> bool:
+    """Run a trial of gossip without gradients, and return whether it is stable."""
+    algorithm = trial.algorithm
+    schedule = trial.schedule
+    d = trial.d
+    rounds = trial.rounds
+    enough = trial.enough
     net = Network(schedule, seed=0)
     x = rng.normal(rng.key(0, "probe", torch.arange(schedule.n)), d, torch.float32)
     x -= x.mean(0)
-    state, start = algorithm.init(x, net), float(x.square().sum())
+    state = algorithm.init(x, net)
+    start = float(x.square().sum())
     sums = torch.zeros(2, 2, dtype=torch.float64)  # disagreement and error, in the middle and at the end
     with torch.no_grad():
         for k in range(rounds):
@@ -178,7 +199,9 @@ def _outcome(trial: _Trial) -> bool:
                 state = algorithm.communicate(algorithm.skip(state), net)
             except NotFinite:
                 return False
-            if 10 * k % rounds > 0 and 10 * k // rounds not in (4, 9):
+            # Measure throughout the fifth and the last tenth of the trial, and otherwise only at the start of a tenth.
+            tenth, offset = divmod(10 * k, rounds)
+            if offset > 0 and tenth not in (4, 9):
                 continue
             models = algorithm.params(state)
             deviations = (models - models.mean(0), algorithm.unsent(state))  # rounding may move the mean
@@ -189,8 +212,8 @@ def _outcome(trial: _Trial) -> bool:
                 return False
             if float(now.sum()) < 1e-10 * start:
                 return True
-            if 10 * k // rounds in (4, 9):
-                sums[10 * k // rounds // 9] += now
+            if tenth in (4, 9):
+                sums[tenth // 9] += now
     (disagreement, error), (late_disagreement, late_error) = sums.tolist()
     if late_error < 1e-9 * late_disagreement:  # the compression is lossless, or its error unknown
         return late_disagreement < 1.3 * disagreement
@@ -224,10 +247,12 @@ def prepare(
         algorithm = algorithm.bind(named or layout)
     if layout is not None and hasattr(compressor, "bind"):
         algorithm = dataclasses.replace(algorithm, compressor=compressor.bind(layout))  # type: ignore[type-var]
-    for name in {"optimizer", "outer"} & options.keys() if layout is not None else ():
-        factory = bind_layout(options[name], layout)
-        factory = skip_unused(factory, layout) if layout and name == "optimizer" else factory
-        algorithm = dataclasses.replace(algorithm, **{name: factory})  # type: ignore[type-var]
+    if layout is not None:
+        for name in {"optimizer", "outer"} & options.keys():
+            factory = bind_layout(options[name], layout)
+            if layout and name == "optimizer":
+                factory = skip_unused(factory, layout)
+            algorithm = dataclasses.replace(algorithm, **{name: factory})  # type: ignore[type-var]
     if options.get("gamma") == "auto":
         log.info("probing γ of %s with %s: some seconds", type(algorithm).__name__, compressor)
         algorithm = dataclasses.replace(algorithm, gamma=probe(algorithm, mixing, d).gamma)  # type: ignore[type-var]
@@ -239,7 +264,7 @@ def prepare(
 
 
 def _check_gamma_aside(algorithm: Any, gamma: float, mixing: Schedule | Tensor | Topology, d: int) -> bool | None:
-    """Whether gossip alone is stable at this γ for a running algorithm; None if the probe cannot run it.
+    """Return whether gossip without gradients is stable at `gamma`, or None if the trial fails. The run is not affected.
 
     A user's compressor may have state or draw from the global generators. The run must find both as they were.
     """
@@ -247,23 +272,27 @@ def _check_gamma_aside(algorithm: Any, gamma: float, mixing: Schedule | Tensor |
         with keep_generators():
             tried = dataclasses.replace(algorithm, compressor=copy.deepcopy(algorithm.compressor), gamma=gamma)
             return not gamma_is_unstable(tried, mixing, d)
-    except Exception as error:  # advice must not end a run
+    except Exception as error:  # The result only serves a warning, so a failure must not end the run.
         log.debug("the probe cannot run %s: %r", type(algorithm).__name__, error)
         return None
 
 
 def _fields(algorithm: Any) -> dict[str, Any]:
-    """The fields of a dataclass and their values."""
-    known = dataclasses.is_dataclass(algorithm) and not isinstance(algorithm, type)
-    return {f.name: getattr(algorithm, f.name) for f in dataclasses.fields(algorithm)} if known else {}
+    """Return the fields of a dataclass instance by name, or an empty dict for any other object."""
+    if not dataclasses.is_dataclass(algorithm) or isinstance(algorithm, type):
+        return {}
+    return {f.name: getattr(algorithm, f.name) for f in dataclasses.fields(algorithm)}
 
 
-def _plain(algorithm: Algorithm) -> Any:
-    """The algorithm with plain SGD for its local optimizer, which gossip alone does not use."""
+def _with_plain_sgd(algorithm: Algorithm) -> Any:
+    """Return the algorithm with plain SGD as its local optimizer, for trials, which take no gradient steps.
+
+    Raise `ValueError` if it lacks the fields `gamma` and `compressor`.
+    """
     options = _fields(algorithm)
     if not {"gamma", "compressor"} <= options.keys():
         raise ValueError(
-            f"{type(algorithm).__name__} has no consensus step size of a compressor. An algorithm that has one is a dataclass "
-            "with the fields gamma and compressor. Use one such as gossip.Choco."
+            f"{type(algorithm).__name__} has no consensus step size to probe. The algorithm must be a dataclass with the fields "
+            "gamma and compressor, such as gossip.Choco."
         )
     return dataclasses.replace(algorithm, optimizer=sgd) if "optimizer" in options else algorithm  # type: ignore[type-var]

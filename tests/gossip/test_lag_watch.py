@@ -110,11 +110,11 @@ def test_a_small_gamma_is_blamed_only_with_compression(caplog):
 def test_an_unstable_gamma_is_to_be_lowered(caplog):
     final(quarrel(4), gossip.Choco(compressor=SPARSE, gamma=0.8))
     (notice,) = said(caplog)
-    assert "Lower gamma from 0.8," in notice
+    assert "Lower gamma from 0.8 to" in notice
 
 
 def read_gamma(advice: str) -> float:
-    return float(re.search(r"to (\S+) say", advice)[1])
+    return float(re.search(r"to (\S+), where", advice)[1])
 
 
 def sgd(lr: float):

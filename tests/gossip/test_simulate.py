@@ -170,7 +170,7 @@ def test_consensus_refuses_what_it_cannot_mean():
         consensus(torch.zeros(5), RING, 1)
     with pytest.raises(ValueError, match=r"gamma=0\.5 without a compressor.*compressor=gossip\.Identity\(\)"):
         consensus(x, RING, 1, gamma=0.5)
-    with pytest.raises(ValueError, match="gamma=3 is not in"):
+    with pytest.raises(ValueError, match="gamma must be in .*, got 3"):
         consensus(x, RING, 1, compressor=gossip.Sign(), gamma=3)
     with pytest.raises(ValueError, match=r"int64.*\.double"):
         consensus(torch.arange(16), RING, 1)
@@ -444,7 +444,7 @@ def test_what_is_no_compressor_or_no_contraction_is_refused(cls, compressor):
 
 @pytest.mark.parametrize("gamma", [0, -1, 2.5, float("nan")])
 def test_a_consensus_step_outside_zero_to_two_is_refused(gamma):
-    with pytest.raises(ValueError, match=r"gamma=.* is not in \(0, 2\]"):
+    with pytest.raises(ValueError, match=r"gamma must be in \(0, 2\]"):
         gossip.Choco(gamma=gamma)
 
 

@@ -102,23 +102,21 @@ def test_auto_is_resolved_where_runs_begin(cls, compressor):
     _, distance = gossip.consensus(x, graphs.ring(8), 200, compressor=compressor, gamma="auto", history=True)
     assert distance[-1] < 1e-6 * distance[0]
     algorithm = cls(sgd(0.05), compressor, "auto")
-    with pytest.raises(ValueError, match=r'gamma="auto" is not known yet.*Call gossip\.prepare'):
+    with pytest.raises(ValueError, match=r'gamma="auto" has not been resolved.*Call gossip\.prepare'):
         _ = algorithm.step
     *_, last = gossip.simulate(Problem.drawn().gradient, algorithm, RING, 30, x0=torch.zeros(D, dtype=torch.float64))
     assert last.x.isfinite().all()
-    with pytest.raises(ValueError, match="gamma='much' is not in"):
+    with pytest.raises(ValueError, match="gamma must be in .*, got 'much'"):
         Choco(gamma="much")
     for ask in (probe, gamma_is_unstable):
         for algorithm in (gossip.DPSGD(), gossip.MoniquaSGD(theta=1.0)):
-            with pytest.raises(
-                ValueError, match=f"{type(algorithm).__name__} has no consensus step size of a compressor"
-            ):
+            with pytest.raises(ValueError, match=f"{type(algorithm).__name__} has no consensus step size to probe"):
                 ask(algorithm, RING, 10)
 
 
 @pytest.mark.slow
 def test_an_unbiased_compressor_of_high_variance_has_no_stable_gamma():
-    with pytest.raises(ValueError, match="No consensus step size above .* is stable.*no contraction"):
+    with pytest.raises(ValueError, match="No consensus step size above .* is stable.*not a contraction"):
         probe(Choco(compressor=RandK(0.05, unbiased=True), gamma=0.1), graphs.ring(5), 60)
 
 
@@ -218,7 +216,8 @@ def test_a_compressor_of_ones_own_needs_a_call_and_delta():
     layered = PerLayer(Half(), layout=[(2, 3), (4,)])
     assert torch.equal(layered(torch.ones(1, 10)).dense(), torch.full((1, 10), 0.5))
     with pytest.raises(
-        ValueError, match="gamma=None, but Half names no start value. It has no property `gamma`. Pass gamma"
+        ValueError,
+        match="gamma=None, but the compressor Half has no default consensus step size. It has no property `gamma`. Pass gamma",
     ):
         Choco(compressor=Half())
 
@@ -364,7 +363,7 @@ def test_the_start_value_of_a_bucket_stands():
     quantiser = gossip.QSGD(127, bucket=512, rescaled=True)
     assert not gamma_is_unstable(Choco(compressor=quantiser), graphs.star(9), 10**6)
     assert probe(Choco(compressor=quantiser), graphs.ring(8), 10**6).limit > 1  # of gamma=None too
-    with pytest.raises(ValueError, match="names no start value.*so set one, such as bucket=512"):
+    with pytest.raises(ValueError, match="has no default consensus step size.*so set one, such as bucket=512"):
         Choco(compressor=gossip.QSGD(7, rescaled=True))
 
 
@@ -454,7 +453,7 @@ def test_error_feedback_is_its_formula(discount):
         hat = hat + compressor(x - hat).dense()
         e = discount * (x - hat)
         assert same(found[k], hat)
-    with pytest.raises(ValueError, match=r"discount=1.5 is not in \[0, 1\]"):
+    with pytest.raises(ValueError, match=r"discount must be in \[0, 1\], got 1.5"):
         EFDPSGD(discount=1.5)
 
 

@@ -130,7 +130,7 @@ def test_a_start_value_of_gamma_is_a_step_size_or_refused_by_name(compressor):
         assert 0 < compressor.gamma <= 1
         assert gossip.Choco(compressor=compressor).step == compressor.gamma
     else:
-        with pytest.raises(ValueError, match="gamma=None, but .* names no start value"):
+        with pytest.raises(ValueError, match="gamma=None, but .* has no default consensus step size"):
             gossip.Choco(compressor=compressor)
 
 

@@ -242,7 +242,7 @@ def refused(overrides, tmp_path, monkeypatch):
             r"gamma=None is text here. For no value write algorithm.gamma=null",
         ),
         (["compressor=topk", "compressor.ratio=null"], r"compressor.ratio=null, and gossip.TopK needs a number"),
-        (["algorithm=choco", "algorithm.gamma=0"], r"gamma=0 is not in \(0, 2\].*consensus step size"),
+        (["algorithm=choco", "algorithm.gamma=0"], r"gamma must be in \(0, 2\], got 0\b.*consensus step size"),
         (["optimizer.lr=bad"], r"optimizer.lr=bad is text, and torch.optim.SGD takes a number"),
         (["optimizer.lr=-1"], r"SGD rejects an option. Invalid learning rate: -1"),
         (
