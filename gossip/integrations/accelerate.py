@@ -33,7 +33,7 @@ def prepare(
     log_every: int = 50,
     **options: Any,
 ) -> tuple[Any, ...]:
-    """Like `accelerator.prepare(model, optimizer, *others)`, with gossip in place of DistributedDataParallel.
+    """Prepare like `accelerator.prepare(model, optimizer, *others)`, but with gossip in place of DistributedDataParallel.
 
     Accumulation, clipping and mixed precision work as usual. `save_state` writes the averaged model x̄ = (1/n) Σ_i x_i and the
     state of every worker, and `load_state` gives each its own. Every rank must call both.
@@ -98,21 +98,22 @@ class PreparedOptimizer(AcceleratedOptimizer):
             raise TypeError(
                 "The model or the optimizer went through accelerator.prepare, which averages all gradients. Pass the plain ones."
             )
-        self.model = accelerator.prepare_model(
-            model, evaluation_mode=True
-        )  # device, autocast and compiler, without DDP
+        # Evaluation mode applies the device, autocast and the compiler, but not DDP.
+        self.model = accelerator.prepare_model(model, evaluation_mode=True)
         self.training = Training(optimizer, algorithm, graph, model, accelerator.num_processes, options)
         super().__init__(self.training.optimizer, device_placement=False, scaler=accelerator.scaler)
         accelerator.prepare_optimizer(self)
-        self._accelerator, self._log_every = accelerator, log_every
+        self._accelerator = accelerator
+        self._log_every = log_every
         self._uneven = False  # inside `until`, where workers take different numbers of steps
         self.saving = False  # during save_state, which would store rank 0's state for all
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
-        """A local step and an exchange, unless gradients are being accumulated."""
+        """Take a local step and exchange, unless gradients are being accumulated."""
         self.saving = False  # a save_state may have failed
         super().step(closure)
-        wrapped, accelerator = self.training.optimizer, self._accelerator
+        wrapped = self.training.optimizer
+        accelerator = self._accelerator
         due = self._log_every and accelerator.sync_gradients and wrapped.steps % self._log_every == 0
         if due and self._uneven:
             accelerator.log(own_metrics(wrapped), step=wrapped.steps)
@@ -120,16 +121,17 @@ class PreparedOptimizer(AcceleratedOptimizer):
             accelerator.log(self.metrics(), step=wrapped.steps)
 
     def until(self, steps: int, batches: Iterable[Any]) -> Iterator[Any]:
-        """Under the live clock: batches until the run ends, see `gossip.LiveOptimizer.until`.
+        """Yield batches until the run ends. It needs the live clock; see `gossip.LiveOptimizer.until`.
 
-        Nobody waits inside, so the trackers get the bytes and seconds of the main process, and no consensus distance.
+        No worker waits in this loop, so the trackers get the bytes and seconds of the main process, and no consensus distance.
         """
         if isinstance(batches, DataLoaderDispatcher):
             raise Incompatible(
                 "until() got a loader that dispatches the batches of the main process. All workers would wait for each one. Use "
                 "DataLoaderConfiguration(dispatch_batches=False)."
             )
-        live, shard = self._live("until"), batches if isinstance(batches, DataLoaderShard) else None
+        live = self._require_live("until")
+        shard = batches if isinstance(batches, DataLoaderShard) else None
         rng_types = None if shard is None else shard.rng_types
         if shard is not None and rng_types is not None:  # once, as the loader would wait for all workers in every epoch
             synchronize_rng_states(rng_types, shard.synchronized_generator)
@@ -143,10 +145,10 @@ class PreparedOptimizer(AcceleratedOptimizer):
                 shard.rng_types = rng_types
 
     def follow(self, scheduler: LRScheduler, every: int = 1) -> LRScheduler:
-        """Under the live clock: a scheduler that follows the run, see `gossip.LiveOptimizer.follow`. It needs no `prepare`."""
-        return self._live("follow").follow(scheduler, every)
+        """Return a scheduler that follows a live run, and needs no `prepare`. See `gossip.LiveOptimizer.follow`."""
+        return self._require_live("follow").follow(scheduler, every)
 
-    def _live(self, method: str) -> LiveOptimizer:
+    def _require_live(self, method: str) -> LiveOptimizer:
         if (live := self.training.live) is None:
             raise Incompatible(
                 f'{method}() needs clock="live". In lockstep all workers take the same steps. Use the ordinary loop.'
@@ -154,11 +156,11 @@ class PreparedOptimizer(AcceleratedOptimizer):
         return live
 
     def average_model(self) -> contextlib.AbstractContextManager[None]:
-        """Inside, the model is the average of all workers: evaluate or export it there."""
+        """Return a context in which the model is the average of all workers, for evaluation or export."""
         return self.training.averaged()
 
     def metrics(self) -> dict[str, float]:
-        """Bytes sent and seconds waited per worker, and the consensus distance."""
+        """Return the mean bytes sent and seconds waited per worker, and the consensus distance."""
         return metrics_of(self.training.optimizer)
 
     def finish(self) -> None:
@@ -166,20 +168,20 @@ class PreparedOptimizer(AcceleratedOptimizer):
         self.training.finish()
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's state."""
+        """Return this worker's state, or an empty dict during `save_state`."""
         return {} if self.saving else super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from this worker's state. `load_state` passes the empty one that `save_state` has stored."""
+        """Load this worker's state. The empty dict that `save_state` stores and `load_state` passes is ignored."""
         if state_dict:
             super().load_state_dict(state_dict)
 
     def save_workers(self, file: Path, **more: Any) -> None:
-        """`gossip.save`, with each worker's own loss scale."""
+        """Save all workers with `gossip.save`, including each worker's loss scale and the extras `more`."""
         save(file, self.training.optimizer, keep=0, scaler=self.scaler and self.scaler.state_dict(), **more)
 
     def load_workers(self, file: Path) -> dict[str, Any]:
-        """Continue from `save_workers`, and return its further values."""
+        """Resume from a file of `save_workers`, and return its extras."""
         self.training.reopen()
         more = load(file, self.training.optimizer, optional=True)
         if more is None:
@@ -194,23 +196,28 @@ class PreparedOptimizer(AcceleratedOptimizer):
 
 
 class _Checkpoints:
-    """Adds the workers to `save_state` and `load_state`. The hooks run first and get the folder; registered objects run last."""
+    """Adds the states of all workers to Accelerate's `save_state` and `load_state`.
+
+    It is both a hook and a registered object, because hooks run first and get the folder, and registered objects run last.
+    """
 
     def __init__(self, accelerator: Accelerator, model: nn.Module, optimizer: PreparedOptimizer) -> None:
-        self.model, self.optimizer, self.file = model, optimizer, Path()
+        self.model = model
+        self.optimizer = optimizer
+        self.file = Path()
         accelerator.register_save_state_pre_hook(self._before_save)
         accelerator.register_load_state_pre_hook(self._begin)
 
-    def _index(self, models: list[nn.Module]) -> int:
+    def _find_model_index(self, models: list[nn.Module]) -> int:
         return next(i for i, model in enumerate(models) if model in (self.model, self.optimizer.model))
 
     def _begin(self, models: list[nn.Module], folder: str) -> None:
-        index = self._index(models)
+        index = self._find_model_index(models)
         self.file = Path(folder, f"gossip_{index}.pt" if index else "gossip.pt")
 
     def _before_save(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
         self._begin(models, folder)
-        index = self._index(models)
+        index = self._find_model_index(models)
         with self.optimizer.average_model():
             weights[index] = self.optimizer.training.kept(models[index].state_dict())
         self.optimizer.saving = True

@@ -36,14 +36,15 @@ class GossipState:
             raise TypeError(
                 f"GossipState got a {type(optimizer).__name__}. Pass the optimizer that gossip.wrap returned."
             )
-        self.optimizer, self.random = optimizer, random
+        self.optimizer = optimizer
+        self.random = random
         transport = optimizer.transport
         self._key = f"worker {transport.rank} of {transport.size}"
         if transport.group is not None:  # the ranks of one worker differ in their shards or their random state
             self._key += f" at rank {transport.ranks[transport.rank]}"
 
     def state_dict(self) -> dict[str, Any]:
-        """This worker's state under its own key."""
+        """Return this worker's serialized state under a key that no other rank uses."""
         saved = get_state_manager(self.optimizer).capture_state_dict(copy=False)
         random = random_state() if self.random else None
         data = encode((saved, random))
@@ -51,9 +52,11 @@ class GossipState:
         return {self._key: (torch.frombuffer(data, dtype=torch.uint8),)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore this worker."""
+        """Restore this worker from its entry in `state_dict`."""
         if self._key not in state_dict:
-            raise CheckpointError(f"The state holds {list(state_dict)}, and this is {self._key}. Load each rank's own.")
+            raise CheckpointError(
+                f"The state holds {list(state_dict)}, and this is {self._key}. Each rank must load its own state."
+            )
         saved, random = decode(state_dict[self._key][0].cpu().numpy().data)
         self.optimizer.load_state_dict(saved)
         if self.random and random is not None:

@@ -19,42 +19,44 @@ _BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def averageable(value: Any) -> bool:
-    """Whether it is a plain tensor of floating-point numbers with 16 bits or more."""
+    """Return whether `value` is a plain, dense floating-point tensor with 16 bits or more per element."""
     plain = type(value) in (Tensor, torch.nn.Parameter) and value.layout == torch.strided and not value.is_meta
     return plain and value.is_floating_point() and value.itemsize in _BITS
 
 
 def differing(transport: Transport, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The tensors that all ranks have, but not with the same values. Every rank must call it."""
+    """Return the tensors that all ranks have with the same shape but not with the same values. Every rank must call it."""
     # The sum of the bit patterns does not depend on the order of additions, and so not on the processor.
-    own = {name: (tuple(t.shape), int(t.detach().view(_BITS[t.itemsize]).sum())) for name, t in tensors.items()}
-    first, *others = transport.gather(own, "compare the derived weights")
+    fingerprints = {
+        name: (tuple(t.shape), int(t.detach().view(_BITS[t.itemsize]).sum())) for name, t in tensors.items()
+    }
+    first, *others = transport.gather(fingerprints, "compare the derived weights")
     shared = [name for name in first if all(name in other and other[name][0] == first[name][0] for other in others)]
     return {name: tensors[name] for name in shared if any(other[name] != first[name] for other in others)}
 
 
 def mean(transport: Transport, tensor: Tensor) -> Tensor:
-    """The average over all ranks, as a new tensor."""
+    """Return the average of `tensor` over all ranks, as a new tensor."""
     total = tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
     return transport.sum_(total, "average the derived weights").div_(transport.size).to(tensor.dtype)
 
 
 @contextlib.contextmanager
 def averaged(transport: Transport, tensors: Mapping[str, Tensor]) -> Iterator[list[Tensor]]:
-    """Inside, the tensors are their average over all ranks. Yields those that have changed for that."""
-    own = [(tensor, tensor.data, tensor.data.clone()) for tensor in differing(transport, tensors).values()]
+    """Within this context, set the tensors to their average over all ranks. Yield the list of those that were changed."""
+    originals = [(tensor, tensor.data, tensor.data.clone()) for tensor in differing(transport, tensors).values()]
     try:
-        for tensor, memory, _ in own:
+        for tensor, memory, _ in originals:
             memory.copy_(mean(transport, tensor))
-        yield [tensor for tensor, _, _ in own]
+        yield [tensor for tensor, _, _ in originals]
     finally:
-        for tensor, memory, values in own:
+        for tensor, memory, values in originals:
             memory.copy_(values)
             tensor.data.copy_(values)  # `flatten_parameters` may have moved it
 
 
 class Marks:
-    """Tells which tensors have changed since it was made, by more than rounding."""
+    """Remembers sketches of tensors, to tell later which of them have changed by more than rounding."""
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
         self._sketches = [(tensor, sketch(tensor)) for tensor in tensors]
@@ -64,18 +66,23 @@ class Marks:
 
 
 def tensors_in(node: Any, path: str = "") -> dict[str, Tensor]:
-    """The tensors that can be averaged in nested dicts, lists and tuples, by their paths.
+    """Return the tensors that can be averaged in nested dicts, lists and tuples, by their paths.
 
     >>> tensors_in({"ema": [torch.ones(1), torch.tensor(3)], "decay": 0.9})
     {'/ema/0': tensor([1.])}
     """
     if averageable(node):
         return {path: node}
-    return {k: v for key, child in _children(node) for k, v in tensors_in(child, f"{path}/{key}").items()}
+    found = {}
+    for key, child in _children(node):
+        found.update(tensors_in(child, f"{path}/{key}"))
+    return found
 
 
 def with_tensors(node: Any, tensors: Mapping[str, Tensor], path: str = "") -> Any:
-    """The nested values with other tensors at these paths. The containers are copied, as a callback may still use its own.
+    """Return the nested containers `node` with the `tensors` put in at their paths.
+
+    The containers are copied, as a callback may still use the originals.
 
     >>> with_tensors({"ema": [torch.ones(1)], "decay": 0.9}, {"/ema/0": torch.zeros(1)})
     {'ema': [tensor([0.])], 'decay': 0.9}

@@ -23,11 +23,13 @@ with extra("lightning"):
     from lightning.pytorch.strategies import DDPStrategy
 
 OWN = "gossip_derived_weights"  # in a checkpoint: for each worker, its own values of the tensors that are stored as averages
-NO_WEIGHTS = ("optimizer_states", "lr_schedulers", "loops", "hyper_parameters")  # of a checkpoint
+NO_WEIGHTS = ("optimizer_states", "lr_schedulers", "loops", "hyper_parameters")  # checkpoint keys without weights
 
 
 class GossipStrategy(DDPStrategy):
-    """Each process is a gossip worker. It keeps the launcher, the sampler and the metrics of DDP, but averages no gradients.
+    """A Lightning strategy in which each process is a gossip worker.
+
+    It keeps the launcher, the sampler and the metrics of DDP, but does not average gradients.
 
     Validation, the weights of a checkpoint and the model after `fit` are the average x̄ = (1/n) Σ_i x_i, also where a callback
     puts in other weights, such as a moving average. A checkpoint also holds the state of every worker, from which
@@ -57,7 +59,9 @@ class GossipStrategy(DDPStrategy):
         self, algorithm: Algorithm, graph: Graph, *, ddp: Mapping[str, Any] | None = None, **options: Any
     ) -> None:
         super().__init__(**(ddp or {}))
-        self.algorithm, self.graph, self.options = algorithm, graph, options
+        self.algorithm = algorithm
+        self.graph = graph
+        self.options = options
         self._trainings: list[Training] = []
         self._marks: list[derived.Marks] = []  # from before the callbacks' on_validation_start
         self._validation: contextlib.ExitStack | None = None  # the averaged model, around the hooks of a validation
@@ -73,7 +77,7 @@ class GossipStrategy(DDPStrategy):
         super().setup(trainer)
 
     def setup_optimizers(self, trainer: Any) -> None:
-        """Wrap each optimizer of the module. Its schedulers keep working, as both share their parameter groups."""
+        """Wrap each optimizer of the module. Schedulers keep working, as a wrapper shares its optimizer's parameter groups."""
         super().setup_optimizers(trainer)
         self._trainings = [
             Training(inner, self.algorithm, self.graph, trainer.lightning_module, self.world_size, self.options)
@@ -86,10 +90,11 @@ class GossipStrategy(DDPStrategy):
         self._log_every = self.broadcast(trainer.log_every_n_steps if trainer.loggers else 0)
 
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
-        """Step, exchange, and log."""
+        """Take a step and exchange, then log the gossip metrics if they are due."""
         assert self.lightning_module is not None
         trainer = self.lightning_module.trainer
-        closure = closure if trainer.accumulate_grad_batches == 1 else self._once(closure)
+        if trainer.accumulate_grad_batches != 1:
+            closure = self._allow_one_call(closure)
         with contextlib.nullcontext() if self._scaler is None else _exchanging_after_overflow(optimizer):
             result = super().optimizer_step(optimizer, closure, model, **kwargs)
         steps = optimizer.steps
@@ -102,12 +107,13 @@ class GossipStrategy(DDPStrategy):
         return result
 
     def on_validation_start(self) -> None:
-        """Show the averaged model, unless a callback has swapped in other weights. It then swaps the worker's own back itself."""
-        marks, self._marks = self._marks, []
+        """Switch to the averaged model, unless a callback has swapped in other weights and will swap them back itself."""
+        marks = self._marks
+        self._marks = []
         swapped = any(each.changed() for each in marks)
         if not all(training.finished for training in self._trainings):
             swapped = any(self._trainings[0].optimizer.transport.gather(swapped, "ask whether weights were swapped"))
-            self._validation = None if swapped else self._each(Training.averaged_for_callbacks)
+            self._validation = None if swapped else self._enter_for_each(Training.averaged_for_callbacks)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Validate the average of the weights that the module has now."""
@@ -120,29 +126,30 @@ class GossipStrategy(DDPStrategy):
         return super().test_step(*args, **kwargs)
 
     def predict_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Predict by the average of the weights that the module has now."""
+        """Predict with the average of the weights that the module has now."""
         self._begin_batches()
         return super().predict_step(*args, **kwargs)
 
     def _begin_batches(self) -> None:
+        """Average the weights that the module has now, until `_end_batches`. A repeated call does nothing."""
         if self._batches is None:
-            self._batches = self._each(Training.swapped_in_averaged)
+            self._batches = self._enter_for_each(Training.swapped_in_averaged)
 
     def _end_batches(self) -> None:
-        """Before the callbacks swap back, so that each gets the very weights that it has swapped in."""
+        """Undo `_begin_batches` before the callbacks swap back, so that each finds exactly the weights that it swapped in."""
         if self._batches is not None:
             self._batches.close()
             self._batches = None
 
     def on_validation_end(self) -> None:
-        """Show the worker's own model again."""
+        """Switch back to the worker's local model."""
         self._end_batches()
         if self._validation is not None:
             self._validation.close()
             self._validation = None
 
     def on_exception(self, exception: BaseException) -> None:
-        """Leave the worker with its own model."""
+        """Switch back to the worker's local model, in case the exception interrupted a validation."""
         self.on_validation_end()
 
     def on_train_end(self) -> None:
@@ -151,47 +158,57 @@ class GossipStrategy(DDPStrategy):
             training.finish()
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """The averaged model."""
-        with self._each(Training.averaged):
+        """Return the state dict of the averaged model."""
+        with self._enter_for_each(Training.averaged):
             weights = super().lightning_module_state_dict()
             for training in self._trainings:
                 training.kept(weights)
         return weights
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
-        """The states of all workers, at rank 0."""
+        """Collect the optimizer states of all workers at rank 0, and return them under the key "workers"."""
         validating = self._validation is not None  # ModelCheckpoint saves before the strategy's on_validation_end
         self.on_validation_end()
         rows = [training.optimizer.row for training in self._trainings]
         with saving_parameters_once(rows, find_model_owners(rows)):
             state = optimizer.state_dict()
-        own = {
+        worker_state = {
             "optimizer": state,
             "random": random_state(),
             "scaler": None if self._scaler is None else self._scaler.state_dict(),
         }
-        workers = optimizer.transport.collect(own, "collect the checkpoint")
+        workers = optimizer.transport.collect(worker_state, "collect the checkpoint")
         if validating:
-            self._validation = self._each(Training.averaged_for_callbacks)
+            self._validation = self._enter_for_each(Training.averaged_for_callbacks)
         return {"workers": workers}
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        """Store the average of all weights that callbacks and the module have added, and for a resume each worker's own."""
+        """Save a checkpoint in which the weights added by callbacks and the module are averaged over the workers.
+
+        A checkpoint with optimizer states also keeps each worker's local values of these weights, for resuming.
+        """
         if self._trainings and not (transport := self._trainings[0].optimizer.transport).closed:
             assert self.lightning_module is not None
             shapes = {
                 tensor.shape for tensor in (*self.lightning_module.parameters(), *self.lightning_module.buffers())
             }
             found = derived.tensors_in({key: value for key, value in checkpoint.items() if key not in NO_WEIGHTS})
-            own = derived.differing(transport, {path: t.detach() for path, t in found.items() if t.shape in shapes})
-            if own:
-                checkpoint = derived.with_tensors(checkpoint, {k: derived.mean(transport, t) for k, t in own.items()})
-            if own and "optimizer_states" in checkpoint:
-                checkpoint[OWN] = transport.collect(own, "collect the derived weights")
+            local_weights = derived.differing(
+                transport, {path: t.detach() for path, t in found.items() if t.shape in shapes}
+            )
+            if local_weights:
+                checkpoint = derived.with_tensors(
+                    checkpoint, {k: derived.mean(transport, t) for k, t in local_weights.items()}
+                )
+            if local_weights and "optimizer_states" in checkpoint:
+                checkpoint[OWN] = transport.collect(local_weights, "collect the derived weights")
         self._write_checkpoint(checkpoint, *args, **kwargs)
 
     def _write_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        """Write a local file whole. Lightning moves it here from the temporary folder, which is a copy across disks."""
+        """Write a local checkpoint file atomically.
+
+        Lightning would move it from the temporary folder, which across disks is a copy that can be interrupted.
+        """
         is_default = type(self.checkpoint_io) is TorchCheckpointIO and storage_options is None
         if not is_default or "://" in str(filepath):
             super().save_checkpoint(checkpoint, filepath, storage_options)
@@ -200,7 +217,7 @@ class GossipStrategy(DDPStrategy):
                 torch.save(checkpoint, file)
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """To resume, give each worker its own weights in place of their averages."""
+        """Load a checkpoint. When resuming `fit`, replace the averaged weights in it by this worker's local values."""
         checkpoint = super().load_checkpoint(*args, **kwargs)
         assert self.lightning_module is not None
         workers = checkpoint.pop(OWN, ())
@@ -209,7 +226,7 @@ class GossipStrategy(DDPStrategy):
         return checkpoint
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Give each worker its own state."""
+        """Load this worker's optimizer state, random state and loss scale from the checkpoint."""
         for training, saved in zip(self._trainings, checkpoint["optimizer_states"], strict=True):
             workers = saved.get("workers", ())
             if len(workers) != self.world_size:
@@ -217,25 +234,31 @@ class GossipStrategy(DDPStrategy):
                     f"The checkpoint has {len(workers)} gossip workers, and this run has {self.world_size}. Resume with the same "
                     "strategy and number of processes, or start from its weights by load_from_checkpoint."
                 )
-            own = workers[self.global_rank]
-            training.load_derived(own.get("derived", {}))
-            training.optimizer.load_state_dict(own["optimizer"])
-            set_random_state(own["random"])
-            if self._scaler is not None and own["scaler"]:
-                self._scaler.load_state_dict(own["scaler"])
+            worker_state = workers[self.global_rank]
+            training.load_derived(worker_state.get("derived", {}))
+            training.optimizer.load_state_dict(worker_state["optimizer"])
+            set_random_state(worker_state["random"])
+            if self._scaler is not None and worker_state["scaler"]:
+                self._scaler.load_state_dict(worker_state["scaler"])
 
     @property
     def _scaler(self) -> Any:
         return getattr(self.precision_plugin, "scaler", None)
 
-    def _each(self, context: Callable[[Training], contextlib.AbstractContextManager[Any]]) -> contextlib.ExitStack:
+    def _enter_for_each(
+        self, context: Callable[[Training], contextlib.AbstractContextManager[Any]]
+    ) -> contextlib.ExitStack:
+        """Enter `context(training)` for every optimizer's training, and return the stack that exits them."""
         with contextlib.ExitStack() as stack:
             for training in self._trainings:
                 stack.enter_context(context(training))
             return stack.pop_all()
 
-    def _once(self, closure: Callable[[], Any]) -> Callable[[], Any]:
-        """With accumulation, Lightning's closure covers the last batch only, so it cannot give a second gradient."""
+    def _allow_one_call(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+        """Return a version of `closure` that raises `Incompatible` on a second call.
+
+        With accumulation, Lightning's closure covers only the last batch, so it cannot give a second gradient.
+        """
         calls = [closure]
 
         def call() -> Any:
@@ -250,7 +273,7 @@ class GossipStrategy(DDPStrategy):
 
 
 class _First(Callback):
-    """Lightning calls the strategy after all callbacks. This one lets it act before them."""
+    """A callback that lets the strategy act before the other callbacks. Lightning itself calls the strategy after them."""
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         trainer.strategy._marks = [training.marks() for training in trainer.strategy._trainings]
@@ -262,12 +285,13 @@ class _First(Callback):
     on_test_epoch_end = on_predict_epoch_end = on_validation_epoch_end
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        trainer.strategy.on_train_end()  # or the last exchange would treat the weights that a callback loads as progress
+        # Finish now, or the last exchange would treat weights that a callback loads as progress.
+        trainer.strategy.on_train_end()
 
 
 @contextlib.contextmanager
 def _exchanging_after_overflow(optimizer: Any) -> Iterator[None]:
-    """A GradScaler skips a step that overflows, but the neighbours wait for its exchange."""
+    """Run the exchange after the block if a GradScaler skipped the step on overflow, as the neighbours wait for it."""
     steps = optimizer.steps
     yield
     if optimizer.steps == steps:

@@ -29,7 +29,7 @@ Wrapped = GossipOptimizer | LiveOptimizer
 
 @contextlib.contextmanager
 def extra(name: str) -> Iterator[None]:
-    """Around the imports of a framework: if it is missing, the error says how to install it."""
+    """Within this context, add installation advice for the extra `name` to a `ModuleNotFoundError`."""
     try:
         yield
     except ModuleNotFoundError as error:
@@ -40,26 +40,32 @@ def extra(name: str) -> Iterator[None]:
 
 
 def at_average(optimizer: Wrapped) -> contextlib.AbstractContextManager[None]:
-    """`average_model` under either clock. Live workers wait for each other here, and average the models that they show."""
+    """Return a context like `average_model` that works under both clocks.
+
+    Live workers wait for each other on entering it, and average their current snapshots.
+    """
     return get_manager(optimizer).show_average()
 
 
 def own_metrics(optimizer: Wrapped) -> dict[str, float]:
-    """Bytes sent and seconds waited so far by this worker, and the algorithm's own numbers. It communicates nothing."""
+    """Return this worker's bytes sent and seconds waited so far, and the algorithm's metrics. Nothing is communicated."""
     report = optimizer.report()
     logged = {key: value for key, value in report.items() if key.startswith(PREFIX)}
     return {"gossip/bytes": report["bits"] / 8, "gossip/seconds_waited": report["seconds waited"]} | logged
 
 
 def metrics_of(optimizer: Wrapped) -> dict[str, float]:
-    """The `own_metrics` as means over the workers, and the consensus distance. Every rank must call it."""
-    own, distance = own_metrics(optimizer), optimizer.consensus_distance()  # before the gather: it refuses join()
-    workers = optimizer.transport.gather(own, "gather the metrics")
+    """Return the means of `own_metrics` over the workers, and the consensus distance. Every rank must call it."""
+    local_metrics = own_metrics(optimizer)
+    distance = (
+        optimizer.consensus_distance()
+    )  # This comes first, as it raises inside join(), where the gather would hang.
+    workers = optimizer.transport.gather(local_metrics, "gather the metrics")
     return average_metrics(workers) | {"gossip/consensus_distance": distance}
 
 
 class Training:
-    """A framework's optimizer under `gossip.wrap`. Make it when the model is on its device. All methods are collective.
+    """Wraps a framework's optimizer with `gossip.wrap`. Create it once the model is on its device. All methods are collective.
 
     Args:
         optimizer, algorithm, model: as for `wrap`.
@@ -95,10 +101,14 @@ class Training:
             )
         if size == 1 and "transport" not in options:
             _connect_alone()
-        mixing = graph if isinstance(graph, Mixing) or not callable(graph) else graph(size)
+        if isinstance(graph, Mixing) or not callable(graph):
+            mixing = graph
+        else:
+            mixing = graph(size)
         self.optimizer: Wrapped = wrap(optimizer, algorithm, mixing, model=model, **options)
         self.others: list[Training] = []
-        self._model, self._inside = model, False
+        self._model = model
+        self._inside = False
         self._finished_at: int | None = None
         self._changed: list[Tensor] = []  # derived weights that are their average now
         self._personal: set[str] = set()  # frozen weights that were left different on purpose
@@ -112,13 +122,14 @@ class Training:
 
     @property
     def live(self) -> LiveOptimizer | None:
-        """The optimizer, if it is under the live clock."""
+        """The optimizer if it runs under the live clock, or else None."""
         return self.optimizer if isinstance(self.optimizer, LiveOptimizer) else None
 
     def follow_fastest(self, scheduler: Any) -> Any:
-        """The scheduler for a framework that gives all workers equally many batches, so that the fastest ends a live run.
+        """Return a scheduler that follows the steps of the fastest worker of a live run.
 
-        It follows that worker's steps. In lockstep, and if it needs a metric, it stays as it is.
+        It is for frameworks that give all workers equally many batches, so that the fastest worker ends the run. In lockstep,
+        or if it needs a metric, `scheduler` is returned unchanged.
         """
         live = self.live
         if live is None or not can_follow(scheduler) or isinstance(scheduler, FollowingScheduler):
@@ -127,13 +138,13 @@ class Training:
         return FollowingScheduler(scheduler, lambda: live.most_steps + ahead)
 
     def _parameters(self) -> dict[str, Tensor]:
-        """The model's parameters, except those of other optimizers."""
+        """Return the model's parameters that may be averaged: not those of other optimizers, nor deliberately local ones."""
         named = self._model.named_parameters()
-        own = {name: p for name, p in named if not any(other.optimizer.row.holds(p) for other in self.others)}
-        return {name: p for name, p in own.items() if derived.averageable(p) and name not in self._personal}
+        candidates = {name: p for name, p in named if not any(other.optimizer.row.holds(p) for other in self.others)}
+        return {name: p for name, p in candidates.items() if derived.averageable(p) and name not in self._personal}
 
     def _derived(self) -> dict[str, Tensor]:
-        """The parameters that no optimizer trains. The module may compute them from the others, like a moving average."""
+        """Return the parameters that no optimizer trains. The module may compute them from the others, like a moving average."""
         return {name: p for name, p in self._parameters().items() if not self.optimizer.row.holds(p)}
 
     def _weights(self) -> dict[str, Tensor]:
@@ -142,12 +153,12 @@ class Training:
         }
 
     def marks(self) -> derived.Marks:
-        """To find out later whether a callback has written to the parameters."""
+        """Return `Marks` of the parameters, which tell later whether a callback has written to them."""
         return derived.Marks(self._parameters().values())
 
     @contextlib.contextmanager
     def averaged(self) -> Iterator[None]:
-        """Inside, the model is the average. It may be nested, and communicates nothing after `finish`."""
+        """Within this context, set the model to the workers' average. It may be nested, and does nothing after `finish`."""
         if self._inside or self.finished:
             yield
             return
@@ -156,11 +167,15 @@ class Training:
             try:
                 yield
             finally:
-                self._inside, self._changed = False, []
+                self._inside = False
+                self._changed = []
 
     @contextlib.contextmanager
     def averaged_for_callbacks(self) -> Iterator[None]:
-        """Like `averaged`, but what callbacks write inside stays. One may put back the worker's own weights, or load the best."""
+        """Average the model as `averaged` does, but keep what callbacks write inside the context.
+
+        A callback may put back the worker's local weights, or load the best ones.
+        """
         if self._inside or self.finished:
             yield
             return
@@ -168,12 +183,13 @@ class Training:
             marks = self.marks()
             yield
             changed = marks.changed()
+            # If any parameter was written, the buffers are kept too.
             kept = [(tensor, tensor.detach().clone()) for tensor in changed and (*changed, *self.optimizer.row.buffers)]
         for tensor, values in kept:
             tensor.data.copy_(values)
 
     def swapped_in_averaged(self) -> contextlib.AbstractContextManager[Any]:
-        """Inside, the weights that the model has now are their average, whoever has put them there. The row takes no part."""
+        """Return a context that averages the model's current weights, even those a callback swapped in, bypassing the row."""
         transport = self.optimizer.transport
         return contextlib.nullcontext() if transport.closed else derived.averaged(transport, self._weights())
 
@@ -183,7 +199,10 @@ class Training:
             self._model.get_parameter(name).data.copy_(values)
 
     def kept(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        """A state dict from inside `averaged`, changed so that it stays valid afterwards. Frozen weights are not copied."""
+        """Copy the averaged tensors in a state dict taken inside `averaged`, so that it stays valid afterwards, and return it.
+
+        Frozen weights are not copied.
+        """
         row = self.optimizer.row
         changing = {tensor.data_ptr() for tensor in (*row.params, *row.buffers, *self._changed)}
         copies: dict[Any, Tensor] = {}  # tied weights stay tied
@@ -202,7 +221,9 @@ class Training:
         if not self.finished:
             self._end_exchanges()
         transport = self.optimizer.transport
-        for tensor in () if transport.closed else derived.differing(transport, self._weights()).values():
+        if transport.closed:
+            return
+        for tensor in derived.differing(transport, self._weights()).values():
             tensor.data.copy_(derived.mean(transport, tensor))
 
     def _end_exchanges(self) -> None:
@@ -218,7 +239,7 @@ class Training:
         self._finished_at = self.optimizer.steps
 
     def reopen(self) -> None:
-        """After `finish`, prepare to continue from the model's present weights, which the framework may have loaded."""
+        """After `finish`, prepare to continue from the model's current weights, which the framework may have loaded."""
         if self.finished and isinstance(self.optimizer, GossipOptimizer):
             was_written = self.optimizer.row.weights.was_written()
             loaded = self.optimizer.transport.gather(was_written, "look for loaded weights")
@@ -227,7 +248,7 @@ class Training:
 
 
 def _connect_alone() -> None:
-    """Make the process group of a script that was started without a launcher."""
+    """Create a process group of one, for a script that was started without a launcher."""
     if (started := int(os.environ.get("WORLD_SIZE") or 1)) > 1:
         raise ValueError(
             f"The launcher has started {started} processes, but the framework runs as one. It would not split the data. Without "

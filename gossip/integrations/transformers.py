@@ -47,27 +47,32 @@ class GossipTrainer(Trainer):
         self, *args: Any, algorithm: Algorithm, graph: Graph, options: Mapping[str, Any] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(*args, **kwargs)
-        self.algorithm, self.graph, self.options = algorithm, graph, dict(options or {})
+        self.algorithm = algorithm
+        self.graph = graph
+        self.options = dict(options or {})
         self.args.average_tokens_across_devices = False  # it would make all ranks wait for each other in every step
         self.callback_handler.callbacks.insert(0, _Finish())  # first, so that other callbacks get the average
 
     def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
-        """The Trainer's optimizer, wrapped. The model is prepared here without DDP, and the Trainer then leaves it alone."""
+        """Create the Trainer's optimizer and wrap it. The model is prepared here without DDP, so the Trainer does not add DDP."""
         if isinstance(self.optimizer, PreparedOptimizer):
             self.optimizer.training.reopen()
         else:
-            inner, model = super().create_optimizer(*args, **kwargs), self.model
+            inner = super().create_optimizer(*args, **kwargs)
+            model = self.model
             assert model is not None
             prepared = PreparedOptimizer(self.accelerator, model, inner, self.algorithm, self.graph, self.options)
-            self.optimizer, self.model_wrapped = prepared, prepared.model
+            self.optimizer = prepared
+            self.model_wrapped = prepared.model
         return self.optimizer
 
     def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
-        """The Trainer's scheduler. Under the live clock, it follows the fastest worker, whose last step ends the training."""
+        """Create the Trainer's scheduler. Under the live clock, it follows the fastest worker, whose last step ends training."""
         scheduler = super().create_scheduler(num_training_steps, optimizer)
         if isinstance(self.optimizer, PreparedOptimizer) and (live := self.optimizer.training.live) is not None:
             live.end_with_fastest(num_training_steps)
-            self.lr_scheduler = scheduler = self.optimizer.training.follow_fastest(scheduler)
+            scheduler = self.optimizer.training.follow_fastest(scheduler)
+            self.lr_scheduler = scheduler
         return scheduler
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
@@ -82,7 +87,7 @@ class GossipTrainer(Trainer):
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        """Predict by the averaged model."""
+        """Predict with the averaged model."""
         with self._averaged():
             return super().predict(*args, **kwargs)
 
@@ -120,10 +125,10 @@ class GossipTrainer(Trainer):
             self.lr_scheduler.load_state_dict(self._prepared.load_workers(Path(checkpoint, WORKERS))["scheduler"])
 
     def _load_scaler(self, checkpoint: str | None) -> None:
-        """Each worker has loaded its own."""
+        """Do nothing, as `load_workers` has already loaded each worker's loss scale."""
 
     def _load_best_model(self) -> None:
-        self._prepared.finish()  # afterwards it would add a message in flight to the best model
+        self._prepared.finish()  # Finishing later would add a message in flight to the best model.
         super()._load_best_model()
 
 
