@@ -18,7 +18,7 @@ from gossip.wrapping.state_manager import StateHooks, StateManager, share_groups
 
 
 def manager_attribute(name: str) -> Any:
-    """A property of an optimizer that reads and writes the attribute of this name of its manager."""
+    """Return a property for a wrapped optimizer that reads and writes the attribute `name` of its manager."""
     return property(
         lambda optimizer: getattr(get_manager(optimizer), name),
         lambda optimizer, value: setattr(get_manager(optimizer), name, value),
@@ -35,13 +35,13 @@ class WrappedOptimizer(torch.optim.Optimizer):
         row: the parameters as a row.
         worker: the id of this worker.
         members: the ids of the workers in the run.
-        joined: whether this worker came into a running elastic run, and began with the state of a neighbour.
+        joined: whether this worker joined a running elastic run, and began with the state of a neighbour.
     """
 
     clock: ClassVar[str]
     members: tuple[int, ...] = manager_attribute("members")
     joined: bool = manager_attribute("joined")
-    _manager: Manager  # a subclass makes these two
+    _manager: Manager  # A subclass creates both managers.
     _state_manager: StateManager[Manager]
     _step_supports_amp_scaling = True  # so GradScaler lets `step` unscale and skip
 
@@ -63,11 +63,14 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
     @property
     def transport(self) -> Transport:
-        """The processes, for sums and averages of your own. With `on_loss="continue"`, it goes on after a loss."""
+        """The connection to the other workers, for your own sums and averages.
+
+        With `on_loss="continue"`, it keeps working after a worker failure.
+        """
         return self._manager.transport
 
     def _run_step(self, closure: Callable[[], Any] | None) -> Any:
-        """The manager's step, with the attributes that a GradScaler sets on the optimizer before it."""
+        """Call the manager's `step` with the `grad_scale` and `found_inf` that a GradScaler has set on this optimizer."""
         if self.param_groups is not self.inner.param_groups or self.state is not self.inner.state:
             share_groups(self, self.inner)
         return self._manager.step(closure, getattr(self, "grad_scale", None), getattr(self, "found_inf", None))
@@ -94,13 +97,15 @@ class WrappedOptimizer(torch.optim.Optimizer):
         Call it between `wrap` and the first step. If a state has been loaded or received before, the objects get it now.
 
         Args:
-            objects: with `state_dict()`, of tensors and plain Python types, and `load_state_dict()`.
+            objects: each must have `load_state_dict()` and a `state_dict()` of tensors and plain Python types.
         """
         self._manager.registered.register_objects(objects, self.param_groups)
 
     @host_as_default()
     def preempted(self) -> bool:
-        """Whether to save now, because a worker has got SIGTERM. Every rank calls it after every step, and gets the same answer.
+        """Return whether to save now because a worker has received SIGTERM.
+
+        Every rank must call it after every step, and all get the same answer.
 
         Write `if optimizer.preempted(): gossip.save(path, optimizer)`. The next `step` then raises `SystemExit(143)` at all
         ranks. In an elastic run, only the workers that got the signal exit, with 0. From the first call on, SIGTERM no longer
@@ -113,30 +118,31 @@ class WrappedOptimizer(torch.optim.Optimizer):
         return self._manager.preemption.should_save(self._manager)
 
     def worker_state(self) -> WorkerState:
-        """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""
+        """Return everything that this worker needs to resume. Nothing is communicated, and the tensors are views."""
         return self._state_manager.capture_state()
 
     @host_as_default()
     def load_worker_state(self, state: WorkerState) -> None:
-        """Continue from a `worker_state`; the model's parameters and buffers are restored too, matched by name.
+        """Resume from a `worker_state`. The model's parameters and buffers are restored too, matched by name.
 
         Raises:
-            CheckpointError: it is of another model, algorithm or clock. Then nothing has changed.
+            CheckpointError: the state belongs to another model, algorithm or clock. In that case nothing has changed.
         """
         self._manager.refuse_inside_average("load_state_dict()")
         self._state_manager.match_row(state)
         self._state_manager.load_state(self._state_manager.fit_state(state))
 
     def state_dict(self) -> dict[str, Any]:
-        """The state dict of the user's optimizer with the rest of this worker's `WorkerState`; "worker" says whose it is.
+        """Return the state dict of the user's optimizer, extended by the rest of this worker's `WorkerState`.
 
-        Tensors and plain Python types only, loadable with `weights_only`. Each rank saves its own.
+        The key "worker" holds the worker's id. The dict has only tensors and plain Python types, so it can be loaded with
+        `weights_only`. Each rank saves its own.
         """
         return self._state_manager.capture_state_dict(copy=True)
 
     @host_as_default()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from the `state_dict` of this rank, of any version; see `load_worker_state`.
+        """Resume from this rank's `state_dict`, saved by any version. See `load_worker_state`.
 
         Parameters and buffers are matched by name if `wrap` got `model=` or the optimizer got `named_parameters()`, and
         otherwise by position. The prefixes of `torch.compile` and DDP do not matter. Neither do the order of layers and
@@ -149,12 +155,14 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self.load_worker_state(self._state_manager.read_state_dict(state_dict))
 
     def misfit(self, state_dict: dict[str, Any]) -> str:
-        """The reason why `load_state_dict` would refuse this one, or an empty string."""
+        """Return the reason why `load_state_dict` would reject `state_dict`, or an empty string if it fits."""
         return self._state_manager.describe_mismatch(state_dict)
 
     def __getattr__(self, name: str) -> Any:
-        """Other attributes of the user's optimizer, such as `eval()` and `train()` of a schedule-free one. Its methods change
-        the algorithm's row, and then the model is refreshed."""
+        """Look up other attributes on the user's optimizer, such as `eval()` and `train()` of a schedule-free optimizer.
+
+        Its methods act on the algorithm's row, and the model is refreshed afterwards.
+        """
         if name.startswith("_") or "inner" not in vars(self):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         member = getattr(self.inner, name)
@@ -163,7 +171,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         return functools.wraps(member)(functools.partial(self._manager.call_on_row, member))
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Attributes of the user's optimizer are set there: `optimizer.lr = 0.1`, `optimizer.state = defaultdict(dict)`."""
+        """Set attributes that the user's optimizer has on that optimizer, as in `optimizer.lr = 0.1` or `optimizer.state = …`."""
         inner = vars(self).get("inner")
         if inner is None or name.startswith("_") or name not in vars(inner) or inner not in WRAPPED:
             super().__setattr__(name, value)
@@ -177,22 +185,25 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
     def __reduce__(self) -> Any:
         raise TypeError(
-            f"A {type(self).__name__} cannot be copied or pickled. It is connected to other processes. Save its "
-            "state_dict(), or the whole run by gossip.save."
+            f"A {type(self).__name__} cannot be copied or pickled, because it is connected to other processes. Save its "
+            "state_dict(), or the whole run with gossip.save."
         )
 
 
 def get_manager(optimizer: WrappedOptimizer) -> Manager:
-    """The manager of a wrapped optimizer. It is no public attribute, as that would hide one of the user's optimizer."""
+    """Return the manager of a wrapped optimizer. A public attribute would hide one of that name on the user's optimizer."""
     return optimizer._manager
 
 
 def get_state_manager(optimizer: WrappedOptimizer) -> StateManager[Manager]:
-    """The object that captures, fits and loads the state of a wrapped optimizer."""
+    """Return the object that captures, fits and loads the state of a wrapped optimizer."""
     return optimizer._state_manager
 
 
 @functools.cache
 def _exclude_from_compilation(cls: type[WrappedOptimizer]) -> None:
-    """torch.compile cannot trace an exchange. A decorator on `step` would import the compiler with this package."""
+    """Disable torch.compile for `cls.step`, because it cannot trace an exchange.
+
+    This is not a decorator on `step`, as that would import the compiler whenever this package is imported.
+    """
     cls.step = torch.compiler.disable(cls.step)

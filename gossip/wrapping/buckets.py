@@ -28,7 +28,7 @@ _ALL_BUCKETS: "weakref.WeakSet[Buckets]" = weakref.WeakSet()
 
 
 def release_buckets(params: Iterable[Tensor]) -> None:
-    """Let the buckets of former optimizers, which may still exist, no longer step and send these parameters."""
+    """Stop the buckets of earlier optimizers, which may still exist, from stepping and sending `params`."""
     ids = {id(p) for p in params}
     for buckets in _ALL_BUCKETS:
         if not ids.isdisjoint(buckets.bucket_of):
@@ -42,9 +42,9 @@ class Buckets:
     buckets: the algorithm's maps are called on the columns of each bucket, see `refuse_whole_rows`.
 
     Args:
-        algorithm: one whose exchange is x ← W x.
+        algorithm: an algorithm whose exchange is x ← W x.
         net: the network of the whole row; each bucket gets a similar one, with the same meter.
-        state: the algorithm's, of the whole row.
+        state: the algorithm's state for the whole row.
         row: the model's parameters and their optimizer.
         count: the number of buckets, at least 2.
         integrity: whether their messages have checksums.
@@ -69,15 +69,17 @@ class Buckets:
         self.nets = [
             Network(net.schedule, net.placement, net.transport, net.seed, integrity=integrity) for _ in self.parts
         ]
-        for own in self.nets:
-            own.meter, own.channel = net.meter, net.channel
-            own.begin(net.round)
+        for bucket_net in self.nets:
+            bucket_net.meter = net.meter
+            bucket_net.channel = net.channel
+            bucket_net.begin(net.round)
         self.bucket_of = {id(p): b for b, part in enumerate(self.parts) for p in part.params}
         self._complete: list[set[int]] = [set() for _ in self.parts]
-        # What the steps of this round have used: for each parameter its gradient, with sketches of the new weights and of it
+        # For each parameter stepped in this round: its gradient, and sketches of its new weights and of that gradient.
         self._used: dict[Tensor, tuple[Tensor | None, list[Tensor]]] = {}
         self._options: dict[str, str] = {}
-        self._stepped = self._sent = 0
+        self._stepped = 0  # the number of buckets stepped in this round
+        self._sent = 0
         self.next_step = 1  # the local step that the next backward pass is for
         self.local_steps = 1  # buckets are for the last step of each round
         if not is_torch_optimizer(row.optimizer):
@@ -93,13 +95,13 @@ class Buckets:
             p.register_post_accumulate_grad_hook(partial(_gradient_hook, ref))
 
     def _slice_node(self, part: RowSlice, _: str, node: Tensor | RowOptimizer) -> Any:
-        """A bucket's part of a node of the whole state."""
+        """Return the part of `node`, a tensor or optimizer of the whole state, that belongs to the bucket `part`."""
         if node is self.row:
             return part
         if isinstance(node, RowOptimizer):
             raise Incompatible(
                 f"buckets cannot be used with {type(self.algorithm).__name__}, whose state has an optimizer besides the user's. "
-                "In a bucket, only the user's can step. Leave buckets out."
+                "Buckets can only step the user's optimizer. Leave buckets out."
             )
         if node.shape == self.row.x.shape:
             return node[:, part.columns]
@@ -124,7 +126,7 @@ class Buckets:
     @host_as_default()
     @torch.no_grad()
     def on_gradient(self, p: Tensor) -> None:
-        """Called when a parameter has its gradient: step and send the next buckets that are complete."""
+        """Record that the parameter `p` has its gradient, then step and send the next buckets that are complete."""
         if not self.due or self.released:
             return
         b = self.bucket_of[id(p)]
@@ -158,8 +160,8 @@ class Buckets:
     def _update_copies(self) -> None:
         """At the start of a round, update the buckets' copies from the whole state."""
         if self._stepped == 0 and self._sent == 0:
-            for whole, own in self._copies:
-                own.copy_(whole)
+            for leaf, bucket_copy in self._copies:
+                bucket_copy.copy_(leaf)
 
     def _send_next(self) -> None:
         net = self.nets[self._sent]
@@ -168,7 +170,7 @@ class Buckets:
         self._sent += 1
 
     def step(self) -> None:
-        """Step and send the remaining buckets: one with a parameter without a gradient, and those after it."""
+        """Step and send the buckets left after the backward pass: the first that lacks a gradient, and all that follow it."""
         if change := self._describe_change():
             raise RuntimeError(
                 f"{change} was changed after the backward pass. With buckets, the step was taken during that pass. Make the "
@@ -178,7 +180,7 @@ class Buckets:
             self._step_and_send_next()
 
     def _describe_change(self) -> str:
-        """What has changed since the buckets used it, or an empty string."""
+        """Name the option, weight or gradient that has changed since the buckets used it, or return an empty string."""
         if not self._used:
             return ""
         for name, value in numeric_options(self.row.optimizer).items():
@@ -204,10 +206,11 @@ class Buckets:
         while self._sent < len(self.parts):
             self._send_next()
         self.states = [self.algorithm.receive(state, net) for state, net in zip(self.states, self.nets)]
-        for whole, own in self._copies:
-            whole.copy_(own)
+        for leaf, bucket_copy in self._copies:
+            leaf.copy_(bucket_copy)
         self.begin(next_round)
-        self._stepped = self._sent = 0
+        self._stepped = 0
+        self._sent = 0
         self._used.clear()
         for complete in self._complete:
             complete.clear()
@@ -245,7 +248,7 @@ class BucketRounds(ModelRounds):
         self.buckets.enabled = value
 
     def compute(self, grad: Gradient | None, counts: bool = True) -> None:
-        """Step the remaining buckets. Without buckets if nothing is exchanged, or if the step is skipped."""
+        """Step the remaining buckets. If no exchange is due or the step is skipped, take an ordinary step instead."""
         if grad is None or not self.buckets.due:
             super().compute(grad, counts)
         else:
@@ -263,7 +266,7 @@ class BucketRounds(ModelRounds):
 
 
 def _gradient_hook(ref: weakref.ref, p: Tensor) -> None:
-    """Tell the buckets, if they still exist, that a parameter has its gradient. Torch wants no return value."""
+    """Tell the buckets, if they still exist, that a parameter has its gradient. Torch requires the hook to return None."""
     if (buckets := ref()) is not None:
         buckets.on_gradient(p)
 
@@ -273,23 +276,27 @@ def _sketch_with_gradient(p: Tensor) -> list[Tensor]:
 
 
 def _split_into_buckets(sizes: list[int], count: int) -> list[tuple[slice, slice]]:
-    """(parameters, their columns of the row) of each bucket, from the last parameter to the first.
+    """Return the slices (parameters, columns of the row) of each bucket, from the last parameter to the first.
 
     >>> _split_into_buckets([10, 10, 60, 5, 15], 2)
     [(slice(2, 5, None), slice(20, 100, None)), (slice(0, 2, None), slice(0, 20, None))]
     """
-    buckets, last = [], len(sizes)
+    buckets = []
+    last = len(sizes)
     start = stop = sum(sizes)
     for i in reversed(range(len(sizes))):
         start -= sizes[i]
         if stop - start >= sum(sizes) / count or i == 0:
             buckets.append((slice(i, last), slice(start, stop)))
-            stop, last = start, i
+            stop = start
+            last = i
     return buckets
 
 
 def refuse_whole_rows(algorithm: Algorithm) -> None:
-    """Refuse an algorithm whose result for some columns depends on the others, which two rounds of a trial show.
+    """Raise `Incompatible` if the algorithm cannot run in buckets, as when some columns' result depends on other columns.
+
+    A trial of two rounds detects that dependence.
 
     >>> import gossip
     >>> refuse_whole_rows(gossip.GradientTracking())
@@ -302,12 +309,12 @@ def refuse_whole_rows(algorithm: Algorithm) -> None:
     if not (mixes_once and _treats_columns_separately(algorithm)):
         raise Incompatible(
             f"buckets cannot be used with {type(algorithm).__name__}. They need an exchange that is x ← W x once, and a "
-            "local step that treats each number separately. Leave buckets out, or use DPSGD, SGP or GradientTracking."
+            "local step that treats each element separately. Leave buckets out, or use DPSGD, SGP or GradientTracking."
         )
 
 
 def _treats_columns_separately(algorithm: Algorithm) -> bool:
-    """Whether two rounds on four columns give the same as on the first two and on the last two."""
+    """Return whether two rounds on four columns give the same result as separate runs on the first two and the last two."""
     x = torch.linspace(1, 2, 8, dtype=torch.float64).view(2, 4)
     models = []
     for columns in (slice(0, 4), slice(0, 2), slice(2, 4)):
@@ -318,5 +325,5 @@ def _treats_columns_separately(algorithm: Algorithm) -> bool:
             state = algorithm.compute(state, lambda z: z.square())
             state = algorithm.communicate(state, net)
         models.append(algorithm.params(state))
-    # except for rounding, as a processor may add four columns in another order than two
+    # The tolerance allows for rounding, as a processor may add four columns in another order than two.
     return torch.allclose(models[0], torch.cat(models[1:], 1), rtol=1e-12, atol=0)

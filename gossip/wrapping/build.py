@@ -174,7 +174,7 @@ def wrap(
     choose_backend(options, transport, optimizer)
     _warn_of_weak_noise(algorithm, optimizer, options["seed"])
     algorithm = _name_private_layer(algorithm, optimizer, options["model"])
-    options["seed"] = whole("seed", options["seed"])  # Python's integers in place of NumPy's
+    options["seed"] = whole("seed", options["seed"])  # Convert NumPy's integers to Python's.
     options["local_steps"] = int(options["local_steps"])
     shared = make_run_options(options)
     options["overlap"] = shared.overlap
@@ -194,7 +194,10 @@ class _HasPrivateLayers(Protocol):
 
 
 def _name_private_layer(algorithm: Any, optimizer: torch.optim.Optimizer, model: nn.Module | None) -> Algorithm:
-    """Name the default private layer by the model's order. The row has the order of the optimizer's groups."""
+    """Return the algorithm with its default private layer set to the model's last trained layer.
+
+    The row cannot tell which layer that is, because it has the order of the optimizer's groups.
+    """
     has_default_layer = isinstance(algorithm, _HasPrivateLayers) and algorithm.private is None
     if not algorithm.personalizes or not has_default_layer or model is None:
         return algorithm
@@ -210,7 +213,7 @@ _NOISE_SEEDS = WeakIdKeyDictionary()  # parameter → the seed of the public noi
 
 
 def _warn_of_weak_noise(algorithm: Algorithm, optimizer: torch.optim.Optimizer, seed: int) -> None:
-    """Say where the noise of a private algorithm protects less than it seems to."""
+    """Warn if the noise of a differentially private algorithm protects less than it seems to."""
     warn_if_unclipped(algorithm, None)
     privacy = algorithm.get_privacy()
     if privacy is None or not privacy.sigma:
@@ -231,22 +234,23 @@ def _warn_of_weak_noise(algorithm: Algorithm, optimizer: torch.optim.Optimizer, 
 
 
 def _choose_transport(transport: Transport | None, group: Any, timeout: float | None) -> Transport:
-    """The given transport, or one of the group. Refuses both, as one of them would be ignored."""
+    """Return `transport`, or connect one from `group` and `timeout`. Raise if both are given, as one would be ignored."""
     if transport is None:
         return connect(group=group, timeout=timeout)
     if group is not None or timeout is not None:
         raise ValueError(
             "wrap got transport= together with process_group= or timeout=. The transport has its processes and its timeout "
-            "already. Give these two to gossip.connect(group=…, timeout=…), or leave out transport."
+            "already. Pass these two to gossip.connect(group=…, timeout=…), or leave out transport."
         )
     return transport
 
 
 def _check_types(optimizer: object, algorithm: object, model: object) -> None:
+    """Raise if `wrap` cannot use this kind of optimizer, algorithm or model."""
     if not isinstance(optimizer, torch.optim.Optimizer) or isinstance(optimizer, GossipOptimizer | LiveOptimizer):
         raise TypeError(
-            f"wrap got a {type(optimizer).__name__}. It takes a torch optimizer that is not wrapped yet. Pass "
-            "torch.optim.SGD(model.parameters(), lr=0.1), say."
+            f"wrap got a {type(optimizer).__name__}, but expects a torch optimizer that is not wrapped yet, such as "
+            "torch.optim.SGD(model.parameters(), lr=0.1)."
         )
     # A shell has not called Optimizer.__init__. timm's Lookahead sets the hooks of `step` itself.
     if not all(hasattr(optimizer, f"_optimizer_{method}_pre_hooks") for method in ("step", "load_state_dict")):
@@ -262,18 +266,18 @@ def _check_types(optimizer: object, algorithm: object, model: object) -> None:
         )
     if hasattr(optimizer, "first_step") and hasattr(optimizer, "second_step"):
         raise TypeError(
-            f"{type(optimizer).__name__} takes two gradients in a step, the second at other parameters. An exchange "
-            "follows one. Wrap the optimizer inside it, and move the parameters in your loop: add ρ g/‖g‖, call backward "
-            "again, take it off, then call step()."
+            f"{type(optimizer).__name__} takes two gradients in a step, the second at other parameters, but wrap supports "
+            "only one. Wrap the optimizer inside it, and move the parameters in your loop: add ρ g/‖g‖, call backward "
+            "again, subtract it, then call step()."
         )
     if isinstance(optimizer, torch.optim.SparseAdam) and isinstance(algorithm, Algorithm) and algorithm.reads_gradient:
         raise Incompatible(
-            f"SparseAdam takes sparse gradients, and {type(algorithm).__name__} makes dense ones of them. "
+            f"SparseAdam takes sparse gradients, but {type(algorithm).__name__} makes them dense. "
             "Use DPSGD or Choco, or Adam."
         )
     if not isinstance(model, nn.Module | None):
-        raise TypeError(
-            f"wrap got model={model!r}. It takes the module of these parameters, or None. Pass one of these."
-        )
+        raise TypeError(f"model must be the nn.Module of the optimizer's parameters or None, got model={model!r}.")
     if not isinstance(algorithm, Algorithm):
-        raise TypeError(f"wrap got {algorithm!r} for an algorithm. It takes an instance. Pass gossip.DPSGD(), say.")
+        raise TypeError(
+            f"algorithm must be an instance of gossip.Algorithm, such as gossip.DPSGD(), got {algorithm!r}."
+        )

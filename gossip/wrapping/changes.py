@@ -16,7 +16,7 @@ _INTEGERS = {1: torch.uint8, 2: torch.int16}  # by size; larger elements are rea
 
 
 def compute_checksum(tensor: Tensor) -> tuple[tuple[int, ...], torch.dtype, int]:
-    """The shape, the dtype and a checksum of all bits of a tensor, computed on its device.
+    """Return the shape, the dtype and a checksum of all bits of a tensor, computed on its device.
 
     Each chunk gives Σ_k w_k b_k mod 2⁶⁴, for its bit patterns b_k of up to 32 bits and fixed random w_k. A change goes unnoticed
     with a probability of at most 2⁻³².
@@ -39,7 +39,7 @@ def _draw_weights(device: torch.device) -> Tensor:
 
 
 def has_plain_values(p: Tensor) -> bool:
-    """Whether a parameter's values are an ordinary dense tensor, which a checkpoint can hold."""
+    """Return whether a parameter's values are an ordinary dense tensor, which a checkpoint can hold."""
     if nn.parameter.is_lazy(p):
         return False
     values = local_shard(p).data
@@ -73,15 +73,14 @@ class ChangeTracker:
     def __init__(self, model: nn.Module | None) -> None:
         self._model = model
         self._has_started = False
-        self._sharded: dict[
-            str, Tensor
-        ] = {}  # after a forward pass, FSDP2 may show the whole parameters in their place
+        # After a forward pass, FSDP2 may show the whole parameters in place of the sharded ones.
+        self._sharded: dict[str, Tensor] = {}
         self._by_object = WeakIdKeyDictionary()  # finds a parameter that was renamed
         self._by_name: dict[str, object] = {}  # finds one that was replaced
         self._loaded: set[str] = set()
 
     def start(self, skipped: Iterable[Tensor] = ()) -> None:
-        """Take the present values as the unchanged ones. The `skipped` parameters are those of the row."""
+        """Record checksums of the current values as the baseline, except for the `skipped` parameters (those of the row)."""
         self._has_started = True
         if self._model is not None:
             _reshard(self._model)
@@ -91,7 +90,7 @@ class ChangeTracker:
             self._by_object[p] = self._by_name[name]
 
     def list_parameters(self, skipped: Iterable[Tensor] = ()) -> dict[str, Tensor]:
-        """The model's parameters by name, except the `skipped` ones."""
+        """Return the model's parameters by name, except the `skipped` ones."""
         if self._model is None:
             return {}
         named = {strip_wrappers(name): p for name, p in self._model.named_parameters()} | self._sharded
@@ -99,16 +98,16 @@ class ChangeTracker:
         return {name: p for name, p in named.items() if p not in skipped and has_plain_values(p)}
 
     def mark_loaded(self, names: Iterable[str]) -> None:
-        """Count the parameters that a checkpoint has held as changed, so that the next checkpoint holds them too."""
+        """Mark the parameters `names`, loaded from a checkpoint, as changed, so that the next checkpoint holds them too."""
         self._loaded.update(names)
 
     def find_changed(self, skipped: Iterable[Tensor] = ()) -> dict[str, Tensor]:
-        """The parameters that are new or have other values than at `start`, except the `skipped` ones."""
+        """Return the parameters that are new or have changed since `start`, by name, except the `skipped` ones."""
         if not self._has_started:
             return {}
         changed = {}
         for name, p in self.list_parameters(skipped).items():
-            former = self._by_object.get(p, self._by_name.get(name))
-            if name in self._loaded or compute_checksum(local_shard(p).data) != former:
+            baseline = self._by_object.get(p, self._by_name.get(name))
+            if name in self._loaded or compute_checksum(local_shard(p).data) != baseline:
                 changed[name] = p
         return changed

@@ -14,7 +14,7 @@ from gossip.wrapping.parameters import local_shard
 
 
 def list_modules(also: object) -> list[nn.Module]:
-    """The modules in the argument `also` of `average_model`."""
+    """Return the `also` argument of `average_model` as a list of modules. Raise `TypeError` for anything else."""
     modules: list[Any] = [also]
     if isinstance(also, Iterable) and not isinstance(also, nn.Module | str):
         modules = list(also)
@@ -28,25 +28,25 @@ def list_modules(also: object) -> list[nn.Module]:
 def averaged_modules(
     modules: list[nn.Module], skipped: Iterable[Tensor], transport: Transport, average: Callable[[Tensor], Tensor]
 ) -> Iterator[None]:
-    """Inside, the floating-point parameters and buffers of the modules are their average. Every rank must enter it.
+    """Within this context, average the modules' floating-point parameters and buffers over all ranks. Every rank must enter it.
 
     Parameters that are equal at all workers, such as a frozen base model, are neither sent nor copied.
 
     Args:
-        skipped: tensors that are their average already.
+        skipped: tensors that are averaged already.
         average: overwrites a tensor with its mean over the workers, and returns it.
     """
     if not modules:
         yield
         return
-    together = nn.ModuleList(modules)  # which lists shared tensors once
+    combined = nn.ModuleList(modules)  # It lists shared tensors only once.
     skipped = set(skipped)
     parameters = {
         name: local_shard(p).data
-        for name, p in together.named_parameters()
+        for name, p in combined.named_parameters()
         if p not in skipped and p.is_floating_point() and has_plain_values(p)
     }
-    buffer_names = [name for name in find_mixable(together) if together.get_buffer(name) not in skipped]
+    buffer_names = [name for name in find_mixable(combined) if combined.get_buffer(name) not in skipped]
     checksums = {name: compute_checksum(values) for name, values in parameters.items()}
     first, *others = transport.gather(checksums, "average_model: compare the modules")
     if any(other.keys() != first.keys() for other in others):
@@ -54,18 +54,18 @@ def averaged_modules(
     differing = [name for name in first if any(other[name] != first[name] for other in others)]
 
     own_parameters = {name: parameters[name].clone() for name in differing}
-    own_buffers = {name: get_writable_view(together.get_buffer(name)).clone() for name in find_mixable(together)}
+    own_buffers = {name: get_writable_view(combined.get_buffer(name)).clone() for name in find_mixable(combined)}
     try:
         with torch.no_grad():
             for name in differing:
                 values = parameters[name]
                 values.copy_(average(values.to(torch.promote_types(values.dtype, torch.float32), copy=True)))
             if buffer_names:
-                MixedBuffers(together, buffer_names).mix(average)
+                MixedBuffers(combined, buffer_names).mix(average)
         yield
     finally:
         with torch.no_grad():
             for name, values in own_parameters.items():
-                local_shard(together.get_parameter(name)).data.copy_(values)
+                local_shard(combined.get_parameter(name)).data.copy_(values)
             for name, values in own_buffers.items():
-                get_writable_view(together.get_buffer(name)).copy_(values)
+                get_writable_view(combined.get_buffer(name)).copy_(values)

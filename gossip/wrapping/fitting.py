@@ -26,7 +26,7 @@ INTEGRATIONS = (
 
 
 class StateMismatch(CheckpointError):
-    """A state is of another model, optimizer or algorithm; `reason` says how they differ."""
+    """Raised if a saved state belongs to another model, optimizer or algorithm. `reason` says how they differ."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -39,7 +39,7 @@ class StateMismatch(CheckpointError):
 def fit_to_row(
     state: WorkerState, row: ModelRow, leaves: dict[str, Tensor], kinds: dict[str, str], local_steps: int = 1
 ) -> WorkerState:
-    """A saved state with the leaves, the order of parameters and the names of buffers of this run. Nothing is changed.
+    """Return a copy of a saved state, converted to this run's tensors, parameter order and buffer names.
 
     Args:
         row: the parameters of this run.
@@ -47,7 +47,7 @@ def fit_to_row(
         kinds: the classes of the algorithm's own optimizers.
 
     Raises:
-        StateMismatch: it cannot be loaded.
+        StateMismatch: the state cannot be loaded into this run.
     """
     state = replace(state, leaves=upgrade_leaves(state.leaves, leaves, state.version, state.steps, local_steps))
     here = {name: (tuple(leaf.shape), leaf.dtype) for name, leaf in leaves.items()}
@@ -76,7 +76,10 @@ def fit_to_row(
 
 
 def find_saved_row(state: WorkerState, row: ModelRow) -> list[Tensor] | None:
-    """The parameters that the row had when a state was saved, if it has grown since or has yet to grow; else None."""
+    """Return the parameters that were in the row when `state` was saved, if they are a strict subset or superset of the row.
+
+    Otherwise return None.
+    """
     names = [name or f"parameter {i}" for i, name in enumerate(state.names)]
     held = [name not in state.frozen for name in names]
     if state.version < 3 or len(held) != len(row.all_params) or sum(held) == len(row.params):
@@ -91,17 +94,18 @@ def find_saved_row(state: WorkerState, row: ModelRow) -> list[Tensor] | None:
 
 
 def _strip_prefixes(names: list[str]) -> list[str]:
-    """Names without what wrappers add: the parts of torch.compile, and a prefix that all share, such as DDP's "module."."""
+    """Remove what wrappers add to names: the parts from torch.compile, and a prefix that all share, such as DDP's "module."."""
     paths = [strip_wrappers(name).split(".") for name in names]
     shared = len(os.path.commonprefix([path[:-1] for path in paths]))
     return [".".join(path[shared:]) for path in paths]
 
 
 def _match_parameters(saved: list[str], names: list[str]) -> list[int]:
-    """For each parameter here, the position of the saved one."""
+    """Return, for each of the current parameter `names`, the index of the matching parameter in `saved`."""
     if saved and len(saved) != len(names):
         raise StateMismatch(f"there are {len(saved)} parameters as saved and {len(names)} here")
-    there, here = _strip_prefixes(saved), _strip_prefixes(names)
+    there = _strip_prefixes(saved)
+    here = _strip_prefixes(names)
     same = list(range(len(names)))
     if not (any(there) and any(here)):
         if len(names) > 1:
@@ -127,7 +131,7 @@ def _match_parameters(saved: list[str], names: list[str]) -> list[int]:
 
 
 def _reorder_optimizer(inner: dict[str, Any], row: ModelRow, order: list[int]) -> dict[str, Any]:
-    """The state dict of the user's optimizer, with groups and moments in the order of this run."""
+    """Return the saved state dict of the user's optimizer, with groups and moments in this run's parameter order."""
     moved = order != sorted(order)
     groups = row.optimizer.param_groups
     if not {"state", "param_groups"} <= inner.keys() or "partition" in inner:
@@ -154,11 +158,12 @@ def _reorder_optimizer(inner: dict[str, Any], row: ModelRow, order: list[int]) -
 
 
 def _reorder_columns(state: WorkerState, row: ModelRow, here: list[dict[str, Any]], order: list[int]) -> WorkerState:
-    """The state with the columns of its rows in the order and the memory format of this run."""
+    """Return the state with the columns of its rows rearranged to this run's parameter order and memory format."""
     positions = [order[i] for i, p in enumerate(row.all_params) if row.holds(p)]
     place = {position: k for k, position in enumerate(sorted(positions))}
     sources = [place[position] for position in positions]
-    there = [entry for _, entry in sorted(zip(sources, here))]  # what earlier versions leave unsaid is taken as here
+    # Earlier versions saved no layout. Their parameters are assumed to have this run's memory format.
+    there = [entry for _, entry in sorted(zip(sources, here))]
     described = (state.layout or infer_description(vars(state), row.x.dtype))["parameters"]
     if described and [entry["name"] for entry in described] != [state.names[i] for i in sorted(positions)]:
         raise StateMismatch("other parameters were frozen when it was saved")
@@ -175,7 +180,7 @@ def _reorder_columns(state: WorkerState, row: ModelRow, here: list[dict[str, Any
         if rows.shape[-1] != row.layout.d:
             raise StateMismatch(
                 "the parameters are in another order or memory format, and a fragment, a compressor's memory or a compressed "
-                "message depends on the former"
+                "message depends on the saved one"
             )
         result = torch.empty_like(rows, memory_format=torch.contiguous_format)
         saved = view_parameters(rows.contiguous(), there)
@@ -189,37 +194,44 @@ def _reorder_columns(state: WorkerState, row: ModelRow, here: list[dict[str, Any
 
 
 def _significant_strides(entry: dict[str, Any]) -> list[int]:
-    """The strides that decide where the values of a parameter lie."""
+    """Return the strides that affect a parameter's memory layout: those of dimensions above 1, and none if it is empty."""
     return [stride for size, stride in zip(entry["shape"], entry["strides"]) if size > 1 and math.prod(entry["shape"])]
 
 
-def _match_buffers(state: WorkerState, row: ModelRow, present: dict[str, list[str]]) -> dict[str, Tensor]:
-    """The saved buffers by their names here. A buffer may have another size, or be None until the first forward pass."""
+def _match_buffers(state: WorkerState, row: ModelRow, current: dict[str, list[str]]) -> dict[str, Tensor]:
+    """Return the saved buffers under their names in this model.
+
+    A buffer of the model may have another size than the saved one, or be None until the first forward pass.
+    """
     if state.buffers is None:
         return {}
     reason = "the model has other buffers here, or model=… was given to wrap in one of the two"
     if state.layout is not None and row.model is not None:
         saved = dict(zip(state.layout["buffers"], state.buffers, strict=True))
-        named = _match_buffers_by_name(saved, state.layout["buffers"], present, row.model)
+        named = _match_buffers_by_name(saved, state.layout["buffers"], current, row.model)
         if named is not None:
             return named
-        there, here = _strip_prefixes(list(saved)), _strip_prefixes(list(present))
+        there = _strip_prefixes(list(saved))
+        here = _strip_prefixes(list(current))
         if any(a != b and b in there for a, b in zip(there, here)):
             raise StateMismatch(f"{reason} ({', '.join(sorted(set(there) ^ set(here))[:4])})")
-    if len(state.buffers) != len(present):
+    if len(state.buffers) != len(current):
         raise StateMismatch(reason)
-    if state.layout is not None and present:
+    if state.layout is not None and current:
         log.warning("The buffers have other names than the saved ones, and are matched by position.")
-    for name, saved_buffer, buffer in zip(present, state.buffers, row.buffers):
+    for name, saved_buffer, buffer in zip(current, state.buffers, row.buffers):
         if saved_buffer.shape != buffer.shape and buffer.numel() > 1:  # a smaller one may not have its size yet
             raise StateMismatch(f"{name} has shape {tuple(saved_buffer.shape)} as saved and {tuple(buffer.shape)} here")
-    return dict(zip(present, state.buffers))
+    return dict(zip(current, state.buffers))
 
 
 def _match_buffers_by_name(
     saved: dict[str, Tensor], there: dict[str, list[str]], here: dict[str, list[str]], model: nn.Module
 ) -> dict[str, Tensor] | None:
-    """Saved buffers by their names here; None unless all that have state dict keys, `there` and `here`, find a partner."""
+    """Return the saved buffers under their names in `model`, or None if a persistent buffer on either side has no match.
+
+    `there` and `here` map the names of the saved and of the current buffers to their state dict keys.
+    """
     slots = [f"{path}.{name}".lstrip(".") for path, module in model.named_modules() for name in module._buffers]
     pairs: dict[str, str] = {}
     for names, shorten in (
@@ -233,25 +245,25 @@ def _match_buffers_by_name(
             pairs = found
     if any(there[name] for name in there.keys() - pairs) or any(here[name] for name in here.keys() - pairs.values()):
         return None
-    return {name: saved[former] for former, name in pairs.items()}
+    return {name: saved[saved_name] for saved_name, name in pairs.items()}
 
 
 def _match_changed(state: WorkerState, row: ModelRow) -> dict[str, Tensor]:
-    """The saved parameters outside the row by their names here. Those that the model lacks are left out, with a warning."""
+    """Return the saved `changed_parameters` under their names in this model. Warn about and skip those that it lacks."""
     if not state.changed_parameters:
         return {}
-    present = row.changes.list_parameters()
+    current = row.changes.list_parameters()
     saved_names = [strip_wrappers(name) for name in (*state.names, *state.frozen) if name]
     saved_names += state.changed_parameters
     stems = dict(zip(saved_names, _strip_prefixes(saved_names)))
-    by_stem = dict(zip(_strip_prefixes(list(present)), present))
+    by_stem = dict(zip(_strip_prefixes(list(current)), current))
     matched = {}
     for name, values in state.changed_parameters.items():
-        here = name if name in present else by_stem.get(stems[name])
+        here = name if name in current else by_stem.get(stems[name])
         if here is None:
             log.warning("The checkpoint holds %s, which is not loaded, as wrap got no model with this parameter.", name)
             continue
-        shape = local_shard(present[here]).shape
+        shape = local_shard(current[here]).shape
         if values.shape != shape:
             raise StateMismatch(f"parameter {here} has shape {tuple(values.shape)} as saved and {tuple(shape)} here")
         matched[here] = values
@@ -259,12 +271,13 @@ def _match_changed(state: WorkerState, row: ModelRow) -> dict[str, Tensor]:
 
 
 def _warn_of_other_frozen(saved: dict[str, str], frozen: dict[str, str]) -> None:
+    """Warn about the first frozen parameter whose digest differs from the saved one."""
     there = dict(zip(_strip_prefixes(list(saved)), saved.values()))
     for stem, (name, digest) in zip(_strip_prefixes(list(frozen)), frozen.items()):
         if saved.get(name, there.get(stem, digest)) not in (digest, ""):
             log.warning(
-                "The frozen %s had other numbers when the run was saved. A checkpoint does not contain parameters that have not "
-                "changed since wrap. Load them before wrap, or initialise them by the same seed.",
+                "The frozen %s had other values when the run was saved. A checkpoint does not contain parameters that have not "
+                "changed since wrap. Load them before wrap, or initialise them with the same seed.",
                 name,
             )
             return

@@ -1,15 +1,15 @@
 """Keeps parameters unchanged that are frozen, or that no worker has used, whatever the algorithm does with its row.
 
-The optimizer skips a parameter without a gradient, but an algorithm sees only a row of numbers. Three things move such a
-parameter all the same:
+The optimizer skips a parameter without a gradient, but an algorithm sees only a flat vector. Three things would still move such
+a parameter:
 
 - The algorithm's own momentum or drift correction. Each worker clears it for the parameters that it has frozen.
-- The error of a compressor, whose blocks mix frozen and trained numbers. Where all workers have frozen a parameter and agree on
+- The error of a compressor, whose blocks mix frozen and trained elements. Where all workers have frozen a parameter and agree on
   it, the exchange is undone.
 - A common direction that each worker gives to its optimizer, as in PowerSGD. All must skip the same parameters.
 
 The last two need a decision of all workers. They vote at points that do not depend on what a worker has frozen, so that ranks
-which freeze different parameters, or at different steps, never wait for each other in vain.
+which freeze different parameters, or at different steps, never wait for a vote that another rank does not join.
 """
 
 import contextlib
@@ -38,22 +38,22 @@ Indices = set[int]  # indices of parameters in the row
 
 
 class HasTwoForms(Protocol):
-    """An algorithm that `overlaps` by another recursion than it has without overlap."""
+    """An algorithm whose update rule with overlap differs from its update rule without."""
 
     def runs_overlapped_form(self, state: State) -> bool:
-        """Whether this state follows the overlapped recursion."""
+        """Return whether `state` follows the update rule with overlap."""
         ...
 
 
 class ModelRounds(Rounds):
-    """The rounds of a model's row, in which frozen and unused parameters stay as they are.
+    """Runs rounds on a model's row, and keeps frozen and unused parameters unchanged.
 
     Args:
         row: the model's parameters and their optimizer.
 
     Attributes:
-        moved_anchors: set it if this worker's anchors may have become other ones than those of the others.
-        anchors_may_differ: whether any worker had set that before the last exchange; the same at all of them.
+        moved_anchors: set this flag if this worker's anchors may now differ from those of the other workers.
+        anchors_may_differ: whether any worker had set `moved_anchors` before the last exchange; the same at all workers.
     """
 
     def __init__(self, algorithm: Algorithm, net: Network, state: State, *, row: ModelRow, **options: Any) -> None:
@@ -64,7 +64,7 @@ class ModelRounds(Rounds):
         self.forget_agreement()
 
     def forget_agreement(self) -> None:
-        """Call it at every worker when the state was replaced. The next exchange compares the frozen parameters again."""
+        """Make the next exchange compare the frozen parameters again. Call it at every worker after replacing the state."""
         self._agreed: Indices | None = None  # frozen and equal at all workers; the same set at each of them
         self._active: Indices = set()  # used or trainable since the last exchange
         self._carried: Indices | None = None  # used in the steps that the message in flight carries, if that is known
@@ -100,7 +100,7 @@ class ModelRounds(Rounds):
 
     @contextlib.contextmanager
     def _protect_parameters(self) -> Iterator[None]:
-        """Around an exchange."""
+        """Within this context, keep an exchange from moving frozen or unused parameters."""
         if self._shares_direction:
             wait_for_votes = self._start_union(self._active)
             with self._step_only(lambda: wait_for_votes()[0]):
@@ -115,11 +115,15 @@ class ModelRounds(Rounds):
                     yield
             else:
                 yield
-        self._active, self._cleared = set(), set()
+        self._active = set()
+        self._cleared = set()
 
     @property
     def _shares_direction(self) -> bool:
-        """Whether all workers step along one direction. An exact average of gradients shows by itself what was used."""
+        """Whether all workers step along one direction, and so must vote on which parameters were used.
+
+        An exact average of gradients needs no vote, as it shows by itself what was used.
+        """
         algorithm = self.algorithm
         return algorithm.averages_all and not algorithm.steps_locally and not averages_gradients_exactly(algorithm)
 
@@ -129,12 +133,12 @@ class ModelRounds(Rounds):
         algorithm = self.algorithm
         if not (algorithm.averages_all and algorithm.anchors) or algorithm.follows_rounds:
             return False
-        rounds = algorithm.get_message_dtype() is not None
-        return not self.overlap or rounds or algorithm.has_lossy_compressor()
+        rounds_messages = algorithm.get_message_dtype() is not None
+        return not self.overlap or rounds_messages or algorithm.has_lossy_compressor()
 
     @contextlib.contextmanager
     def _step_only(self, wait_for_used: Callable[[], Indices]) -> Iterator[None]:
-        """Inside, the optimizer steps the parameters for which any worker has a gradient, as under DDP."""
+        """Within this context, make the optimizer step only the parameters that any worker has a gradient for, as under DDP."""
         self.row.used_anywhere = wait_for_used
         try:
             yield
@@ -144,11 +148,13 @@ class ModelRounds(Rounds):
 
     @contextlib.contextmanager
     def _step_late(self) -> Iterator[None]:
-        """The same for a direction of the round before. Parameters that all workers have frozen since then stay.
+        """Apply `_step_only` to a direction from the previous round, and skip parameters that all workers have since frozen.
 
-        For a first message, and for one that a checkpoint has restored, the use in this round stands in for that before.
+        For the first message, or one restored from a checkpoint, the parameters used in the previous round are unknown. Those
+        used in this round stand in for them.
         """
-        everything, frozen = self._all_indices(), self._find_frozen()
+        everything = self._all_indices()
+        frozen = self._find_frozen()
         used = self._carried
         if used is None:
             used = self._active if self.unmixed else everything
@@ -173,7 +179,8 @@ class ModelRounds(Rounds):
         held: Indices = set()
         if frozen:
             trainable, moved, _ = wait_for_votes()
-            frozen_everywhere, held = everything - trainable, everything - moved
+            frozen_everywhere = everything - trainable
+            held = everything - moved
         self._clear_momenta(frozen_everywhere)
         saved = self._save_parameters(("x", *algorithm.anchors), held)
         yield
@@ -189,7 +196,7 @@ class ModelRounds(Rounds):
 
     @contextlib.contextmanager
     def _hold_agreed(self) -> Iterator[None]:
-        """Undo a gossip step for parameters that were frozen and equal at the first exchange, until any worker thaws them.
+        """Undo a gossip step for parameters that were frozen and equal at the first exchange, until any worker unfreezes them.
 
         Without such parameters, only the first exchange has a collective.
         """
@@ -218,42 +225,44 @@ class ModelRounds(Rounds):
         self._restore_parameters(saved, self._agreed)
 
     def _start_union(self, *sets: Indices) -> Callable[[], list[Indices]]:
-        """Start to unite each set over all workers; returns the function that waits for the unions.
+        """Start computing the union of each set over all workers, and return a function that waits for the unions.
 
         The sum travels beside the algorithm's messages, and is not metered.
         """
-        transport, by = self.net.transport, self.algorithm.get_collective()
+        transport = self.net.transport
+        collective = self.algorithm.get_collective()
         if transport is None or self.net.n == 1:
             return lambda: list(sets)
         flags = [[i in indices for i in range(len(self.row.params))] for indices in sets]
         counts = torch.tensor(flags, dtype=torch.int32, device=CPU)
-        if by not in ("doubling", "direct") or self.in_flight:
+        if collective not in ("doubling", "direct") or self.in_flight:
             wait = transport.sum_later(counts, "compare the frozen and unused parameters", self.net.round)
-        else:  # the user has chosen fewer steps than the ring takes, and these cannot run beside other messages
-            start_sum(transport, counts, by, self.net.round)()
+        else:  # These collectives, chosen for taking fewer steps than the ring, cannot run beside other messages.
+            start_sum(transport, counts, collective, self.net.round)()
             wait = counts.clone
         return cache(lambda: [{i for i, count in enumerate(each) if count} for each in wait().tolist()])
 
-    def _compare_digests(self, own: dict[int, str]) -> Indices:
-        """The parameters for which all workers have the same digest."""
+    def _compare_digests(self, digests: dict[int, str]) -> Indices:
+        """Return the indices of the parameters for which all workers have the same digest."""
         transport = self.net.transport
         if transport is None or self.net.n == 1:
-            return set(own)
-        others = transport.gather(own, "compare the frozen parameters")
-        return {i for i in own if all(other.get(i) == own[i] for other in others)}
+            return set(digests)
+        others = transport.gather(digests, "compare the frozen parameters")
+        return {i for i in digests if all(other.get(i) == digests[i] for other in others)}
 
     def _find_at_anchors(self, indices: Indices) -> Indices:
-        """Those of these parameters that equal the anchors."""
+        """Return the subset of `indices` whose parameters equal their values in every anchor."""
         if not indices:
             return set()
-        order, models = sorted(indices), self._split_row(self.models)
+        order = sorted(indices)
+        models = self._split_row(self.models)
         anchors = [self._split_row(getattr(self.state, name)) for name in self.algorithm.anchors]
         differences = [[(anchor[i] != models[i].to(anchor[i].device)).any() for anchor in anchors] for i in order]
         moved = torch.stack([torch.stack(each).any() for each in differences]).tolist()  # one wait for a device
         return {i for i, differs in zip(order, moved) if not differs}
 
     def _save_parameters(self, names: Iterable[str], indices: Indices) -> dict[str, dict[int, Tensor]]:
-        """Copies of some parameters in some leaves. Under the name "" are those of the model, if it is no leaf by itself."""
+        """Copy the parameters `indices` out of the state's tensors `names`. A derived model is copied too, under the key ""."""
         if not indices:
             return {}
         leaves = self._row_leaves()
@@ -264,6 +273,7 @@ class ModelRounds(Rounds):
         return {name: {i: each[i].clone() for i in indices} for name, each in pieces.items()}
 
     def _restore_parameters(self, saved: dict[str, dict[int, Tensor]], indices: Indices) -> None:
+        """Write the copies from `_save_parameters` back into the state, for the parameters `indices`."""
         if not indices:
             return
         leaves = self._row_leaves()
@@ -277,7 +287,7 @@ class ModelRounds(Rounds):
 
     @torch.no_grad()
     def _clear_momenta(self, indices: Indices) -> None:
-        """Clear the algorithm's momenta of these parameters, and the buffers of its outer optimizers."""
+        """Zero the algorithm's momenta and the buffers of its outer optimizers for the parameters `indices`."""
         indices = indices - self._cleared
         if not indices:
             return
@@ -292,7 +302,8 @@ class ModelRounds(Rounds):
                 leaf[:, max(0, columns.start - first) : max(0, columns.stop - first)].zero_()
 
     def _list_momenta(self) -> list[Tensor]:
-        algorithm, leaves = self.algorithm, self._row_leaves()
+        algorithm = self.algorithm
+        leaves = self._row_leaves()
         momenta = _find_momenta(algorithm, leaves)
         if momenta is not None:
             return [leaves[name] for name in momenta]
@@ -301,7 +312,7 @@ class ModelRounds(Rounds):
         return [leaf for name, leaf in leaves.items() if name not in ("x", *algorithm.anchors, *algorithm.memory)]
 
     def _row_leaves(self) -> dict[str, Tensor]:
-        """The leaves that have a column for each number of the model."""
+        """Return the tensors of the algorithm's state that have the shape of the model's row, by name."""
         nodes = tree.nodes(self.state).items()
         return {name: node for name, node in nodes if isinstance(node, Tensor) and node.shape == self.row.x.shape}
 
@@ -315,7 +326,7 @@ class ModelRounds(Rounds):
         return rows.split(self.row.layout.sizes, 1)
 
     def _column_spans(self, indices: Indices) -> list[slice]:
-        """The columns of these parameters, with neighbours joined."""
+        """Return the column ranges of the parameters `indices`, with adjacent ranges merged."""
         starts = [0, *itertools.accumulate(self.row.layout.sizes)]
         firsts = sorted(i for i in indices if i - 1 not in indices)
         lasts = sorted(i for i in indices if i + 1 not in indices)
@@ -323,12 +334,16 @@ class ModelRounds(Rounds):
 
 
 def _has_gradient(p: Tensor) -> bool:
-    """The zeros that `zero_grad(set_to_none=False)` leaves at a frozen parameter are no gradient."""
+    """Return whether `p` has a gradient. The zeros that `zero_grad(set_to_none=False)` leaves at a frozen one do not count."""
     return p.grad is not None and (p.requires_grad or bool(local_shard(p.grad).any()))
 
 
 def _find_momenta(algorithm: Algorithm, fields: Collection[str]) -> Collection[str] | None:
-    """The flag `momenta`. Before 0.4.0 the name was free, so a value that names no fields of the state is passed over."""
+    """Return the names of the state's momentum fields that `algorithm.momenta` declares, or None if it declares none.
+
+    Before 0.4.0, subclasses could use that attribute for anything. So a value that does not name `fields` of the state is
+    ignored in favour of the built-in base class's.
+    """
     built_in = next(cls for cls in type(algorithm).__mro__ if is_built_in(cls) and issubclass(cls, Algorithm))
     for value in (algorithm.momenta, built_in.momenta):
         if value is None:
@@ -339,7 +354,7 @@ def _find_momenta(algorithm: Algorithm, fields: Collection[str]) -> Collection[s
             return value
         warnings.warn(
             f"{type(algorithm).__name__}.momenta={value!r} is not read as the flag of gossip.Algorithm, which names fields of "
-            f"the model's shape. The state has {', '.join(fields)}. Name some of these, or rename an option of your own.",
+            f"the model's shape. The state has {', '.join(fields)}. List some of these fields, or rename your own attribute.",
             stacklevel=2,
         )
     return None

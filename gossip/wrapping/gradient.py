@@ -28,7 +28,10 @@ class Closure:
             self.loss = function()
 
     def evaluate_at(self, x: Tensor) -> Any:
-        """The loss at the row x (1, d). The parameters keep its gradient; weights and buffers are restored."""
+        """Run the closure at the weights x (1, d), and return its loss.
+
+        The parameters keep the resulting gradients. The weights and buffers are restored.
+        """
         for p in self.row.params:
             p.grad = None
         with self._replay_random_state(), self._swap_in(x), torch.enable_grad(), users_default():
@@ -36,6 +39,7 @@ class Closure:
 
     @contextlib.contextmanager
     def _swap_in(self, x: Tensor) -> Iterator[None]:
+        """Within this context, give the model the weights x. Restore its weights and buffers afterwards."""
         row = self.row
         weights = row.weights.shown.clone()
         buffers = [buffer.clone() for buffer in row.buffers]
@@ -59,13 +63,13 @@ class Closure:
 
 
 class LoopGradient:
-    """The `grad` of one call of `Algorithm.compute`. Make it directly before that call.
+    """The `grad` argument for one call of `Algorithm.compute`. Create it directly before that call.
 
     Args:
         part: the parameters: all, or those of a bucket.
-        algorithm: the caller.
-        closure: that of `step`, if there is one.
-        scale: that of a GradScaler.
+        algorithm: the algorithm that calls it.
+        closure: the closure passed to `step`, if there is one.
+        scale: the loss scale of a GradScaler.
         model: the row that stands for the loop's weights; by default the one that the model shows.
     """
 
@@ -88,11 +92,12 @@ class LoopGradient:
     def __call__(self, x: Tensor) -> Tensor:
         if not self._is_loop_model(x):
             self._evaluate_closure(x)
-        scale, self.scale = self.scale, None  # gradients are unscaled in place, once
+        scale = self.scale
+        self.scale = None  # Gradients are unscaled in place, so only once.
         return self.part.gradient(scale, self.algorithm.reads_gradient)
 
     def loss(self, x: Tensor) -> Tensor:
-        """The closure's loss (1,) at the row x (1, d)."""
+        """Return the closure's loss (1,) at the weights x (1, d)."""
         value = self._read_loss(x)
         if value is None:
             raise ValueError(
@@ -106,6 +111,7 @@ class LoopGradient:
         return self._evaluate_closure(x)
 
     def _is_loop_model(self, x: Tensor) -> bool:
+        """Return whether the gradient that the loop has computed is still there, and was computed at the weights x."""
         if (self._version, self._steps) != (self.part.row.x._version, self.part.steps):
             return False
         return x.data_ptr() == self._model.data_ptr() or torch.equal(x, self._model)
@@ -115,7 +121,7 @@ class LoopGradient:
             raise Incompatible(
                 f"{type(self.algorithm).__name__} evaluates the loss at other weights than the model's, so it needs a closure. "
                 "Call optimizer.step(closure) with a function that computes the loss of the whole batch, calls backward() and "
-                "returns the loss. This excludes buckets and a GradScaler."
+                "returns the loss. A closure of this kind cannot be used with buckets or a GradScaler."
             )
         self._version = None
         return self.closure.evaluate_at(x)

@@ -1,4 +1,4 @@
-"""Finds mistakes with which a wrapped model would silently not train, or not gossip: at `wrap`, and in the loop."""
+"""Checks, at `wrap` and in the training loop, for mistakes that would silently keep a model from training or gossiping."""
 
 import contextlib
 import gc
@@ -33,6 +33,7 @@ DDP_WARNING = (
 
 
 def refuse_second_wrap(optimizer: torch.optim.Optimizer) -> None:
+    """Raise `ValueError` if the optimizer has been passed to `wrap` before."""
     if optimizer in WRAPPED:
         raise ValueError(
             f"This {type(optimizer).__name__} was wrapped before. Its state belongs to that run. Build a new optimizer "
@@ -41,27 +42,25 @@ def refuse_second_wrap(optimizer: torch.optim.Optimizer) -> None:
 
 
 def refuse_unsupported_parameters(params: list[Tensor], names: list[str]) -> None:
-    """Refuse parameters that a row cannot represent: lazy, without numbers, complex, or overlapping in memory."""
+    """Raise `ValueError` for parameters that cannot be flattened: lazy, on the meta device, complex, or overlapping."""
     labels = [f"parameter {i}, {name}," if name else f"parameter {i}" for i, name in enumerate(names)]
     for p, label in zip(params, labels):
         if nn.parameter.is_lazy(p):
-            raise ValueError(
-                f"{label} is lazy and has no shape yet. A row needs its size. Run one batch through the model, then wrap."
-            )
+            raise ValueError(f"{label} is lazy and has no shape yet. Run one batch through the model, then wrap.")
         if p.is_meta:
             raise ValueError(
-                f"{label} is on the meta device and holds no numbers. Initialise or load the model, then wrap."
+                f"{label} is on the meta device and holds no data. Initialise or load the model, then wrap."
             )
         if p.is_complex() and p.requires_grad:
             raise ValueError(
-                f"{label} of shape {tuple(p.shape)} is {p.dtype}. Rows hold real numbers. Keep its real view, "
+                f"{label} of shape {tuple(p.shape)} is {p.dtype}, but wrap needs real parameters. Keep its real view, "
                 "nn.Parameter(torch.view_as_real(p)), and use torch.view_as_complex of it in forward."
             )
     _refuse_shared_memory(params, labels)
 
 
 def _refuse_shared_memory(params: list[Tensor], labels: list[str]) -> None:
-    """Each parameter gets its own columns of the row, so no two may overlap in memory."""
+    """Raise `ValueError` if two trainable parameters overlap in memory, as each gets its own columns of the row."""
     spans = []
     for i, p in enumerate(params):
         if p.requires_grad and p.numel():
@@ -71,13 +70,13 @@ def _refuse_shared_memory(params: list[Tensor], labels: list[str]) -> None:
     for (_, end, i), (start, _, j) in itertools.pairwise(sorted(spans)):
         if start < end:
             raise ValueError(
-                f"{labels[max(i, j)]} shares memory with {labels[min(i, j)]}. Each would get its own columns of the row. Tie "
+                f"{labels[max(i, j)]} shares memory with {labels[min(i, j)]}, and wrap would separate them. Tie "
                 "them by using one nn.Parameter in both modules."
             )
 
 
 def refuse_unless_element_wise(optimizer: torch.optim.Optimizer, like: Tensor) -> None:
-    """Refuse optimizers such as Muon or Adafactor, which would treat each shard as a whole matrix."""
+    """Raise `ValueError` for optimizers such as Muon or Adafactor, which would treat each shard as a whole matrix."""
     kind = type(optimizer)
     options = {k: v for k, v in optimizer.defaults.items() if k in inspect.signature(kind).parameters}
     try:
@@ -90,16 +89,16 @@ def refuse_unless_element_wise(optimizer: torch.optim.Optimizer, like: Tensor) -
 
 
 def find_ddp_modules(params: list[Tensor]) -> list[DistributedDataParallel]:
-    """The DDP modules that hold some of these parameters. Within a node DDP is welcome; over the gossip workers it is a mistake.
+    """Return the DDP modules that hold any of `params`. DDP is fine within a node, but a mistake across gossip workers.
 
-    Frameworks hide that module from the user, and it leaves no mark on the parameters, so all objects are searched.
+    Frameworks hide the DDP module from the user, and it leaves no mark on the parameters, so all objects are searched.
     """
-    own = set(params)
+    wanted = set(params)
     classes: list[type] = [DistributedDataParallel]
     for parent in classes:  # the list grows by the subclasses
         classes += parent.__subclasses__()
     found = [thing for thing in gc.get_referrers(*classes) if type(thing) in classes]  # an instance refers to its class
-    return [module for module in found if hasattr(module, "reducer") and not own.isdisjoint(module.parameters())]
+    return [module for module in found if hasattr(module, "reducer") and not wanted.isdisjoint(module.parameters())]
 
 
 # -- in the loop -----------------------------------------------------------------------------------------------------
@@ -141,7 +140,7 @@ class ParameterGuard:
     def _list_entries(self) -> list[_ModuleEntry]:
         if self._model is None:
             return []
-        known = {id(p) for p in self._params if not is_sharded(p)}  # FSDP exchanges its own
+        known = {id(p) for p in self._params if not is_sharded(p)}  # FSDP swaps its parameter objects itself.
         entries = []
         for path, module in self._model.named_modules(remove_duplicate=False):
             parent, _, name = path.rpartition(".")
@@ -153,37 +152,43 @@ class ParameterGuard:
         return entries
 
     def record_memory(self) -> None:
-        """Store where the parameters are in memory."""
+        """Record which memory each parameter uses now."""
         self._memory = [(p, p.data) for p in self._params if not is_sharded(p)]
 
     def find_moved(self) -> list[tuple[Tensor, Tensor]]:
-        """The parameters that are in other memory of the same kind (`flatten_parameters`, `p.data = …`), each with its former."""
-        moved = [(p, former) for p, former in self._memory if p.data_ptr() != former.data_ptr()]
+        """Return (parameter, previous memory) for each parameter that has moved to new memory of the same kind.
+
+        `flatten_parameters` and `p.data = …` move parameters. The kind is the dtype, device, shape and strides.
+        """
+        moved = [(p, previous) for p, previous in self._memory if p.data_ptr() != previous.data_ptr()]
         if not moved:
             return moved
-        taken = {former.data_ptr() for _, former in self._memory}
+        taken = {previous.data_ptr() for _, previous in self._memory}
         return [
-            (p, former) for p, former in moved if _memory_kind(p) == _memory_kind(former) and p.data_ptr() not in taken
+            (p, previous)
+            for p, previous in moved
+            if _memory_kind(p) == _memory_kind(previous) and p.data_ptr() not in taken
         ]
 
     def refuse_changes(self) -> None:
-        """Refuse a model whose parameters are no longer those of the row. Call it after the moved ones have returned."""
+        """Raise `RuntimeError` if the model's parameters are no longer those of the row. Move moved parameters back first."""
         change = self._describe_change()
         if change is not None:
             raise RuntimeError(
-                f"{change}. wrap uses the former parameters. Change the model first, then build the optimizer and "
+                f"{change}. wrap still uses the previous parameters. Change the model first, then build the optimizer and "
                 "wrap again."
             )
 
     def _describe_change(self) -> str | None:
+        """Describe the first parameter or module that was removed, converted or replaced since `wrap`, or return None."""
         if not set(map(id, list_parameters(self._optimizer))) >= set(map(id, self._params)):
             return (
                 "a parameter was removed from the optimizer after wrap (to stop training it, use requires_grad_(False))"
             )
-        for p, former in self._memory:
-            if p.data_ptr() != former.data_ptr():
+        for p, previous in self._memory:
+            if p.data_ptr() != previous.data_ptr():
                 return (
-                    f"a parameter of shape {tuple(former.shape)} was given another dtype, device, shape or memory format after "
+                    f"a parameter of shape {tuple(previous.shape)} was given another dtype, device, shape or memory format after "
                     "wrap (model.to), or the memory of another parameter"
                 )
         for registry, name, value, path in self._entries:
@@ -191,9 +196,8 @@ class ParameterGuard:
                 continue
             if not self._has_all_parameters():
                 return f"{path} is another object than it was at wrap (load_state_dict with assign=True, a new module)"
-            self._entries = (
-                self._list_entries()
-            )  # they were only renamed, by `torch.nn.utils.prune` or a parametrization
+            # The parameters were only renamed, by `torch.nn.utils.prune` or a parametrization.
+            self._entries = self._list_entries()
             break
         return None
 
@@ -209,9 +213,9 @@ def _memory_kind(tensor: Tensor) -> tuple[torch.dtype, torch.device, torch.Size,
 
 
 class StaleStorageGuard:
-    """Refuses an optimizer that steps tensors of its own, which were the parameters' memory before `wrap` moved them into a row.
+    """Raises if the optimizer steps cached tensors that were the parameters' memory before `wrap` moved them into a row.
 
-    It watches that memory until the optimizer has been seen to move the row instead.
+    It watches the old memory until it has seen the optimizer change the row instead.
 
     Args:
         optimizer: the user's. Those of torch are not watched.
@@ -228,7 +232,7 @@ class StaleStorageGuard:
 
     @contextlib.contextmanager
     def watch_step(self, x: Tensor) -> Iterator[None]:
-        """Around a step of the row x."""
+        """Within this context, the optimizer steps the row x. Raise `RuntimeError` if it changes the old memory."""
         stale = []
         for reference, dtype, offset, shape, stride in self._views:
             storage = reference()
@@ -244,7 +248,7 @@ class StaleStorageGuard:
         if any(stale_moved):
             raise RuntimeError(
                 f"{self._name} steps tensors that it kept when it was built, such as p.data. wrap has moved the weights into one "
-                "row, so the model would not train. Let its step() read group['params']."
+                "flat vector, so the model would not train. Let its step() read group['params']."
             )
         if row_moved:
             self._views = []
@@ -256,7 +260,7 @@ class SameGradientGuard:
     The step only keeps a digest. The workers compare it when they next wait for each other anyway.
 
     Attributes:
-        compared: whether they have done so.
+        compared: whether the workers have compared their digests.
     """
 
     def __init__(self) -> None:
@@ -264,7 +268,7 @@ class SameGradientGuard:
         self._digest: dict[str, str] = {}
 
     def record_gradient(self, params: list[Tensor]) -> None:
-        """Keep a digest of the parameters' gradients, if they are the first."""
+        """Store a digest of the parameters' gradients, unless an earlier step has done so."""
         if self.compared or self._digest:
             return
         grads = [local_shard(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in params if p.grad is not None]
@@ -272,7 +276,7 @@ class SameGradientGuard:
             self._digest = compute_seal(grads)
 
     def compare_gradients(self, transport: Transport) -> None:
-        """Every rank must call it."""
+        """Warn at rank 0 if all workers recorded the same first gradient. Every rank must call it."""
         if self.compared or transport.size == 1:
             return
         digests = transport.gather(self._digest, "compare the first gradients")

@@ -1,4 +1,4 @@
-"""The result of `wrap(…, clock="live")`: a torch optimizer whose model neighbours average with theirs at any time."""
+"""The result of `wrap(…, clock="live")`: a torch optimizer whose neighbours may average with its model at any time."""
 
 import contextlib
 import inspect
@@ -113,13 +113,13 @@ class LiveOptimizer(WrappedOptimizer):
 
     @property
     def total(self) -> int:
-        """The number of local steps of all workers, as far as this one knows."""
+        """The total number of local steps of all workers, as far as this worker knows."""
         member = self._manager.member
         return self.live.total if member is None else member.total
 
     @property
     def steps(self) -> int:
-        """Local steps of this worker."""
+        """The number of local steps of this worker."""
         return self._manager.steps
 
     @shadowable
@@ -128,7 +128,7 @@ class LiveOptimizer(WrappedOptimizer):
         return self.total // self._manager.schedule.n
 
     def _read_progress(self) -> int:
-        """`mean_steps`, also of a subclass that overrides the property, but no attribute of its own with that name."""
+        """Return `mean_steps`. A subclass's property of that name is respected, but a plain attribute of that name is not."""
         overridden = inspect.getattr_static(type(self), "mean_steps")
         if isinstance(overridden, property) and type(overridden) is not shadowable:
             return overridden.__get__(self)
@@ -136,7 +136,7 @@ class LiveOptimizer(WrappedOptimizer):
 
     @shadowable
     def most_steps(self) -> int:
-        """Local steps of the fastest worker, as far as this one knows."""
+        """The number of local steps of the fastest worker, as far as this worker knows."""
         return self._manager.most_steps
 
     @overload
@@ -163,7 +163,7 @@ class LiveOptimizer(WrappedOptimizer):
 
         Args:
             scheduler: a scheduler of `torch.optim.lr_scheduler` that starts at the beginning of the run.
-            every: the number of local steps per step of the scheduler. Give `len(loader)` for a scheduler that counts epochs.
+            every: the number of local steps per step of the scheduler. Pass `len(loader)` for a scheduler that counts epochs.
         """
         manager = self._manager
         follower = ResumingScheduler(
@@ -184,10 +184,10 @@ class LiveOptimizer(WrappedOptimizer):
 
     @host_as_default()
     def consensus_distance(self) -> float:
-        """(1/n) Σ_i ‖x_i − x̄‖² over all workers, now; every rank must call it."""
+        """Return the current consensus distance (1/n) Σ_i ‖x_i − x̄‖² over all workers. Every rank must call it."""
         with self.live.hold() as x:
-            now = x.clone()
-        return self._manager.measure_distance(now)
+            snapshot = x.clone()
+        return self._manager.measure_distance(snapshot)
 
     @host_as_default()
     @torch.no_grad()
@@ -230,12 +230,12 @@ class LiveOptimizer(WrappedOptimizer):
             yield
 
     def report(self) -> dict[str, Any]:
-        """Steps, exchanges, staleness, seconds waited, each worker's share of all steps, and the algorithm's `state_metrics`."""
+        """Return steps, exchanges, staleness, seconds waited, each worker's fraction of all steps, and the `state_metrics`."""
         return self._manager.report()
 
 
 class _LiveWorker(WrappedWorker):
-    """See `gossip.membership.live.LiveWorker`."""
+    """Implements `gossip.membership.live.LiveWorker` for a `LiveOptimizer`."""
 
     def __init__(self, optimizer: LiveOptimizer, manager: LiveManager) -> None:
         super().__init__(optimizer)

@@ -1,4 +1,4 @@
-"""A wrapped worker under the live clock: the loop steps the row, while threads average it with those of the neighbours."""
+"""A wrapped worker under the live clock: the training loop takes local steps while threads average with the neighbours."""
 
 import logging
 import math
@@ -31,7 +31,9 @@ T = TypeVar("T")
 
 
 class LiveManager(Manager):
-    """Steps the row x of a `Live` clock. See `LiveOptimizer` for the arguments; `topology` has the edges of the schedule.
+    """Applies local steps to the row x of a `Live` clock.
+
+    See `LiveOptimizer` for the arguments. `topology` has the edges of the schedule.
 
     The threads of the clock change x at any time, unless `live.hold()` stops them. So the model shows a snapshot z, which only
     the loop's thread touches.
@@ -39,7 +41,7 @@ class LiveManager(Manager):
     Attributes:
         live: the clock; an elastic run gets a new one when its members change.
         z: the snapshot (1, d).
-        final_step: once any worker has so many steps, no more gradients are applied.
+        final_step: once any worker has taken `final_step` steps, no more gradients are applied.
         finished: whether `finish` has returned.
         followers: the number of schedulers that follow the run.
     """
@@ -66,7 +68,7 @@ class LiveManager(Manager):
         self._seed = options["seed"]
         self._interval = options["interval"] or 0.0
         self._last_exchange = time.perf_counter()
-        self._repairs = 0  # those of the model after which the buffers were reset
+        self._repairs = 0  # the number of model repairs at the last reset of the buffers
         common = {
             "local_steps": options["local_steps"],
             "seed": options["seed"],
@@ -76,10 +78,13 @@ class LiveManager(Manager):
         }
         self._agree_on_run(algorithm, common)
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
-        if self.is_elastic:  # alone, until it has entered the run
-            topology, rank, token = complete(1), 0, "alone"
+        if self.is_elastic:  # The worker is alone until it has entered the run.
+            topology = complete(1)
+            rank = 0
+            token = "alone"
         else:
-            rank, token = transport.rank, transport.gather(os.urandom(8).hex())[0]
+            rank = transport.rank
+            token = transport.gather(os.urandom(8).hex())[0]
         self.live = Live(
             algorithm,
             row.x,
@@ -105,7 +110,7 @@ class LiveManager(Manager):
         self._enter_run(LiveMember(worker, self.live, self.schedule, self.transport))
 
     def replace_clock(self, live: Live) -> None:
-        """Step and exchange by this clock from now on."""
+        """Use the clock `live` for all further steps and exchanges."""
         self.live = live
         self._late_steps = LateSteps(live.step_counts)
 
@@ -115,7 +120,7 @@ class LiveManager(Manager):
 
     @property
     def most_steps(self) -> int:
-        """The local steps of the fastest worker, as far as this one knows."""
+        """The number of local steps of the fastest worker, as far as this worker knows."""
         return int(self.live.step_counts.max())
 
     @property
@@ -156,7 +161,7 @@ class LiveManager(Manager):
         return None if evaluated is None else evaluated.loss
 
     def _reset_nonfinite_buffers(self) -> None:
-        """Let buffers that are not finite begin again, once the loop sees a model that an exchange has repaired."""
+        """Reset non-finite model buffers, once the snapshot holds a model that an exchange has repaired."""
         if self.row.model is None:
             return
         repairs = self.live.left_out
@@ -165,13 +170,13 @@ class LiveManager(Manager):
             reset_nonfinite_statistics(self.row.model)
 
     def finish(self, rounds: int | None) -> dict[str, Any]:
-        """See `LiveOptimizer.finish`."""
+        """End the run together with the other workers, and return the report. See `LiveOptimizer.finish`."""
         may_warn = not self.finished
 
         def average(x: Tensor) -> Tensor:
             nonlocal may_warn
             late = self.transport.gather(bool(self._describe_lateness()), "find the late workers")
-            may_warn = not any(late[: self.transport.rank])  # one warning for the run, where all workers meet anyway
+            may_warn = not any(late[: self.transport.rank])  # Only the first late worker warns.
             return self.transport.sum_(x.clone(), "average").div_(self.transport.size)
 
         self.accept_writes()
@@ -191,11 +196,11 @@ class LiveManager(Manager):
         return report
 
     def _describe_lateness(self) -> str:
-        """The warning for this worker if it went on long after another had ended; valid once all have finished."""
+        """Return a warning if this worker kept stepping long after another had ended, or "". Call it when all have finished."""
         return self._late_steps.describe_lateness(self.worker, self.live.step_counts, self.live.progress.finished)
 
     def report(self) -> dict[str, Any]:
-        """See `LiveOptimizer.report`."""
+        """Return this worker's measurements. See `LiveOptimizer.report`."""
         report = dict(self.live.report())
         if has_state_metrics(self.live.algorithm):
             with self.live.hold():
@@ -203,7 +208,10 @@ class LiveManager(Manager):
         return report if self.member is None else report | self.member.report()
 
     def apply_write(self, state: State, write: Write) -> str:
-        """Exchanges may have moved x since the snapshot was taken. They are kept, except where the very first write is."""
+        """Apply the loop's write to `state`, and keep what exchanges have added to x since the snapshot was taken.
+
+        At the first write there is no copy of the snapshot yet, so the written columns simply overwrite x.
+        """
         watcher = self.row.weights.watcher
         assert watcher is not None
         assert write.columns is not None

@@ -40,7 +40,7 @@ class LockstepManager(Manager):
     """Advances the `Rounds` of one row by the steps of the user's loop. See `GossipOptimizer` for the arguments.
 
     Attributes:
-        run: the rounds.
+        run: the `Rounds` object that holds the algorithm's state and runs its steps and exchanges.
         skipped: the number of local updates that were skipped because of an overflow.
         mixed_buffers: the model's buffers, if they are exchanged.
     """
@@ -80,7 +80,7 @@ class LockstepManager(Manager):
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
         verify(schedule, Placement.even(schedule.n, transport.size, transport.rank).blocks, plans=64)
         self._connect = partial(_connect_view, choose_network(options["nonfinite"], algorithm), options)
-        if self.is_elastic:  # alone, until it has entered the run
+        if self.is_elastic:  # The worker is alone until it has entered the run.
             net = Network(static(torch.ones(1, 1)), seed=options["seed"])
         else:
             net = self._connect(View(0, self.members, schedule, transport))
@@ -93,7 +93,7 @@ class LockstepManager(Manager):
             self.mixed_buffers = MixedBuffers(row.model)
 
     def become_member(self, worker: Worker) -> None:
-        """Take part in a run that survives the loss of workers. In an elastic one, wait until this worker is admitted."""
+        """Take part in a run that survives worker failures. If the run is elastic, wait until this worker is admitted."""
         self._enter_run(LockstepMember(worker, self.worker, self.run, self._schedule, self.transport, self._connect))
 
     @property
@@ -107,14 +107,19 @@ class LockstepManager(Manager):
         self.run.stepped = torch.tensor([has_stepped], device="cpu")
 
     def find_trainers(self, transport: Transport) -> list[int] | None:
-        run, model, weight = self.run, self.row.model, self.find_model_weight()
+        run = self.run
+        model = self.row.model
+        weight = self.find_model_weight()
         if weight is None or not has_idle_workers(run.algorithm) or self.mixed_buffers is not None:
             return None
         if model is None or not find_mixable(model):
             return None
-        own = self.worker, int(weight), int(run.stepped is not None and bool(run.stepped))
-        workers, counted, stepped = torch.tensor(transport.gather(own, "name the model's trainers"), device="cpu").T
-        return workers[stepped > 0].tolist() if is_handed_on(counted > 0, stepped > 0) else None
+        status = (self.worker, int(weight), int(run.stepped is not None and bool(run.stepped)))
+        statuses = transport.gather(status, "name the model's trainers")
+        workers, counted, stepped = torch.tensor(statuses, device="cpu").T
+        if not is_handed_on(counted > 0, stepped > 0):
+            return None
+        return workers[stepped > 0].tolist()
 
     def compare_workers(self) -> None:
         super().compare_workers()
@@ -130,7 +135,8 @@ class LockstepManager(Manager):
             )
 
     def describe_run(self) -> RunFacts:
-        run, net = self.run, self.run.net
+        run = self.run
+        net = self.run.net
         return RunFacts(run.algorithm, run.state, net.schedule, net.seed, run.local_steps, net.meter)
 
     # -- a step and its exchange -------------------------------------------------------------------------------------
@@ -153,10 +159,11 @@ class LockstepManager(Manager):
         self._refuse_shared_transport()
         if scale is not None and isinstance(run, BucketRounds) and not self._inside_no_sync:
             raise RuntimeError(
-                "A GradScaler cannot be used with buckets. They use gradients during the backward pass, before these can be "
-                "unscaled. Leave one out."
+                "A GradScaler cannot be used with buckets, which use the gradients during the backward pass, before they can "
+                "be unscaled. Remove the GradScaler, or set buckets=1."
             )
-        self._send_if_due(after_step=False)  # first, so that what it does to the row is no request for another gradient
+        # Send first. If that changed the row later, `LoopGradient` would take it for a request for a gradient at other weights.
+        self._send_if_due(after_step=False)
         if has_overflow(found_inf):
             self.skipped += 1
             run.compute(None, counts)
@@ -186,7 +193,7 @@ class LockstepManager(Manager):
         self.refresh_model()
 
     def _attempt_exchange(self, exchange: Callable[[], bool | None]) -> bool:
-        """Exchange. False if none was due, or if it failed because a worker was lost and the others continue."""
+        """Call `exchange`. Return False if none was due, or if it failed because a worker was lost and the others continue."""
         if self.member is not None:
             return self.member.try_exchange(exchange)
         return exchange() is not False
@@ -199,13 +206,14 @@ class LockstepManager(Manager):
             self.run.send()
 
     def _equalize_anchors(self) -> None:
-        """After the first exchange, make an algorithm's common model equal at all workers, if it is not.
+        """Replace the algorithm's anchors (its common model) by their average, if they differ between the workers.
 
-        Weights that are written before the first step become the start. `Embedding(max_norm=…)` writes other ones at each
-        worker, and an average of changes would keep that difference for good. Only an exchange is sure to have all workers.
-        The same holds for later exchanges after a write that was found late.
+        Weights that are written before the first step become the start. `Embedding(max_norm=…)` writes different ones at each
+        worker, and an average of changes would keep that difference forever. So this runs after the first exchange, as only an
+        exchange is sure to involve all workers. It also runs after later exchanges that follow a write that was found late.
         """
-        run, algorithm = self.run, self.run.algorithm
+        run = self.run
+        algorithm = self.run.algorithm
         if not (self._broadcasts and algorithm.averages_all):
             return
         # Rounding and error feedback apply to changes. An average of whole models removes the difference by itself.
@@ -215,13 +223,14 @@ class LockstepManager(Manager):
         for name in algorithm.anchors:
             anchor = getattr(run.state, name)
             if not run.net.together(anchor):
-                common, x = anchor.clone(), run.models
+                common = anchor.clone()
+                x = run.models
                 run.net.average(common, by="graph" if algorithm.get_collective() == "graph" else "ring")
                 x.sub_(anchor.to(x.device)).add_(common.to(x.device))
                 anchor.copy_(common)
 
     def _exchange_buffers(self) -> None:
-        """After an exchange of the models, mix the buffers if that is wanted."""
+        """After an exchange, mix the model's buffers if that is enabled, or else reset non-finite ones of a repaired model."""
         if self.mixed_buffers is not None:
             self._attempt_exchange(partial(self.mixed_buffers.mix, self.run.net.mix))
         elif self.run.net.healed and self.row.model is not None:
@@ -241,6 +250,7 @@ class LockstepManager(Manager):
             self.transport.unfinished.pop(id(self), None)
 
     def _refuse_shared_transport(self) -> None:
+        """Raise `RuntimeError` if another optimizer has an exchange in flight on this transport."""
         if any(other != id(self) for other in self.transport.unfinished):
             raise RuntimeError(
                 "Another optimizer has an exchange in flight on the same transport (overlap=True). A transport carries one "
@@ -257,7 +267,7 @@ class LockstepManager(Manager):
                 self.refresh_model()
 
     def finish(self) -> None:
-        """See `GossipOptimizer.finish`."""
+        """Apply the exchange in flight, and mix the remaining local steps. See `GossipOptimizer.finish`."""
         run = self.run
         self.refuse_inside_average("finish()")
         self.refuse_inside_join("finish()")
@@ -279,7 +289,7 @@ class LockstepManager(Manager):
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """See `GossipOptimizer.no_sync`."""
+        """Within this context, take steps without exchanges. See `GossipOptimizer.no_sync`."""
         if not isinstance(self.run, BucketRounds):
             self._refuse_local_step()
         was_inside = self._inside_no_sync
@@ -292,6 +302,7 @@ class LockstepManager(Manager):
             self.run.apart = not was_inside
 
     def _refuse_local_step(self) -> None:
+        """Raise `Incompatible` if the algorithm cannot take a step without an exchange."""
         algorithm = self.run.algorithm
         if not algorithm.steps_locally:
             raise Incompatible(
@@ -301,7 +312,7 @@ class LockstepManager(Manager):
 
     @contextlib.contextmanager
     def join(self) -> Iterator[None]:
-        """See `GossipOptimizer.join`."""
+        """After the `with` block, keep exchanging until the loops of all workers have ended. See `GossipOptimizer.join`."""
         self._inside_join = True
         try:
             yield
@@ -321,12 +332,13 @@ class LockstepManager(Manager):
                 self._exchange_if_due()
 
     def _any_worker_active(self, active: int) -> bool:
+        """Return whether any worker passes a non-zero `active`. Every rank must call it."""
         return bool(self.transport.sum_(torch.tensor([active]), "count the workers that still step", checked=False))
 
     def refuse_inside_join(self, call: str) -> None:
         if self._inside_join:
             raise RuntimeError(
-                f"{call} inside join(). Workers whose loops have ended take no part in it, so the others would wait for them. "
+                f"{call} inside join() would hang, because workers whose loops have ended take no part in it. "
                 "Call it after the block. To call it earlier, let all loops have the same length, with itertools.cycle(loader)."
             )
 
@@ -358,7 +370,8 @@ class LockstepManager(Manager):
     @host_as_default()
     @torch.no_grad()
     def start_from_written_weights(self) -> bool:
-        run, weights = self.run, self.row.weights
+        run = self.run
+        weights = self.row.weights
         if run.steps or run.unmixed or self._buckets_started:
             return False
         if weights.was_written():
@@ -380,7 +393,8 @@ class LockstepManager(Manager):
         return ""
 
     def rebuild_row(self, params: list[Tensor]) -> None:
-        run, row = self.run, self.row
+        run = self.run
+        row = self.row
         self.complete_exchange()
         row.rebuild(params)
         run.algorithm = prepare(
@@ -392,7 +406,10 @@ class LockstepManager(Manager):
         row.weights.refresh()
 
     def _grow_row(self, thawed: list[Tensor]) -> None:
-        """The algorithm restarts from each worker's own weights, as after a loss. Every rank must do so at the same step."""
+        """Add the parameters `thawed` to the row, and restart the algorithm from each worker's local weights.
+
+        The restart is the same as after a worker failure. Every rank must call it at the same step.
+        """
         row = self.row
         former_state = self.run.state
         new = set(thawed)
@@ -407,11 +424,11 @@ class LockstepManager(Manager):
     # -- restarts ----------------------------------------------------------------------------------------------------
 
     def restart_algorithm(self, former_state: State, x: Tensor) -> None:
-        """Let the algorithm forget its past exchanges, and continue from the model x (1, d). Every rank must call it."""
+        """Restart the algorithm from the model x (1, d), without its memory of past exchanges. Every rank must call it."""
         self._copy_leaves(self.run.algorithm.restart(former_state, x, torch.tensor([0]), self.run.net))
 
     def _copy_leaves(self, state: State) -> None:
-        """Continue from the tensors of another state. They are copied, because the parameters are views of the present ones."""
+        """Copy the tensors of `state` into the current state. They cannot be replaced, as the parameters are views of them."""
         nodes = tree.nodes(state)
         for name, leaf in self.leaves.items():
             leaf.copy_(cast("Tensor", nodes[name]))
@@ -420,11 +437,13 @@ class LockstepManager(Manager):
     @host_as_default()
     @torch.no_grad()
     def restart_at_average(self, keep_outer_momentum: bool = False) -> None:
-        """See `gossip.average_`."""
-        run, weights = self.run, self.row.weights
+        """Restart the algorithm at the exact average of all models. See `gossip.average_`."""
+        run = self.run
+        weights = self.row.weights
         self.refuse_inside_average("average_")
         self.refuse_inside_join("average_")
-        # The message in flight is of the former weights. `complete_exchange` keeps it from loaded ones only with a watcher.
+        # The message in flight was computed from the previous weights. Without a watcher, `complete_exchange` would add it to
+        # newly loaded ones.
         if run.in_flight and weights.watcher is None and weights.was_written():
             with weights.borrow_row():
                 self.complete_exchange()
@@ -432,7 +451,7 @@ class LockstepManager(Manager):
             self.complete_exchange()
         write = weights.accept_writes()
         if write is not None:
-            self.apply_write(run.state, write)  # without its warning, which advises this very call
+            self.apply_write(run.state, write)  # Its warning is dropped, as it recommends calling `average_`.
 
         def restart(transport: Transport) -> None:
             average = self.average_over_model(run.models.clone(), "average_: average", transport)
@@ -447,8 +466,9 @@ class LockstepManager(Manager):
 
 
 def _connect_view(network_class: Callable[..., Network], options: LockstepKeywords, view: View) -> Network:
-    """This worker's network among the members of a view."""
-    n, transport = len(view.workers), cast("Transport", view.transport)
+    """Build this worker's network over the members of `view`."""
+    n = len(view.workers)
+    transport = cast("Transport", view.transport)
     placement = Placement.even(n, n, transport.rank)
     net = network_class(view.schedule, placement, transport, options["seed"], integrity=options["integrity"])
     net.background = bool(options["overlap"])
@@ -456,7 +476,7 @@ def _connect_view(network_class: Callable[..., Network], options: LockstepKeywor
 
 
 def _start_rounds(row: ModelRow, algorithm: Algorithm, net: Network, options: LockstepKeywords) -> ModelRounds:
-    """The rounds of an algorithm that begins at the row."""
+    """Initialize the algorithm at the row, and return the `Rounds` that run it, in buckets if the options ask for them."""
     state = row.init_state(algorithm, net)
     # A run that outlives a failed exchange cannot lend its buffer, as that exchange may still write to it.
     if options["on_loss"] == "stop":

@@ -43,7 +43,7 @@ Forward = Callable[[Any], object]  # calls the model on one batch
 
 
 class RunFacts(NamedTuple):
-    """A worker's run, in the same terms under both clocks."""
+    """The algorithm, state and options of a worker's run, in the same form under both clocks."""
 
     algorithm: Algorithm
     state: State
@@ -54,19 +54,19 @@ class RunFacts(NamedTuple):
 
 
 class Manager(ABC):
-    """Runs an algorithm on the row of one worker, and keeps the user's model in step with it.
+    """Runs an algorithm on the row of one worker, and keeps the user's model in sync with that row.
 
     Args:
         row: the user's model and optimizer.
-        transport: the processes.
+        transport: the connection between the processes.
         broadcast: whether all workers start from the model of rank 0.
 
     Attributes:
         worker: the id of this worker.
         members: the ids of the workers in the run.
-        member: regroups with the others after a change of the members; None if the run does not survive one.
-        transport: with a `member`, the one that survives losses.
-        registered: the user's further objects, for newcomers and checkpoints.
+        member: regroups with the other workers after one fails, leaves or joins; None if the run does not survive that.
+        transport: the connection. If there is a `member`, it is the member's, which survives worker failures.
+        registered: the objects of `register_state`, which are sent to joining workers and saved in checkpoints.
     """
 
     clock: ClassVar[str]
@@ -95,26 +95,32 @@ class Manager(ABC):
     @property
     @abstractmethod
     def steps(self) -> int:
-        """The local steps of this worker."""
+        """The number of local steps that this worker has taken."""
 
     @abstractmethod
     def describe_run(self) -> RunFacts:
-        """The algorithm, its present state, and the options of the run."""
+        """Return the algorithm, its current state, and the options of the run."""
 
     @abstractmethod
     def step(self, closure: Callable[[], Any] | None, scale: Tensor | None, found_inf: Tensor | None) -> Any:
-        """Take a local step, exchange if that is due, and return the closure's loss. The tensors are those of a GradScaler."""
+        """Take a local step, exchange if that is due, and return the closure's loss.
+
+        `scale` and `found_inf` come from a GradScaler, and are None without one.
+        """
 
     @abstractmethod
     def refresh_model(self) -> None:
-        """Make the model's parameters those of the state."""
+        """Update the model's parameters from the algorithm's state."""
 
     @abstractmethod
     def apply_write(self, state: State, write: Write) -> str:
-        """Let the algorithm's state, or a copy of it, follow a write; see `gossip.wrapping.writes.apply_write`."""
+        """Apply the loop's write to `state`, which is the algorithm's state or a copy of it, and return a warning or "".
+
+        See `gossip.wrapping.writes.apply_write`.
+        """
 
     def start_from_written_weights(self) -> bool:
-        """Before the first step, begin the algorithm again at weights that the loop has written. Every rank must call it.
+        """Reinitialize the algorithm if the loop has written to the weights before the first step. Every rank must call it.
 
         Returns:
             False if it is too late for that. Then nothing was done.
@@ -122,25 +128,28 @@ class Manager(ABC):
         return False
 
     def refuse_inside_join(self, call: str) -> None:
-        """Refuse a collective call at a time when other workers would never answer it."""
+        """Raise if the collective `call` is made inside `join()`, where workers whose loops have ended would not answer it."""
         return
 
     def fixed_row_reason(self) -> str:
-        """The option because of which the row cannot grow, or an empty string."""
+        """Return the option that keeps parameters from being added to the row, or an empty string."""
         return f'clock="{self.clock}"'
 
     def rebuild_row(self, params: list[Tensor]) -> None:
-        """Begin the algorithm on a new row of these parameters. A clock whose row is always fixed need not define it."""
+        """Reinitialize the algorithm on a new row of `params`. A clock whose row is always fixed need not define it."""
         raise NotImplementedError
 
     def _grow_row(self, thawed: list[Tensor]) -> None:
-        """Take parameters into the row that were thawed or added since the last step, unless it is fixed."""
+        """Add the parameters that were unfrozen or added since the last step to the row. Not called if the row is fixed."""
         raise NotImplementedError
 
     # -- the start ---------------------------------------------------------------------------------------------------
 
     def _agree_on_run(self, algorithm: Algorithm, options: dict[str, Any]) -> None:
-        """Refuse to start unless every rank has the same model, algorithm and options. An elastic run does so in `_enter_run`."""
+        """Check that all ranks have the same model, algorithm and options, then broadcast rank 0's model if that is enabled.
+
+        An elastic run does both later, in `_enter_run`.
+        """
         facts = {"clock": self.clock} | describe_worker(self.row, algorithm) | options
         self._common_facts = facts | {"broadcast": self._broadcasts}
         if self.is_elastic:
@@ -150,18 +159,21 @@ class Manager(ABC):
             broadcast_worker(self.row, self.transport, self.row.x)
 
     def _enter_run(self, member: Member) -> None:
-        """Take part in the run as this member, see `Member.start`."""
+        """Enter the run as `member`, and use its transport from now on. See `Member.start`."""
         self.member = member
         self.transport = cast("Transport", member.transport)
         member.start(self._common_facts, self._broadcast_to_founders if self._broadcasts else None)
         self.joined = member.joined
 
     def _broadcast_to_founders(self, transport: Transport, x: Tensor) -> None:
-        with self.row.in_place():  # the optimizer is wrapped by now, and refuses to load a state dict outside
+        with self.row.in_place():  # The optimizer is wrapped by now, and loads a state dict only in this context.
             broadcast_worker(self.row, transport, x)
 
     def _check_for_ddp(self) -> None:
-        """Warn of DDP over the gossip workers. It is called by `wrap`, and by the first step for a DDP that came later."""
+        """Warn if DDP spans the gossip workers, and give low-precision parameters under DDP their `stand_ins`.
+
+        It is called by `wrap`, and again by the first step, in case DDP was added later.
+        """
         low_precision = [p for p in self.row.params if p.dtype != self.row.x.dtype]
         if not low_precision and len(self._ranks) <= 1:
             return
@@ -174,7 +186,7 @@ class Manager(ABC):
     # -- steps -------------------------------------------------------------------------------------------------------
 
     def _begin_step(self, function: Callable[[], Any] | None, is_local: bool = False) -> Closure | None:
-        """Evaluate the closure, if there is one, and take in what the loop has done to the model since the last step.
+        """Evaluate the closure, if there is one, and pick up the changes that the loop made to the model since the last step.
 
         Args:
             is_local: whether no exchange follows, so that the step should not wait for an accelerator.
@@ -203,15 +215,16 @@ class Manager(ABC):
         return closure
 
     def _refuse_fixed_row(self, thawed: Tensor) -> None:
+        """Raise `RuntimeError` if the row cannot grow to include the newly trainable parameter `thawed`."""
         if reason := self.fixed_row_reason():
             raise RuntimeError(
-                f"A parameter of shape {tuple(thawed.shape)} was thawed or added after wrap. With {reason}, the set of "
-                "exchanged parameters is fixed. Give the optimizer all parameters that will ever be trained, leave them "
+                f"A parameter of shape {tuple(thawed.shape)} was unfrozen or added after wrap. With {reason}, the set of "
+                "exchanged parameters is fixed. Pass the optimizer all parameters that will ever be trained, leave them "
                 "trainable until wrap (under Lightning, until on_fit_start), and freeze them afterwards."
             )
 
     def accept_writes(self) -> None:
-        """Continue from what the loop has written to the weights. Call it before the state is changed or shown again."""
+        """Apply the loop's writes to the weights to the algorithm's state. Call it before changing or showing the state."""
         write = self.row.weights.accept_writes()
         if write is not None:
             warning = self.apply_write(self.describe_run().state, write)
@@ -219,7 +232,7 @@ class Manager(ABC):
 
     @host_as_default()
     def call_on_row(self, method: Callable[..., T], *args: Any, **kwargs: Any) -> T:
-        """Call a method of the user's optimizer. What it does to its parameters happens to the algorithm's row."""
+        """Call a method of the user's optimizer so that its changes to the parameters apply to the algorithm's row."""
         self.accept_writes()
         with self.row.in_place():
             result = method(*args, **kwargs)
@@ -234,14 +247,17 @@ class Manager(ABC):
 
     @property
     def outer_optimizers(self) -> dict[str, RowOptimizer]:
-        """The algorithm's own optimizers, besides the user's."""
+        """The optimizers in the algorithm's state other than the user's, by name."""
         optimizers = tree.optimizers(self.describe_run().state)
         return {name: optimizer for name, optimizer in optimizers.items() if optimizer is not self.row}
 
     # -- collectives -------------------------------------------------------------------------------------------------
 
     def run_collective(self, action: Callable[[Transport], T]) -> T | None:
-        """Call `action` with the processes, and again after a loss. A newcomer skips it before its first step, and gets None."""
+        """Return `action(transport)`, and retry it after a worker failure.
+
+        A worker that has just joined and has not stepped yet skips the action, and gets None.
+        """
         transport: Transport | FaultTolerantTransport = self.transport
         if not isinstance(transport, FaultTolerantTransport):
             return action(transport)
@@ -250,40 +266,44 @@ class Manager(ABC):
         return transport.repeat(action)
 
     def is_active(self) -> bool:
-        """Whether this worker takes the next local step."""
+        """Return whether this worker takes the next local step."""
         run = self.describe_run()
         active = find_active_rows(run.algorithm, run.state)
         return active is None or bool(active)
 
     def was_active(self) -> bool:
-        """Whether this worker has taken the last local step."""
+        """Return whether this worker took the last local step."""
         return True
 
     def find_model_weight(self) -> float | None:
-        """1 if this worker's row is part of the model, else 0; None if the algorithm does not say, so that all are."""
+        """Return 1 if this worker counts towards the average model and 0 if not, or None if the algorithm counts all workers."""
         run = self.describe_run()
         counted = find_model_rows(run.algorithm, run.state)
         return None if counted is None else float(counted)
 
     def find_trainers(self, transport: Transport) -> list[int] | None:
-        """The workers that have trained the model last, if it was handed on without their buffers. Every rank must call it."""
+        """Return the workers that trained the model last, if it was passed on without their buffers, or else None.
+
+        Every rank must call it.
+        """
         return None
 
     def note_last_step(self, has_stepped: bool) -> None:  # noqa: B027
-        """Note from a checkpoint whether this worker has taken the last local step."""
+        """Restore from a checkpoint whether this worker took the last local step."""
 
     def average_over_model(self, x: Tensor, what: str, transport: Transport | None = None) -> Tensor:
-        """The mean of x over the workers whose rows make up the model; x is overwritten. Every rank must call it."""
+        """Overwrite x with its mean over the workers that make up the average model, and return it. Every rank must call it."""
         return self._average_by_weight(x, self.find_model_weight(), what, transport or self.transport)
 
     def _average_by_weight(self, x: Tensor, weight: float | None, what: str, transport: Transport) -> Tensor:
-        """The mean of x with a weight for this worker, which is None at every rank if all are equal."""
+        """Overwrite x with its weighted mean over the workers, and return it. For equal weights, all ranks pass None."""
         if weight is None:
             return transport.sum_(x, what).div_(transport.size)
-        # One sum for both, as a recovery between two would change the model's rows.
+        # The values and the weights share one sum, as a recovery between two sums would change which workers count.
         row = torch.cat((x.flatten() * weight if weight else torch.zeros_like(x).flatten(), x.new_full((1,), weight)))
         count = float(transport.sum_(row, what)[-1])
-        if not count and self.member is not None:  # they were lost in this very sum, or this is a newcomer
+        # All workers that count have failed during this sum, or this worker has just joined.
+        if not count and self.member is not None:
             return transport.sum_(x, what).div_(transport.size)
         refuse_empty_model(self.describe_run().algorithm, count)
         return x.copy_(row[:-1].view_as(x)).div_(count)
@@ -293,7 +313,10 @@ class Manager(ABC):
         self.gradient_guard.compare_gradients(self.transport)
 
     def measure_distance(self, x: Tensor) -> float:
-        """(1/n) Σ_i ‖x_i − x̄‖² over the model's rows, in float64: in float32, the mean of equal rows may differ from them."""
+        """Return the consensus distance (1/n) Σ_i ‖x_i − x̄‖² over the workers that make up the average model.
+
+        It is computed in float64, because in float32 the mean of equal rows may differ from them.
+        """
         x = as_double(x)
         mean = self.average_over_model(x.clone(), "consensus_distance: average")
         distance = float(self.average_over_model((x - mean).square().sum(), "consensus_distance: sum"))
@@ -302,16 +325,17 @@ class Manager(ABC):
 
     @contextlib.contextmanager
     def show_average(self, batches: Iterable[Any] | None = None, forward: Forward | None = None) -> Iterator[None]:
-        """Inside, the model's weights and buffers are the average of all ranks. Afterwards they are restored.
+        """Within this context, set the model's weights and buffers to the average of all ranks. Restore them afterwards.
 
-        The algorithm does not follow a write here, so a loop may swap in other weights for an evaluation.
+        Writes inside the context do not reach the algorithm, so a loop may swap in other weights for an evaluation.
         """
         self.refuse_inside_average("another average_model()")
         weights = self.row.weights
         with restoring_buffers(self.row):
             mean = self.average_over_model(weights.read_weights().clone(), "average_model: average")
             self.compare_workers()
-            with weights.borrow_row():  # only now: a loss during the sum restarts the algorithm, which may move the row
+            # The row is borrowed only now: a worker failure during the sum restarts the algorithm, which may move the row.
+            with weights.borrow_row():
                 weights.shown.copy_(mean)
                 del mean
                 weights.refresh()
@@ -323,7 +347,7 @@ class Manager(ABC):
                     self._inside_average = False
 
     def show_averaged_modules(self, modules: list[nn.Module]) -> contextlib.AbstractContextManager[None]:
-        """Inside, further modules are the average of all ranks, too. What they share with the model stays as it is."""
+        """Return a context in which `modules` are averaged over all ranks, except for tensors shared with the model."""
         shown = list(self.row.params)
         if modules and self.row.model is not None:
             shown += self.row.model.buffers()
@@ -332,17 +356,18 @@ class Manager(ABC):
         )
 
     def _average_buffers(self, batches: Iterable[Any] | None, forward: Forward | None) -> None:
-        """Give the model the pooled buffers of those that have trained it, or statistics from the batches of all workers."""
-        counts, weight = get_sample_counts(self.describe_run().algorithm), self.find_model_weight()
-        share = None if counts is None else float(counts[self.worker])
+        """Average the model's buffers over the workers that trained it. With `batches`, re-estimate BatchNorm statistics too."""
+        counts = get_sample_counts(self.describe_run().algorithm)
+        weight = self.find_model_weight()
+        samples = None if counts is None else float(counts[self.worker])
         if weight is not None:
             if (trainers := self.find_trainers(self.transport)) is not None:
                 weight = float(self.worker in trainers)
-            self._pool_buffers(weight * (share or 1))
+            self._pool_buffers(weight * (samples or 1))
         if batches is not None:
             self.estimate_batchnorm(batches, forward)
         if batches is not None or weight is None:
-            self._pool_buffers(share)
+            self._pool_buffers(samples)
 
     def _pool_buffers(self, weight: float | None) -> None:
         model = self.row.model
@@ -352,7 +377,7 @@ class Manager(ABC):
             )
 
     def estimate_batchnorm(self, batches: Iterable[Any], forward: Forward | None = None) -> None:
-        """Replace the model's BatchNorm statistics by those of the batches."""
+        """Replace the model's BatchNorm statistics by those of `batches`."""
         model = self.row.model
         if model is None:
             raise ValueError(
@@ -375,14 +400,14 @@ class Manager(ABC):
         estimate_statistics(model, itertools.chain([first], stream), pass_first_item if forward is None else forward)
 
     def refuse_inside_average(self, call: str) -> None:
-        """Refuse a call that needs the worker's own model."""
+        """Raise `RuntimeError` inside `average_model()`, because `call` needs the worker's local model."""
         if self._inside_average:
             raise RuntimeError(
-                f"{call} was called inside average_model(). There, the model is the average, and the worker's own one is only "
-                "stored. Leave the block first."
+                f"{call} was called inside average_model(), where the model holds the average and not the worker's own "
+                "weights. Leave the block first."
             )
 
 
 def has_overflow(found_inf: Tensor | None) -> bool:
-    """Whether a GradScaler has found a gradient that is not finite. On an accelerator, this waits for the device."""
+    """Return whether a GradScaler has found a non-finite gradient. On an accelerator, this waits for the device."""
     return found_inf is not None and float(found_inf) > 0

@@ -36,7 +36,7 @@ log = logging.getLogger("gossip")
 
 
 class ModelRow(RowOptimizer):
-    """A user's optimizer, its parameters, and the flat row that represents them, on which the optimizer steps.
+    """Holds a user's optimizer and its parameters as one flat row, on which the optimizer steps.
 
     The optimizer always sees its own parameter objects, with their attributes: during a step, their memory is the algorithm's
     row. The exceptions are in `stand_ins`. Between steps, `weights` keeps the parameters up to date.
@@ -47,17 +47,19 @@ class ModelRow(RowOptimizer):
             workers. An optimizer that was given `named_parameters()` knows the names itself.
 
     Attributes:
-        all_params: the optimizer's parameters, with their `names`; `params`: those in the row.
+        all_params: all parameters of the optimizer. `names` holds their names.
+        params: the parameters that are in the row.
         x: the row (1, d) with which an algorithm starts.
-        own_gradient: (1, d) on the meta device, without numbers. It stands for the parameters' gradients, which are not copied.
-        weights: what the model's parameters show.
+        own_gradient: a placeholder (1, d) on the meta device. It stands for the parameters' gradients, which are not copied.
+        weights: keeps the model's parameters in sync with the row.
         masters: for each parameter, its view of the row that the optimizer steps.
         stand_ins: parameter → master, where the optimizer gets the master itself, with the parameter's attributes. Torch cannot
             point a DTensor at other memory, and DDP loses its hooks on a parameter whose dtype changes.
         changes: finds the model's other parameters that a checkpoint must hold.
         saved_elsewhere: parameters that the state of another optimizer in the same checkpoint holds.
         averages_gradients: whether the optimizer steps along an exact average of gradients.
-        used_anywhere: while all workers step along one direction, it returns the indices of the parameters that any has used.
+        used_anywhere: while all workers step along one direction, a function that returns the indices of the parameters that
+            any worker has used. Otherwise None.
 
     >>> linear = torch.nn.Linear(3, 2)
     >>> row = ModelRow(torch.optim.SGD(linear.parameters(), lr=0.5))
@@ -89,6 +91,7 @@ class ModelRow(RowOptimizer):
         self.storage_guard = StaleStorageGuard(optimizer, self.params)
 
     def _warn_of_wrapped_state(self) -> None:
+        """Warn if the state dict of a wrapped optimizer was loaded before `wrap`, and remove its mark from the groups."""
         marks = [group.pop(WRAPPED_MARK, False) for group in self.optimizer.param_groups]
         if any(marks):
             log.warning(
@@ -100,23 +103,24 @@ class ModelRow(RowOptimizer):
     # -- the parameters and their columns ----------------------------------------------------------------------------
 
     def update_parameters(self) -> None:
-        """List the parameters that were added to the optimizer. They are not in the row yet."""
+        """Update `all_params` and `names` from the optimizer. Newly added parameters do not enter the row yet."""
         params = list_parameters(self.optimizer)
         if set(map(id, params)) != set(map(id, self.all_params)):
             names = parameter_names(self.optimizer, self.model)
             refuse_unsupported_parameters(params, names)
-            self.all_params, self.names = params, names
+            self.all_params = params
+            self.names = names
 
     def holds(self, p: Tensor) -> bool:
-        """Whether a parameter is in the row."""
+        """Return whether the parameter `p` is in the row."""
         return p in self._master_of
 
     def shows(self, p: Tensor) -> bool:
-        """Whether a parameter is in the row, and still in the memory that this row has given it."""
+        """Return whether the parameter `p` is in the row, and still uses the memory that this row assigned to it."""
         return self.holds(p) and not any(p is moved for moved, _ in self.weights.guard.find_moved())
 
     def find_thawed(self) -> list[Tensor]:
-        """The trainable parameters of the optimizer that are not in the row."""
+        """Return the optimizer's trainable parameters that are not in the row, because they were unfrozen or added later."""
         self.update_parameters()
         if len(self.all_params) <= len(self.params):
             return []
@@ -124,16 +128,16 @@ class ModelRow(RowOptimizer):
 
     @torch.no_grad()
     def rebuild(self, params: list[Tensor]) -> None:
-        """Make a new row x of these parameters, with their present weights. `init_state` and `bind` must follow."""
+        """Build a new row x from the current weights of `params`. Call `init_state` and `bind` afterwards."""
         for p in set(self.params) - set(params):
             if not is_sharded(p):
-                p.data = p.data.clone()  # or it would keep the whole former row alive
+                p.data = p.data.clone()  # A view would keep the whole previous row alive.
         self._build_row(params, dict(zip(self.params, self.layout.pieces(self.weights.shown[0]))))
         for cached in ("named_layout", "whole", "g", "views_g"):
             vars(self).pop(cached, None)
 
     def _build_row(self, params: list[Tensor], precise: dict[Tensor, Tensor]) -> None:
-        """`precise` has weights that are more precise than their parameters."""
+        """Flatten `params` into the row x. `precise` maps parameters to higher-precision values, which are used instead."""
         dtype = torch.float32
         for p in params:
             dtype = torch.promote_types(dtype, p.dtype)
@@ -149,12 +153,12 @@ class ModelRow(RowOptimizer):
         self.stand_ins = {p: self._master_of[p] for p in params if is_sharded(p) or p in self.stand_ins}
 
     def add_stand_ins(self, params: Iterable[Tensor]) -> None:
-        """From now on, the optimizer steps the masters of these parameters in their place."""
+        """Make the optimizer step the master copies of `params` instead of the parameters themselves."""
         self.stand_ins |= {p: self._master_of[p] for p in params}
 
     @cached_property
     def named_layout(self) -> Layout:
-        """The layout with the parameters' own names, if all are known."""
+        """The layout with the parameters' real names, or with numbered ones if a name is missing or repeated."""
         names = tuple(name for name, p in zip(self.names, self.all_params) if self.holds(p))
         if all(names) and len(set(names)) == len(names):
             return dataclasses.replace(self.layout, names=names)
@@ -162,7 +166,7 @@ class ModelRow(RowOptimizer):
 
     @cached_property
     def whole(self) -> "RowSlice":
-        """All parameters."""
+        """The `RowSlice` of all parameters."""
         return RowSlice(self, slice(None), slice(None))
 
     @cached_property
@@ -176,19 +180,19 @@ class ModelRow(RowOptimizer):
 
     @property
     def buffers(self) -> list[Tensor]:
-        """The memory of the model's buffers."""
+        """Writable views of the model's dense buffers."""
         if self.model is None:
             return []
         return [get_writable_view(buffer) for buffer in get_dense_buffers(self.model).values()]
 
     def describe_nonfinite(self, x: Tensor) -> str:
-        """The name of the first parameter that is not finite in a row (1, d), as words for an error."""
+        """Return text for an error message that names the first non-finite parameter in the row x (1, d)."""
         text = self.layout.not_finite(x)
         names = [name for p, name in zip(self.all_params, self.names) if self.holds(p)]
         return re.sub(r"parameter (\d+)", lambda match: f"{match[0]} {names[int(match[1])]}".rstrip(), text)
 
     def warn_once(self, text: str) -> None:
-        """Log a warning, unless it is empty or was given before."""
+        """Log the warning `text`, unless it is empty or was logged before."""
         if text and text not in self._warned:
             self._warned.add(text)
             log.warning(text)
@@ -196,14 +200,14 @@ class ModelRow(RowOptimizer):
     # -- the start of an algorithm -----------------------------------------------------------------------------------
 
     def init_state(self, algorithm: Any, net: Network) -> State:
-        """The algorithm's initial state at this row, with the user's optimizer in place of the algorithm's `optimizer`."""
+        """Return the algorithm's initial state for this row, with the user's optimizer in place of `algorithm.optimizer`."""
         factory = algorithm.get_optimizer()
         if factory is None:
             raise TypeError(
-                f"{type(algorithm).__name__} has no field `optimizer`. wrap replaces the optimizer that this field makes by the "
-                "user's. Add the field, and make a gossip.LocalOptimizer of it in init."
+                f"{type(algorithm).__name__} has no field `optimizer`, which wrap needs to insert your optimizer. Add the "
+                "field, and build a gossip.LocalOptimizer from it in init."
             )
-        marked = partial(factory)  # a new object, so not the factory of an outer optimizer
+        marked = partial(factory)  # A new object cannot be confused with the factory of an outer optimizer.
         state = dataclasses.replace(algorithm, optimizer=marked).init(self.x, net)
         replaced = {name: node for name, node in tree.optimizers(state).items() if node.factory is marked}
         if not replaced:
@@ -222,13 +226,13 @@ class ModelRow(RowOptimizer):
         return tree.replace_optimizers(state, dict.fromkeys(replaced, self))
 
     def _is_copy_of_model(self, node: Tensor | RowOptimizer) -> bool:
-        """Whether a node of an initial state is a second copy of the model."""
+        """Return whether `node`, from an initial state, is a separate copy of the model."""
         if not isinstance(node, Tensor) or node.shape != self.x.shape or node.data_ptr() == self.x.data_ptr():
             return False
         return torch.equal(node[:, :DIGESTED].cpu(), self.x[:, :DIGESTED].cpu())
 
     def bind(self, z: Tensor) -> None:
-        """From now on, the model's parameters are those of the row z (1, d), and only the row may step the optimizer."""
+        """Tie the model's parameters to the row z (1, d), and forbid direct calls to step or load the user's optimizer."""
         if self.optimizer not in WRAPPED:
             WRAPPED.add(self.optimizer)
             self.optimizer.register_step_pre_hook(partial(self._refuse_direct_call, "step()"))
@@ -244,26 +248,29 @@ class ModelRow(RowOptimizer):
         self.weights.bind(z, self._remembers_model)
 
     def _mark_state_dict(self, _: object, state_dict: dict[str, Any]) -> dict[str, Any]:
-        """A script may also save the optimizer that it has passed to `wrap`."""
+        """Mark a state dict that the script takes directly from the inner optimizer, so that a later `wrap` recognizes it."""
         return state_dict if self._stepping else add_wrapped_mark(state_dict)
 
     def _refuse_direct_call(self, what: str, *_: object) -> None:
         if not self._stepping:
             raise RuntimeError(
-                f"The script has called {what} of the {type(self.optimizer).__name__} that was wrapped. This would exchange "
-                f"nothing. Call {what} of what gossip.wrap returned, and give that one to GradScaler, too."
+                f"The script has called {what} of the {type(self.optimizer).__name__} that was wrapped, which would bypass "
+                f"gossip. Call {what} of what gossip.wrap returned, and pass that optimizer to GradScaler, too."
             )
 
     # -- the user's optimizer on the row -----------------------------------------------------------------------------
 
     @property
     def lr(self) -> float:
-        """The current learning rate, of the first parameter group."""
+        """The current learning rate of the first parameter group."""
         return float(self.optimizer.param_groups[0]["lr"])
 
     @property
     def tensors(self) -> dict[str, Tensor]:
-        """The buffers as rows (1, d), 0 for a parameter without gradients so far, and the step counts of the first parameter."""
+        """The optimizer's buffers (such as momenta) as rows (1, d), and its scalar state (such as the step count), by name.
+
+        A parameter that has had no gradient so far contributes zeros. Each scalar is that of the first parameter that has it.
+        """
         states = [self.optimizer.state.get(p, {}) for p in self.params]
         first_values: dict[str, Tensor] = {}
         for state in states:
@@ -290,7 +297,7 @@ class ModelRow(RowOptimizer):
         return {"kind": type(self.optimizer).__name__, "groups": groups}
 
     def load(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
-        """Load buffers and options. A parameter that has had no gradient, here or elsewhere, stays without buffers."""
+        """Load the optimizer's buffers and options. A parameter without a gradient so far, at any worker, gets no buffers."""
         for group, saved in zip(self.optimizer.param_groups, plain["groups"]):
             group.update(saved)
         state = self.optimizer.state
@@ -306,16 +313,16 @@ class ModelRow(RowOptimizer):
             state[p].update({name: value.clone() for name, value in new.items()})
 
     def take(self, rows: Tensor) -> "ModelRow":
-        """This object itself, as there is only one row."""
+        """Return this object unchanged, as it has only one row."""
         return self
 
     def step(self, x: Tensor, g: Tensor) -> None:
-        """The user's optimizer steps the row x along g, in place. It skips parameters that have no gradient."""
+        """Step the row x along g in place with the user's optimizer, which skips parameters that have no gradient."""
         self.whole.step(x, g)
 
     @contextlib.contextmanager
     def in_place(self, grads: Mapping[Tensor, Tensor | None] | None = None) -> Iterator[None]:
-        """Inside, the optimizer's parameters are views of the algorithm's row.
+        """Within this context, make the optimizer's parameters views of the algorithm's row.
 
         Args:
             grads: for a step, the parameters to step with their gradients. The others have no gradient inside.
@@ -369,12 +376,12 @@ class ModelRow(RowOptimizer):
 
 
 class RowSlice:
-    """Some parameters of a row, with their gradients and the user's optimizer on them: all, or those of a bucket.
+    """A range of a row's parameters (all of them, or one bucket) whose gradients can be read and stepped.
 
     Args:
         row: the whole row.
-        indices: which of its parameters.
-        columns: their columns of the row.
+        indices: the range of its parameters.
+        columns: the columns of these parameters in the row.
 
     Attributes:
         params, masters, own_gradient: this slice of the row's.
@@ -406,10 +413,10 @@ class RowSlice:
 
     @torch.no_grad()
     def gradient(self, scale: Tensor | None = None, read: bool = False) -> Tensor:
-        """The parameters' gradients (1, columns), divided by the `scale` of a GradScaler if given.
+        """Return the parameters' gradients (1, columns), divided by the `scale` of a GradScaler if given.
 
-        Without `read` it is `own_gradient`, without a copy. An algorithm that reads the numbers gets them in `g`, with zeros for
-        parameters that have no gradient.
+        Without `read`, the result is the placeholder `own_gradient`, and nothing is copied. With `read`, for an algorithm that
+        needs the values, they are copied into `g`, with zeros for parameters that have no gradient.
         """
         self._grads = [None if p.grad is None else local_shard(p.grad).to(self.row.x.dtype) for p in self.params]
         for grad in self._grads:
@@ -434,11 +441,12 @@ class RowSlice:
             if grad is None:
                 view.zero_()
             else:
-                view.copy_(grad.to_dense())  # embeddings may have sparse ones
+                view.copy_(grad.to_dense())  # Embeddings may have sparse gradients.
 
     def step(self, x: Tensor, g: Tensor) -> None:
-        """The user's optimizer steps x (1, columns) along g, in place; see `ModelRow.step`."""
-        grads, self._grads = self._grads, []
+        """Step x (1, columns) along g in place with the user's optimizer. See `ModelRow.step`."""
+        grads = self._grads
+        self._grads = []
         is_loop_gradient = g is self.own_gradient or (g is self.g and len(grads) > 0)
         if not is_loop_gradient:
             grads = self._split_direction(g, skipped=not grads)
@@ -450,10 +458,11 @@ class RowSlice:
         self.steps += 1
 
     def _split_direction(self, g: Tensor, skipped: bool) -> list[Tensor | None]:
-        """A direction that the algorithm has made, by parameter: None where it is zero and this worker did not use the parameter.
+        """Split a direction g that the algorithm has computed into one gradient per parameter.
 
-        So a parameter that no worker uses, or a frozen one, gets no weight decay and no momentum, as under DDP. If the workers
-        have voted on what was used, that alone decides.
+        A parameter gets None if its part of g is zero and this worker did not use it. So a parameter that no worker uses, or a
+        frozen one, gets no weight decay and no momentum, as under DDP. If the workers have voted on which parameters were used,
+        the vote alone decides.
         """
         self.g.copy_(g)  # some optimizers write into gradients (foreach Nesterov), and g is the algorithm's
         if self.row.used_anywhere is not None:
@@ -470,7 +479,10 @@ class RowSlice:
         return pieces
 
     def _find_used_here(self, skipped: bool) -> list[bool]:
-        """Which parameters this worker has used. One that has `skipped` its gradient reads that from an average."""
+        """Return, for each parameter, whether this worker has used it.
+
+        A worker that has `skipped` its gradient reports none if gradients are averaged, as the average shows what was used.
+        """
         if skipped and self.row.averages_gradients:
             return [False] * len(self.params)
         if skipped and all(p.grad is None for p in self.params):  # its loop has ended
@@ -478,7 +490,7 @@ class RowSlice:
         return [p.grad is not None for p in self.params]
 
     def _mark_used(self) -> None:
-        """Make the first number of each gradient non-zero, by an amount that vanishes beside any other gradient.
+        """Make the first element of each gradient non-zero, by an amount that is negligible beside any real gradient.
 
         The average then tells every worker whether any has used the parameter, even if its gradient was zero. Without that,
         replicas would disagree on whether to step it. DDP spends a second all-reduce on this.
@@ -501,5 +513,5 @@ class RowSlice:
 
 
 def averages_gradients_exactly(algorithm: Any) -> bool:
-    """Whether the average of gradients shows which parameters were used. Rounding would wipe out the marks."""
+    """Return whether the algorithm averages gradients without rounding, so that the marks of `_mark_used` survive."""
     return algorithm.averages_gradients and algorithm.get_message_dtype() is None

@@ -90,7 +90,7 @@ def _list_options(keywords: type) -> list[inspect.Parameter]:
 
 
 def show_options(keywords: type) -> Callable[[Function], Function]:
-    """A decorator that shows these options in a function's signature, in place of its `**keywords`."""
+    """Return a decorator that shows the options of the class `keywords` in a function's signature, in place of `**keywords`."""
 
     def decorate(function: Any) -> Any:
         signature = inspect.signature(function)
@@ -104,7 +104,7 @@ def show_options(keywords: type) -> Callable[[Function], Function]:
 
 
 def fill_defaults(keywords: type[Keywords], given: Mapping[str, object], function: str = "wrap") -> Keywords:
-    """All of these options, with defaults for those that were not given. Others are refused, as Python would in a call.
+    """Return the `given` options, completed by the defaults in `keywords`. Raise `TypeError` for an unknown option.
 
     >>> options = fill_defaults(LiveKeywords, {"seed": 3})
     >>> options["seed"], options["reweight"]
@@ -121,12 +121,12 @@ def fill_defaults(keywords: type[Keywords], given: Mapping[str, object], functio
 
 
 def select_options(keywords: type[Keywords], options: Mapping[str, object]) -> Keywords:
-    """Those of the options that this class declares."""
+    """Return only the `options` that the class `keywords` declares."""
     return cast("Keywords", {name: value for name, value in options.items() if name in keywords.__annotations__})
 
 
 def check_values(options: WrapOptions) -> None:
-    """Refuse an invalid value or combination.
+    """Raise if an option of `wrap` has an invalid value, or if two options conflict.
 
     >>> check_values(fill_defaults(WrapOptions, {"on_loss": "continue", "buckets": 4}))  # doctest: +ELLIPSIS
     Traceback (most recent call last):
@@ -136,19 +136,19 @@ def check_values(options: WrapOptions) -> None:
         chosen = options.get(name)
         if chosen not in tuple(choices):
             valid = " or ".join(f'"{value}" ({meaning})' for value, meaning in choices.items())
-            raise ValueError(f"{name}={chosen!r} is not {valid}. Give one of the two.")
+            raise ValueError(f"{name} must be {valid}, got {name}={chosen!r}.")
     buckets = options["buckets"]
     if not isinstance(buckets, WHOLE) or buckets < 1:
         raise ValueError(
-            f"buckets={buckets!r} is no whole number of at least 1. It is the number of parts in which a model is "
-            "sent. Start at 4 for a large model."
+            f"buckets must be an integer >= 1, got buckets={buckets!r}. It is the number of parts in which a model is "
+            "sent. For a large model, try 4."
         )
     whole("seed", options["seed"])
-    make_run_options(options).check_support("wrap", _list_own_features(options))
+    make_run_options(options).check_support("wrap", _list_wrap_features(options))
 
 
 def make_run_options(options: WrapOptions) -> RunOptions:
-    """The options that `wrap` shares with the other entry points."""
+    """Return the options that `wrap` shares with the other entry points, as `RunOptions`."""
     return RunOptions(
         local_steps=options["local_steps"],
         interval=options["interval"],
@@ -159,8 +159,8 @@ def make_run_options(options: WrapOptions) -> RunOptions:
     )
 
 
-def _list_own_features(options: WrapOptions) -> dict[str, str | None]:
-    """The features of `gossip.run.support` in use that only `wrap` has, each as the user has written it."""
+def _list_wrap_features(options: WrapOptions) -> dict[str, str | None]:
+    """Map each enabled feature of `gossip.run.support` that only `wrap` has to its setting, as the user would write it."""
     defaults = fill_defaults(WrapOptions, {})
     features: dict[str, str | None] = {options["clock"]: format_setting("wrap", "clock", options["clock"])}
     for name in ("buckets", "integrity", "reweight", "on_loss"):
@@ -171,14 +171,16 @@ def _list_own_features(options: WrapOptions) -> dict[str, str | None]:
 
 
 def check_algorithm(options: WrapOptions, algorithm: Algorithm, schedule: Schedule) -> None:
-    """Refuse options that do not fit the algorithm, the schedule, the model or the process group."""
-    model, buckets, shared = options["model"], options["buckets"], make_run_options(options)
+    """Raise if the options do not fit the algorithm, the schedule, the model or the process group."""
+    model = options["model"]
+    buckets = options["buckets"]
+    shared = make_run_options(options)
     if options["buffers"] == "mix" and model is None:
         raise ValueError(
             'buffers="mix" needs the model. The optimizer does not know the module\'s buffers. Pass model=….'
         )
     if options["process_group"] is not None:
-        shared.check_support("wrap", _list_own_features(options) | {"process_group": "process_group"})
+        shared.check_support("wrap", _list_wrap_features(options) | {"process_group": "process_group"})
     check(algorithm, schedule, overlap=shared.overlap, local_steps=options["local_steps"], force=options["force"])
     if options["on_loss"] == "continue":
         refuse_unless_restarts(algorithm, schedule)
@@ -193,7 +195,7 @@ def check_algorithm(options: WrapOptions, algorithm: Algorithm, schedule: Schedu
 
 
 def check_transport(options: WrapOptions, transport: Transport, schedule: Schedule) -> None:
-    """Refuse options that do not fit the connected processes."""
+    """Raise `ValueError` if the options or the schedule do not fit the connected processes."""
     if isinstance(transport, ElasticTransport):
         if options["on_loss"] == "stop" and options["clock"] != "live":
             raise ValueError(
@@ -201,8 +203,8 @@ def check_transport(options: WrapOptions, transport: Transport, schedule: Schedu
             )
         if transport.members is not None:
             raise ValueError(
-                "This elastic connection has an optimizer already. A worker joins a run with one. Put all parameters into "
-                "it, or disconnect and connect with another run=."
+                "This elastic connection has an optimizer already, and supports only one. Put all parameters into that "
+                "optimizer, or disconnect and connect with another run=."
             )
     if schedule.n != transport.size:
         raise ValueError(
@@ -212,7 +214,7 @@ def check_transport(options: WrapOptions, transport: Transport, schedule: Schedu
 
 
 def choose_backend(options: WrapOptions, transport: Transport, optimizer: torch.optim.Optimizer) -> None:
-    """Make a transport of NCCL use gloo where NCCL cannot do what these options promise. Every rank must call it."""
+    """Switch an NCCL transport to gloo if NCCL cannot support the options at any rank. Every rank must call it."""
     if transport.staged:
         return
     params = [p for p in list_parameters(optimizer) if p.requires_grad]
@@ -223,6 +225,7 @@ def choose_backend(options: WrapOptions, transport: Transport, optimizer: torch.
 
 
 def _find_reason_for_gloo(options: WrapOptions, transport: Transport, params: list[Tensor]) -> str:
+    """Return the reason why this rank cannot use NCCL, or an empty string."""
     if options["clock"] == "live":
         return 'clock="live" exchanges from threads'
     if options["on_loss"] == "continue":

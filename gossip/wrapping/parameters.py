@@ -1,4 +1,4 @@
-"""Small questions about parameters, sharded ones too, and about the optimizer that holds them."""
+"""Helpers that inspect parameters, including sharded ones, and the optimizer that holds them."""
 
 from numbers import Real
 from typing import Any
@@ -10,17 +10,17 @@ from gossip.state.by_role import Combined
 
 
 def is_sharded(p: Tensor) -> bool:
-    """Whether a parameter is a shard of a larger one (DTensor)."""
+    """Return whether a parameter is sharded over several ranks (a DTensor)."""
     return hasattr(p, "to_local")
 
 
 def local_shard(p: Any) -> Tensor:
-    """A sharded tensor's own shard; any other tensor as it is."""
+    """Return this rank's shard of a sharded tensor, or any other tensor unchanged."""
     return p.to_local() if is_sharded(p) else p
 
 
 def mesh_coordinates(params: list[Any]) -> list[int] | None:
-    """The coordinates of this process in the mesh of a sharded model, else None."""
+    """Return the coordinates of this process in the device mesh of a sharded model, or None if it is not sharded."""
     for p in params:
         if is_sharded(p):
             return list(p.device_mesh.get_coordinate())
@@ -28,7 +28,9 @@ def mesh_coordinates(params: list[Any]) -> list[int] | None:
 
 
 def with_own_storage(view: Tensor) -> Tensor:
-    """A tensor in the same memory, whose storage is only that part. So `torch.save` of a part of a model saves no more than it.
+    """Return a tensor that shares the memory of `view`, but whose storage covers only the viewed elements.
+
+    `torch.save` writes whole storages, so without this, saving one layer would save the whole row.
 
     >>> row = torch.zeros(10)
     >>> with_own_storage(row[2:4]).add_(1).untyped_storage().nbytes(), row.sum()
@@ -40,12 +42,12 @@ def with_own_storage(view: Tensor) -> Tensor:
 
 
 def list_parameters(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    """The parameters of all groups, in the optimizer's order."""
+    """Return the parameters of all groups, in the optimizer's order."""
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
 def parameter_names(optimizer: torch.optim.Optimizer, model: nn.Module | None) -> list[str]:
-    """The parameters' names, each empty if neither the optimizer nor the model knows it."""
+    """Return the names of the optimizer's parameters. A name is empty if neither the optimizer nor the model knows it."""
     known: dict[Tensor, str] = {}
     if model is not None:
         known = {p: name for name, p in model.named_parameters()}
@@ -55,7 +57,7 @@ def parameter_names(optimizer: torch.optim.Optimizer, model: nn.Module | None) -
 
 
 def numeric_options(optimizer: torch.optim.Optimizer) -> dict[str, str]:
-    """The numerical options of all parameter groups, by name.
+    """Return the numerical options of all parameter groups as strings, by name.
 
     >>> numeric_options(torch.optim.SGD([torch.zeros(1)], lr=0.5))["lr of parameter group 0"]
     '0.5'
@@ -71,7 +73,7 @@ def numeric_options(optimizer: torch.optim.Optimizer) -> dict[str, str]:
 
 
 def is_torch_optimizer(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether the optimizer's step is one of `torch.optim`, which treats each parameter of its groups separately."""
+    """Return whether the optimizer's `step` comes from `torch.optim`, and so treats each parameter separately."""
     if type(optimizer) is Combined:
         return all(map(is_torch_optimizer, optimizer.optimizers))
     return type(optimizer).step.__module__.startswith("torch.optim.")

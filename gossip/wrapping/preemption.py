@@ -1,4 +1,4 @@
-"""What is behind `optimizer.preempted()`: the workers agree that SIGTERM has come, save, and end in their next step.
+"""Implements `optimizer.preempted()`: the workers agree that SIGTERM has arrived, save, and exit in their next step.
 
 The three calls come in this order: `should_save` after a step, `before_save` if the loop saves, and `before_step`, which exits.
 """
@@ -20,7 +20,7 @@ STORE_POLL_SECONDS = 0.2
 
 
 class Preemptible(Protocol):
-    """What is needed of a `gossip.wrapping.manager.Manager`."""
+    """The part of a `gossip.wrapping.manager.Manager` that `Preemption` uses."""
 
     clock: ClassVar[str]
     worker: int
@@ -32,11 +32,12 @@ class Preemptible(Protocol):
 
 
 class Preemption:
-    """One worker's part. It does nothing until the loop first asks.
+    """Handles SIGTERM for one worker. It does nothing until the loop first calls `preempted()`.
 
     Attributes:
-        poll: of the lockstep clock.
-        saves: the calls of `gossip.save` so far, the same at all workers. Live workers agree on one of these instead of a step.
+        poll: under the lockstep clock, decides at which steps the workers count their signals, and counts them.
+        saves: the number of `gossip.save` calls so far, the same at all workers. Live workers agree on the number of a save
+            instead of a step.
     """
 
     def __init__(self) -> None:
@@ -49,10 +50,10 @@ class Preemption:
         self._all_signalled = False
         self._requested_save = 0  # live: the number of the save that a worker has asked for
         self._polled_at = 0.0  # live: when that was read
-        shield_loaders(AFTER_DISCONNECT)  # now, as the loop starts its loader before it first asks
+        shield_loaders(AFTER_DISCONNECT)  # This cannot wait: the loop starts its loader before it calls `preempted()`.
 
     def should_save(self, manager: Preemptible) -> bool:
-        """See `WrappedOptimizer.preempted`."""
+        """Return whether the loop should save now. See `WrappedOptimizer.preempted`."""
         transport = manager.transport
         sigterm = self._install_handler(manager)
         if getattr(transport, "alone", False):
@@ -75,9 +76,10 @@ class Preemption:
         return due
 
     def before_save(self, manager: Preemptible) -> None:
-        """Count a save, and postpone the end for it: it may take longer than the grace period."""
+        """Count a save. After SIGTERM, also postpone the forced exit, as the save may outlast the grace period."""
         self.saves += 1
-        sigterm, changes = self._sigterm, _planned_changes(manager)
+        sigterm = self._sigterm
+        changes = _planned_changes(manager)
         if sigterm is None and changes is not None:
             sigterm = changes.sigterm
         if sigterm is not None and sigterm.received is not None:
@@ -85,7 +87,7 @@ class Preemption:
             sigterm.saved = manager.steps
 
     def before_step(self, manager: Preemptible) -> None:
-        """End or leave, if the loop has had its chance to save."""
+        """Exit the process, or prepare to leave an elastic run, if the loop was told to save before this step."""
         has_made_requested_save = 0 < self._requested_save <= self.saves
         if self._told_at is None and not has_made_requested_save:
             return
@@ -117,7 +119,10 @@ class Preemption:
         return self._sigterm
 
     def _is_save_requested(self, manager: Preemptible, signalled: bool) -> bool:
-        """Whether a live worker has asked for the next save. It is a periodic one at workers that have begun it already."""
+        """Under the live clock, return whether any worker has requested the next save. Request it if `signalled`.
+
+        A worker that has already begun a periodic save with that number uses that save.
+        """
         if self._requested_save > self.saves:
             return True
         if not signalled and time.monotonic() <= self._polled_at + STORE_POLL_SECONDS:
@@ -128,7 +133,8 @@ class Preemption:
             return signalled
         store = manager.transport.store("preemption") if changes is None else changes.store
         self._requested_save = int(store.get("save")) if store.check(["save"]) else 0
-        may_request = changes is not None or self._requested_save == 0  # only an elastic run goes on after the first
+        # Only an elastic run continues after the first requested save.
+        may_request = changes is not None or self._requested_save == 0
         if signalled and self._requested_save <= self.saves and may_request:
             # Of several workers that ask at once, the first decides, and the others get its number back.
             expected = str(self._requested_save or "")
@@ -137,5 +143,5 @@ class Preemption:
 
 
 def _planned_changes(manager: Preemptible) -> PlannedChanges | None:
-    """The planned changes of an elastic run; None in others."""
+    """Return the `PlannedChanges` of an elastic run, or None if the run is not elastic."""
     return None if manager.member is None else manager.member.changes

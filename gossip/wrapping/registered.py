@@ -14,30 +14,30 @@ log = logging.getLogger("gossip")
 
 
 class RegisteredState:
-    """The objects that a user has registered, such as an LR scheduler or a moving average, by name.
+    """Holds the objects that a user has registered, such as an LR scheduler or a moving average, by name.
 
-    A script may build them after their state has arrived, from a donor or a checkpoint. That state is kept until then.
+    Their state may arrive, from a neighbour or a checkpoint, before the script has built them. It is kept until then.
     """
 
     def __init__(self) -> None:
         self._objects: dict[str, Any] = {}
-        self._received: dict[str, Any] = {}  # from a donor
+        self._received: dict[str, Any] = {}  # from the neighbour that this worker has joined from
         self._loaded: dict[str, dict[str, Any]] = {}  # from a checkpoint
-        self._has_new_modules = False  # whether no step has followed their load
-        self._options: list[dict[str, Any]] = []  # of the donor's parameter groups
+        self._has_new_modules = False  # whether modules were loaded since the last step
+        self._options: list[dict[str, Any]] = []  # of that neighbour's parameter groups
 
     def register_objects(self, objects: dict[str, Any], groups: list[dict[str, Any]]) -> None:
-        """Add objects, and load the state that has arrived for them. `groups` are the optimizer's."""
+        """Register `objects`, and load any state that has arrived for them. `groups` are the optimizer's parameter groups."""
         for name, stateful in objects.items():
             if not all(callable(getattr(stateful, method, None)) for method in ("state_dict", "load_state_dict")):
                 raise TypeError(
-                    f"register_state got a {type(stateful).__name__} for {name}. It takes objects with state_dict() and "
+                    f"register_state got a {type(stateful).__name__} for {name}, but expects an object with state_dict() and "
                     "load_state_dict(). Pass the object itself, such as the scheduler."
                 )
             try:
                 encode(stateful.state_dict())
             except TypeError as error:
-                raise TypeError(f"The state_dict() of {name} cannot be handed over. {error}") from None
+                raise TypeError(f"The state_dict() of {name} cannot be sent to other workers. {error}") from None
         for name, stateful in objects.items():
             if name in self._received:
                 stateful.load_state_dict(self._received.pop(name))
@@ -49,7 +49,7 @@ class RegisteredState:
             group.update(copy.deepcopy(options))
 
     def begin_step(self) -> None:
-        """From the first step on, the donor's options are out of date, and every loaded module should have been registered."""
+        """Drop the received optimizer options, which a step outdates, and warn about loaded modules that are not registered."""
         self._options = []
         if self._has_new_modules and self._loaded:
             log.warning(
@@ -58,14 +58,14 @@ class RegisteredState:
             )
         self._has_new_modules = False
 
-    # -- newcomers ---------------------------------------------------------------------------------------------------
+    # -- joining workers ---------------------------------------------------------------------------------------------
 
     def capture_values(self) -> dict[str, Any]:
-        """The values for a newcomer."""
+        """Return the state dicts of all registered objects, to be sent to a joining worker."""
         return self._received | {name: stateful.state_dict() for name, stateful in self._objects.items()}
 
     def receive_values(self, values: dict[str, Any], groups: list[dict[str, Any]]) -> None:
-        """Keep a donor's values, and the options that its optimizer has."""
+        """Store a neighbour's state dicts and the options of its parameter groups, until the objects are registered."""
         self._received = values
         self._options = [copy.deepcopy({k: v for k, v in group.items() if k != "params"}) for group in groups]
 
@@ -76,7 +76,7 @@ class RegisteredState:
         return {name: each for name, each in self._objects.items() if isinstance(each, nn.Module)}
 
     def capture_modules(self) -> dict[str, dict[str, Any]]:
-        """The state dict of each module, as views."""
+        """Return the state dict of each registered or loaded module, by name. The tensors are views."""
         states = dict(self._loaded)
         for name, module in self._modules.items():
             states[name] = {strip_wrappers(key): value for key, value in module.state_dict().items()}
@@ -100,14 +100,14 @@ class RegisteredState:
 
 
 def _fit_module(name: str, module: nn.Module, saved: dict[str, Any]) -> dict[str, Any]:
-    """A saved state dict with the keys that the module has here."""
-    own = module.state_dict(keep_vars=True)
-    keys = {strip_wrappers(key): key for key in own}
+    """Return the `saved` state dict with the keys that `module` uses. Raise `StateMismatch` if keys or shapes differ."""
+    current = module.state_dict(keep_vars=True)
+    keys = {strip_wrappers(key): key for key in current}
     if differing := sorted(keys.keys() ^ saved.keys()):
         raise StateMismatch(f"the module {name} has {differing[0]} only as saved or only here")
     for short, key in keys.items():
-        if isinstance(own[key], nn.Parameter) and own[key].shape != saved[short].shape:
+        if isinstance(current[key], nn.Parameter) and current[key].shape != saved[short].shape:
             raise StateMismatch(
-                f"{name}.{short} has shape {tuple(saved[short].shape)} as saved and {tuple(own[key].shape)} here"
+                f"{name}.{short} has shape {tuple(saved[short].shape)} as saved and {tuple(current[key].shape)} here"
             )
     return {key: saved[short] for short, key in keys.items()}

@@ -67,7 +67,7 @@ class GossipOptimizer(WrappedOptimizer):
 
     @property
     def net(self) -> Network:
-        """The network of the workers that are present. Its `meter` counts the sent messages."""
+        """The network of the workers that are currently in the run. Its `meter` counts the sent messages."""
         return self.run.net
 
     @property
@@ -163,7 +163,7 @@ class GossipOptimizer(WrappedOptimizer):
 
     @host_as_default()
     def consensus_distance(self) -> float:
-        """The consensus distance (1/n) Σ_i ‖x_i − x̄‖², or that of this rank's shard. Every rank must call it."""
+        """Return the consensus distance (1/n) Σ_i ‖x_i − x̄‖², or that of this rank's shard. Every rank must call it."""
         manager = self._manager
         manager.refuse_inside_average("consensus_distance()")
         manager.refuse_inside_join("consensus_distance()")
@@ -172,7 +172,7 @@ class GossipOptimizer(WrappedOptimizer):
 
     @host_as_default()
     def report(self) -> dict[str, float]:
-        """This worker's counts, bytes on the wire with headers, seconds, and how much of the exchange was overlapped.
+        """Return this worker's counts, bytes on the wire with headers, seconds, and how much of the exchange was overlapped.
 
         "seconds waited for j" is the part of "seconds waited" that went into messages to and from worker j. Waiting spreads: the
         neighbours of a slow worker wait for it, and their neighbours wait for them. `overlap` is 1 − seconds waited / seconds
@@ -182,7 +182,8 @@ class GossipOptimizer(WrappedOptimizer):
         """
         net = self.net
         transport = cast("Transport", net.transport)
-        waited, exchanging = transport.waited, transport.exchanging
+        waited = transport.waited
+        exchanging = transport.exchanging
         report: dict[str, float] = {"rounds": self.rounds, "steps not mixed": self.run.unmixed, "workers": net.n}
         if isinstance(net, SkippingNetwork):
             report["left out, not finite"] = int(net.left_out)
@@ -219,7 +220,7 @@ class GossipOptimizer(WrappedOptimizer):
 
 @contextlib.contextmanager
 def _record_timeline(transport: Transport, path: str | os.PathLike) -> Iterator[None]:
-    """Record a timeline of the block; rank 0 then writes it."""
+    """Record a timeline of the `with` block, which rank 0 then writes to `path`."""
     transport.record()
     try:
         yield
@@ -250,18 +251,17 @@ def average_(optimizer: WrappedOptimizer) -> None:
     >>> gossip_optimizer = None
     >>> average_(gossip_optimizer)
     Traceback (most recent call last):
-    TypeError: average_ got a NoneType. It takes what gossip.wrap returned under the lockstep clock. Pass that optimizer.
+    TypeError: average_ got a NoneType, but expects what gossip.wrap returned under the lockstep clock.
     """
     if not isinstance(optimizer, GossipOptimizer):
         raise TypeError(
-            f"average_ got a {type(optimizer).__name__}. It takes what gossip.wrap returned under the lockstep clock. Pass that "
-            "optimizer."
+            f"average_ got a {type(optimizer).__name__}, but expects what gossip.wrap returned under the lockstep clock."
         )
     get_lockstep_manager(optimizer).restart_at_average()
 
 
 def is_active(optimizer: WrappedOptimizer) -> bool:
-    """Whether this worker takes the next local step, see `gossip.HasIdleWorkers`. It communicates nothing.
+    """Return whether this worker takes the next local step (see `gossip.HasIdleWorkers`). Nothing is communicated.
 
     An idle worker may leave out its forward and backward pass, but must call `step()` like the others.
 
@@ -274,10 +274,10 @@ def is_active(optimizer: WrappedOptimizer) -> bool:
     >>> gossip.disconnect()
     """
     if not isinstance(optimizer, WrappedOptimizer):
-        raise TypeError(f"is_active got a {type(optimizer).__name__}. It takes what gossip.wrap returned. Pass that.")
+        raise TypeError(f"is_active got a {type(optimizer).__name__}, but expects what gossip.wrap returned.")
     return get_manager(optimizer).is_active()
 
 
 def get_lockstep_manager(optimizer: GossipOptimizer) -> LockstepManager:
-    """`get_manager`, with the type that it has under this clock."""
+    """Return the optimizer's manager, typed as a `LockstepManager`."""
     return cast("LockstepManager", get_manager(optimizer))

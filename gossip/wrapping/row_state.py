@@ -19,7 +19,7 @@ _RESTORED: "weakref.WeakSet[ModelRow]" = weakref.WeakSet()  # the rows that have
 
 
 def capture_row(row: ModelRow) -> dict[str, Any]:
-    """The fields of a `WorkerState` that are the same under both clocks, as views."""
+    """Return the fields of a `WorkerState` that both clocks share. The tensors are views."""
     optimizer: Any = row.optimizer
     with row.in_place():
         if _is_partitioned(optimizer):
@@ -66,21 +66,21 @@ def restore_row(row: ModelRow, state: WorkerState) -> None:
 
 def _load_changed_parameters(row: ModelRow, saved: dict[str, Tensor]) -> None:
     """Overwrite the parameters, except those that another optimizer has loaded from its own, perhaps newer, checkpoint."""
-    present = row.changes.list_parameters()
+    current = row.changes.list_parameters()
     others = list(_RESTORED)
     for name, values in saved.items():
-        if present[name].requires_grad and any(other.shows(present[name]) for other in others):
+        if current[name].requires_grad and any(other.shows(current[name]) for other in others):
             continue
-        memory = local_shard(present[name]).data
+        memory = local_shard(current[name]).data
         if 0 in memory.stride() and memory.numel() > 1:  # it is expanded, and cannot be written
-            present[name].data = values.to(memory, copy=True)
+            current[name].data = values.to(memory, copy=True)
         else:
             memory.copy_(values)
     row.changes.mark_loaded(saved)
 
 
 def describe_layout(row: ModelRow, model: nn.Module | None = None) -> dict[str, Any]:
-    """The description of a row's model, or of a larger `model` that contains it; see `gossip.checkpoint.description`."""
+    """Describe the row's model, or a larger `model` that contains it. See `gossip.checkpoint.description`."""
     if model is None:
         model = row.model
     trained = [(name, p) for name, p in zip(row.names, row.all_params) if row.holds(p)]
@@ -89,12 +89,12 @@ def describe_layout(row: ModelRow, model: nn.Module | None = None) -> dict[str, 
 
 
 def parameter_shapes(row: ModelRow) -> list[tuple[int, ...]]:
-    """The shapes of all parameters, in the order of the optimizer."""
+    """Return the local shapes of all parameters, in the optimizer's order."""
     return [tuple(local_shard(p).shape) for p in row.all_params]
 
 
 def frozen_digests(row: ModelRow, saved: Iterable[Tensor] = ()) -> dict[str, str]:
-    """A digest of the beginning of each parameter that is not in the row, by name. It is empty for the `saved` ones."""
+    """Return a digest of the first elements of each parameter outside the row, by name. The `saved` ones get an empty digest."""
     named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(row.names, row.all_params))]
     if row.model is not None:
         tracked = row.changes.list_parameters()  # it has the shards, also while FSDP2 shows whole parameters
@@ -105,7 +105,7 @@ def frozen_digests(row: ModelRow, saved: Iterable[Tensor] = ()) -> dict[str, str
 
 
 def untrained_parameters(row: ModelRow) -> list[Tensor]:
-    """The memory of the parameters that the optimizer does not train."""
+    """Return writable views of the parameters that the optimizer does not train."""
     params = list(row.all_params)
     if row.model is not None:
         params += row.model.parameters()
@@ -114,13 +114,13 @@ def untrained_parameters(row: ModelRow) -> list[Tensor]:
 
 
 def tensors_outside_row(row: ModelRow) -> list[Tensor]:
-    """The parts of the model that are not in the row: parameters that the optimizer does not train, and buffers."""
+    """Return the model's tensors that are not in the row: parameters that the optimizer does not train, and buffers."""
     return [*untrained_parameters(row), *row.buffers]
 
 
 @contextlib.contextmanager
 def restoring_buffers(row: ModelRow) -> Iterator[None]:
-    """After the block, the model's buffers are as they were before."""
+    """Restore the model's buffers to their current values when the context ends."""
     saved = {}
     if row.model is not None:
         saved = {name: get_writable_view(buffer).clone() for name, buffer in get_dense_buffers(row.model).items()}
@@ -132,7 +132,7 @@ def restoring_buffers(row: ModelRow) -> Iterator[None]:
 
 @torch.no_grad()
 def _load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
-    """Overwrite the model's buffers of these names, whatever size they have now."""
+    """Load `buffers` into the model by name, and replace any buffer whose shape differs."""
     if row.model is None:
         return
     for name, saved in buffers.items():
@@ -147,12 +147,15 @@ def _load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
 
 
 def _is_partitioned(optimizer: Any) -> bool:
-    """ZeroRedundancyOptimizer: its own state dict is that of the last consolidation, and exists at one rank only."""
+    """Return whether this is a ZeroRedundancyOptimizer.
+
+    Its `state_dict()` cannot be used: it is that of the last consolidation, and exists at one rank only.
+    """
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
 
 
 def _match_memory_format(p: Tensor, moment: Any) -> Any:
-    """A moment in the memory format of its parameter, which fused optimizers take for granted."""
+    """Return an optimizer's `moment` in the memory format of its parameter `p`, which fused optimizers assume."""
     if type(moment) is not Tensor or moment.is_sparse or moment.shape != p.shape or moment.stride() == p.stride():
         return moment
     return torch.empty_like(p, dtype=moment.dtype, device=moment.device).copy_(moment)

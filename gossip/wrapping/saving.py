@@ -45,7 +45,7 @@ _LAST_SAVED: "weakref.WeakValueDictionary[Path, Manager]" = weakref.WeakValueDic
 
 
 class _NotGiven:
-    """The default of a flag of `save`, which keeps a flag that was given among the extras. Signatures show it as False."""
+    """Marks a flag of `save` that was not passed, as only passed flags are stored as extras. Signatures show it as False."""
 
     def __repr__(self) -> str:
         return "False"
@@ -55,7 +55,7 @@ _NOT_GIVEN: Any = _NotGiven()
 
 
 class _Extras(dict[str, Any]):
-    """The extras of a sharded checkpoint. The flags that it was saved with are no entries, but can be looked up like extras."""
+    """The extras of a sharded checkpoint. The flags of `save` can be looked up like extras, but are not listed as keys."""
 
     def __init__(self, extra: dict[str, Any]) -> None:
         self._flags = {name: True for name in FLAGS if extra.get(name) is True}
@@ -71,7 +71,7 @@ class _Extras(dict[str, Any]):
         return super().get(name, self._flags.get(name, default))
 
     def __reduce__(self) -> Any:
-        return OrderedDict, (), None, None, iter(self.items())  # which torch's safe mode loads
+        return OrderedDict, (), None, None, iter(self.items())  # Torch's safe mode can load an OrderedDict.
 
 
 @host_as_default()
@@ -99,10 +99,10 @@ def save(
         path: a file at rank 0; the other ranks need no access to it. With `process_group`, each group needs its own file,
             unless the ranks hold shards of one model (FSDP2) and `sharded` is set.
         optimizer: the result of `wrap`, or a list of several.
-        keep: the number of former checkpoints to keep; for `run.pt` these are `run.1.pt`, the newest of them, and `run.2.pt`.
+        keep: the number of previous checkpoints to keep; for `run.pt` these are `run.1.pt`, the newest of them, and `run.2.pt`.
             A file that you have saved under such a name is not replaced.
         sharded: each rank writes its own part into the folder `<path>.shards`, and `path` lists the parts.
-        background: with `sharded`, copy the state to main memory and return while a thread writes it. The next `save`, `load`
+        background: with `sharded`, copy the state to host memory and return while a thread writes it. The next `save`, `load`
             or `disconnect` waits for the thread, and raises its error.
         extra: tensors, plain Python types, `Namespace`, `Path` and `torch.device`, for example `epoch=3, args=args,
             scheduler=scheduler.state_dict()`. `load` also gives back `sharded` and `background` if they were passed, as
@@ -157,7 +157,7 @@ def save(
         if member is not None:
             options |= member.saving_options(background)
         pending = checkpoint.save(path, part, transport, ranks=ranks, survives=member is not None, **options)
-        if background and pending is None:  # it is complete already
+        if background and pending is None:  # The save is complete already.
             return BackgroundSave(lambda: None)
         return pending
 
@@ -165,7 +165,7 @@ def save(
         for each in managers:
             each.preemption.before_save(each)
     pending = manager.run_collective(write)
-    if background and pending is None:  # a newcomer has taken no part
+    if background and pending is None:  # A worker that has just joined took no part in the save.
         return BackgroundSave(None)
     return pending
 
@@ -178,7 +178,7 @@ def load(
     optional: bool = False,
     average: bool = False,
 ) -> dict[str, Any] | None:
-    """Continue from a checkpoint of `save`; returns this worker's `extra`. Every rank must call it.
+    """Resume from a checkpoint of `save`, and return this worker's `extra`. Every rank must call it.
 
     Rank 0 reads a single file one worker at a time, and sends each rank its part. With a sharded checkpoint, each rank reads its
     own part. Parameters and buffers are matched by name. No rank changes anything unless the checkpoint fits every rank.
@@ -202,7 +202,7 @@ def load(
     checkpoint.wait()
 
     def read(transport: Transport) -> list[tuple[dict[str, Any], WorkerState, list[int]]] | None:
-        """By optimizer: this rank's part, its fitted state, and all ranks' steps. The ranks share errors before any loads."""
+        """Return (this rank's part, its fitted state, all ranks' steps) for each optimizer. An error is raised at all ranks."""
         ranks = _gather_shard_ranks(managers[0], transport)
         everyone: Any = transport if ranks is None else StoreGroup(transport, ranks)
         parts, error = catch_error(lambda: _receive_own_parts(Path(path), managers, transport, optional, average))
@@ -210,7 +210,7 @@ def load(
         found = []
         for i, each in enumerate(optimizers):
             part = None if parts is None else parts[i]
-            state = _fit_together(path, part, each, everyone, average)
+            state = _fit_on_all_ranks(path, part, each, everyone, average)
             steps = transport.gather(None if state is None else state.steps, "load: share the steps")
             if part is not None and state is not None:
                 found.append((part, state, steps))
@@ -227,19 +227,24 @@ def load(
             if "is_trainer" in part:
                 manager.note_last_step(bool(part["is_trainer"]))
             state_manager.load_counts(steps, part["wire_bytes"])
-        own, state, _ = next(each for each in found if "extra" in each[0])
-        if own["random"] is not None:
-            checkpoint.set_random_state(own["random"])
-        extra = decode_objects(own["extra"])
-        flagged = extra.get("sharded") is True and state.version >= 3  # before, it was an extra like any other
-        return _Extras(extra) if flagged else extra
+        main_part, state, _ = next(each for each in found if "extra" in each[0])
+        if main_part["random"] is not None:
+            checkpoint.set_random_state(main_part["random"])
+        extra = decode_objects(main_part["extra"])
+        # Before version 3, `sharded` was an extra like any other.
+        has_flags = extra.get("sharded") is True and state.version >= 3
+        return _Extras(extra) if has_flags else extra
 
 
-def _fit_together(
+def _fit_on_all_ranks(
     path: str | Path, part: dict[str, Any] | None, optimizer: WrappedOptimizer, everyone: Group, average: bool
 ) -> WorkerState | None:
-    """This rank's fitted state; None without a part. If any rank's does not fit, all raise an error. Collective."""
-    state, error = None, None
+    """Return this rank's saved state, fitted to the optimizer, or None if `part` is None. Every rank must call it.
+
+    If the state of any rank does not fit, all ranks raise `CheckpointError`.
+    """
+    state = None
+    error = None
     if part is not None:
         state, error = catch_error(lambda: _fit_part(part, optimizer, average))
     own_steps = None if state is None else state.steps
@@ -250,37 +255,37 @@ def _fit_together(
     if optimizer.clock == "lockstep" and len(set(steps)) > 1:
         raise CheckpointError(
             f"The shards of the model were saved at the steps {list(steps)}. The run ended between the saves of two groups. "
-            "Load the former file of those that are ahead. With sharded=True, all groups save at once."
+            "Load the previous checkpoint for the groups that are ahead. With sharded=True, all groups save at once."
         )
     return state
 
 
 def _list_optimizers(given: object, call: str) -> list[WrappedOptimizer]:
-    """The optimizers in the argument of `save` or `load`, if they can be saved or loaded now."""
+    """Return the `optimizer` argument of `save` or `load` as a list. Raise if it cannot be saved or loaded now."""
     optimizers = list(given) if isinstance(given, list | tuple) else [given]
     for optimizer in optimizers:
         if not isinstance(optimizer, WrappedOptimizer):
             raise TypeError(
-                f"{call} got a {type(optimizer).__name__}. It takes what gossip.wrap returned, or a list of such optimizers. "
-                "Of a plain optimizer, save the state_dict()."
+                f"{call} got a {type(optimizer).__name__}, but expects the result of gossip.wrap or a list of such optimizers. "
+                "For a plain optimizer, save its state_dict()."
             )
         get_manager(optimizer).refuse_inside_join(call)
         get_manager(optimizer).refuse_inside_average(call)
     if not optimizers or len(set(optimizers)) < len(optimizers):
         raise ValueError(f"{call} needs at least one optimizer, and each only once, got a list of {len(optimizers)}.")
     if len(optimizers) > 1 and len({tuple(each.transport.ranks) for each in optimizers}) > 1:
-        raise ValueError(f"{call} got optimizers of different groups of ranks. Give each group its own file.")
+        raise ValueError(f"{call} got optimizers of different groups of ranks. Use a separate file for each group.")
     return optimizers
 
 
 def _warn_of_replaced_optimizer(path: Path, managers: list[Manager]) -> None:
-    """Warn if a script saves the optimizers of one model to one path in turn."""
-    former = _LAST_SAVED.get(path.absolute())
+    """Warn if this save overwrites the checkpoint of another optimizer of the same model."""
+    previous = _LAST_SAVED.get(path.absolute())
     row = managers[0].row
     _LAST_SAVED[path.absolute()] = managers[0]
-    if former is None or row.model is None or former.row.model is not row.model:
+    if previous is None or row.model is None or previous.row.model is not row.model:
         return
-    if not any(manager.row.holds(p) for manager in managers for p in former.row.params):
+    if not any(manager.row.holds(p) for manager in managers for p in previous.row.params):
         row.warn_once(
             f"{path} held another optimizer of this model, and this save replaces it. To keep both in one file, call "
             "gossip.save(path, [first, second])."
@@ -288,15 +293,17 @@ def _warn_of_replaced_optimizer(path: Path, managers: list[Manager]) -> None:
 
 
 def _gather_shard_ranks(manager: Manager, transport: Transport) -> list[int] | None:
-    """If each worker's model is sharded over several ranks: the global ranks of all workers. Collective."""
+    """Return the global ranks of all shards of all workers, or None if the model is not sharded. Every rank must call it."""
     meshes = {p.device_mesh for p in manager.row.params if hasattr(p, "device_mesh")}
     if not meshes:
         return None
-    own = [rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()]
-    return sorted({rank for ranks in transport.gather(own, "list the ranks of all shards") for rank in ranks})
+    mesh_ranks = [rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()]
+    gathered = transport.gather(mesh_ranks, "list the ranks of all shards")
+    return sorted({rank for ranks in gathered for rank in ranks})
 
 
 def _claim_file(path: str | Path, transport: Transport) -> None:
+    """Reserve `path` for this group of ranks. Raise `ValueError` at its rank 0 if another group saves there."""
     if transport.rank == 0 and (other := transport.claimed(str(Path(path).resolve()))):
         raise ValueError(
             f"The ranks {other} save in {path} already. Each group of ranks has its own workers, and needs its own file. Put "
@@ -307,7 +314,10 @@ def _claim_file(path: str | Path, transport: Transport) -> None:
 def _capture_optimizers(
     optimizers: list[WrappedOptimizer], transport: Transport, extra: dict[str, Any]
 ) -> dict[str, Any]:
-    """This worker's part of the checkpoint, as views: that of the first optimizer, with those of the others in it. Collective."""
+    """Return this worker's part of the checkpoint, whose tensors are views. Every rank must call it.
+
+    The result is the part of the first optimizer. The parts of the others are nested in it under "other_optimizers".
+    """
     rows = [optimizer.row for optimizer in optimizers]
     owners = find_model_owners(rows)
     with saving_parameters_once(rows, owners):
@@ -331,12 +341,13 @@ def _capture_optimizers(
 
 
 def _capture_part(optimizer: WrappedOptimizer, transport: Transport) -> dict[str, Any]:
-    """The part of one optimizer. Collective."""
-    manager, row = get_manager(optimizer), optimizer.row
+    """Return this worker's part of the checkpoint for one optimizer. Every rank must call it."""
+    manager = get_manager(optimizer)
+    row = optimizer.row
     state = WorkerState.from_dict(get_state_manager(optimizer).capture_state_dict(copy=False))
     run = manager.describe_run()
     if row.weights.is_derived:
-        with row.weights.borrow_row():  # the model is computed again, which would undo a write to it
+        with row.weights.borrow_row():  # The model is recomputed here, which would undo a write to it.
             models = find_models_leaf(run.algorithm, run.state)
     else:
         models = find_models_leaf(run.algorithm, run.state)
@@ -347,7 +358,7 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport) -> dict[str
         "schedule": run.schedule.digest,
         "local_steps": run.local_steps,
         "kind": type(manager.row.optimizer).__name__,
-        "optimizer": next(name for name, own in tree.optimizers(run.state).items() if own is row),
+        "optimizer": next(name for name, node in tree.optimizers(run.state).items() if node is row),
         "models": models,
         "personalized": run.algorithm.personalizes,
         "shard": mesh_coordinates(manager.row.params),
@@ -366,7 +377,7 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport) -> dict[str
 
 
 def _describe_identity(manager: Manager) -> dict[str, str]:
-    """The options that must be the same when a run is resumed."""
+    """Return the options that must be the same when a run is resumed."""
     run = manager.describe_run()
     return {
         "algorithm": run.algorithm._name_in_checkpoints(),
@@ -380,7 +391,7 @@ def _describe_identity(manager: Manager) -> dict[str, str]:
 def _receive_own_parts(
     path: Path, managers: list[Manager], transport: Transport, optional: bool, average: bool
 ) -> list[dict[str, Any]] | None:
-    """What was saved for this rank, by optimizer; None if there is no checkpoint. Collective."""
+    """Return this rank's part of the checkpoint for each optimizer, or None if there is no file. Every rank must call it."""
     sources: Any = [None] * transport.size
     error = None
     if transport.rank == 0 and not (optional and not path.exists()):
@@ -395,15 +406,17 @@ def _receive_own_parts(
         part = storage.read_part(path, source)
         parts = _split_and_check(part, managers, transport.size, average=False, graphs=transport.rank == 0)
         return [load_tensors(extract_worker(each, 0)) for each in parts]
-    own = None
+    own_parts = None
     for rank in range(transport.size):
-        own = send_nested(transport, sources[rank], 0, rank, "load: send a rank its part", relayed=True) or own
+        own_parts = (
+            send_nested(transport, sources[rank], 0, rank, "load: send a rank its part", relayed=True) or own_parts
+        )
         transport.barrier("load: send each rank its part")  # so that the last rank does not wait for all others at once
-    return own
+    return own_parts
 
 
 def _read_sources(path: Path, managers: list[Manager], n: int, average: bool) -> list[Any]:
-    """For each rank the name of its part, or its lazy state dict of each optimizer."""
+    """Read the checkpoint, and return for each rank either the file name of its part or one lazy state dict per optimizer."""
     table = storage.read_file(path, lazy=True)
     shard = mesh_coordinates(managers[0].row.params)
     with explain_load_errors("state"):
@@ -424,7 +437,7 @@ def _read_sources(path: Path, managers: list[Manager], n: int, average: bool) ->
 def _split_and_check(
     table: dict[str, Any], managers: list[Manager], n: int, average: bool, graphs: bool
 ) -> list[dict[str, Any]]:
-    """The table of each optimizer. Raises `CheckpointError` if one is of another run."""
+    """Split a checkpoint into one table per optimizer. Raise `CheckpointError` if a table belongs to a different run."""
     tables = order_like_rows(split_optimizers(table), [manager.row for manager in managers])
     for each, manager in zip(tables, managers):
         _refuse_other_run(each, manager, n, average, graphs)
@@ -432,9 +445,10 @@ def _split_and_check(
 
 
 def _refuse_other_run(table: dict[str, Any], manager: Manager, n: int, average: bool, graphs: bool) -> None:
+    """Raise `CheckpointError` if `table` was saved by a run with other options. `graphs` also compares the schedules."""
     if "workers" not in table:
         raise CheckpointError(
-            "The checkpoint is of a simulation. gossip.load continues runs of gossip.wrap. Resume this one by `gossip-sgd "
+            "The checkpoint is of a simulation, but gossip.load only resumes runs of gossip.wrap. Resume it with `gossip-sgd "
             "train resume=DIR`."
         )
     refuse_malformed(
@@ -444,13 +458,17 @@ def _refuse_other_run(table: dict[str, Any], manager: Manager, n: int, average: 
         workers=lambda v: isinstance(v, list) and len(v) == len(table.get("rows", range(table["n"]))),
     )
     identity = {} if table.get("migrated_from") == 1 else _describe_identity(manager)
-    for key, here in identity.items():
-        there = table["run"].get(key)
-        if (key, there, here) == ("compressor", "None", "Identity()"):  # saved before its algorithm took a compressor
+    for key, value in identity.items():
+        saved_value = table["run"].get(key)
+        if (key, saved_value, value) == (
+            "compressor",
+            "None",
+            "Identity()",
+        ):  # saved before its algorithm took a compressor
             continue
-        if there != here and not (average and key == "seed"):
+        if saved_value != value and not (average and key == "seed"):
             raise CheckpointError(
-                f"The checkpoint is of a run with {key}={there}, and this one has {key}={here}. Resume with the "
+                f"The checkpoint is of a run with {key}={saved_value}, and this one has {key}={value}. Resume with the "
                 "same options."
             )
     kind = type(manager.row.optimizer).__name__
@@ -469,7 +487,10 @@ def _refuse_other_run(table: dict[str, Any], manager: Manager, n: int, average: 
 
 
 def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[dict[str, Any]]:
-    """State dicts for n workers with the average model as x. Their other leaves, from which they restart, are a saved one's."""
+    """Return state dicts for n workers that all have the average model as x.
+
+    The other tensors of the algorithm, from which it restarts, are taken from one of the saved workers.
+    """
     states = [WorkerState.from_dict(extract_worker(table, i)) for i in range(table["n"])]
     names = (states[0].layout or describe_layout(manager.row))["buffers"]
     buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))), weigh_buffers(table))
@@ -494,22 +515,22 @@ def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[di
 
 
 def _average_changed(states: list[WorkerState], manager: Manager) -> dict[str, Tensor]:
-    """The average of the changed parameters. A worker that has not changed one counts with the value that it has here."""
-    present = manager.row.changes.list_parameters()
+    """Average the changed parameters. Where a worker saved no value, the parameter's value in this process stands in."""
+    current = manager.row.changes.list_parameters()
     result = {}
     for name in dict.fromkeys(name for state in states for name in state.changed_parameters):
-        unchanged = local_shard(present[name]).data.cpu() if name in present else None
+        unchanged = local_shard(current[name]).data.cpu() if name in current else None
         values = [state.changed_parameters.get(name, unchanged) for state in states]
         result[name] = average_values([each for each in values if each is not None])
     return result
 
 
 def _fit_part(part: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:
-    """The state in this rank's part of a checkpoint, as the optimizer can load it."""
+    """Read the state from this rank's part of a checkpoint, and convert it so that the optimizer can load it."""
     state_manager = get_state_manager(optimizer)
     with explain_load_errors("state"):
         state = state_manager.read_state_dict(part)
-        state = replace(state, worker=None)  # after a loss, the saved workers get new numbers
+        state = replace(state, worker=None)  # After a worker failure, the saved workers are renumbered.
         state_manager.match_row(state)
         if average:  # memory for each neighbour has another shape on another graph, and is restarted anyway
             leaves = dict(get_manager(optimizer).leaves)

@@ -9,9 +9,10 @@ from gossip.wrapping.model_row import ModelRow
 
 
 def find_model_owners(rows: Sequence[ModelRow]) -> list[int]:
-    """For each optimizer, the position of the one that was given the largest model with all its parameters.
+    """Return, for each optimizer, the index of the optimizer whose `model` is the largest that contains all its parameters.
 
-    That one saves what no optimizer trains. Optimizers without a model make one model if their parameters' names allow it.
+    That owner saves the parts of the model that no optimizer trains. Optimizers without a model count as one model if all their
+    parameters have distinct names.
     """
     models = {i: set(row.model.parameters()) for i, row in enumerate(rows) if row.model is not None}
     owners = []
@@ -29,9 +30,9 @@ def find_model_owners(rows: Sequence[ModelRow]) -> list[int]:
 
 @contextlib.contextmanager
 def saving_parameters_once(rows: Sequence[ModelRow], owners: Sequence[int]) -> Iterator[None]:
-    """Inside, no optimizer's state holds a parameter that the state of another one holds."""
+    """Within this context, keep the optimizers from saving a parameter that another one of them saves."""
     trained = {p for row in rows for p in row.params}
-    former = [row.saved_elsewhere for row in rows]
+    previous = [row.saved_elsewhere for row in rows]
     for i, row in enumerate(rows):
         row.saved_elsewhere = row.saved_elsewhere | trained
         if owners[i] != i:
@@ -39,12 +40,12 @@ def saving_parameters_once(rows: Sequence[ModelRow], owners: Sequence[int]) -> I
     try:
         yield
     finally:
-        for row, parameters in zip(rows, former):
+        for row, parameters in zip(rows, previous):
             row.saved_elsewhere = parameters
 
 
 def order_like_rows(tables: list[dict[str, Any]], rows: Sequence[ModelRow]) -> list[dict[str, Any]]:
-    """The saved optimizers in the order of the present ones: by their parameters' names if these tell, else as saved."""
+    """Return the saved optimizers in the order of `rows`, matched by parameter names. If that fails, keep the saved order."""
     if len(tables) != len(rows):
         raise CheckpointError(
             f"The number of optimizers is {len(tables)} in the checkpoint and {len(rows)} here. Pass gossip.load the same list "

@@ -1,4 +1,4 @@
-"""The start of a wrapped run: what must be equal at all ranks, and how all get the model and the optimizer of rank 0."""
+"""Starts a wrapped run: lists what must be equal at all ranks, and broadcasts the model and the optimizer of rank 0."""
 
 import re
 from typing import Any
@@ -15,7 +15,7 @@ from gossip.wrapping.row_state import tensors_outside_row
 
 
 def describe_worker(row: ModelRow, algorithm: Algorithm) -> dict[str, Any]:
-    """The facts that must be equal at all workers, by name: parameters, buffers, optimizer and algorithm."""
+    """Describe this worker's parameters, buffers, optimizer and algorithm in a dict that must be equal at all workers."""
     facts = {"model=": "not given" if row.model is None else "given", "optimizer": type(row.optimizer).__name__}
     strides = dict(zip(row.params, row.layout.strides))
     for i, (name, p) in enumerate(zip(row.names, row.all_params)):
@@ -35,7 +35,7 @@ def describe_worker(row: ModelRow, algorithm: Algorithm) -> dict[str, Any]:
 
 
 def broadcast_worker(row: ModelRow, transport: Transport, x: Tensor) -> None:
-    """Start all from rank 0's row x, the rest of its model, and its optimizer. Every rank must call it."""
+    """Broadcast rank 0's row x, the rest of its model, and its optimizer state. Every rank must call it."""
     transport.broadcast_(x, what="start all at the model")
     broadcast_differing(transport, tensors_outside_row(row))
     has_stepped = transport.gather(len(row.optimizer.state) > 0, "compare the optimizers' steps")
@@ -44,7 +44,10 @@ def broadcast_worker(row: ModelRow, transport: Transport, x: Tensor) -> None:
 
 
 def broadcast_differing(transport: Transport, tensors: list[Tensor]) -> None:
-    """Broadcast those that differ between ranks. A frozen pretrained model is equal, and would take minutes on a slow link."""
+    """Broadcast from rank 0 only the tensors that differ between ranks.
+
+    A frozen pretrained model is equal everywhere, and sending it would take minutes on a slow link.
+    """
     digests = transport.gather([hash_tensor(tensor) for tensor in tensors], "compare frozen parameters and buffers")
     for tensor, *by_rank in zip(tensors, *digests):
         if len(set(by_rank)) > 1:
@@ -54,10 +57,10 @@ def broadcast_differing(transport: Transport, tensors: list[Tensor]) -> None:
 def _broadcast_state_dict(
     optimizer: torch.optim.Optimizer, transport: Transport, device: torch.device
 ) -> dict[str, Any]:
-    """The state dict of rank 0's optimizer.
+    """Return the state dict of rank 0's optimizer at every rank.
 
-    Rank 0 first sends it without its moments. These follow one by one, and into the memory of a rank's own moments where they
-    fit, so no copy of all is needed.
+    Rank 0 first sends the dict without its moments. The moments follow one by one, and are received into a rank's existing
+    moments where shape and dtype match, so that no rank needs a copy of all of them.
     """
     what = "start all with the optimizer of rank 0"
     saved = {}

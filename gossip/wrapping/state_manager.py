@@ -1,4 +1,4 @@
-"""Captures a wrapped worker's state, fits a saved one to it, and loads that: for state dicts, checkpoints and newcomers alike.
+"""Captures, fits and loads the state of a wrapped worker, for state dicts, checkpoints and joining workers.
 
 Loading has three stages, so that `gossip.load` can ask all ranks before it changes anything: `read_state_dict`, `fit_state`
 (after `match_row`), and `load_state`.
@@ -33,20 +33,23 @@ ClockManager = TypeVar("ClockManager", bound=Manager, covariant=True)
 
 
 class Moments(defaultdict):
-    """An optimizer's state that is true even when it is empty. Otherwise torch's `get_optimizer_state_dict` takes a step."""
+    """An optimizer's `state` dict that is truthy even when empty. Otherwise torch's `get_optimizer_state_dict` takes a step."""
 
     def __bool__(self) -> bool:
         return True
 
 
 def share_groups(wrapper: torch.optim.Optimizer, inner: torch.optim.Optimizer) -> None:
-    """Make the inner optimizer's groups and state the wrapper's, so that LR schedulers reach it. A load replaces both."""
+    """Share the inner optimizer's `param_groups` and `state` with the wrapper, so that LR schedulers reach the inner one.
+
+    Call it again after loading a state dict, which replaces both.
+    """
     inner.state = Moments(dict, inner.state)
     vars(wrapper).update(param_groups=inner.param_groups, state=inner.state)
 
 
 class StateHooks(NamedTuple):
-    """What users have given to `register_state_dict_pre_hook` and its three relatives, in torch's own dicts."""
+    """Torch's dicts of the hooks that the user has registered to run before and after `state_dict` and `load_state_dict`."""
 
     before_save: Mapping[int, Callable[..., Any]]
     after_save: Mapping[int, Callable[..., Any]]
@@ -64,9 +67,9 @@ class StateManager(ABC, Generic[ClockManager]):
     """Converts between a running worker and its `WorkerState`.
 
     Args:
-        manager: of the worker.
-        optimizer: the wrapped one, which the hooks get. It owns this object, and is not kept alive by it.
-        hooks: those of that optimizer.
+        manager: the worker's manager.
+        optimizer: the wrapped optimizer, which is passed to the hooks. It owns this object, and is not kept alive by it.
+        hooks: that optimizer's state dict hooks.
     """
 
     def __init__(self, manager: ClockManager, optimizer: torch.optim.Optimizer, hooks: StateHooks) -> None:
@@ -90,7 +93,7 @@ class StateManager(ABC, Generic[ClockManager]):
 
     @host_as_default()
     def capture_state(self) -> WorkerState:
-        """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""
+        """Return everything that this worker needs to resume. Nothing is communicated, and the tensors are views."""
         self._manager.refuse_inside_average("state_dict()")
         self._row.update_parameters()
         return WorkerState(
@@ -104,7 +107,7 @@ class StateManager(ABC, Generic[ClockManager]):
 
     @host_as_default()
     def capture_state_dict(self, copy: bool) -> dict[str, Any]:
-        """The state as a dict, passed through the user's hooks. Without `copy`, its tensors are views until the next step."""
+        """Return the state as a dict, after the user's hooks. Without `copy`, its tensors are views until the next step."""
         for hook in self._hooks.before_save.values():
             hook(self._optimizer)
         state = cast("CapturesState", self._optimizer).worker_state()  # which a subclass may have extended
@@ -114,10 +117,10 @@ class StateManager(ABC, Generic[ClockManager]):
 
     @abstractmethod
     def _capture_clock(self) -> dict[str, Any]:
-        """The clock's fields of a `WorkerState`."""
+        """Return the fields of a `WorkerState` that depend on the clock."""
 
     def _capture_leaves(self) -> dict[str, Tensor]:
-        """The leaves as they would be after `accept_writes`. The state stays as it is, since the loop may undo its write."""
+        """Return the algorithm's tensors with any pending write applied. The state stays, as the loop may undo the write."""
         manager = self._manager
         write = self._row.weights.find_pending_write()
         if write is None:
@@ -130,7 +133,7 @@ class StateManager(ABC, Generic[ClockManager]):
     # -- read and fit ------------------------------------------------------------------------------------------------
 
     def read_state_dict(self, state_dict: dict[str, Any]) -> WorkerState:
-        """The state in a state dict of any version, passed through the user's hooks."""
+        """Pass a state dict of any version through the user's hooks, and convert it to a `WorkerState`."""
         return WorkerState.from_dict(self._apply_hooks(self._hooks.before_load, dict(state_dict)))
 
     def _apply_hooks(self, hooks: Mapping[int, Callable[..., Any]], state_dict: dict[str, Any]) -> dict[str, Any]:
@@ -141,7 +144,7 @@ class StateManager(ABC, Generic[ClockManager]):
         return state_dict
 
     def match_row(self, state: WorkerState) -> None:
-        """Give the row the parameters that it had when the state was saved, if it can change. Every rank must call it."""
+        """Rebuild the row with the parameters that it had when `state` was saved, unless it is fixed. Every rank must call it."""
         params = self._find_other_row(state)
         if params is not None:
             self._manager.rebuild_row(params)
@@ -153,10 +156,10 @@ class StateManager(ABC, Generic[ClockManager]):
         return find_saved_row(state, self._row)
 
     def fit_state(self, state: WorkerState) -> WorkerState:
-        """The state as this worker can load it. Nothing is changed.
+        """Return a copy of `state`, converted so that this worker can load it. The worker is not changed.
 
         Raises:
-            StateMismatch: it is of another model, algorithm, clock or worker.
+            StateMismatch: the state belongs to another model, algorithm, clock or worker.
         """
         manager = self._manager
         if state.clock != manager.clock:
@@ -172,7 +175,7 @@ class StateManager(ABC, Generic[ClockManager]):
         return fit_to_row(state, self._row, manager.leaves, kinds, manager.describe_run().local_steps)
 
     def _check_foreign_state(self, whose: str) -> None:
-        """Warn of the state of another worker, or refuse it."""
+        """Warn that the loaded state is another worker's. A subclass raises instead if the algorithm cannot use that state."""
         log.warning(
             "The loaded state is %s, which loses its own model and moments. %s. In your own loop, use gossip.save.",
             whose,
@@ -181,7 +184,7 @@ class StateManager(ABC, Generic[ClockManager]):
 
     @host_as_default()
     def describe_mismatch(self, state_dict: dict[str, Any]) -> str:
-        """The reason why this state dict cannot be loaded, or an empty string."""
+        """Return the reason why `state_dict` cannot be loaded, or an empty string."""
         try:
             state = WorkerState.from_dict(state_dict)
             if self._find_other_row(state) is None:
@@ -193,22 +196,22 @@ class StateManager(ABC, Generic[ClockManager]):
     # -- load --------------------------------------------------------------------------------------------------------
 
     def load_state(self, state: WorkerState, restart: bool = False) -> None:
-        """Load a fitted state. With `restart`, the algorithm starts anew at its x, which every rank must do."""
+        """Load a result of `fit_state`. With `restart`, which all ranks must pass alike, the algorithm restarts at its x."""
         with torch.no_grad():
             self._load_clock(state, restart)
         for hook in self._hooks.after_load.values():
             hook(self._optimizer)
 
     def load_counts(self, steps: list[int], wire_bytes: int) -> None:
-        """Take over what a file of all workers adds: the steps of each, and the bytes that this one has sent."""
+        """Load the counters that only a checkpoint of all workers has: each worker's steps, and the bytes this worker sent."""
         self._manager.describe_run().meter.wire_bytes = wire_bytes
 
     @abstractmethod
     def _load_clock(self, state: WorkerState, restart: bool) -> None:
-        """Call `_load_tensors` at a moment when no exchange touches them, and load the clock's fields."""
+        """Call `_load_tensors` while no exchange touches the tensors, and load the fields that depend on the clock."""
 
     def _load_tensors(self, state: WorkerState) -> None:
-        """Load the optimizers, the modules and the leaves. The user's optimizer comes first, as it may refuse."""
+        """Load the optimizers, the modules and the algorithm's tensors. The user's optimizer comes first, as it may raise."""
         restore_row(self._row, state)
         share_groups(self._optimizer, self._row.optimizer)
         if state.registered_modules is not None:
@@ -219,10 +222,11 @@ class StateManager(ABC, Generic[ClockManager]):
 
 
 class LockstepStateManager(StateManager[LockstepManager]):
-    """In lockstep, a state also has the worker's place in the round, and its message in flight."""
+    """The `StateManager` of the lockstep clock, whose state includes the position in the round and the message in flight."""
 
     def _capture_clock(self) -> dict[str, Any]:
-        manager, run = self._manager, self._manager.run
+        manager = self._manager
+        run = self._manager.run
         return {
             "leaves": self._capture_leaves(),
             "optimizers": {name: [outer.tensors, outer.plain] for name, outer in manager.outer_optimizers.items()},
@@ -243,12 +247,15 @@ class LockstepStateManager(StateManager[LockstepManager]):
         super()._check_foreign_state(whose)
 
     def _load_clock(self, state: WorkerState, restart: bool) -> None:
-        manager, run, device = self._manager, self._manager.run, self._row.x.device
+        manager = self._manager
+        run = self._manager.run
+        device = self._row.x.device
         manager.complete_exchange()
         self._load_tensors(state)
         if restart:
             manager.restart_algorithm(run.state, state.leaves["x"].to(device))
-        if restart or run.steps != state.steps:  # else one rank alone may have loaded what it has just saved
+        # At an unchanged step, one rank alone may have reloaded what it has just saved, so the agreement must stay.
+        if restart or run.steps != state.steps:
             run.forget_agreement()
         run.steps = state.steps
         manager.skipped = state.skipped
@@ -273,10 +280,10 @@ class LockstepStateManager(StateManager[LockstepManager]):
 
 
 class LiveStateManager(StateManager[LiveManager]):
-    """Under the live clock, threads keep averaging the row, so every access to the state holds their lock."""
+    """The `StateManager` of the live clock. Threads keep averaging the row, so every access to the state holds their lock."""
 
     def _capture_clock(self) -> dict[str, Any]:
-        """Copies, and not views; see `Live.state_dict`."""
+        """Return the live clock's fields of a `WorkerState` as copies, not views. See `Live.state_dict`."""
         live = self._manager.live
         with live.hold():
             saved = live.state_dict()
@@ -285,7 +292,7 @@ class LiveStateManager(StateManager[LiveManager]):
             return saved | {"meter": live.meter.state_dict()}
 
     def _load_clock(self, state: WorkerState, restart: bool) -> None:
-        """There is nothing to restart: the memory of the edges is not saved."""
+        """Load the tensors, the step count and the meter. `restart` is ignored, as no per-edge state is saved."""
         live = self._manager.live
         with live.hold():
             self._load_tensors(state)

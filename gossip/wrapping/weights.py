@@ -1,4 +1,4 @@
-"""Keeps a model's parameters and the row that they show equal, whichever of the two has changed."""
+"""Keeps a model's parameters and its flat row equal, whichever of the two has changed."""
 
 import contextlib
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from gossip.wrapping.guards import ParameterGuard
 from gossip.wrapping.parameters import is_sharded, local_shard, with_own_storage
 from gossip.wrapping.writes import Write, WriteWatcher
 
-ALIGNMENT = 16  # bytes; torch.compile takes it for granted on a GPU, for a parameter at the start of its storage
+ALIGNMENT = 16  # in bytes. On a GPU, torch.compile assumes it for a parameter at the start of its storage.
 
 
 class ModelWeights:
@@ -26,7 +26,7 @@ class ModelWeights:
         params: the parameters of the row.
         layout: their columns.
         x: the row (1, d) that the optimizer steps.
-        guard: of these parameters.
+        guard: detects whether these parameters were moved or replaced.
 
     Attributes:
         shown: the row (1, d) that the parameters show. It is x, unless the algorithm computes its model from x.
@@ -48,12 +48,13 @@ class ModelWeights:
 
     @property
     def is_derived(self) -> bool:
-        """Whether the model shows another row than the one that the optimizer steps."""
+        """Whether the model shows a different row from the one that the optimizer steps."""
         return self.shown.data_ptr() != self._x.data_ptr()
 
     def bind(self, z: Tensor, remembers_model: bool) -> None:
-        """From now on, the parameters show the row z (1, d). `remembers_model`: whether the state holds earlier weights."""
-        self._copies, self._aligned = [], {}
+        """Tie the parameters to the row z (1, d). `remembers_model` says whether the algorithm's state holds earlier weights."""
+        self._copies = []
+        self._aligned = {}
         for p, view in zip(self._params, self._layout.views(z[0]).values()):
             if p.dtype != view.dtype or is_sharded(p):
                 self._copies.append((local_shard(p).detach(), view))
@@ -71,7 +72,7 @@ class ModelWeights:
     # -- from the row to the parameters ------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Changes of the row until `end_step` add up to the length of a step, with which writes are compared."""
+        """Start measuring a step: changes of the row until `end_step` add up to its length, with which writes are compared."""
         self._in_step = True
         if self.watcher is not None:
             self.watcher.begin_step()
@@ -80,7 +81,7 @@ class ModelWeights:
         self._in_step = False
 
     def refresh(self) -> None:
-        """Call it after each change of the shown row, to give the model its weights."""
+        """Update the model's parameters from the shown row. Call it after each change of that row."""
         self._copy_to_parameters()
         self._versions = [p._version for p in self._params]
         if self.watcher is not None:
@@ -91,11 +92,11 @@ class ModelWeights:
         moved = self.guard.find_moved()
         if moved:
             views = dict(zip(self._params, self._layout.pieces(self.shown[0])))
-            for p, former in moved:
+            for p, previous in moved:
                 if p.data_ptr() in self._borrowed:
                     p.data.copy_(views[p])
                 else:
-                    p.data = former
+                    p.data = previous
         for p, view in self._copies:
             p.copy_(view)
         if self._aligned:
@@ -103,23 +104,25 @@ class ModelWeights:
 
     @contextlib.contextmanager
     def borrow_row(self) -> Iterator[None]:
-        """Inside, the shown row may get any weights. Afterwards the model is as before, with its writes still to be found."""
-        own = self.shown.clone()
+        """Within this context, allow any change to the shown row. Then restore the model, including its pending writes."""
+        original = self.shown.clone()
         moved = [(p.data, p.data.clone()) for p, _ in self.guard.find_moved()]
-        watcher, borrowed = self.watcher, self._borrowed
+        watcher = self.watcher
+        borrowed = self._borrowed
         self.watcher = None
         self._borrowed = {memory.data_ptr() for memory, _ in moved}
         try:
             yield
         finally:
-            self.shown.detach().copy_(own)
+            self.shown.detach().copy_(original)
             self.refresh()
-            self.watcher, self._borrowed = watcher, borrowed
+            self.watcher = watcher
+            self._borrowed = borrowed
             for memory, values in moved:
                 memory.copy_(values)
 
     def overwrite(self, x: Tensor) -> None:
-        """Give the model the weights x (1, d) for a moment, unseen by the watcher. The caller puts the former ones back."""
+        """Temporarily set the model's weights to x (1, d), unseen by the watcher. The caller must restore the previous ones."""
         self.shown.copy_(x)
         self._copy_to_parameters()
 
@@ -127,14 +130,14 @@ class ModelWeights:
 
     @torch.no_grad()
     def _copy_from_parameters(self, return_moved: bool = True) -> None:
-        """Bring writes to parameters that are copies into the row. Numbers that were not changed keep their precision.
+        """Update the row from the parameters that are copies of it. Unchanged elements keep the row's higher precision.
 
         Args:
             return_moved: first bring back the parameters that are in other memory, with the values that they have there.
         """
         if return_moved:
-            for p, former in self.guard.find_moved():
-                p.data = former.copy_(p)
+            for p, previous in self.guard.find_moved():
+                p.data = previous.copy_(p)
         if self._aligned:
             copy_all(list(self._aligned.values()), list(self._aligned))
         for p, view in self._copies:
@@ -144,9 +147,9 @@ class ModelWeights:
 
     @torch.no_grad()
     def read_weights(self) -> Tensor:
-        """The model's weights (1, d): the shown row, or a new one if parameters are in other memory.
+        """Return the model's weights (1, d): the shown row, or a new tensor if some parameters have moved to other memory.
 
-        These stay there, as the loop may have swapped in other weights by `p.data = …`, and may still swap back.
+        Moved parameters stay where they are, as the loop may have swapped in other weights by `p.data = …`, and may swap back.
         """
         self._copy_from_parameters(return_moved=False)
         moved = dict(self.guard.find_moved())
@@ -159,7 +162,7 @@ class ModelWeights:
         return weights
 
     def find_pending_write(self) -> Write | None:
-        """A write of the loop that the algorithm's state has yet to follow. The write is not accepted."""
+        """Return a write of the loop that is not yet applied to the algorithm's state, or None. The write stays pending."""
         weights = self.read_weights()
         has_moved = weights is not self.shown
         if self.watcher is None:
@@ -170,7 +173,7 @@ class ModelWeights:
         return None
 
     def accept_writes(self) -> Write | None:
-        """Take what the loop has written to the weights into the shown row. Pass the result to `apply_write`."""
+        """Copy the loop's writes into the shown row. Return a `Write` for `apply_write` if the watcher finds one, or None."""
         self._copy_from_parameters()
         if self.watcher is None:
             return None
@@ -180,7 +183,9 @@ class ModelWeights:
         return write
 
     def defer_writes(self) -> bool:
-        """In place of `accept_writes` before a local step, so that the host need not wait for an accelerator.
+        """Postpone the check for writes before a local step, so that the host need not wait for an accelerator.
+
+        Call it instead of `accept_writes`.
 
         Returns:
             False if that is not possible, or if the host knows of a write. Then nothing was done.
@@ -194,19 +199,19 @@ class ModelWeights:
         return True
 
     def was_written(self) -> bool:
-        """Whether the loop has written to the weights since `refresh`. The shown row then has them."""
+        """Copy the loop's writes into the shown row, and return whether there were any since `refresh`."""
         self._copy_from_parameters()
         if self._was_changed_in_place():
             return True
         return self.watcher is not None and self.watcher.find_write(self.shown) is not None
 
     def _was_changed_in_place(self) -> bool:
-        """Whether torch has counted a write since `refresh`. It does not count those through `p.data`."""
+        """Return whether a parameter's version counter has changed since `refresh`. Writes through `p.data` are not counted."""
         return any(p._version != version for p, version in zip(self._params, self._versions))
 
     @contextlib.contextmanager
     def preserve_writes(self) -> Iterator[None]:
-        """Around a change of the row: weights that the state has yet to follow stay, and are found again."""
+        """Within this context, keep changes of the row from overwriting a pending write, so that it is found again later."""
         self._copy_from_parameters()
         if self.find_pending_write() is None:
             yield

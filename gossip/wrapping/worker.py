@@ -1,4 +1,4 @@
-"""A wrapped optimizer as the `Worker` of a member: what it hands to newcomers, and what it takes from a donor."""
+"""Adapts a wrapped optimizer to the `Worker` protocol, through which a joining worker gets the state of a running one."""
 
 import dataclasses
 
@@ -9,7 +9,7 @@ from gossip.wrapping.row_state import untrained_parameters
 
 
 class WrappedWorker:
-    """See `gossip.membership.member.Worker`."""
+    """Implements `gossip.membership.member.Worker` for a wrapped optimizer."""
 
     def __init__(self, optimizer: WrappedOptimizer) -> None:
         self._optimizer = optimizer
@@ -21,7 +21,7 @@ class WrappedWorker:
 
     def capture(self) -> Handover:
         manager = self._manager
-        manager.refresh_model()  # or what has just been received would count as a write by the loop
+        manager.refresh_model()  # Otherwise, what has just been received would count as a write by the loop.
         extra = {
             "untrained": untrained_parameters(manager.row),
             "registered": manager.registered.capture_values(),
@@ -29,7 +29,7 @@ class WrappedWorker:
             "preemption": [manager.preemption.poll.next, manager.preemption.saves],
         }
         state = self._optimizer.worker_state().for_newcomer()
-        return Handover(dataclasses.replace(state, registered_modules=None), extra)  # they are in `extra`
+        return Handover(dataclasses.replace(state, registered_modules=None), extra)  # The modules are in `extra`.
 
     def load(self, handover: Handover) -> None:
         manager = self._manager

@@ -1,4 +1,4 @@
-"""Writes to the weights between two steps, such as a clamp, a pruning mask or `load_state_dict`.
+"""Handles the training loop's writes to the weights between two steps, such as a clamp, a pruning mask or `load_state_dict`.
 
 `WriteWatcher` finds them by comparing values, as a write through `p.data` leaves no other trace. `apply_write` then changes the
 algorithm's state.
@@ -15,14 +15,16 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
 
-EXACT = 4096  # a tensor of up to this many numbers is its own sketch
-BLOCK = 1024  # the most numbers for one entry of a sketch
-LARGE = 2  # steps; a longer write is large. It is more than 1, as a sketch only estimates lengths
+EXACT = 4096  # A tensor of up to this many elements is its own sketch.
+BLOCK = 1024  # the most elements that one entry of a sketch covers
+LARGE = 2  # A write is large if it is longer than this many steps. It exceeds 1, as a sketch only estimates lengths.
 RESTART = "To restart from the new weights at their average, call gossip.average_(optimizer) on every rank."
 
 
 def sketch(tensor: Tensor) -> Tensor:
-    """A random linear projection S x with E ‖S x‖² = ‖x‖². It takes one pass, and a thousandth of a large tensor's memory.
+    """Return a random linear projection S x of the tensor x, with E ‖S x‖² = ‖x‖².
+
+    It takes one pass, and a thousandth of the memory of a large tensor.
 
     >>> x = torch.ones(1 << 23)
     >>> before = sketch(x)
@@ -30,7 +32,8 @@ def sketch(tensor: Tensor) -> Tensor:
     >>> len(before), bool(distance(sketch(x), before) > 0)
     (8192, True)
     """
-    x = (tensor.coalesce().values() if tensor.is_sparse else tensor).detach().reshape(-1)
+    x = tensor.coalesce().values() if tensor.is_sparse else tensor
+    x = x.detach().reshape(-1)
     x = x.to(torch.promote_types(x.dtype, torch.float32))
     if len(x) <= EXACT:
         return x.clone()
@@ -43,45 +46,48 @@ def sketch(tensor: Tensor) -> Tensor:
 
 
 def _block_width(d: int) -> int:
-    """The numbers for one entry of the sketch of d numbers."""
+    """Return how many elements each entry of the sketch covers, for a tensor of d elements."""
     return min(BLOCK, -(-d // EXACT))
 
 
 @lru_cache(maxsize=256)
 def _make_projection(width: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     u = torch.rand(width, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu") - 0.5
-    weights = u + u.sign()  # none near zero, so every number counts
+    weights = u + u.sign()  # No weight is near zero, so every element counts.
     return (weights / weights.square().mean().sqrt()).to(device, dtype)
 
 
 def distance(new: Tensor, old: Tensor) -> Tensor:
-    """‖new − old‖ of two sketches, without the entries that differ by rounding only, as after x += e and x −= e."""
+    """Return ‖new − old‖ for two sketches, ignoring entries that differ only by rounding, as after x += e and x −= e."""
     if new.shape != old.shape:
         return new.new_full((), torch.inf)
     return _find_differences(new, old).norm()
 
 
 def _find_differences(new: Tensor, old: Tensor) -> Tensor:
-    change, size = (new - old).abs(), old.abs()
+    """Return |new − old|, with zeros where the difference is within rounding error."""
+    change = (new - old).abs()
+    size = old.abs()
     rounding = 16 * torch.finfo(old.dtype).eps * (size + size.mean())
     return torch.where(change > rounding, change, 0)
 
 
 def _measure_blocks(row: Tensor) -> Tensor:
-    """The first number and the norm of each block of a row. A write that only shrinks numbers shrinks all of these."""
-    x, width = row.reshape(-1), _block_width(row.numel())
+    """Return the first element and the norm of each block of a row. A write that only shrinks weights makes none larger."""
+    x = row.reshape(-1)
+    width = _block_width(row.numel())
     whole = len(x) - len(x) % width
     return torch.cat([x[:whole:width], torch.linalg.vector_norm(x[:whole].view(-1, width), dim=1), x[whole:]])
 
 
 class Write(NamedTuple):
-    """What the loop has written to the weights.
+    """A change that the training loop has made to the weights between two steps.
 
     Attributes:
         weights: the row (1, d) that the model has now.
         columns: (1, d) True where it has changed, in whole blocks of the sketch; None if nothing depends on that.
         large: whether the algorithm remembers earlier weights, and the write is more than twice as long as the last step.
-        replaces: whether it is large, and no projection that only shrinks weights, as clipping, a mask and `max_norm` do.
+        replaces: whether it is large and not a projection that only shrinks weights, as clipping, a mask and `max_norm` do.
         before: the row (1, d) before the write, if a copy was kept.
         late: whether local steps have followed it, see `WriteWatcher.defer_check`. It then stands for all changes since
             the last exchange.
@@ -96,11 +102,11 @@ class Write(NamedTuple):
 
 
 class WriteWatcher:
-    """Watches the row that the model shows, for algorithms whose state must follow a write to it.
+    """Detects writes to the row that the model shows, for algorithms whose state must be updated after a write.
 
     Args:
         shown: the row (1, d).
-        sizes: of its parameters.
+        sizes: the number of elements of each parameter.
         derived: whether the model is computed from the state: x / w of push-sum, or the snapshot of the live clock.
         remembers: whether the state holds earlier weights, as in DiLoCo and DecentLaM.
 
@@ -126,21 +132,21 @@ class WriteWatcher:
         self.record_values(stepped=False)
 
     def begin_step(self) -> None:
-        """Measure a new step. It is recorded in several parts if the members change during it."""
+        """Reset the measured length of the step. It adds up over several parts if the members change during the step."""
         self.last_step = torch.zeros_like(self.last_step)
 
     def load_last_step(self, last_step: float) -> None:
-        """Compare writes with the step before a state was saved."""
+        """Restore the length of the last step from a saved state. Later writes are compared with that length."""
         self.last_step = torch.full_like(self.last_step, last_step)
         self._deferred.zero_()
 
     def keep_copies(self) -> None:
-        """From now on, keep the row `before` a write. That takes a model's memory, so it is only for loops that write."""
+        """From now on, keep a copy of the row in `before`. That costs a model's memory, so only loops that write get it."""
         if self.before is None:
             self.before = self.shown.clone()
 
     def record_values(self, stepped: bool) -> None:
-        """Accept the present values."""
+        """Record the row's current values as the reference for finding writes. If `stepped`, add the change to `last_step`."""
         new = sketch(self.shown)
         if self.remembers:
             self._magnitudes = _measure_blocks(self.shown)
@@ -151,20 +157,21 @@ class WriteWatcher:
             self.before.copy_(self.shown)
 
     def accept_write(self, write: Write) -> None:
-        """Accept the present values, after the state has followed this write."""
+        """Record the row's current values as the reference, once `write` is applied to the algorithm's state."""
         if write.late:
             self.found_late = True
             self._deferred.zero_()
         self.record_values(stepped=False)
 
     def defer_check(self) -> None:
-        """Accept the present values without a wait for the device. The next `find_write` reports a large write among them."""
+        """Record the row's current values without waiting for the device. The next `find_write` reports any large write."""
         new = sketch(self.shown)
         excess = _find_differences(new, self._sketch).norm().sub_(self.last_step, alpha=LARGE)
-        self._sketch, self._deferred = new, torch.maximum(self._deferred, excess)
+        self._sketch = new
+        self._deferred = torch.maximum(self._deferred, excess)
 
     def find_write(self, weights: Tensor) -> Write | None:
-        """The write that has made these weights (1, d) of the recorded ones, if there was one."""
+        """Compare `weights` (1, d) with the recorded values, and return the `Write` that explains the difference, or None."""
         differences = _find_differences(sketch(weights), self._sketch)
         measured = torch.stack([differences.norm(), self.last_step, self._deferred])
         length, last_step, deferred = measured.tolist()  # one wait for a device
@@ -175,7 +182,8 @@ class WriteWatcher:
         large = self.remembers and length > LARGE * last_step
         if not (large or self.derived):
             return Write(weights)
-        width, changed = _block_width(weights.numel()), differences > 0
+        width = _block_width(weights.numel())
+        changed = differences > 0
         blocks = weights.numel() // width
         columns = torch.cat([changed[:blocks].repeat_interleave(width), changed[blocks:]])[None]
         replaces = large and not self._only_shrinks(weights, columns)
@@ -183,8 +191,9 @@ class WriteWatcher:
         return Write(weights.clone() if self.derived else weights, columns, large, replaces, before)
 
     def _only_shrinks(self, weights: Tensor, columns: Tensor) -> bool:
-        """Whether no number has grown or changed its sign. To set a whole parameter to zero is to initialise it, though."""
-        new, old = _measure_blocks(weights), self._magnitudes
+        """Return whether no weight has grown or changed its sign. Zeroing a whole parameter counts as initialising it instead."""
+        new = _measure_blocks(weights)
+        old = self._magnitudes
         if (new * (new - old) > 16 * torch.finfo(old.dtype).eps * old.square()).any():
             return False
         pieces = zip(weights[0].split(self.sizes), columns[0].split(self.sizes))
@@ -193,10 +202,10 @@ class WriteWatcher:
 
 @torch.no_grad()
 def apply_write(algorithm: Algorithm, state: State, write: Write, in_flight: bool = False) -> str:
-    """Change a state of one worker in place, so that it continues from the written weights.
+    """Update one worker's state in place, so that the algorithm continues from the written weights.
 
     Args:
-        in_flight: whether a message of the former weights is yet to be received.
+        in_flight: whether a message that was computed from the previous weights is yet to be received.
 
     Returns:
         A warning where the meaning of the write is a guess, else an empty string.
@@ -210,30 +219,28 @@ def apply_write(algorithm: Algorithm, state: State, write: Write, in_flight: boo
     """
     name = type(algorithm).__name__
     if not _assign_weights(algorithm, state, write.weights):
-        return (
-            f"The loop has written to the weights, but {name} computes them from its state, so that is lost. {RESTART}"
-        )
+        return f"The loop has written to the weights, but {name} computes them from its state, so the write is lost. {RESTART}"
     if not write.large:
         return ""
     large = "The loop has changed the weights by much more than a step."
     if not write.replaces:
         return (
-            f"{large} None has grown, so {name} takes that for a projection (clipping, a mask, max_norm) and counts it as "
+            f"{large} No weight has grown, so {name} takes that for a projection (clipping, a mask, max_norm) and counts it as "
             f"local progress, which its momentum amplifies. That is right if the loop repeats it after each step. {RESTART}"
         )
-    if not algorithm.anchors or (in_flight and algorithm.averages_all):  # that average is of the former weights
+    if not algorithm.anchors or (in_flight and algorithm.averages_all):  # That average is of the previous weights.
         return f"{large} {name} counts that as local progress, so it may amplify or dilute the change. {RESTART}"
     assert write.columns is not None
     for anchor in (getattr(state, leaf) for leaf in algorithm.anchors):  # it may be in host memory
         torch.where(write.columns.to(anchor.device), write.weights.to(anchor.device), anchor, out=anchor)
     return (
-        f"{large} {name} takes them for loaded weights, and has moved the earlier weights that it remembers along. That is right "
-        f"if every rank loads the same. {RESTART}"
+        f"{large} {name} takes them for loaded weights, and has also overwritten its stored copy of earlier weights. That is "
+        f"right if every rank loads the same weights. {RESTART}"
     )
 
 
 def _assign_weights(algorithm: Algorithm, state: State, weights: Tensor) -> bool:
-    """Make the state's model these weights (1, d). False if it is computed from the state in an unknown way."""
+    """Set the model in `state` to `weights` (1, d). Return False if that fails, as the model is derived in an unknown way."""
     models = algorithm.params(state)
     x = getattr(state, "x", None)
     if models.data_ptr() == weights.data_ptr():

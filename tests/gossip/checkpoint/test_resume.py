@@ -162,8 +162,8 @@ def _refusals(rank, transport, folder):
         del model.norm.odd
 
     written = path.read_bytes() if rank == 0 else None
-    _told(TypeError, r"got a SGD.*save the state_dict\(\)", gossip.save, path, optimizer.inner)
-    _told(TypeError, r"got a SGD.*save the state_dict\(\)", gossip.load, path, optimizer.inner)
+    _told(TypeError, r"got a SGD.*save its state_dict\(\)", gossip.save, path, optimizer.inner)
+    _told(TypeError, r"got a SGD.*save its state_dict\(\)", gossip.load, path, optimizer.inner)
     made = (lambda: 0) if rank == 1 else None  # not even to be sent
     _told(TypeError, "rank 1: made is of type function", gossip.save, path, optimizer, made=made)
     optimizer.run.steps += rank == 1

@@ -120,7 +120,7 @@ def test_what_cannot_go_on_is_refused_at_wrap():
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         gossip.wrap(optimizer, algorithm or gossip.DPSGD(), mixing or graphs.ring(4), **options)
 
-    with pytest.raises(ValueError, match="on_loss='hope' is not"):
+    with pytest.raises(ValueError, match="on_loss must be .*, got on_loss='hope'"):
         wrap(on_loss="hope")
     with pytest.raises(gossip.Incompatible, match="cannot be used with buckets=4"):
         wrap(on_loss="continue", buckets=4)

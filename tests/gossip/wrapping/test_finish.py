@@ -65,5 +65,5 @@ def test_finish_mixes_what_was_not_mixed_and_average_makes_all_equal(tmp_path):
 
 
 def test_only_a_wrapped_optimizer_is_averaged():
-    with pytest.raises(TypeError, match="average_ got a SGD. It takes what gossip.wrap returned"):
+    with pytest.raises(TypeError, match="average_ got a SGD, but expects what gossip.wrap returned"):
         gossip.average_(SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1))

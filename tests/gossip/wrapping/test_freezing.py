@@ -168,5 +168,5 @@ def test_a_fixed_row_thaws_only_what_was_trainable_at_wrap(alone, options):
         optimizer.step()
         assert (model[0].weight.item() != before) == trainable
     model[1].bias.requires_grad_(True)
-    with pytest.raises(RuntimeError, match="was thawed or added after wrap.*freeze them afterwards"):
+    with pytest.raises(RuntimeError, match="was unfrozen or added after wrap.*freeze them afterwards"):
         optimizer.step()

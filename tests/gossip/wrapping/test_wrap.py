@@ -418,7 +418,7 @@ def _starts(rank, size, store):
             assert torch.equal(_flat(model), average)
         said[name] = (own, average, optimizer.consensus_distance())
 
-    with pytest.raises(TypeError, match="got a GossipOptimizer. It takes a torch optimizer that is not wrapped yet"):
+    with pytest.raises(TypeError, match="got a GossipOptimizer, but expects a torch optimizer that is not wrapped yet"):
         gossip.wrap(optimizer, gossip.DPSGD(), _RING)
     embedding = nn.Embedding(5, 2, sparse=True)
     sparse = gossip.wrap(SGD(embedding.parameters(), lr=0.1), gossip.DPSGD(), _RING)
@@ -523,9 +523,9 @@ def test_without_processes():
 @pytest.mark.parametrize(
     ("optimizer", "algorithm", "told"),
     [
-        (nn.Linear(2, 2), gossip.DPSGD(), "got a Linear. It takes a torch optimizer"),
+        (nn.Linear(2, 2), gossip.DPSGD(), "got a Linear, but expects a torch optimizer"),
         (torch.optim.LBFGS([nn.Parameter(torch.zeros(2))]), gossip.DPSGD(), "LBFGS evaluates the loss several times"),
-        (SGD([nn.Parameter(torch.zeros(2))], lr=0.1), gossip.DPSGD, "It takes an instance. Pass gossip.DPSGD()"),
+        (SGD([nn.Parameter(torch.zeros(2))], lr=0.1), gossip.DPSGD, "Algorithm, such as gossip.DPSGD(), got"),
     ],
 )
 def test_what_is_no_optimizer_or_algorithm(optimizer, algorithm, told):
