@@ -24,13 +24,13 @@ from gossip.checkpoint.lazy import (
 )
 from gossip.checkpoint.schema import CheckpointError, compute_seal, hash_tensor
 
-_LARGE = ("leaves", "workers", "optimizers")  # the fields of a table that stay on disk
+_LARGE = ("leaves", "workers", "optimizers")  # the checkpoint fields that a lazy load leaves on disk
 _ALIGNMENT = 64  # of tensors in the file, for torch.load(mmap=True)
 _HEADER = 30 + 20 + 4  # bytes of a zip entry's header, of its zip64 field, and of the start of the padding field
 
 
 class _Storage(NamedTuple):
-    """What the pickle of a torch file holds in place of a tensor's bytes."""
+    """The reference that the pickle of a torch file holds in place of a tensor's bytes."""
 
     tag: str
     kind: type
@@ -40,7 +40,7 @@ class _Storage(NamedTuple):
 
 
 class _Pickler(pickle.Pickler):
-    """Pickles lazy tensors as torch pickles ordinary ones; `keys` names their entries in the file."""
+    """Pickles lazy tensors as torch pickles ordinary ones. `keys` maps each lazy tensor to its entry in the zip file."""
 
     keys: dict[LazyTensor, str]
 
@@ -56,7 +56,7 @@ class _Pickler(pickle.Pickler):
 
 
 def dump(table: dict[str, Any], file: IO[bytes]) -> None:
-    """Write a table with its seal. Each lazy tensor is fetched once, in the order of the table."""
+    """Write a checkpoint dictionary and its checksums to a file. Each lazy tensor is read once, in the dictionary's order."""
     lazy: list[LazyTensor] = []
     map_tensors(lazy.append, table, lambda value: isinstance(value, LazyTensor))
     if not lazy:
@@ -65,16 +65,20 @@ def dump(table: dict[str, Any], file: IO[bytes]) -> None:
     keys: dict[LazyTensor, str] = {}
 
     def store(tensor: Tensor | LazyTensor) -> LazyTensor:
-        source = stored = replace(LazyTensor.of(tensor))
+        stored = replace(LazyTensor.of(tensor))
+        source = stored
         keys[stored] = str(len(keys))
-        if not source.is_contiguous():  # a digest takes the values in another order than the file
+        if not source.is_contiguous():
+            # It is read twice: in memory order for the file, and in row-major order for the hash.
             source = LazyTensor.of(source.load())
-        entry, checksum = zipfile.ZipInfo(f"archive/data/{keys[stored]}"), hashlib.sha256()
+        entry = zipfile.ZipInfo(f"archive/data/{keys[stored]}")
+        checksum = hashlib.sha256()
         padding = -(file.tell() + _HEADER + len(entry.filename)) % _ALIGNMENT
         entry.extra = struct.pack("<2sH", b"FB", padding) + bytes(padding)
         with archive.open(entry, "w", force_zip64=True) as out:
             for chunk in source.chunks():
-                out.write(data := chunk.numpy().data)
+                data = chunk.numpy().data
+                out.write(data)
                 checksum.update(data)
         stored.digest = checksum.hexdigest() if source is stored else hash_tensor(source)
         return stored
@@ -90,38 +94,44 @@ def dump(table: dict[str, Any], file: IO[bytes]) -> None:
 
 
 def load(path: Path, lazy: bool) -> Any:
-    """The content of a file, read in torch's safe mode. With `lazy`, the rows and the workers' tensors stay on disk."""
-    opened = _identify_file(path.stat())
+    """Load a file with `weights_only=True`. With `lazy`, the workers' tensors stay on disk until they are used."""
+    identity = _identify_file(path.stat())
     with zipfile.ZipFile(path) as archive:
-        was_streamed = archive.namelist()[:1] == ["archive/version"]  # by `dump`; other files were in memory as a whole
+        # Only `dump` writes this entry first. Other files were in memory as a whole when they were saved.
+        was_streamed = archive.namelist()[:1] == ["archive/version"]
         lazy = lazy and was_streamed
-        if not lazy and (damaged := archive.testzip()):  # which torch does not check; a large file is left to its seal
+        # torch does not check the zip checksums. A lazy load relies on the checkpoint's own checksums instead.
+        if not lazy and (damaged := archive.testzip()):
             raise CheckpointError(f"the checksum of its part {damaged} is wrong")
 
     def read(start: int, stop: int) -> Tensor:
         data = allocate_chunk(stop - start)
         with path.open("rb") as file:
             file.seek(start)
-            if _identify_file(os.fstat(file.fileno())) != opened or file.readinto(data.numpy().data) != len(data):
+            if _identify_file(os.fstat(file.fileno())) != identity or file.readinto(data.numpy().data) != len(data):
                 raise CheckpointError(f"{path} changed while it was read. Read a copy, or try again.")
         return data
 
-    def locate(tensor: Tensor) -> LazyTensor:
+    def to_lazy(tensor: Tensor) -> LazyTensor:
         strides = compute_contiguous_strides(tensor.shape) if tensor.is_contiguous() else tensor.stride()
         return LazyTensor.at(read, _get_file_offset(tensor), tensor.shape, strides, tensor.dtype)
 
     if lazy:
-        table, tensors = torch.load(path, map_location="meta", weights_only=True), []
+        table = torch.load(path, map_location="meta", weights_only=True)
+        tensors = []
         map_tensors(tensors.append, table)
         if all(_get_file_offset(tensor) is not None and is_dense(tensor) for tensor in tensors):
-            table = map_tensors(locate, table)
+            table = map_tensors(to_lazy, table)
             table = {key: value if key in _LARGE else load_tensors(value) for key, value in table.items()}
             return map_tensors(lambda tensor: tensor if tensor.ndim else load_tensors(tensor), table)
     return torch.load(path, map_location="cpu", weights_only=True)
 
 
 def _get_file_offset(tensor: Tensor) -> Any:
-    """The place of a meta tensor in its file, see "Layout Control" in torch's serialization notes; None if torch lacks it."""
+    """Return the byte offset of a meta tensor's data in its file, or None if torch does not record it.
+
+    See "Layout Control" in torch's serialization notes.
+    """
     return getattr(tensor.untyped_storage(), "_checkpoint_offset", None)
 
 

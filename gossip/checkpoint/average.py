@@ -1,4 +1,4 @@
-"""The average of saved workers, summed one worker at a time."""
+"""Averages the models and buffers of saved workers, loading one worker at a time."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import compress
@@ -13,53 +13,64 @@ from gossip.state.buffers import SINGULAR
 
 
 def mean(tensors: Iterable[Any]) -> Tensor:
-    """The mean of tensors of one shape, computed in float64 if their device has it."""
+    """Return the mean of tensors of one shape. It is computed in float64 if their device supports that."""
     stream = map(load_tensors, tensors)
-    total, count = next(stream), 1
-    dtype, total = total.dtype, total.to(widest(total.device), memory_format=torch.contiguous_format, copy=True)
+    total = next(stream)
+    count = 1
+    dtype = total.dtype
+    total = total.to(widest(total.device), memory_format=torch.contiguous_format, copy=True)
     for tensor in stream:
         count += 1
-        for part, more in zip(total.view(-1).split(CHUNK // 8), tensor.reshape(-1).split(CHUNK // 8)):
-            part.add_(more)  # in chunks, as each is converted to float64 first
+        for total_chunk, chunk in zip(total.view(-1).split(CHUNK // 8), tensor.reshape(-1).split(CHUNK // 8)):
+            total_chunk.add_(chunk)  # chunks limit the size of the temporary float64 copy
     return total.div_(count).to(dtype)
 
 
 def list_workers(table: Mapping[str, Any]) -> list[int]:
-    """The id of the worker in each row of a table. After a loss, they differ from the numbers of the rows."""
+    """Return the id of the worker in each row of a checkpoint. After a worker failure, ids differ from row indices."""
     if "alive" in table:
         return list(table["alive"])
     ids = [worker.get("worker") for worker in table.get("workers", ())]
-    return ids if ids and None not in ids and len(set(ids)) == len(ids) else list(range(table["n"]))
+    if ids and None not in ids and len(set(ids)) == len(ids):
+        return ids
+    return list(range(table["n"]))
 
 
 def find_model_rows(table: Mapping[str, Any]) -> list[int]:
-    """The rows whose mean is the run's model: those that the algorithm counts, without attackers unless only they hold it.
+    """Return the indices of the checkpoint's rows whose mean is the run's model.
+
+    These are the rows that the algorithm includes in its model. Attackers are left out, unless no other row is included.
 
     >>> find_model_rows({"n": 4, "alive": [0, 2, 3, 5], "model_weights": [1.0, 1.0, 0.0, 1.0], "attackers": [5]})
     [0, 1]
     """
-    workers, attackers = list_workers(table), set(table.get("attackers", ()))
+    workers = list_workers(table)
+    attackers = set(table.get("attackers", ()))
     weights = table.get("model_weights") or [1.0] * len(workers)
     counted = [row for row, weight in enumerate(weights) if weight] or list(range(len(workers)))
     return [row for row in counted if workers[row] not in attackers] or counted
 
 
 def weigh_buffers(table: Mapping[str, Any]) -> list[float]:
-    """How much each row's buffers count in the model's. Those of its last `trainers` count, or else of `find_model_rows`.
+    """Return each worker's weight for averaging the model's buffers.
+
+    Only the workers that trained last (`trainers`) count. If none are recorded, those of `find_model_rows` do.
 
     >>> weigh_buffers({"n": 3, "model_weights": [0.0, 1.0, 1.0], "trainers": [0, 2], "sample_weights": [5.0, 1.0, 2.0]})
     [5.0, 0.0, 2.0]
     """
-    workers, weights = list_workers(table), table.get("sample_weights")
+    workers = list_workers(table)
+    weights = table.get("sample_weights")
     trainers = set(table.get("trainers", ())) - set(table.get("attackers", ()))
     counted = trainers.intersection(workers) or {workers[row] for row in find_model_rows(table)}
     return [float(worker in counted) * (weights[worker] if weights else 1) for worker in workers]
 
 
 def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> Tensor:
-    """(d,) the mean of the models in these rows, by default `find_model_rows`. Earlier versions do not name their leaf."""
+    """Return the mean (d,) of the flat models in the given rows of a checkpoint, by default those of `find_model_rows`."""
     leaves = {name.removeprefix("state."): leaf for name, leaf in table["leaves"].items()}
-    rows = find_model_rows(table) if rows is None else rows
+    if rows is None:
+        rows = find_model_rows(table)
 
     def read(name: str) -> Iterator[Tensor]:
         leaf = leaves[name]
@@ -67,6 +78,7 @@ def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> 
 
     if table.get("models"):
         return mean(read(table["models"]))
+    # Earlier versions do not record which leaf holds the models, so the algorithm is recognised by its leaves.
     if {"w", "z"} <= leaves.keys():  # push-sum
         return mean(x / w for x, w in zip(read("x"), read("w")))
     if leaves.get("told") or not leaves.get("digit", 1):  # EF-DPSGD, CECA
@@ -75,7 +87,7 @@ def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> 
 
 
 def average_buffers(buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None = None) -> dict[str, Tensor]:
-    """The average of each buffer over the workers, or the first worker's if it cannot be averaged.
+    """Return the average of each buffer over the workers. A buffer that cannot be averaged takes the first worker's value.
 
     Running variances include how much the workers' running means differ. The workers' `weights` are equal by default.
 
@@ -84,36 +96,40 @@ def average_buffers(buffers: Mapping[str, Sequence[Any]], weights: Sequence[floa
     """
     result = {}
     if weights is not None:
-        buffers = {name: list(compress(each, weights)) for name, each in buffers.items()}
+        buffers = {name: list(compress(values, weights)) for name, values in buffers.items()}
         weights = list(filter(None, weights))
-    for name, each in buffers.items():
-        first, means = load_tensors(next(iter(each))), buffers.get(name.removesuffix("var") + "mean")
-        floating = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
-        if not floating or any(tuple(other.shape) != first.shape for other in each):
+    for name, values in buffers.items():
+        first = load_tensors(next(iter(values)))
+        means = buffers.get(name.removesuffix("var") + "mean")
+        can_average = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
+        if not can_average or any(tuple(other.shape) != first.shape for other in values):
             result[name] = first.clone()
         elif weights is not None and len(set(weights)) > 1:
-            total = _weigh(each, weights)
+            total = _weighted_mean(values, weights)
             if name.endswith("running_var") and means is not None:
-                center = _weigh(means, weights)
-                total += _weigh([(own - center).square() for own in load_tensors(list(means))], weights)
+                center = _weighted_mean(means, weights)
+                total += _weighted_mean([(local - center).square() for local in load_tensors(list(means))], weights)
             result[name] = total.to(first.dtype)
         elif name.endswith("running_var") and means is not None:
             spread = torch.stack(load_tensors(list(means))).double().var(0, correction=0)
-            result[name] = (mean(each) + spread).to(first.dtype)
+            result[name] = (mean(values) + spread).to(first.dtype)
         else:
-            result[name] = mean(each)
+            result[name] = mean(values)
     return result
 
 
 def average_values(values: Sequence[Any]) -> Tensor:
-    """The mean of one parameter's values at several workers; the first of them if it is not of a floating-point type."""
+    """Return the mean of one parameter over several workers, or the first worker's value if it is not floating-point."""
     if values[0].dtype.is_floating_point:
         return mean(values)
     return load_tensors(values[0])
 
 
 def average_modules(workers: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[str, dict[str, Any]]:
-    """The average of each module that all workers have, from their state dicts by name. See `average_buffers` for the rules.
+    """Return the averaged state dict of each module that all workers have, following the rules of `average_buffers`.
+
+    Args:
+        workers: for each worker, the state dicts of its modules by name.
 
     >>> average_modules([{"ema": {"weight": torch.tensor([x]), "count": torch.tensor(3)}} for x in (1.0, 2.0)])
     {'ema': {'weight': tensor([1.5000]), 'count': tensor(3)}}
@@ -127,14 +143,14 @@ def average_modules(workers: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[
     return result
 
 
-def _weigh(tensors: Sequence[Any], weights: Sequence[float]) -> Tensor:
-    """The weighted mean, in float64."""
+def _weighted_mean(tensors: Sequence[Any], weights: Sequence[float]) -> Tensor:
+    """Return the weighted mean of the tensors in float64."""
     parts = [load_tensors(tensor).double() * weight for tensor, weight in zip(tensors, weights)]
     return torch.stack(parts).sum(0) / sum(weights)
 
 
 def average_nested(values: Sequence[Any]) -> Any:
-    """The first of some nested values, with each floating tensor averaged if all have it."""
+    """Average the floating-point tensors that several nested dicts or lists share. All else is taken from the first one."""
     first = values[0]
     if isinstance(first, Tensor | LazyTensor) and first.dtype.is_floating_point:
         return mean(values) if all(getattr(value, "shape", None) == first.shape for value in values) else first

@@ -1,4 +1,4 @@
-"""Describes how a row and a list of buffers make up a model, so that a checkpoint is matched and exported by name."""
+"""Describes how a flat parameter vector and a list of buffers make up a model, so that checkpoints load and export by name."""
 
 import math
 import re
@@ -14,7 +14,7 @@ _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_m
 
 
 def strip_wrappers(name: str) -> str:
-    """A name without the parts that torch.compile, activation checkpointing and FSDP add.
+    """Return a parameter or buffer name without the parts that torch.compile, activation checkpointing and FSDP add.
 
     >>> strip_wrappers("_orig_mod.blocks.0._checkpoint_wrapped_module.weight")
     'blocks.0.weight'
@@ -28,18 +28,21 @@ def describe_model(
     model: nn.Module | None,
     buffers: Iterable[str],
 ) -> dict[str, Any]:
-    """A model in plain types.
+    """Describe a model's parameters and buffers in plain Python types.
 
     Args:
-        parameters: those of the row with their names, in its order.
-        strides: of each of them in the row.
-        model: their module, if it is known.
+        parameters: the named parameters of the flat parameter vector, in its order.
+        strides: the strides of each parameter in that vector.
+        model: the module of these parameters, if it is known.
         buffers: the names of the buffers that are saved.
 
     Returns:
-        "parameters": for each its name, shape, strides and dtype; its "keys" in the model's state dict, several if it is tied;
-        and for a shard, the "full" shape and its "offset" in it. "buffers": the keys of each, none if it is not persistent.
-        "keys": all keys of the model, also those of frozen parameters.
+        A dict with three entries.
+
+        - "parameters": each parameter's name, shape, strides and dtype, and its "keys" in the model's state dict (several if it
+          is tied). A shard also has the "full" shape, and its "offset" in the full parameter.
+        - "buffers": the state dict keys of each buffer. A non-persistent buffer has none.
+        - "keys": all state dict keys of the model, including those of frozen parameters.
     """
     keys = {} if model is None else _find_state_dict_keys(model)
     described = []
@@ -54,18 +57,19 @@ def describe_model(
             entry |= {"full": tuple(p.shape), "offset": _find_shard_offset(p)}
             p = p.to_local()
         described.append(entry | {"shape": tuple(p.shape)})
-    known = {} if model is None else dict(model.named_buffers())
+    model_buffers = {} if model is None else dict(model.named_buffers())
     return {
         "parameters": described,
-        "buffers": {name: keys.get(id(known.get(name)), []) for name in buffers},
+        "buffers": {name: keys.get(id(model_buffers.get(name)), []) for name in buffers},
         "keys": [key for each in keys.values() for key in each],
     }
 
 
 def _find_state_dict_keys(model: nn.Module) -> dict[int, list[str]]:
-    """The state dict keys of each tensor, by its id. `state_dict()` itself runs hooks, which may communicate."""
+    """Map the id of each tensor to its state dict keys. This avoids `state_dict()`, whose hooks may communicate."""
     model = dict(model.named_children()).get("_orig_mod", model)
-    model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
+    if isinstance(model, nn.parallel.DistributedDataParallel):
+        model = model.module
     keys: dict[int, list[str]] = {}
     for path, module in model.named_modules(remove_duplicate=False):
         for members in (module.named_parameters, module.named_buffers):
@@ -76,13 +80,15 @@ def _find_state_dict_keys(model: nn.Module) -> dict[int, list[str]]:
 
 
 def _find_shard_offset(p: Any) -> list[int] | None:
-    """Where the local shard of a DTensor begins along each axis; None if it is not one block of it."""
-    offset, sizes = [0] * p.ndim, list(p.shape)
+    """Return where the local shard of a DTensor begins along each axis, or None if the shard is not a single block."""
+    offset = [0] * p.ndim
+    sizes = list(p.shape)
     for placement, count, index in zip(p.placements, p.device_mesh.shape, p.device_mesh.get_coordinate()):
         if type(placement).__name__ == "Shard":
             size = sizes[placement.dim]
-            chunk = -(-size // count)
-            offset[placement.dim] += (start := min(index * chunk, size))
+            chunk = -(-size // count)  # rounded up
+            start = min(index * chunk, size)
+            offset[placement.dim] += start
             sizes[placement.dim] = min(chunk, size - start)
         elif not placement.is_replicate():
             return None
@@ -90,7 +96,10 @@ def _find_shard_offset(p: Any) -> list[int] | None:
 
 
 def infer_description(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str, Any]:
-    """The parameters of a worker of version 2, which saved names and shapes. A moment of the optimizer shows the strides."""
+    """Build the model description for a worker in a version 2 checkpoint, which holds only parameter names and shapes.
+
+    A parameter's strides are taken from its optimizer state, such as its momentum.
+    """
     parameters = []
     for i, (name, shape) in enumerate(zip(worker["names"], worker.get("shapes", ()))):
         if (name or f"parameter {i}") not in worker.get("frozen", ()):
@@ -103,7 +112,7 @@ def infer_description(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str
 
 
 def view_parameters(rows: Tensor, parameters: list[dict[str, Any]]) -> list[Tensor]:
-    """Contiguous rows (…, d) as views (…, *shape) of the described parameters."""
+    """Split contiguous flat parameter vectors (…, d) into one view (…, *shape) for each described parameter."""
     pieces = rows.split([math.prod(entry["shape"]) for entry in parameters], -1)
     return [
         piece.as_strided((*rows.shape[:-1], *entry["shape"]), (*rows.stride()[:-1], *entry["strides"]))

@@ -42,15 +42,16 @@ def export(
     """Return the averaged model of a checkpoint, x̄ = (1/n) Σ_i x_i, as an ordinary `state_dict`.
 
     The sum is over the workers whose average the run evaluates. It leaves out lost workers, attackers, and workers that the
-    algorithm does not include in its model. If the command saved the buffers of its evaluation, the export has these. Otherwise
-    the buffers are averaged as in `average_model`. Parameters that another optimizer or the loop has changed are averaged, too.
+    algorithm does not include in its model. If `gossip-sgd train` saved the buffers of its evaluation, the export uses them.
+    Otherwise the buffers are averaged as in `average_model`. Parameters that another optimizer or the training loop has changed
+    are averaged, too.
 
     It runs in one process, without `connect`, and reads one worker at a time.
     Parameters have the dtype of the model, tied ones appear under all their names, and the shards of FSDP2 are put together.
 
     Args:
         path: a checkpoint, single or sharded; the folder of a run; or a list with the file of each group of FSDP2 ranks.
-        out: a file to which the state dict is also written, by `torch.save`. It is read back and compared.
+        out: a file to which the state dict is also written with `torch.save`. The file is read back to verify it.
         model: a module like the one that was trained; it is not changed. It supplies what a checkpoint lacks: frozen
             parameters, and names if `wrap` did not know them. It warns if these may differ from the run's.
         worker: the id of a worker, whose own model and buffers are exported in place of the average.
@@ -75,28 +76,30 @@ def export(
 
 
 def find_files(path: str | Path | Sequence[str | Path], out: str | Path | None) -> list[Path]:
-    """The checkpoints that `path` names. Raises ValueError if an export to `out` would replace one of them."""
+    """Return the checkpoint files that `path` names. Raise a ValueError if an export to `out` would overwrite a checkpoint."""
     paths = [Path(path)] if isinstance(path, str | os.PathLike) else [Path(each) for each in path]
-    kept = paths
+    protected = paths
     if len(paths) == 1 and paths[0].is_dir():
         folder = paths[0]
         paths = list(list_live_files(folder).values()) or [folder / "checkpoint.pt"]
-        kept = [*paths, *folder.glob("live-*.*.pt"), *folder.glob("checkpoint.*.pt")]
-    if out is not None and any(Path(out).resolve() == each.resolve() for each in kept):
-        raise ValueError(f"out={out} is the checkpoint itself. A run cannot resume from an export. Give another file.")
+        protected = [*paths, *folder.glob("live-*.*.pt"), *folder.glob("checkpoint.*.pt")]
+    if out is not None and any(Path(out).resolve() == each.resolve() for each in protected):
+        raise ValueError(
+            f"out={out} is the checkpoint itself, and a run cannot resume from an export. Choose another file."
+        )
     return paths
 
 
 def read_tables(files: Sequence[Path]) -> list[dict[str, Any]]:
-    """A lazy table for each shard of the model. The files of a live run make one."""
-    read = [(file, table) for file in files for table in storage.read_shards(file)]
-    if "round" in read[0][1]:
-        return [table for _, table in read]
+    """Read a lazy checkpoint dictionary for each shard of the model. The per-worker files of a live run are merged into one."""
+    loaded = [(file, table) for file in files for table in storage.read_shards(file)]
+    if "round" in loaded[0][1]:  # only the per-worker files of a live run have no round
+        return [table for _, table in loaded]
     with explain_load_errors("model"):
-        workers = [table.get("worker", find_worker(file)) for file, table in read]
+        workers = [table.get("worker", find_worker(file)) for file, table in loaded]
         if None in workers or len(set(workers)) < len(workers):  # files that were renamed, or two of one worker
-            workers = range(len(read))
-        return [merge_live_tables({worker: table for worker, (_, table) in zip(workers, read)})]
+            workers = range(len(loaded))
+        return [merge_live_tables({worker: table for worker, (_, table) in zip(workers, loaded)})]
 
 
 def build_state_dict(
@@ -105,16 +108,15 @@ def build_state_dict(
     worker: int | None = None,
     module: str | int | None = None,
 ) -> dict[str, Tensor]:
-    """The model of `export`, from `read_tables`."""
+    """Build the state dict that `export` returns from the result of `read_tables`."""
     with explain_load_errors("model"):
         workers = list_workers(tables[0])
     if worker is not None and (isinstance(worker, bool) or worker not in workers):
-        listed = (
-            ", ".join(map(str, workers)) if len(workers) <= 16 else f"{len(workers)} from {workers[0]} to {workers[-1]}"
-        )
-        raise ValueError(
-            f"worker={worker!r} has no model in the checkpoint, which has the workers {listed}. Give one of them."
-        )
+        if len(workers) <= 16:
+            listed = ", ".join(map(str, workers))
+        else:
+            listed = f"{len(workers)} from {workers[0]} to {workers[-1]}"
+        raise ValueError(f"worker={worker!r} has no model in the checkpoint, which has the workers {listed}.")
     with explain_load_errors("model"):
         optimizers = [list(shards) for shards in zip(*map(split_optimizers, tables), strict=True)]
     if isinstance(module, str):
@@ -126,16 +128,19 @@ def build_state_dict(
         table = optimizers[0][0]
         with explain_load_errors("model"):
             weights = _build_model(optimizers, model, worker)
-    _warn_of_rows(table, len(_choose_rows(table, worker)), worker)
+    _warn_of_averaging(table, len(_choose_rows(table, worker)), worker)
     return weights
 
 
 def _choose_rows(table: dict[str, Any], worker: int | None) -> list[int]:
-    return find_model_rows(table) if worker is None else [list_workers(table).index(worker)]
+    """Return the indices of the rows to export: the row of `worker`, or all rows of the averaged model."""
+    if worker is None:
+        return find_model_rows(table)
+    return [list_workers(table).index(worker)]
 
 
 def _find_registered(optimizers: list[list[dict[str, Any]]], name: str) -> dict[str, Any]:
-    """The table of the optimizer with which a module was registered."""
+    """Return the checkpoint dictionary of the optimizer with which the module `name` was registered."""
     known = []
     for table, *_ in optimizers:
         known += table.get("workers", [{}])[0].get("registered_modules") or ()
@@ -148,7 +153,7 @@ def _find_registered(optimizers: list[list[dict[str, Any]]], name: str) -> dict[
 
 
 def _build_registered(table: dict[str, Any], name: str, model: nn.Module | None, worker: int | None) -> dict[str, Any]:
-    """The state dict of a registered module."""
+    """Build the state dict of a module that was passed to `register_state`, averaged or for one worker."""
     saved = [table["workers"][row]["registered_modules"] for row in _choose_rows(table, worker)]
     weights = average_modules([{name: modules[name]} for modules in saved])[name]
     if model is None:
@@ -158,7 +163,10 @@ def _build_registered(table: dict[str, Any], name: str, model: nn.Module | None,
 
 
 def _select_model(optimizers: list[list[dict[str, Any]]], position: int | None) -> list[list[dict[str, Any]]]:
-    """The optimizers of one model. The first is the one that has saved the model's buffers and changed parameters."""
+    """Return the saved optimizers that train the same model as the optimizer at `position`.
+
+    The first of them is the one that saved the model's buffers and changed parameters.
+    """
     owners = [shards[0].get("model_owner", 0) for shards in optimizers]
     if position is None and len(set(owners)) > 1:
         choices = " or ".join(f"module={owner}" for owner in sorted(set(owners)))
@@ -172,22 +180,22 @@ def _select_model(optimizers: list[list[dict[str, Any]]], position: int | None) 
 
 
 def _build_model(optimizers: list[list[dict[str, Any]]], model: nn.Module | None, worker: int | None) -> dict[str, Any]:
-    """The state dict of the model that these optimizers train. Each has a table for each shard."""
+    """Build the state dict of the model that the saved optimizers train. Each has one checkpoint dictionary per shard."""
     tables, *others = optimizers
     weights = _join_changed(tables, model, worker) | _join_rows(tables, model, worker)
     for other in others:
         weights |= _join_rows(other, model, worker, with_buffers=False)
     if model is None:
-        _warn_of_lacking(weights, tables[0])
+        _warn_of_missing(weights, tables[0])
         return weights
     complete = _complete_state_dict(weights, model)
-    if "workers" in tables[0]:  # the command saves all that its runs change
+    if "workers" in tables[0]:  # only `gossip.save` can miss trained values; the command saves all that its runs change
         _warn_of_supplied(model, weights, tables[0])
     return complete
 
 
 def write_state_dict(weights: dict[str, Any], out: Path) -> None:
-    """Write a state dict and read it back. It replaces `out` only if it is the same."""
+    """Write a state dict to `out`. The file is replaced only if the written data read back unchanged."""
     with replace_atomically(out) as file:
         torch.save(weights, file)
         file.flush()
@@ -197,19 +205,19 @@ def write_state_dict(weights: dict[str, Any], out: Path) -> None:
             if key not in loaded or _describe_value(loaded[key]) != _describe_value(value):
                 raise CheckpointError(
                     f"The export has another {key} when it is read back, so {out} was not written. The disk may be damaged. "
-                    "Give a file on another one."
+                    "Try another disk."
                 )
 
 
 def _describe_value(value: Any) -> Any:
-    """What must be equal in an entry of a state dict and its copy."""
+    """Return a summary for comparing a state dict entry with its copy: shape, dtype and hash, or else only its type."""
     if type(value) is not Tensor or value.layout != torch.strided or value.is_meta or value.is_quantized:
         return type(value)
     return value.shape, value.dtype, hash_tensor(value)
 
 
-def _warn_of_rows(table: dict[str, Any], count: int, worker: int | None) -> None:
-    """Say where an export is not what one may take it for."""
+def _warn_of_averaging(table: dict[str, Any], count: int, worker: int | None) -> None:
+    """Warn if an export comes from a lost worker, leaves out workers, or averages private parameters."""
     stale = table.get("stale", ())
     if worker in stale:
         log.warning("Worker %d was lost. The export is its last checkpoint, which is older than the others'.", worker)
@@ -217,12 +225,12 @@ def _warn_of_rows(table: dict[str, Any], count: int, worker: int | None) -> None
         return
     if "round" not in table and count != table["n"]:
         names = ", ".join(name_live_file("", each).name for each in stale)
-        left_out = f" It leaves out {names}, as the run went on without these workers." if stale else ""
+        left_out = f" It leaves out {names}, as the run continued without these workers." if stale else ""
         log.warning("The export is the average of %d of the run's %d workers.%s", count, table["n"], left_out)
     if table.get("personalized"):
         log.warning(
-            "The export averages the workers' private parameters, too, so it is no worker's model. For that of one worker, "
-            "give worker=%d, say.",
+            "The export averages the workers' private parameters, too, so it is no worker's model. To export one worker's "
+            "model, pass its id, for example worker=%d.",
             list_workers(table)[0],
         )
 
@@ -230,17 +238,17 @@ def _warn_of_rows(table: dict[str, Any], count: int, worker: int | None) -> None
 def _join_rows(
     tables: list[dict[str, Any]], model: nn.Module | None, worker: int | None, with_buffers: bool = True
 ) -> dict[str, Tensor]:
-    """The parameters and buffers of one optimizer, from the tables of all shards of the model."""
+    """Assemble the parameters that one optimizer trains, and the buffers, from the checkpoints of all shards of the model."""
     rows = _choose_rows(tables[0], worker)
     is_average = worker is None
     shards = [table.get("shard") for table in tables]
     if len({table.get("steps") for table in tables}) != 1 or len(set(map(str, shards))) < len(shards):
         raise CheckpointError(
-            f"The files hold the shards {shards} at the steps {[table.get('steps') for table in tables]}. An export is of one "
-            "checkpoint. Give one file, or one of the same step for each shard."
+            f"The files hold the shards {shards} at the steps {[table.get('steps') for table in tables]}, so they are not one "
+            "checkpoint. Pass a single file, or one file per shard, all from the same step."
         )
     weights: dict[str, Tensor] = {}
-    blocks: dict[str, dict[tuple[int, ...], int]] = {}  # of sharded parameters: offset → number of values
+    blocks: dict[str, dict[tuple[int, ...], int]] = {}  # for each sharded parameter: offset → number of elements
     for table in tables:
         row = average_row(table, rows)
         layout = _find_description(table, row, model)
@@ -248,29 +256,34 @@ def _join_rows(
             _copy_parameter(weights, blocks, entry, view)
         if not with_buffers:
             continue
-        shares = weigh_buffers(table) if is_average else [float(row in rows) for row in range(len(list_workers(table)))]
-        sources = [row for row, share in enumerate(shares) if share]
-        buffers = average_buffers(_collect_buffers(table, list(layout["buffers"]), sources), list(filter(None, shares)))
-        if is_average:  # as the run has evaluated it
+        if is_average:
+            buffer_weights = weigh_buffers(table)
+        else:
+            buffer_weights = [float(i in rows) for i in range(len(list_workers(table)))]
+        source_rows = [i for i, weight in enumerate(buffer_weights) if weight]
+        buffers = average_buffers(
+            _collect_buffers(table, list(layout["buffers"]), source_rows), list(filter(None, buffer_weights))
+        )
+        if is_average:  # prefer the buffers with which the run evaluated its model
             buffers |= {name: b for name, b in table.get("average_buffers", {}).items() if name in buffers}
         for name, buffer in buffers.items():
             weights |= {key: buffer for key in layout["buffers"].get(name, ()) if key not in weights}
     if missing := [key for key, sizes in blocks.items() if sum(sizes.values()) != weights[key].numel()]:
         raise CheckpointError(
-            f"The checkpoint holds only some shards of {missing[0]}. Each group of ranks saved its own file. Give all of them."
+            f"The checkpoint holds only some shards of {missing[0]}. Each group of ranks saved its own file. Pass all the files."
         )
     weights |= load_tensors(tables[0].get("frozen_factors", {}))
     return weights
 
 
 def _join_changed(tables: list[dict[str, Any]], model: nn.Module | None, worker: int | None) -> dict[str, Tensor]:
-    """The parameters outside the optimizers that have changed since `wrap`.
+    """Assemble the parameters that no saved optimizer trains but that have changed since `wrap`.
 
-    Where one worker or shard has left such a parameter unchanged, `model` supplies its values. Without it, it is left out.
+    If a worker or shard left such a parameter unchanged, `model` supplies its values. Without `model`, the parameter is left out.
     """
     unchanged = {} if model is None else {strip_wrappers(key): value for key, value in model.state_dict().items()}
     weights: dict[str, Tensor] = {}
-    sizes: dict[str, dict[tuple[int, ...], int]] = {}  # offset → number of values
+    sizes: dict[str, dict[tuple[int, ...], int]] = {}  # for each sharded parameter: offset → number of elements
     for table in tables:
         workers = [table["workers"][row] for row in _choose_rows(table, worker)] if "workers" in table else []
         entries = {entry["name"]: entry for each in workers for entry in (each.get("layout") or {}).get("changed", ())}
@@ -290,33 +303,34 @@ def _join_changed(tables: list[dict[str, Any]], model: nn.Module | None, worker:
     return {key: tensor for key, tensor in weights.items() if not any(tensor is other for other in partial)}
 
 
-def _warn_of_lacking(weights: dict[str, Tensor], table: dict[str, Any]) -> None:
-    """Say what an export without a model lacks."""
+def _warn_of_missing(weights: dict[str, Tensor], table: dict[str, Any]) -> None:
+    """Warn about the parameters and buffers that are missing from an export made without `model`."""
     first = table.get("workers", [table])[0]
     model_keys = set((first.get("layout") or {}).get("keys", ()))
-    lacking = sorted(model_keys - weights.keys())
+    missing = sorted(model_keys - weights.keys())
     has_unnamed_buffers = not first.get("layout") and first.get("buffers")  # as in earlier versions
     if "workers" in table and not model_keys and not first.get("buffers"):
         log.warning(
             "wrap did not get model=, so the export lacks frozen parameters and buffers, such as BatchNorm statistics, if the "
             "model has any."
         )
-    elif lacking or has_unnamed_buffers or (not model_keys and first.get("frozen")):
+    elif missing or has_unnamed_buffers or (not model_keys and first.get("frozen")):
         log.warning(
             "The export lacks frozen parameters or some buffers%s. Load it with strict=False, or pass the model.",
-            f" ({_list_some(lacking)})" if lacking else "",
+            f" ({_format_names(missing)})" if missing else "",
         )
 
 
 def _warn_of_supplied(model: nn.Module, weights: dict[str, Any], table: dict[str, Any]) -> None:
-    """Say what the export takes from `model`, except for the parameters that are known to have had these values in the run."""
-    own = {strip_wrappers(key): value for key, value in model.state_dict(keep_vars=True).items()}
-    exported = {id(own[key]) for key in weights if key in own}
+    """Warn about values that the export takes from `model`, except for frozen parameters that appear to match the run's."""
+    state_dict = {strip_wrappers(key): value for key, value in model.state_dict(keep_vars=True).items()}
+    exported = {id(state_dict[key]) for key in weights if key in state_dict}
     digests: dict[str, set[str]] = {}
     for worker in table["workers"]:
         frozen = worker.get("frozen")
-        for name, digest in frozen.items() if isinstance(frozen, dict) else ():
-            digests.setdefault(strip_wrappers(name), set()).add(digest)
+        if isinstance(frozen, dict):
+            for name, digest in frozen.items():
+                digests.setdefault(strip_wrappers(name), set()).add(digest)
     parameters = []
     for name, p in model.named_parameters():
         name = strip_wrappers(name)
@@ -332,38 +346,42 @@ def _warn_of_supplied(model: nn.Module, weights: dict[str, Any], table: dict[str
     if parameters:
         log.warning(
             "The checkpoint does not hold %s, so the export has the values of the given model, which may not be those of the "
-            "run. If they were trained, pass model= to wrap and all optimizers to gossip.save. If they were frozen, give a "
+            "run. If they were trained, pass model= to wrap and all optimizers to gossip.save. If they were frozen, pass a "
             "model with the same frozen weights.",
-            _list_some(parameters),
+            _format_names(parameters),
         )
     buffers = [strip_wrappers(name) for name, b in model.named_buffers() if id(b) not in exported]
-    buffers = [name for name in buffers if name in own and own[name].layout == torch.strided]
+    buffers = [name for name in buffers if name in state_dict and state_dict[name].layout == torch.strided]
     if buffers:
         log.warning(
             "The checkpoint does not hold the buffers %s, so the export has those of the given model. To save buffers, pass "
             "model= to wrap.",
-            _list_some(buffers),
+            _format_names(buffers),
         )
 
 
 def _has_digest(parameter: Tensor, digest: str) -> bool:
-    """Whether a parameter has the values of a saved digest, in the dtype that the run has used."""
+    """Return whether the first values of a parameter match a saved digest, after conversion to the dtype of the run."""
     dtype = getattr(torch, digest.partition(" ")[0], None)
     if parameter.is_meta or not isinstance(dtype, torch.dtype):
         return False
     return digest_beginning(parameter.detach().reshape(-1)[:DIGESTED].to(dtype)) == digest
 
 
-def _list_some(names: list[str]) -> str:
-    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
+def _format_names(names: list[str]) -> str:
+    """Format the first four names, and the number of the others, for a message."""
+    listed = ", ".join(names[:4])
+    if len(names) > 4:
+        return f"{listed} and {len(names) - 4} more"
+    return listed
 
 
 def _locate_block(entry: dict[str, Any], shape: Sequence[int]) -> tuple[slice, ...]:
-    """Where a shard of this shape lies in its parameter."""
+    """Return the slices that select a shard of the given shape from its full parameter."""
     offset = entry.get("offset", [0] * len(shape))
     if offset is None:
         raise CheckpointError(
-            f"{entry['keys'][0]} is sharded in strides, as by FSDP2 over tensor parallelism. An export joins blocks only. Load "
+            f"Cannot export {entry['keys'][0]}, because it is sharded in strides, as by FSDP2 over tensor parallelism. Load "
             "the checkpoint, and save the full tensors inside average_model()."
         )
     return tuple(slice(start, start + size) for start, size in zip(offset, shape))
@@ -381,7 +399,7 @@ def _copy_parameter(weights: dict[str, Tensor], blocks: dict[str, dict], entry: 
 
 
 def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | None) -> dict[str, Any]:
-    """The saved description of the model; if it is missing or has no names, that of `model`."""
+    """Return the saved description of the model. If it is missing or has no parameter names, describe `model` instead."""
     first = table.get("workers", [table])[0]
     layout = first.get("layout")
     if layout is None and table.get("run", {}).get("shard", "None") != "None":
@@ -393,8 +411,8 @@ def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | Non
         return layout
     if model is None:
         raise CheckpointError(
-            "The checkpoint does not name its parameters. A state dict needs names. Call gossip.export(path, model=model) with "
-            "a module whose parameters have the optimizer's order. To the command, give the run's task options."
+            "The checkpoint does not name its parameters. Call gossip.export(path, model=model) with a module whose parameters "
+            "are in the optimizer's order. On the command line, pass the run's task options."
         )
     named = {strip_wrappers(name): p for name, p in model.named_parameters() if p.requires_grad}
     order = [name for name in map(strip_wrappers, first.get("names", ())) if name in named]
@@ -402,17 +420,16 @@ def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | Non
     shapes = [tuple(p.shape) for _, p in pairs]
     if sum(map(math.prod, shapes)) != len(row) or (saved and shapes != [entry["shape"] for entry in saved]):
         raise CheckpointError(
-            f"The model's trainable parameters do not have the shapes of the {len(row):,} saved values. Give the model that was "
+            f"The model's trainable parameters do not have the shapes of the {len(row):,} saved values. Pass the model that was "
             "trained, with the same parameters frozen."
         )
     strides = [entry["strides"] for entry in saved] or [Layout.of([pair]).strides[0] for pair in pairs]
-    return describe_model(
-        pairs, strides, model, [name for name, b in model.named_buffers() if b.layout == torch.strided]
-    )
+    buffer_names = [name for name, b in model.named_buffers() if b.layout == torch.strided]
+    return describe_model(pairs, strides, model, buffer_names)
 
 
 def _collect_buffers(table: dict[str, Any], names: list[str], rows: list[int]) -> dict[str, Any]:
-    """Each buffer by its name, with a value for each of these rows."""
+    """Map the name of each saved buffer to its values in the given rows."""
     if "workers" in table:
         return dict(zip(names, zip(*(table["workers"][row]["buffers"] for row in rows))))
     if "buffers" not in table:
@@ -423,16 +440,16 @@ def _collect_buffers(table: dict[str, Any], names: list[str], rows: list[int]) -
 
 
 def _complete_state_dict(weights: dict[str, Tensor], model: nn.Module) -> dict[str, Any]:
-    """The state dict of a model with the exported tensors in place of its own."""
-    own = model.state_dict(keep_vars=True)
-    by_name = {strip_wrappers(key): value for key, value in own.items()}
+    """Return the state dict of `model`, with its tensors replaced by the exported `weights` where these have an entry."""
+    state_dict = model.state_dict(keep_vars=True)
+    by_name = {strip_wrappers(key): value for key, value in state_dict.items()}
     for key, tensor in weights.items():
         if key not in by_name or (isinstance(by_name[key], nn.Parameter) and by_name[key].shape != tensor.shape):
             raise CheckpointError(
-                f"The checkpoint has {key} of shape {tuple(tensor.shape)}, and the model has not. Give the model that was "
+                f"The checkpoint has {key} of shape {tuple(tensor.shape)}, but the model does not. Pass the model that was "
                 "trained."
             )
     exported = {id(by_name[key]): tensor for key, tensor in weights.items()}
-    for key, value in own.items():
-        own[key] = exported.get(id(value), value.detach() if isinstance(value, Tensor) else value)
-    return own
+    for key, value in state_dict.items():
+        state_dict[key] = exported.get(id(value), value.detach() if isinstance(value, Tensor) else value)
+    return state_dict

@@ -20,7 +20,7 @@ _BUILDERS: dict[str, Callable[[Any], Any]] = {
 
 
 def encode_objects(value: Any) -> Any:
-    """Nested values with each of these objects as a tuple of a mark, its kind and its content.
+    """Replace each `Namespace`, `Path` and `torch.device` in a nested value by a tuple (marker, type name, content).
 
     >>> encode_objects({"out": Path("runs")})
     {'out': ('gossip: object', 'Path', 'runs')}
@@ -41,7 +41,7 @@ def encode_objects(value: Any) -> Any:
 
 
 def decode_objects(value: Any) -> Any:
-    """The inverse of `encode_objects`."""
+    """Rebuild the objects that `encode_objects` has replaced in a nested value."""
 
     def is_encoded(item: Any) -> bool:
         return type(item) is tuple and len(item) == 3 and isinstance(item[0], str) and item[0] == _MARK
@@ -50,7 +50,7 @@ def decode_objects(value: Any) -> Any:
 
 
 def convert_extras(table: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:
-    """A checkpoint with `convert` applied to the extras of each worker."""
+    """Return a checkpoint dictionary with `convert` applied to the extras of each worker."""
     workers = table.get("workers")
     if not isinstance(workers, list) or not all(isinstance(each, dict) and "extra" in each for each in workers):
         return table
@@ -58,7 +58,7 @@ def convert_extras(table: dict[str, Any], convert: Callable[[Any], Any]) -> dict
 
 
 def list_items(name: str, value: Any) -> list[tuple[str, Any]]:
-    """The direct contents of a container, each with the expression that gives it.
+    """Return the direct items of a container called `name`, each with the Python expression that accesses it.
 
     >>> list_items("args", Namespace(lr=0.1)), list_items("sizes", {"train": 5})
     ([('args.lr', 0.1)], [("sizes['train']", 5)])

@@ -1,4 +1,4 @@
-"""Tensors that are fetched in chunks when they are needed: from a file, a device or another rank. And tables of them."""
+"""Lazy tensors, which are read in chunks on demand from a file, a device or another rank, and helpers for nested values."""
 
 import bisect
 import itertools
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 CHUNK = 1 << 23  # bytes that are fetched at once
-Read = Callable[[int, int], Tensor]  # start and stop → these bytes, in main memory
+Read = Callable[[int, int], Tensor]  # read(start, stop) returns that range of bytes, in CPU memory
 
 
 @dataclass(eq=False)
@@ -37,26 +37,30 @@ class LazyTensor:
 
     @classmethod
     def of(cls, tensor: "Tensor | LazyTensor") -> "LazyTensor":
-        """A view of a tensor on any device; only one with gaps or repeats is copied."""
+        """Return a lazy view of a tensor on any device. The tensor is copied only if its memory has gaps or overlaps."""
         if isinstance(tensor, LazyTensor):
             return tensor
         tensor = tensor.detach().resolve_conj().resolve_neg()
-        tensor = tensor if is_dense(tensor) else tensor.contiguous()
+        if not is_dense(tensor):
+            tensor = tensor.contiguous()
         data = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
         strides = compute_contiguous_strides(tensor.shape) if tensor.is_contiguous() else tensor.stride()
         return cls(tuple(tensor.shape), strides, tensor.dtype, lambda start, stop: data[start:stop].cpu())
 
     @classmethod
     def cat(cls, parts: Sequence["LazyTensor"]) -> "LazyTensor":
-        """Contiguous tensors, joined along their first axis."""
-        if len(kinds := {(part.shape[1:], part.dtype) for part in parts}) > 1:
-            raise ValueError(f"The workers have rows of several kinds: {kinds}. All must run one model and algorithm.")
+        """Concatenate contiguous lazy tensors along their first axis."""
+        kinds = {(part.shape[1:], part.dtype) for part in parts}
+        if len(kinds) > 1:
+            raise ValueError(
+                f"The workers' tensors differ in shape or dtype: {kinds}. All must run the same model and algorithm."
+            )
         shape = (sum(map(len, parts)), *parts[0].shape[1:])
         return cls(shape, compute_contiguous_strides(shape), parts[0].dtype, chain_reads(parts))
 
     @classmethod
     def at(cls, read: Read, offset: int, shape: Sequence[int], strides: Sequence[int], dtype: Any) -> "LazyTensor":
-        """The tensor that begins `offset` bytes into a source."""
+        """Return the lazy tensor that begins `offset` bytes into the source that `read` reads."""
         return cls(tuple(shape), tuple(strides), dtype, lambda start, stop: read(offset + start, offset + stop))
 
     @property
@@ -71,19 +75,19 @@ class LazyTensor:
         return self.strides == compute_contiguous_strides(self.shape)
 
     def chunks(self) -> Iterator[Tensor]:
-        """All bytes, in their order in memory."""
+        """Yield the tensor's bytes in chunks, in memory order."""
         for start in range(0, self.nbytes, CHUNK):
             yield self.read(start, min(start + CHUNK, self.nbytes))
 
     def load(self) -> Tensor:
-        """A new tensor in main memory."""
+        """Read all values into a new tensor in CPU memory."""
         flat = torch.empty(math.prod(self.shape), dtype=self.dtype)
         for target, chunk in zip(flat.view(torch.uint8).split(CHUNK), self.chunks()):
             target.copy_(chunk)
         return flat.as_strided(self.shape, self.strides)
 
     def row(self, i: int) -> "LazyTensor":
-        """Row i, of shape (1, …)."""
+        """Return row i as a lazy tensor of shape (1, …)."""
         return self.at(self.read, i * self.nbytes // len(self), (1, *self.shape[1:]), self.strides, self.dtype)
 
     def __len__(self) -> int:
@@ -97,7 +101,7 @@ class LazyTensor:
 
 
 def chain_reads(tensors: Sequence[LazyTensor]) -> Read:
-    """Reads the bytes of several tensors as if they followed each other in memory."""
+    """Return a function that reads byte ranges of several tensors as if they were consecutive in memory."""
     offsets = [0, *itertools.accumulate(tensor.nbytes for tensor in tensors)]
 
     def read(start: int, stop: int) -> Tensor:
@@ -113,34 +117,36 @@ def chain_reads(tensors: Sequence[LazyTensor]) -> Read:
 
 
 def allocate_chunk(size: int) -> Tensor:
-    """A buffer of so many bytes. It comes from NumPy, as glibc does not reuse torch's aligned blocks well."""
+    """Allocate a buffer of `size` bytes. It comes from NumPy, because glibc does not reuse torch's aligned blocks well."""
     return torch.from_numpy(numpy.empty(size, numpy.uint8))
 
 
 def join_chunks(pieces: list[Tensor]) -> Tensor:
-    """Ranges of bytes as one."""
-    return pieces[0] if len(pieces) == 1 else torch.cat(pieces, out=allocate_chunk(sum(map(len, pieces))))
+    """Concatenate byte tensors. A single one is returned without a copy."""
+    if len(pieces) == 1:
+        return pieces[0]
+    return torch.cat(pieces, out=allocate_chunk(sum(map(len, pieces))))
 
 
 def compute_contiguous_strides(shape: Sequence[int]) -> tuple[int, ...]:
-    """The strides of a contiguous tensor."""
+    """Return the strides of a contiguous tensor of the given shape."""
     return tuple(math.prod(max(1, size) for size in shape[axis + 1 :]) for axis in range(len(shape)))
 
 
 def is_dense(tensor: Tensor) -> bool:
-    """Whether a tensor fills its memory without gaps or repeats, with its axes in any order."""
+    """Return whether a tensor fills its memory without gaps or overlaps, with its axes in any order."""
     return tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True)).is_contiguous()
 
 
 def is_tensor(value: Any) -> bool:
-    """Whether a value is a lazy tensor, or an ordinary one that can become lazy."""
+    """Return whether a value is a `LazyTensor`, or an ordinary strided tensor that can be made lazy."""
     if type(value) in (Tensor, torch.nn.Parameter):
         return value.layout == torch.strided and not value.is_quantized
     return isinstance(value, LazyTensor)
 
 
 def map_tensors(change: Callable[[Any], Any], value: Any, where: Callable[[Any], bool] = is_tensor) -> Any:
-    """Nested dicts, lists and tuples, with `change` applied to each tensor in them.
+    """Rebuild nested dicts, lists and tuples with `change` applied to each tensor, or to each item that `where` selects.
 
     >>> map_tensors(torch.neg, {"a": [torch.ones(1), "text"]})
     {'a': [tensor([-1.]), 'text']}
@@ -156,16 +162,18 @@ def map_tensors(change: Callable[[Any], Any], value: Any, where: Callable[[Any],
 
 
 def load_tensors(value: Any) -> Any:
-    """A nested value with all its lazy tensors loaded."""
+    """Return a nested value with all its lazy tensors loaded into CPU memory."""
     return map_tensors(LazyTensor.load, value, lambda item: isinstance(item, LazyTensor))
 
 
 def merge_parts(parts: list[dict[str, Any]]) -> dict[str, Any]:
-    """The table of all workers, with lazy rows. Fields that all workers share are taken from the first part.
+    """Merge the parts of all processes into one checkpoint dictionary with lazy tensors.
 
-    A part is the table of the workers of one process, with their places in the whole under "rows".
+    A part holds the workers of one process, and lists their row indices in the whole checkpoint under "rows". Fields that all
+    workers share are taken from the first part.
     """
     first = parts[0]
+    # For each worker, in order: its row in the checkpoint, the index of its part, and its row in that part.
     places = sorted((row, p, i) for p, part in enumerate(parts) for i, row in enumerate(part["rows"]))
     in_order = [row for part in parts for row in part["rows"]] == list(range(len(places)))
 

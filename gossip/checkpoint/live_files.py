@@ -1,4 +1,4 @@
-"""The checkpoints of a live run of the command. Each worker writes its own file, at its own time, until it is lost."""
+"""Checkpoints of `gossip-sgd train` under the live clock, where each worker writes its own file without waiting for others."""
 
 import re
 from collections.abc import Mapping
@@ -11,12 +11,12 @@ Table = dict[str, Any]
 
 
 def name_live_file(folder: str | Path, worker: int) -> Path:
-    """The checkpoint of one worker."""
+    """Return the path of one worker's checkpoint in the folder of a live run."""
     return Path(folder, f"live-{worker}.pt")
 
 
 def find_worker(file: Path) -> int | None:
-    """The worker whose latest checkpoint has this name; None for any other file.
+    """Return the worker id in the file name of a worker's latest checkpoint, or None for any other file.
 
     >>> find_worker(Path("run/live-12.pt")), find_worker(Path("run/live-12.1.pt"))
     (12, None)
@@ -26,22 +26,25 @@ def find_worker(file: Path) -> int | None:
 
 
 def list_live_files(folder: Path) -> dict[int, Path]:
-    """The latest checkpoint of each worker that has one, in the order of the workers."""
+    """Map each worker id to its latest checkpoint file in `folder`, sorted by id."""
     files = {worker: file for file in folder.glob("live-*.pt") if (worker := find_worker(file)) is not None}
     return dict(sorted(files.items()))
 
 
 def count_saved_steps(tables: Mapping[int, Table], n: int) -> list[int]:
-    """The local steps of each of n workers: those in its table, or without one the most that any other has heard of."""
-    heard = [table["step_counts"] for table in tables.values() if len(table.get("step_counts", ())) == n]
+    """Return the number of local steps of each of n workers.
+
+    A worker without a checkpoint gets the highest count that any other worker has recorded for it.
+    """
+    recorded = [table["step_counts"] for table in tables.values() if len(table.get("step_counts", ())) == n]
     return [
-        tables[worker]["steps"] if worker in tables else max((counts[worker] for counts in heard), default=0)
+        tables[worker]["steps"] if worker in tables else max((counts[worker] for counts in recorded), default=0)
         for worker in range(n)
     ]
 
 
 def merge_live_tables(tables: Mapping[int, Table]) -> Table:
-    """One table with a row for each of these workers, in which the rows of lost workers have no weight."""
+    """Merge per-worker checkpoints into one with a row for each worker. Lost workers get weight 0 in the averaged model."""
     newest = max(tables.values(), key=lambda table: (table.get("progress", 0), table.get("final", False)))
     if newest.get("final"):
         lost = [w for w, table in tables.items() if not table.get("final") or table["progress"] != newest["progress"]]

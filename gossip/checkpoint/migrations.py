@@ -1,6 +1,6 @@
 """Converts the checkpoints and state dicts of earlier versions.
 
-Version 1 has no seal and does not name its algorithm. Four algorithms have gained state since (see `_add_new_leaves`), the
+Version 1 has no checksums and does not name its algorithm. Four algorithms have gained state since (see `_add_new_leaves`), the
 memory of WarmUp has new names, and CHOCO-SGD no longer stores its temporary x − x̂. Version 2 does not describe the model.
 Version 3 lacks only optional fields. Up to version 4, separate optimizers had a leaf that counted their steps.
 
@@ -9,8 +9,8 @@ workers, the traffic on routed lines, and the BatchNorm statistics of the evalua
 remember besides their buffers: `plain[name]["python"]`, or `plain[name]["rows"]` if each worker has its own optimizer. It also
 added the optional fields `trainers`, `sample_weights`, `used_links` and `peft`.
 
-Version 6 added, for each wrapped worker, `changed_parameters`, `registered_modules` and `other_optimizers`, which an earlier
-version is read as having none of. It also added objects among the extras (see `extras.py`), the digests of parameters that
+Version 6 added, for each wrapped worker, `changed_parameters`, `registered_modules` and `other_optimizers`, which are empty for
+earlier versions. It also added objects among the extras (see `extras.py`), the digests of parameters that
 require a gradient but are not in the optimizer, and a note on the file's rotation (see `rotation.py`). The command's
 checkpoints gained the optional fields `inputs` and `frozen_factors`.
 """
@@ -30,7 +30,7 @@ VERSION = 6
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
-    """A table with the present fields. Its leaves are converted by `upgrade_leaves`, once the algorithm is known."""
+    """Convert a checkpoint to the current version. `upgrade_leaves` converts its tensors once the algorithm is known."""
     if table["version"] == VERSION:
         return table
     new = table | {"version": VERSION, "migrated_from": table["version"]}
@@ -44,34 +44,39 @@ def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
 
 
 def _restore_axes(tensor: Tensor) -> Tensor:
-    """Version 2 stored channels-last tensors with the right memory, but with their axes rotated twice."""
+    """Restore the axis order of a channels-last tensor, which version 2 stored with the right memory but axes rotated twice."""
     if tensor.ndim not in (4, 5) or tensor.stride() == compute_contiguous_strides(tensor.shape):
         return tensor
     in_memory = tensor.movedim(-1, 1)
-    return in_memory.movedim(-1, 1) if in_memory.stride() == compute_contiguous_strides(in_memory.shape) else tensor
+    if in_memory.stride() == compute_contiguous_strides(in_memory.shape):
+        return in_memory.movedim(-1, 1)
+    return tensor
 
 
 def upgrade_state_dict(saved: Mapping[str, Any]) -> dict[str, Any]:
-    """The state dict of a wrapped optimizer with the present keys; `gossip_version` says which version wrote it."""
+    """Convert a wrapped optimizer's state dict to the current keys. Its `gossip_version` stays the version that wrote it."""
     if "inner" not in saved or "steps" not in saved or {"gossip_version", "shapes", "live"} & saved.keys():
         return {"gossip_version": 2, **saved}
-    own = {key: value for key, value in saved.items() if key != "inner"}
-    if "x" in own:
-        own = {"live": {"leaves": {"x": own["x"]}, "optimizers": {}, "steps": own["steps"]}, "buffers": None}
-    return saved["inner"] | own | {"gossip_version": 1}
+    gossip_fields = {key: value for key, value in saved.items() if key != "inner"}
+    if "x" in gossip_fields:
+        gossip_fields = {
+            "live": {"leaves": {"x": gossip_fields["x"]}, "optimizers": {}, "steps": gossip_fields["steps"]},
+            "buffers": None,
+        }
+    return saved["inner"] | gossip_fields | {"gossip_version": 1}
 
 
 def upgrade_leaves(
     saved: Mapping[str, Any], needed: Mapping[str, Any], version: int, steps: int = 0, local_steps: int = 1
 ) -> dict[str, Any]:
-    """The leaves that a `version` saved after so many local `steps`, as a state with the `needed` leaves holds them."""
+    """Convert the state tensors that `version` saved after `steps` local steps to those that the current state has (`needed`)."""
     leaves = drop_former_scratch(saved, needed)
     if version > 1:
         return leaves
     for name in needed:  # the memory of WarmUp was a plain tuple
-        former = re.sub(r"\.inner\b", ".1", re.sub(r"\.messages$", ".0", name))
-        if name not in leaves and former in leaves:
-            leaves[name] = leaves.pop(former)
+        old_name = re.sub(r"\.inner\b", ".1", re.sub(r"\.messages$", ".0", name))
+        if name not in leaves and old_name in leaves:
+            leaves[name] = leaves.pop(old_name)
     prefix = "state." if "state.x" in leaves else ""  # under the asynchronous clock
     state = {name.removeprefix(prefix): leaves.pop(name) for name in list(leaves) if name.startswith(prefix)}
     missing = {name.removeprefix(prefix) for name in needed if name.startswith(prefix)} - state.keys()
@@ -80,7 +85,10 @@ def upgrade_leaves(
 
 
 def drop_step_counts(leaves: Mapping[str, Any], plain: Mapping[str, Any]) -> dict[str, Any]:
-    """The leaves of versions 1 to 4 without the optimizers' "made". A worker that had made no step has buffers of zeros."""
+    """Remove the optimizers' step counters (the leaves "made") from the state tensors of versions 1 to 4.
+
+    No information is lost, because a worker that had not stepped has buffers of zeros.
+    """
     counts = {f"{name}.made" for name in plain}
     return {name: leaf for name, leaf in leaves.items() if name not in counts}
 
@@ -92,16 +100,18 @@ def _add_new_leaves(state: dict[str, Tensor], missing: set[str], steps: int, loc
     elif missing == {"own"} and "sent" in state:  # Moniqua; every `send` overwrites it
         state["own"] = state["sent"]
     elif missing == {"e", "begun"} and "told" in state:  # EF-DPSGD: x̂ was the model, and x included the error
-        x, begun = state["x"], state.pop("told")
+        x = state["x"]
+        begun = state.pop("told")
         model = state["hat"] if begun else x
         state.update(x=model, e=x - model, begun=begun)
     elif missing == {"steps", "rounds"} and "c" in state:  # exact diffusion added c once a round, and now once a step
-        c, (rounds, within) = state["c"] / local_steps, divmod(steps, local_steps)
+        c = state["c"] / local_steps
+        rounds, within = divmod(steps, local_steps)
         state.update(x=state["x"] + within * c, c=c, steps=torch.tensor(within), rounds=torch.tensor(rounds))
 
 
 def resend(run: Any, parts: tuple[Tensor, ...], version: int) -> None:
-    """Let restored `Rounds` post the message again that was in flight when a `version` saved them."""
+    """Make restored `Rounds` send the message again that was in flight when the checkpoint, of the given version, was saved."""
     state = run.state
     if version == 1 and getattr(state, "_fields", ()) == ("x", "sent", "own", "opt"):
         run.state = state._replace(x=state.sent)  # Moniqua makes the same message again, and with it the missing `own`

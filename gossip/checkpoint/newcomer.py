@@ -1,4 +1,4 @@
-"""What a worker that joins or returns gets from a neighbour, under every clock and entry point."""
+"""The state that a joining or returning worker receives from a neighbour, under every clock and entry point."""
 
 from collections.abc import Mapping
 from copy import deepcopy
@@ -12,11 +12,11 @@ from gossip.state.optimizer import RowOptimizer
 
 
 class Handover(NamedTuple):
-    """A donor's state. The algorithm's memory is left out, as it restarts from the model.
+    """The state that a worker sends to a joining worker. It omits the algorithm's memory, which restarts from the model.
 
     Attributes:
-        state: with the model as its only leaf, "x".
-        extra: what an entry point keeps beside the state, as tensors and plain types.
+        state: the sender's state, with the model "x" as its only leaf.
+        extra: additional values of the entry point, as tensors and plain Python types.
 
     >>> import torch, gossip
     >>> x = torch.ones(1, 2)
@@ -33,31 +33,31 @@ class Handover(NamedTuple):
     def of(
         cls, x: Tensor, optimizers: Mapping[str, RowOptimizer], steps: int, clock: str = "lockstep", **extra: Any
     ) -> "Handover":
-        """The hand-over of a worker whose model is the row x (1, d), and whose optimizers are all in the algorithm's state."""
+        """Build the hand-over from a worker's flat model x (1, d) and the optimizers in its algorithm's state."""
         saved = {name: [optimizer.tensors, optimizer.plain] for name, optimizer in optimizers.items()}
         return cls(WorkerState({"x": x}, {}, steps, clock, optimizers=saved), extra)
 
     @property
     def model(self) -> Tensor:
-        """(1, d), the row from which the newcomer starts."""
+        """The flat model (1, d) from which the joining worker starts."""
         return self.state.leaves["x"]
 
     def with_model(self, x: Tensor) -> "Handover":
-        """The same hand-over with another row."""
+        """Return a copy of this hand-over with x as its model."""
         return self._replace(state=replace(self.state, leaves={"x": x}))
 
     def to_dict(self) -> dict[str, Any]:
-        """Tensors and plain types, for the wire."""
+        """Convert the hand-over to tensors and plain Python types, so that it can be sent."""
         return {"worker": self.state.to_dict(), "extra": self.extra}
 
     @classmethod
     def from_dict(cls, sent: Mapping[str, Any]) -> "Handover":
-        """The hand-over in a `to_dict`."""
+        """Rebuild a hand-over from the result of `to_dict`."""
         return cls(WorkerState.from_dict(sent["worker"]), sent["extra"])
 
 
 def load_optimizers(optimizers: Mapping[str, RowOptimizer], state: WorkerState) -> None:
-    """Give an algorithm's optimizers copies of the buffers, options and schedulers in a worker's state."""
+    """Load copies of the buffers, options and schedulers in a worker's state into the algorithm's optimizers."""
     for name, optimizer in optimizers.items():
         tensors, plain = state.optimizers[name]
         device = optimizer.optimizer.param_groups[0]["params"][0].device

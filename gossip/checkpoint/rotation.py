@@ -1,4 +1,4 @@
-"""Decides which numbered files (`run.1.pt`, `run.2.pt`, …) a save to `run.pt` may replace: only its own former checkpoints.
+"""Decides which numbered files (`run.1.pt`, `run.2.pt`, …) a save to `run.pt` may replace: only its own previous checkpoints.
 
 A checkpoint that is saved with `keep` has a note in the comment of its zip archive, which is read without loading the file.
 The note holds the name under which the file was saved, and two facts about the numbered files that their own notes cannot hold.
@@ -23,13 +23,13 @@ _LAST_VERSION_WITHOUT_NOTES = 5
 
 
 class Note(NamedTuple):
-    """What a checkpoint says about the rotation of its path.
+    """Metadata in a checkpoint file that tells previous checkpoints of its path from the user's own files.
 
     Attributes:
         name: the file name under which it was saved.
         saves: the number of earlier saves under this name, so that two saves of one state differ.
         copies: the numbers of files that the user has made by copying a checkpoint of this name.
-        adopted: the digests of former checkpoints that have no note with this name.
+        adopted: the digests of previous checkpoints that have no note with this name.
     """
 
     name: str
@@ -45,17 +45,17 @@ class _File(NamedTuple):
 
 
 def plan_rotation(path: Path, keep: int, is_disturbed: bool) -> tuple[list[Path], Note]:
-    """The names that former checkpoints may take, newest first, and the note for the new checkpoint.
+    """Return the numbered paths that previous checkpoints may use, newest first, and the note for the new checkpoint.
 
     Args:
-        keep: the highest number.
-        is_disturbed: whether another save was killed or is running. It may have left a copy of `path` under a number.
+        keep: the number of previous checkpoints to keep, which is also the highest number in a file name.
+        is_disturbed: whether another save was killed or is running. It may have left a copy of `path` under a numbered name.
     """
     newest = _inspect(path)
-    former = Note(path.name, -1, [], [])
+    previous = Note(path.name, -1, [], [])
     adopted = []
     if newest is not None and newest.note is not None and newest.note.name == path.name:
-        former = newest.note
+        previous = newest.note
     elif newest is not None:
         adopted.append(newest.digest)
 
@@ -68,21 +68,21 @@ def plan_rotation(path: Path, keep: int, is_disturbed: bool) -> tuple[list[Path]
             names.append(name)
         elif file is None:
             _warn_of_users_file(name, path)
-        elif number in former.copies or (not is_disturbed and _is_copy(file, newest)):
+        elif number in previous.copies or (not is_disturbed and _is_copy(file, newest)):
             copies.append(number)
             _warn_of_users_file(name, path)
         elif file.note is not None and file.note.name == path.name:
             names.append(name)
-        elif file.digest in (*former.adopted, *adopted) or _was_rotated_without_notes(name, file, newest):
+        elif file.digest in (*previous.adopted, *adopted) or _was_rotated_without_notes(name, file, newest):
             names.append(name)
             adopted.append(file.digest)
         else:
             _warn_of_users_file(name, path)
-    return names, Note(path.name, former.saves + 1, copies, adopted)
+    return names, Note(path.name, previous.saves + 1, copies, adopted)
 
 
 def append_note(file: IO[bytes], note: Note) -> None:
-    """Make the note the comment of a complete zip archive. Other content stays as it is."""
+    """Write the note as the comment of a finished zip archive. A file that is not a zip archive is left unchanged."""
     size = file.seek(0, os.SEEK_END)
     file.seek(max(0, size - _END_RECORD))
     end = file.read()
@@ -93,7 +93,7 @@ def append_note(file: IO[bytes], note: Note) -> None:
 
 
 def _inspect(path: Path) -> _File | None:
-    """None if there is no such file, or if it cannot be read."""
+    """Return a file's status, digest and note, or None if it is missing or cannot be read."""
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
@@ -118,7 +118,7 @@ def _is_copy(file: _File, newest: _File | None) -> bool:
 
 
 def _was_rotated_without_notes(name: Path, file: _File, newest: _File | None) -> bool:
-    """Whether it is a checkpoint of an earlier release, whose last save has rotated all numbered files."""
+    """Return whether a numbered file is a checkpoint that an earlier release rotated, before checkpoints had notes."""
     if newest is None or newest.note is not None or file.status.st_mtime_ns > newest.status.st_mtime_ns:
         return False
     try:
@@ -131,7 +131,7 @@ def _was_rotated_without_notes(name: Path, file: _File, newest: _File | None) ->
 @functools.cache  # once for each file
 def _warn_of_users_file(name: Path, path: Path) -> None:
     log.warning(
-        "%s is not a former checkpoint of %s, so it is not replaced, and one former checkpoint fewer is kept. Rename it, or "
+        "%s is not a previous checkpoint of %s, so it is not replaced, and one checkpoint fewer is kept. Rename it, or "
         "save with keep=0.",
         name,
         path.name,

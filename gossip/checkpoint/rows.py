@@ -1,4 +1,7 @@
-"""Checkpoints: one table with the rows of all workers and all state, which can be restored in any placement."""
+"""Captures and restores an algorithm's state as a checkpoint dictionary (a table) with one row per worker.
+
+A table can be restored however the workers are spread over processes.
+"""
 
 import warnings
 from collections.abc import Iterable, Mapping
@@ -21,7 +24,7 @@ from graphs import Schedule, static
 
 
 def capture_part(state: State, net: Network, round: int) -> dict[str, Any]:
-    """The state of the hosted workers, as views and plain Python types, without communication; `save` writes it.
+    """Return the state of this process's workers as views and plain Python types, for `save`. It does not communicate.
 
     Random numbers and batches are functions of the round, so saving the round is enough to restore them.
     """
@@ -41,7 +44,7 @@ def capture_part(state: State, net: Network, round: int) -> dict[str, Any]:
 
 
 def capture_table(state: State, net: Network, round: int) -> dict[str, Any]:
-    """A copy of the state of all workers, in the main memory of every process. Every process must call it."""
+    """Return a copy of the state of all workers, in the CPU memory of every process. Every process must call it."""
     return gather_table(capture_part(state, net, round), net)
 
 
@@ -55,7 +58,7 @@ def gather_table(own: dict[str, Any], net: Network) -> dict[str, Any]:
 
 
 def find_models_leaf(algorithm: Algorithm, state: State) -> str | None:
-    """The name of the leaf that holds the models, which this call brings up to date."""
+    """Bring the algorithm's models up to date, and return the name of the state tensor that holds them, or None."""
     models = algorithm.params(state)
     return next((name for name, node in tree.nodes(state).items() if node is models), None)
 
@@ -63,22 +66,22 @@ def find_models_leaf(algorithm: Algorithm, state: State) -> str | None:
 def restore(table: dict[str, Any], state: State, net: Network) -> int:
     """Load a checkpoint dictionary into a new state and the meter, and return the next round.
 
-    The workers may be spread over the processes in another way than when they were saved.
+    The workers may be spread over the processes differently than when they were saved.
 
     A simulation can also load what real workers have saved, see `gossip.save`.
 
     Raises:
-        CheckpointError: the table does not fit. Then nothing has changed.
+        CheckpointError: the checkpoint does not fit the state. In that case nothing is changed.
     """
     refuse_malformed(table)
     if table["n"] != net.n:
         raise CheckpointError(
-            f"The checkpoint holds n={table['n']} workers and this run has n={net.n}. Resume with the same n. Or let all "
-            "start at the average model, by resume_average=true of the command or average=True of gossip.load."
+            f"The checkpoint holds n={table['n']} workers and this run has n={net.n}. Resume with the same n, or start all "
+            "workers from the average model with resume_average=true (command line) or average=True (gossip.load)."
         )
     nodes = tree.nodes(state)
     table = _upgrade_for_state(stack_workers(table), nodes)
-    _refuse_unless_fitting(table, nodes)
+    _check_fits_state(table, nodes)
 
     for name, node in nodes.items():
         if isinstance(node, RowOptimizer):
@@ -93,8 +96,9 @@ def restore(table: dict[str, Any], state: State, net: Network) -> int:
 
 
 def _restore_optimizer(table: dict[str, Any], name: str, nodes: Mapping[str, Any], workers: Tensor) -> None:
-    """Load the options of the optimizer of this name, and the buffers of the hosted workers."""
-    optimizer, prefix = nodes[name], f"{name}."
+    """Load the saved options of the optimizer `name`, and its buffers for the local `workers`."""
+    optimizer = nodes[name]
+    prefix = f"{name}."
     if type(optimizer) is LocalOptimizer:
         device = optimizer.optimizer.param_groups[0]["params"][0].device
     else:
@@ -106,10 +110,11 @@ def _restore_optimizer(table: dict[str, Any], name: str, nodes: Mapping[str, Any
 
 
 def _upgrade_for_state(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[str, Any]:
-    """A table whose leaves are converted for a state with these nodes."""
+    """Return a checkpoint with the tensors of an earlier version converted to those that the state's `nodes` need."""
     needed = {name: node for name, node in nodes.items() if isinstance(node, Tensor)}
     with explain_load_errors("leaves"):
-        local_steps, version = table.get("local_steps", 1), table.get("migrated_from", VERSION)
+        local_steps = table.get("local_steps", 1)
+        version = table.get("migrated_from", VERSION)
         leaves = upgrade_leaves(table["leaves"], needed, version, table["round"] * local_steps, local_steps)
         if min(version, table.get("version", VERSION)) < 5:
             leaves = drop_step_counts(leaves, table["plain"])
@@ -117,7 +122,7 @@ def _upgrade_for_state(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[
 
 
 def compare_graphs(table: dict[str, Any], schedule: Schedule, algorithm: Algorithm) -> None:
-    """Warn if a checkpoint was made on another graph. Refuse it if the algorithm's memory depends on the former W.
+    """Warn if a checkpoint was made on another graph, or raise if the algorithm's memory depends on the previous mixing matrix.
 
     Raises:
         CheckpointError: the algorithm requires a static W, because its running sums were made with it (CHOCO, exact diffusion).
@@ -126,35 +131,36 @@ def compare_graphs(table: dict[str, Any], schedule: Schedule, algorithm: Algorit
         return
     if "static" in algorithm.requires:
         raise CheckpointError(
-            f"The checkpoint was made on another graph or with other weights. What {type(algorithm).__name__} remembers "
-            "was summed up with those. Resume with the same topology, weights and schedule. Or let all start at the average "
-            "model, by resume_average=true of the command or average=True of gossip.load."
+            f"The checkpoint was made on another graph or with other weights, and the state of {type(algorithm).__name__} "
+            "depends on them. Resume with the same topology, weights and schedule, or start all workers from the average "
+            "model with resume_average=true (command line) or average=True (gossip.load)."
         )
     warnings.warn(
-        "The checkpoint was made on another graph or with other weights. The run goes on with those given now.",
+        "The checkpoint was made on another graph or with other weights. The run continues with the new ones.",
         stacklevel=3,
     )
 
 
 def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> dict[str, Any]:
-    """A checkpoint for any number of workers, with a warning: all start at the average model of the saved workers.
+    """Convert a checkpoint to the number of workers of `schedule`, which all start from the saved average model, and warn.
 
     The buffers of the optimizers are averaged, too, and the algorithm's memory (x̂, s, y, w, …) is initialised again. The meter
     starts with the average number of messages and bits of a saved worker, so that the bits per worker continue.
     """
     refuse_malformed(table)
     table = load_tensors(table)
-    n, x = schedule.n, table["leaves"]["x"]
+    n = schedule.n
+    x = table["leaves"]["x"]
     no_edges = Network(static(torch.eye(len(x), dtype=torch.float64)))
     state = algorithm.init(torch.zeros_like(x), no_edges)
     nodes = {name: node for name, node in tree.nodes(state).items() if isinstance(node, Tensor)}
     table = _upgrade_for_state(table, nodes)
-    optimizers = [f"{name}." for name in tree.optimizers(state)]
-    buffers = {k: v for k, v in table["leaves"].items() if k.startswith(tuple(optimizers))}
+    optimizer_prefixes = [f"{name}." for name in tree.optimizers(state)]
+    buffers = {k: v for k, v in table["leaves"].items() if k.startswith(tuple(optimizer_prefixes))}
     saved = {k: v for k, v in table["leaves"].items() if k not in buffers}
-    # memories of the former neighbours, which `no_edges` does not have
-    slots = {k for k, leaf in nodes.items() if leaf.ndim > 1 and not leaf.shape[1] and k in saved}
-    _refuse_other_leaves(saved, {k: saved[k] if k in slots else leaf for k, leaf in nodes.items()})
+    # State that is kept per neighbour is empty under `no_edges`, so its shape cannot be checked.
+    per_neighbour = {k for k, leaf in nodes.items() if leaf.ndim > 1 and not leaf.shape[1] and k in saved}
+    _check_leaves(saved, {k: saved[k] if k in per_neighbour else leaf for k, leaf in nodes.items()})
     state = tree.map_nodes(lambda name, node: saved[name] if isinstance(node, Tensor) else node, state)
     models = algorithm.params(state)
     start = mean(compress(models, table.get("model_weights") or [1] * len(models)))
@@ -164,70 +170,81 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
     for name, leaf in buffers.items():
         leaves[name] = mean(list(leaf)).expand(n, *leaf.shape[1:]).clone() if leaf.ndim else leaf
     warn_of_average(table, n, algorithm, nodes)
-    table = {k: v for k, v in table.items() if k not in ("schedule", "model_weights")}  # they are of the former n
+    # The schedule and the model weights describe the saved workers.
+    table = {k: v for k, v in table.items() if k not in ("schedule", "model_weights")}
     plain = {name: _spread_first_row(options, n) for name, options in table["plain"].items()}
     return table | {"n": n, "leaves": leaves, "plain": plain, "meter": average_meter(table, n)}
 
 
 def _spread_first_row(plain: dict[str, Any], n: int) -> dict[str, Any]:
-    """An optimizer's `plain` for n workers. Python values have no average, so all get those of the first that has stepped."""
+    """Return an optimizer's Python state (`plain`) for n workers, copied from the first saved worker that has stepped.
+
+    Unlike tensors, these values cannot be averaged.
+    """
     if "rows" not in plain:
         return plain
     return plain | {"rows": [next(filter(None, plain["rows"]), None)] * n}
 
 
 def average_meter(table: dict[str, Any], n: int) -> dict[str, Any]:
-    """The meter of n workers that have each sent, to themselves, what a saved worker has sent on average."""
+    """Return a meter state for n workers, each with the mean traffic of the saved workers, counted as sent to itself."""
     counts = table["meter"]["counts"].sum(1, keepdim=True) // table["n"]
     return table["meter"] | {"codes": torch.arange(n) * (n + 1), "counts": counts.expand(2, n).clone()}
 
 
 def warn_of_average(table: dict[str, Any], n: int, algorithm: Algorithm, leaves: Iterable[str]) -> None:
-    """Say what a start of n workers at the average of a table loses."""
+    """Warn that n workers resume from the average of a checkpoint, and say which state is lost."""
     memory = ", ".join(name for name in leaves if name != "x")
-    warnings.warn(
+    message = (
         f"A checkpoint of n={table['n']} workers is resumed by n={n}. Every worker starts at their average model, "
         "with the average of the optimizers' buffers."
-        + (f" The memory of {type(algorithm).__name__} ({memory}) starts anew." if memory else "")
-        + (" The workers' private parameters are averaged, too." if algorithm.personalizes else ""),
-        stacklevel=3,
     )
+    if memory:
+        message += f" The memory of {type(algorithm).__name__} ({memory}) starts anew."
+    if algorithm.personalizes:
+        message += " The workers' private parameters are averaged, too."
+    warnings.warn(message, stacklevel=3)
 
 
 def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
-    """Convert a checkpoint of real workers, with optimizer buffers per parameter, to rows. Others are returned unchanged."""
+    """Convert a checkpoint of `gossip.save` to the format of a simulation. Other checkpoints are returned unchanged.
+
+    `gossip.save` stores optimizer buffers per worker and parameter, and a simulation stores one flat row per worker.
+    """
     if "workers" not in table:
         return table
 
-    def refuse(reason: str) -> CheckpointError:
+    def make_error(reason: str) -> CheckpointError:
         return CheckpointError(
-            f"The checkpoint was saved by gossip.save, and {reason}. Rows in one process do not have this. Load it by "
+            f"The checkpoint was saved by gossip.save, and {reason}. A simulation cannot resume from that. Load it with "
             "gossip.load in the loop that saved it."
         )
 
     workers = load_tensors(table["workers"])
     if table.get("clock") == "live":
-        raise refuse("each worker is at its own step of the live clock")
+        raise make_error("each worker is at its own step of the live clock")
     if not {"state", "param_groups"} <= workers[0].keys() or "partition" in workers[0]:
-        raise refuse("its optimizer consists of several")
+        raise make_error("its optimizer consists of several")
     if any(worker["in_flight"] is not None for worker in workers):
-        raise refuse("a message is in flight")
+        raise make_error("a message is in flight")
     if table["steps"] % table["local_steps"]:
-        raise refuse(f"it is at step {table['steps']}, in the middle of a round")
+        raise make_error(f"it is at step {table['steps']}, in the middle of a round")
     if len(workers[0]["param_groups"]) > 1:
-        raise refuse("its optimizers have several parameter groups")
-    may_idle = "model_weights" in table  # then workers have taken different numbers of steps, and some none
+        raise make_error("its optimizers have several parameter groups")
+    may_idle = "model_weights" in table  # if so, workers may have taken different numbers of steps, or none
     indices = workers[0]["param_groups"][0]["params"]
     buffers = [  # by worker and parameter
         [{k: v for k, v in worker["state"].get(i, {}).items() if isinstance(v, Tensor)} for i in indices]
         for worker in workers
     ]
     if may_idle and (stepped := next(filter(any, buffers), None)):
-        blank = [{k: torch.zeros_like(v) for k, v in buffer.items()} for buffer in stepped]
-        buffers = [row if any(row) else blank for row in buffers]
+        zeros = [{k: torch.zeros_like(v) for k, v in buffer.items()} for buffer in stepped]
+        buffers = [row if any(row) else zeros for row in buffers]
     if len({tuple(buffer) for row in buffers for buffer in row}) > 1:
-        raise refuse("some parameters had no gradients")
-    local, leaves, plain = table.get("optimizer", "opt"), dict(table["leaves"]), {}
+        raise make_error("some parameters had no gradients")
+    local = table.get("optimizer", "opt")
+    leaves = dict(table["leaves"])
+    plain = {}
     for name, (tensors, options) in workers[0].get("optimizers", {}).items():  # other optimizers of the algorithm
         parts = [worker["optimizers"][name][0] for worker in workers]
         leaves |= {f"{name}.{k}": torch.cat([part[k] for part in parts]) if v.ndim else v for k, v in tensors.items()}
@@ -241,7 +258,7 @@ def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
         elif may_idle and all(torch.equal(p, row[0]) for row in rows for p in row):
             leaves[f"{local}.{key}"] = torch.stack([row[0] for row in rows])
         elif any(not torch.equal(p, value) for row in rows for p in row):
-            raise refuse(f"its optimizers' {key} differ")
+            raise make_error(f"its optimizers' {key} differ")
         else:
             leaves[f"{local}.{key}"] = value
     plain[local] = {"kind": table["kind"], "scheduler": None} | _describe_optimizers(workers, may_idle)
@@ -250,7 +267,7 @@ def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
 
 
 def _describe_optimizers(workers: list[dict[str, Any]], may_idle: bool) -> dict[str, Any]:
-    """The options of real workers' optimizers, and the Python values in the state of their first parameter, as in a `plain`."""
+    """Convert the options of saved torch optimizers, and the non-tensor state of their first parameter, to a `plain` dict."""
     saved_rows: list[dict[str, Any]] = []
     for worker in workers:
         group = worker["param_groups"][0]
@@ -262,28 +279,32 @@ def _describe_optimizers(workers: list[dict[str, Any]], may_idle: bool) -> dict[
                 "group": {k: v for k, v in group.items() if k not in ("params", "foreach")},
             }
         )
-    options, state = saved_rows[0]["group"], saved_rows[0]["state"]
+    options = saved_rows[0]["group"]
+    state = saved_rows[0]["state"]
     if may_idle:
         return {"group": options, "rows": [row | {"group": find_changes(options, row["group"])} for row in saved_rows]}
-    return {"group": options, "python": {"state": state}} if state else {"group": options}
+    if state:
+        return {"group": options, "python": {"state": state}}
+    return {"group": options}
 
 
 def _flatten_in_memory_order(p: Tensor) -> Tensor:
-    """The numbers of a dense tensor in their order in memory, which is also their order in the row."""
+    """Flatten a dense tensor in memory order, which is also the order of its elements in the flat parameter vector."""
     return p.as_strided((p.numel(),), (1,))
 
 
-def _refuse_unless_fitting(table: dict[str, Any], nodes: dict[str, Tensor | RowOptimizer]) -> None:
+def _check_fits_state(table: dict[str, Any], nodes: dict[str, Tensor | RowOptimizer]) -> None:
     """Raise `CheckpointError` unless the checkpoint has exactly the tensors and optimizers of the state."""
     needed_kinds = {name: node.plain["kind"] for name, node in nodes.items() if isinstance(node, RowOptimizer)}
     for name in needed_kinds | table["plain"]:
-        saved, needed = table["plain"].get(name, {}).get("kind", "nothing"), needed_kinds.get(name, "nothing")
+        saved = table["plain"].get(name, {}).get("kind", "nothing")
+        needed = needed_kinds.get(name, "nothing")
         if saved != needed:
             raise CheckpointError(
                 f"The checkpoint has {saved} for {name}, and this run needs {needed}. Resume with the same optimizer and "
                 "scheduler."
             )
-    _refuse_other_leaves(
+    _check_leaves(
         {k: v for k, v in table["leaves"].items() if not k.startswith(tuple(f"{name}." for name in needed_kinds))},
         {k: v for k, v in nodes.items() if isinstance(v, Tensor)},
     )
@@ -294,17 +315,20 @@ def _refuse_unless_fitting(table: dict[str, Any], nodes: dict[str, Tensor | RowO
             saved_buffers = {k: v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
             (rows,) = node.optimizer.param_groups[0]["params"]
             with explain_load_errors(name):
-                first = node.take(
-                    torch.arange(len(rows))[:1]
-                )  # a trial of all rows would need more memory than training
+                # A trial step for all workers would need more memory than training.
+                first = node.take(torch.arange(len(rows))[:1])
                 buffers = {} if name in table.get("reset", ()) else first.after_a_step(table["plain"][name])
-            _refuse_other_leaves(saved_buffers, {f"{name}.{k}": v for k, v in buffers.items()})
+            _check_leaves(saved_buffers, {f"{name}.{k}": v for k, v in buffers.items()})
 
 
-def _refuse_other_leaves(saved: dict[str, Tensor], needed: dict[str, Tensor]) -> None:
+def _check_leaves(saved: dict[str, Tensor], needed: dict[str, Tensor]) -> None:
+    """Raise `CheckpointError` unless the saved and the needed tensors agree in name, dtype and shape per worker."""
+
     def kind(leaf: Tensor | None) -> str:
-        dtype = "" if leaf is None else str(leaf.dtype).removeprefix("torch.")
-        return "nothing" if leaf is None else f"{dtype} rows of shape {tuple(leaf.shape[1:])}"
+        if leaf is None:
+            return "nothing"
+        dtype = str(leaf.dtype).removeprefix("torch.")
+        return f"{dtype} rows of shape {tuple(leaf.shape[1:])}"
 
     for name in needed | saved:
         if kind(saved.get(name)) != kind(needed.get(name)):

@@ -1,4 +1,4 @@
-"""Checks of checkpoints: all fields are there and possible, and nothing has changed since they were saved."""
+"""Validates checkpoints: all fields are present and valid, and nothing has changed since the checkpoint was saved."""
 
 import hashlib
 from collections.abc import Callable, Container, Generator, Mapping
@@ -10,7 +10,9 @@ from torch import Tensor
 
 from gossip.checkpoint.lazy import LazyTensor
 
-DIGESTED = 1 << 16  # the numbers of a tensor that go into a digest, so that a large pretrained model costs no time
+DIGESTED = (
+    1 << 16
+)  # a digest covers only this many elements of a tensor, so that it is fast for a large pretrained model
 
 
 class CheckpointError(ValueError):
@@ -18,13 +20,13 @@ class CheckpointError(ValueError):
 
 
 def drop_former_scratch(saved: Mapping[str, Any], needed: Container[str]) -> dict[str, Any]:
-    """Saved leaves without r, if the state does not need it: former versions also saved CHOCO's temporary x − x̂."""
+    """Remove the tensor r from saved state unless it is `needed`. Earlier versions saved CHOCO's temporary x − x̂ as r."""
     return {name: leaf for name, leaf in saved.items() if name not in ("r", "state.r") or name in needed}
 
 
 @contextmanager
 def explain_load_errors(what: str) -> Generator[None]:
-    """In this context, errors become a `CheckpointError` that says that `what` cannot be loaded.
+    """Turn errors inside the context into a `CheckpointError` that says that `what` cannot be loaded.
 
     >>> with explain_load_errors("opt"):  # doctest: +ELLIPSIS
     ...     {}["lr"]
@@ -37,13 +39,13 @@ def explain_load_errors(what: str) -> Generator[None]:
         raise
     except (ArithmeticError, AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
         raise CheckpointError(
-            f"The checkpoint's {what} cannot be loaded ({type(error).__name__}: {error}). It must be of the same run. Resume "
-            "from another file."
+            f"The checkpoint's {what} cannot be loaded ({type(error).__name__}: {error}). The file may be damaged or from "
+            "another run. Resume from another file."
         ) from error
 
 
 def compute_seal(value: Any, name: str = "") -> dict[str, str]:
-    """A short text for each field of a table, by its dotted name: the value itself if it is small, else a digest.
+    """Compute the checksums (the seal) of a nested value: for each dotted field name, its repr if that is short, else a hash.
 
     >>> compute_seal({"n": 4, "meter": {"bits": [1, 2]}})
     {'n': '4', 'meter.bits': '[1, 2]'}
@@ -59,18 +61,18 @@ def compute_seal(value: Any, name: str = "") -> dict[str, str]:
     if isinstance(value, Tensor | LazyTensor):
         return {name: f"{_describe_tensor(value)} {hash_tensor(value)[:12]}"}
     text = repr(value)
-    return {
-        name: text if len(text) < 60 else f"{type(value).__name__} {hashlib.sha256(text.encode()).hexdigest()[:12]}"
-    }
+    if len(text) < 60:
+        return {name: text}
+    return {name: f"{type(value).__name__} {hashlib.sha256(text.encode()).hexdigest()[:12]}"}
 
 
 def digest_beginning(parameter: Tensor) -> str:
-    """The dtype, the size and a hash of a parameter's first values, which takes no time even for a large pretrained model."""
+    """Return a string with the dtype, the count and a hash of a parameter's first `DIGESTED` elements."""
     return compute_seal(parameter.data.reshape(-1)[:DIGESTED])[""]
 
 
 def hash_tensor(tensor: Tensor | LazyTensor) -> str:
-    """The SHA-256 of a tensor's values in row-major order."""
+    """Return the SHA-256 hash of a tensor's values in row-major order."""
     lazy = LazyTensor.of(tensor)
     if lazy.digest is None:
         checksum = hashlib.sha256()
@@ -82,10 +84,12 @@ def hash_tensor(tensor: Tensor | LazyTensor) -> str:
 
 
 def refuse_unless_sealed(table: dict[str, Any], path: object) -> None:
-    """Raise `CheckpointError` unless a table agrees with the `seal` that was saved in it."""
+    """Remove the saved checksums (`seal`) from a checkpoint, and raise `CheckpointError` unless its content matches them."""
     saved = table.pop("seal", None)
     if not isinstance(saved, dict):
-        raise CheckpointError(f"{path} has no seal. Every checkpoint is saved with one. Resume from another file.")
+        raise CheckpointError(
+            f"{path} has no seal, the checksums that every checkpoint holds. Resume from another file."
+        )
     current = compute_seal(table)
     for name in current | saved:
         if current.get(name) != saved.get(name):
@@ -96,23 +100,23 @@ def refuse_unless_sealed(table: dict[str, Any], path: object) -> None:
 
 
 def refuse_malformed(table: Mapping[str, Any], **more: Callable[[Any], bool]) -> None:
-    """Raise `CheckpointError` unless a table of workers' rows has every field, with a possible value.
+    """Raise `CheckpointError` unless a checkpoint has all required fields with valid values, and finite models.
 
     Args:
-        more: other required fields: name → whether a value is valid.
+        more: further required fields, each with a function that returns whether a value is valid.
 
     >>> refuse_malformed({"n": -4})  # doctest: +ELLIPSIS
     Traceback (most recent call last):
-    gossip.checkpoint.schema.CheckpointError: The checkpoint has n=-4. It must be a whole number of at least 1. ...
+    gossip.checkpoint.schema.CheckpointError: The checkpoint has n=-4. It must be an integer >= 1. ...
     """
     n = table.get("n")
     fields: dict[str, tuple[Callable[[Any], bool], str]] = {
-        "n": (lambda v: _is_whole(v, 1), "a whole number of at least 1"),
-        "round": (_is_whole, "a whole number of at least 0"),
-        "leaves": (lambda v: _is_dict_of(v, Tensor | LazyTensor), "tensors by name"),
+        "n": (lambda v: _is_integer(v, 1), "an integer >= 1"),
+        "round": (_is_integer, "an integer >= 0"),
+        "leaves": (lambda v: _is_dict_of(v, Tensor | LazyTensor), "a dict of tensors"),
         "plain": (
             lambda v: _is_dict_of(v, dict) and all("kind" in options for options in v.values()),
-            "optimizers' options by name",
+            "a dict of optimizer options",
         ),
         "meter": (lambda v: _is_meter(v, n), "non-negative counts of the messages between its workers"),
     }
@@ -121,7 +125,7 @@ def refuse_malformed(table: Mapping[str, Any], **more: Callable[[Any], bool]) ->
         if name not in table or not is_valid(table[name]):
             description = f"{name}={_abbreviate(table[name])}" if name in table else f"no {name}"
             raise CheckpointError(f"The checkpoint has {description}. It must be {rule}. Resume from another file.")
-    rows = table.get("rows", range(table["n"]))  # a part has only some
+    rows = table.get("rows", range(table["n"]))  # the part of one process holds only some rows
     for name, leaf in table["leaves"].items():
         if leaf.ndim and len(leaf) != len(rows):
             raise CheckpointError(
@@ -131,11 +135,11 @@ def refuse_malformed(table: Mapping[str, Any], **more: Callable[[Any], bool]) ->
         holds_models = name.rpartition(".")[2] == "x" and leaf.ndim and leaf.dtype.is_floating_point
         if not holds_models:
             continue
-        bad = next((row for row, x in zip(rows, leaf) if not _is_finite(x)), None)
-        if bad is not None:
+        nonfinite_row = next((row for row, x in zip(rows, leaf) if not _is_finite(x)), None)
+        if nonfinite_row is not None:
             raise CheckpointError(
-                f"The checkpoint has NaN or an infinity in {name} of worker {bad}. Such a run cannot go on. Resume from a former "
-                "file."
+                f"The checkpoint has NaN or an infinity in {name} of worker {nonfinite_row}, so the run cannot continue. "
+                "Resume from an earlier checkpoint."
             )
 
 
@@ -146,23 +150,27 @@ def _is_finite(x: Tensor) -> bool:
 def _is_meter(meter: Any, n: Any) -> bool:
     if not isinstance(meter, dict) or not {"codes", "counts", "wire_bytes"} <= meter.keys():
         return False
-    codes, counts, wire_bytes = meter["codes"], meter["counts"], meter["wire_bytes"]
-    integers = all(isinstance(t, Tensor) and t.dtype == torch.int64 for t in (codes, counts)) and _is_whole(wire_bytes)
+    codes = meter["codes"]
+    counts = meter["counts"]
+    wire_bytes = meter["wire_bytes"]
+    integers = all(isinstance(t, Tensor) and t.dtype == torch.int64 for t in (codes, counts)) and _is_integer(
+        wire_bytes
+    )
     return (
         integers
         and codes.ndim == 1
         and counts.shape == (2, len(codes))
-        and _are_below(codes, n * n)
+        and _are_in_range(codes, n * n)
         and bool((counts >= 0).all())
     )
 
 
-def _are_below(codes: Tensor, end: int) -> bool:
+def _are_in_range(codes: Tensor, end: int) -> bool:
     return bool(((codes >= 0) & (codes < end)).all())
 
 
-def _is_whole(value: Any, least: int = 0) -> bool:
-    return type(value) is int and least <= value < 2**62
+def _is_integer(value: Any, minimum: int = 0) -> bool:
+    return type(value) is int and minimum <= value < 2**62
 
 
 def _is_dict_of(value: Any, class_: Any) -> bool:

@@ -1,4 +1,4 @@
-"""The state of one worker, for files, `state_dict()`, frameworks and the hand-over to a newcomer."""
+"""The state of one worker, as used by checkpoints, `state_dict()`, framework integrations and joining workers."""
 
 import math
 import random
@@ -16,7 +16,7 @@ from gossip.checkpoint.migrations import VERSION, upgrade_state_dict
 from gossip.checkpoint.schema import CheckpointError
 
 _KEYS = {"leaves": "gossip", "version": "gossip_version"}  # fields whose key in a state dict is not their name
-# other keys that are not the inner optimizer's
+# Further keys of a saved worker that do not belong to the inner optimizer.
 _OTHER_KEYS = {"live", "shadowed", "random", "extra", "wire_bytes", "is_trainer", "other_optimizers"}
 # An entry of the first parameter group. Unlike the other keys of a state dict, it survives a load into a plain optimizer.
 WRAPPED_MARK = "gossip_wrapped"
@@ -30,21 +30,22 @@ class WorkerState:
     state holds views, which the next step changes.
 
     Attributes:
-        leaves: the algorithm's tensors (1, …) by name, among them the parameters as one row.
+        leaves: the algorithm's tensors (1, …) by name, including the flat parameter vector (the row).
         inner: the state dict of the user's optimizer.
-        steps: local steps done.
+        steps: the number of local steps taken.
         clock: "lockstep" or "live".
         worker: the id of the worker that it belongs to; None if any worker may load it.
         optimizers: the algorithm's own optimizers by name, each as [buffers, options].
-        names, shapes: those of the optimizer's parameters, in its order. Unknown names are empty.
+        names, shapes: the names and shapes of the optimizer's parameters, in its order. Unknown names are empty.
         layout: how the row and the buffers make up the model, see `gossip.checkpoint.description`; None in earlier versions.
-        buffers: those of the model; None if they were not saved.
+        buffers: the model's buffers; None if they were not saved.
         frozen: digests of the parameters outside the row; empty for those that are saved.
         in_flight: the message that was sent and not applied yet, under `overlap`.
         message_dtype: the algorithm's option of this name, with which that message was made.
         meter: messages and bits by edge; None leaves the meter as it is.
-        unmixed, skipped: local steps that no message has carried yet, and those left out because of an overflow.
-        last_step: the length of the last step, which bounds a write to the weights; infinite in earlier versions.
+        unmixed: the number of local steps that no message has carried yet.
+        skipped: the number of local steps that were skipped because of an overflow.
+        last_step: the norm of the last update, against which writes to the weights are measured; infinite in earlier versions.
         version: the version of the format in which the state was saved.
         changed_parameters: the model's parameters outside the row that have changed since `wrap`, by name.
         registered_modules: the state dicts of the modules of `register_state`, by name; None leaves the modules as they are.
@@ -77,40 +78,44 @@ class WorkerState:
     registered_modules: dict[str, dict[str, Any]] | None = field(default_factory=dict, kw_only=True)
 
     def for_newcomer(self) -> "WorkerState":
-        """The state for another worker to start from: without this one's id, counts and message in flight."""
+        """Return the state for another worker to start from, without this worker's id, counters and message in flight."""
         return replace(self, worker=None, in_flight=None, meter=None, skipped=0)
 
     def copied(self) -> "WorkerState":
-        """The state with copies of the tensors. Those of `inner` stay views, as in the state dict of any torch optimizer."""
+        """Return the state with cloned tensors. Those of `inner` stay views, as in the state dict of any torch optimizer."""
         names = ("leaves", "optimizers", "buffers", "in_flight", "changed_parameters", "registered_modules")
         return replace(self, **{name: map_tensors(lambda t: t.detach().clone(), getattr(self, name)) for name in names})
 
     def to_dict(self) -> dict[str, Any]:
-        """The state dict of the user's optimizer with the other fields added: tensors and plain Python types."""
+        """Return the state dict of the user's optimizer with the other fields added, as tensors and plain Python types."""
         saved = add_wrapped_mark(self._flat())
         if self.clock == "live":
             saved["live"] = {name: saved.pop(_KEYS.get(name, name)) for name in ("leaves", "optimizers", "steps")}
         return saved
 
     def _flat(self) -> dict[str, Any]:
-        own = {key: getattr(self, name) for key, name in _FIELDS.items()}
+        """Merge the fields into the inner optimizer's state dict. Its entries with colliding keys move to "shadowed"."""
+        gossip_fields = {key: getattr(self, name) for key, name in _FIELDS.items()}
         shadowed = {key: value for key, value in self.inner.items() if key in OWN}
-        return self.inner | own | ({"shadowed": shadowed} if shadowed else {})
+        flat = self.inner | gossip_fields
+        if shadowed:
+            flat["shadowed"] = shadowed
+        return flat
 
     @classmethod
     def from_dict(cls, saved: Mapping[str, Any]) -> "WorkerState":
-        """The state in a state dict of any version.
+        """Build the state from a wrapped optimizer's state dict of any version.
 
         Raises:
-            CheckpointError: it is not of a wrapped optimizer, or of a later version.
+            CheckpointError: the state dict is not from a wrapped optimizer, or a later version wrote it.
         """
         flat = upgrade_state_dict(saved)
         if "live" in flat and "gossip" not in flat:
             flat |= {_KEYS.get(name, name): value for name, value in flat["live"].items()} | {"clock": "live"}
         if "gossip" not in flat:
             raise CheckpointError(
-                f"The state dict holds {', '.join(map(str, saved)) or 'nothing'} and no gossip state, so it is not of a wrapped "
-                "optimizer. A plain optimizer's is loaded before wrap. For torch.distributed.checkpoint, use "
+                f"The state dict holds {', '.join(map(str, saved)) or 'nothing'} and no gossip state, so it is not from a "
+                "wrapped optimizer. Load a plain optimizer's state dict before wrap. For torch.distributed.checkpoint, use "
                 "gossip.integrations.dcp.GossipState."
             )
         if flat["gossip_version"] not in range(1, VERSION + 1):
@@ -124,13 +129,12 @@ class WorkerState:
                 "earlier checkpoint."
             )
         inner = {key: value for key, value in flat.items() if key not in OWN} | flat.get("shadowed", {})
-        return cls(
-            inner=remove_wrapped_mark(inner), **{name: flat[key] for key, name in _FIELDS.items() if key in flat}
-        )
+        values = {name: flat[key] for key, name in _FIELDS.items() if key in flat}
+        return cls(inner=remove_wrapped_mark(inner), **values)
 
     def to_part(self, row: int, wire_bytes: int, **other_fields: Any) -> dict[str, Any]:
-        """This worker's entries for a checkpoint, in which it has the given row."""
-        own = {key: value for key, value in self._flat().items() if key not in ("gossip", "meter")}
+        """Return this worker's part of a checkpoint, in which it has the row index `row`."""
+        worker_fields = {key: value for key, value in self._flat().items() if key not in ("gossip", "meter")}
         return {
             "version": VERSION,
             "clock": self.clock,
@@ -139,7 +143,7 @@ class WorkerState:
             "leaves": {name: leaf.contiguous() for name, leaf in self.leaves.items()},
             "plain": {},
             "meter": {**(self.meter or {}), "wire_bytes": wire_bytes},
-            "workers": [own | other_fields | {"wire_bytes": wire_bytes}],
+            "workers": [worker_fields | other_fields | {"wire_bytes": wire_bytes}],
         }
 
 
@@ -148,7 +152,7 @@ OWN = {*_FIELDS, *_OTHER_KEYS}
 
 
 def add_wrapped_mark(state_dict: dict[str, Any]) -> dict[str, Any]:
-    """An optimizer's state dict, marked as that of one gossip worker.
+    """Return an optimizer's state dict with a flag in its first parameter group that marks it as a gossip worker's.
 
     >>> add_wrapped_mark({"param_groups": [{"lr": 0.1}]})
     {'param_groups': [{'lr': 0.1, 'gossip_wrapped': True}]}
@@ -160,7 +164,7 @@ def add_wrapped_mark(state_dict: dict[str, Any]) -> dict[str, Any]:
 
 
 def remove_wrapped_mark(state_dict: dict[str, Any]) -> dict[str, Any]:
-    """The inverse of `add_wrapped_mark`."""
+    """Return an optimizer's state dict without the flag that `add_wrapped_mark` adds."""
     groups = state_dict.get("param_groups")
     if not isinstance(groups, list) or not any(WRAPPED_MARK in group for group in groups):
         return state_dict
@@ -168,7 +172,7 @@ def remove_wrapped_mark(state_dict: dict[str, Any]) -> dict[str, Any]:
 
 
 def split_optimizers(table: dict[str, Any]) -> list[dict[str, Any]]:
-    """A table for each optimizer that `gossip.save` was given, or a part for each if `table` is one rank's part."""
+    """Split a checkpoint, or one rank's part of it, into one dictionary for each optimizer that was passed to `gossip.save`."""
     workers = table.get("workers")
     if not isinstance(workers, list) or not workers or "other_optimizers" not in workers[0]:
         return [table]
@@ -180,7 +184,7 @@ def split_optimizers(table: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def extract_worker(table: Mapping[str, Any], i: int) -> dict[str, Any]:
-    """The state dict of the i-th worker of a table or a part, with what was saved beside it. Lazy tensors stay lazy."""
+    """Return the state dict of the i-th worker of a checkpoint or a part, with its extras. Lazy tensors stay lazy."""
 
     def row(leaf: Any) -> Any:
         return leaf.row(i) if isinstance(leaf, LazyTensor) else leaf[i : i + 1]
@@ -190,22 +194,26 @@ def extract_worker(table: Mapping[str, Any], i: int) -> dict[str, Any]:
 
 
 def random_state() -> dict[str, Any]:
-    """The state of the global generators of Python, NumPy, torch and the accelerator, as tensors and plain types."""
-    name, keys, *rest = cast(tuple, numpy.random.get_state())  # noqa: NPY002  transforms of images use this one
+    """Return the state of the global generators of Python, NumPy, torch and the accelerator, as tensors and plain types."""
+    name, keys, *rest = cast(tuple, numpy.random.get_state())  # noqa: NPY002  image transforms use the global generator
     device = devices.accelerator()
     module = torch.get_device_module(device or "cpu")
     in_use = getattr(module, "is_initialized", lambda: True)() and hasattr(module, "get_rng_state")
-    return {
+    state: dict[str, Any] = {
         "python": random.getstate(),
         "numpy": (name, keys.tolist(), *rest),
         "torch": torch.get_rng_state(),
-    } | ({device.type: module.get_rng_state()} if device is not None and in_use else {})
+    }
+    if device is not None and in_use:
+        state[device.type] = module.get_rng_state()
+    return state
 
 
 def set_random_state(state: Mapping[str, Any]) -> None:
-    """Restore the generators from a `random_state`."""
+    """Restore the global random generators from the result of `random_state`."""
     random.setstate(state["python"])
     numpy.random.set_state(state["numpy"])  # noqa: NPY002
     torch.set_rng_state(state["torch"].cpu())
-    if (device := devices.accelerator()) is not None and state.get(device.type) is not None:
+    device = devices.accelerator()
+    if device is not None and state.get(device.type) is not None:
         torch.get_device_module(device).set_rng_state(state[device.type].cpu())

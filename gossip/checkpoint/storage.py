@@ -13,15 +13,15 @@ from gossip.checkpoint.migrations import VERSION, upgrade_table
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_unless_sealed
 from gossip.checkpoint.writer import Writer
 
-_LARGEST_INDEX = 1 << 26  # bytes; a larger file is a single checkpoint
+_LARGEST_INDEX = 1 << 26  # bytes; a larger file cannot be the index of a sharded checkpoint
 
 
 def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer | None = None) -> None:
     """Write a checkpoint dictionary atomically: after a crash, the previous file remains. Of simultaneous writes, the last wins.
 
     Args:
-        path: the file, for example `run.pt`. Former files are `run.1.pt` (the last one before it), `run.2.pt`, ….
-        keep: number of former files to keep. A numbered file that is not a former file of `path` is never replaced.
+        path: the file, for example `run.pt`. Previous checkpoints are `run.1.pt` (the most recent), `run.2.pt`, ….
+        keep: the number of previous checkpoints to keep. Other files with such a numbered name are never replaced.
         writer: if given, the file is only replaced if this writer still has the right to do so when the write is complete.
 
     Raises:
@@ -34,16 +34,19 @@ def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer
 def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     """Read a checkpoint of any version as a dictionary, with torch's safe loader. It may be sharded.
 
-    The field `leaves` has the tensors of the algorithm's state, with one row per worker, and `workers` has the rest of each
-    wrapped worker's state. The optional field `stages` lists the numbers of workers, batch sizes and steps of a run that was
-    resumed with other ones. With idle workers, `steps_taken` has the steps of each worker, and `model_weights` is 1 for each
-    row of the model. The model's buffers are those of the workers `trainers` if that field is there, and count by
-    `sample_weights`; both go by worker id. `used_links` says whether a run with faults has used its graph, and other links.
-    `peft` describes a model with adapters: its base model, the adapters' configs and the sum of each frozen weight.
-    `frozen_factors` has the A matrices of LoRA if they are not trained. `inputs` has the class names and the preprocessing of a
-    model of transformers.
-    If `gossip.save` got several optimizers, the fields are those of the first, and each worker has its parts of the others in
-    `other_optimizers`. The file of a sharded checkpoint only lists its `parts`, one per process.
+    The file of a sharded checkpoint only lists its `parts`, one per process. The result has these fields, among others. All but
+    the first are optional.
+
+    - `leaves`: the tensors of the algorithm's state, with one row per worker.
+    - `workers`: the rest of each wrapped worker's state. If `gossip.save` got several optimizers, the fields describe the first,
+      and each worker has its parts of the others in `other_optimizers`.
+    - `stages`: the numbers of workers, batch sizes and steps of a run that was resumed with other ones.
+    - `steps_taken` and `model_weights`: with idle workers, the steps of each worker, and 1 for each row of the averaged model.
+    - `trainers` and `sample_weights`: the workers whose buffers make up the model's, and their weights. Both go by worker id.
+    - `used_links`: whether a run with faults has used its graph, and whether it has used other links.
+    - `peft`: for a model with adapters, its base model, the adapters' configs and the sum of each frozen weight.
+    - `frozen_factors`: the A matrices of LoRA, if they are not trained.
+    - `inputs`: the class names and the preprocessing of a model of transformers.
 
     Args:
         lazy: leave the workers' tensors on disk until they are used, see `LazyTensor`.
@@ -55,9 +58,10 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     table = read_file(path, lazy)
     if "parts" not in table:
         return _decode_extras(table)
-    if len(shards := _list_model_shards(table)) > 1:
+    shards = _list_model_shards(table)
+    if len(shards) > 1:
         raise CheckpointError(
-            f"{path} holds a model in {len(shards)} shards. A table has whole models. Open it by gossip.load or gossip.export."
+            f"{path} holds a model in {len(shards)} shards, but read() needs whole models. Use gossip.load or gossip.export."
         )
     table = _decode_extras(read_parts(path, table, shards[0]))
     return table if lazy else load_tensors(table)
@@ -69,22 +73,24 @@ def _decode_extras(table: dict[str, Any]) -> dict[str, Any]:
 
 
 def read_shards(path: str | Path) -> list[dict[str, Any]]:
-    """A lazy table for each shard of the model; just one if the model is not sharded."""
+    """Read a lazy checkpoint dictionary for each shard of the model. There is only one if the model is not sharded."""
     table = read_file(path, lazy=True)
-    return [read_parts(path, table, shard) for shard in _list_model_shards(table)] if "parts" in table else [table]
+    if "parts" not in table:
+        return [table]
+    return [read_parts(path, table, shard) for shard in _list_model_shards(table)]
 
 
 def read_parts(path: str | Path, index: dict[str, Any], shard: list[int] | None) -> dict[str, Any]:
-    """The lazy table of one shard of the model, from the parts that an index lists."""
+    """Read the parts that `index` lists for one shard of the model, and merge them into a lazy checkpoint dictionary."""
     with explain_load_errors("parts"):
         return merge_parts([read_part(path, entry["file"]) for entry in index["parts"] if entry["shard"] == shard])
 
 
 def read_part(path: str | Path, name: str) -> dict[str, Any]:
-    """One lazy part of a sharded checkpoint."""
+    """Lazily read the part file `name` of the sharded checkpoint at `path`."""
     file = shards_folder(Path(path)) / Path(name).name
-    former = Path(path).with_stem(re.sub(r"(?<=.)\.\d+$", "", Path(path).stem))  # run.1.pt was written as run.pt
-    for candidate in (file, shards_folder(former) / file.name):
+    original = Path(path).with_stem(re.sub(r"(?<=.)\.\d+$", "", Path(path).stem))  # run.1.pt was written as run.pt
+    for candidate in (file, shards_folder(original) / file.name):
         if candidate.is_file():
             return read_file(candidate, lazy=True)
     raise CheckpointError(
@@ -99,39 +105,39 @@ def _list_model_shards(index: dict[str, Any]) -> list[Any]:
 
 
 def shards_folder(path: Path) -> Path:
-    """The folder with the parts of a sharded checkpoint, and with those of its former versions."""
+    """Return the folder that holds the parts of a sharded checkpoint and of its previous checkpoints."""
     return path.with_name(f"{path.name}.shards")
 
 
 def shards_in_use(path: Path) -> list[str] | None:
-    """The names of the parts that a checkpoint and its former files list; None if any other part may be needed, too.
+    """Return the names of the part files that a checkpoint and its previous checkpoints use, or None if that is uncertain.
 
-    That is so while another save has a draft, as it writes its parts before it lists them. The drafts are therefore looked at
-    first: a save that has none by then has committed its list, or never will.
+    It is uncertain while another save has a draft, because a save writes its parts before it lists them. The drafts are therefore
+    checked first: a save that has no draft by then has either committed its list or never will.
     """
     if not shards_folder(path).is_dir():
         return []
     if not remove_abandoned_drafts(path):
         return None
     pattern = re.compile(rf"{re.escape(path.stem)}\.(\d+){re.escape(path.suffix)}")
-    former = {file: int(match[1]) for file in path.parent.iterdir() if (match := pattern.fullmatch(file.name))}
+    previous = {file: int(match[1]) for file in path.parent.iterdir() if (match := pattern.fullmatch(file.name))}
     names: list[str] = []
-    for file in (path, *sorted(former, key=former.__getitem__)):  # in the direction in which a new save moves them
+    for file in (path, *sorted(previous, key=previous.__getitem__)):  # in the direction in which a new save moves them
         try:
             if file.is_file() and file.stat().st_size < _LARGEST_INDEX:
                 names += [entry["file"] for entry in read_file(file, lazy=True).get("parts", ())]
-        except (CheckpointError, FileNotFoundError):  # perhaps only for a moment, and it may list any of them
+        except (CheckpointError, FileNotFoundError):  # the error may be temporary, and the file may list any part
             return None
     return names
 
 
 def list_shards(path: Path, prefix: str = "rank-") -> list[Path]:
-    """The parts that there are now. Listed before a checkpoint is replaced, they include none of a later writer."""
+    """List the existing part files of a checkpoint. Call it before the commit, so that it misses those of any later save."""
     return list(shards_folder(path).glob(f"{prefix}*.pt*"))
 
 
 def remove_shards(parts: list[Path], used: list[str] | None) -> None:
-    """Delete the parts that no checkpoint lists any more, and those of interrupted saves; `used` is of `shards_in_use`."""
+    """Delete the files in `parts` that are not in `used`, the result of `shards_in_use`. If `used` is None, delete nothing."""
     if used is None:
         return
     for file in parts:
@@ -141,12 +147,11 @@ def remove_shards(parts: list[Path], used: list[str] | None) -> None:
 
 
 def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
-    """The checked content of one file: a table, a part, or the index of a sharded checkpoint."""
+    """Read, verify and upgrade one file: a whole checkpoint, one part, or the index of a sharded checkpoint."""
     path = Path(path)
     if not path.is_file():
         raise FileNotFoundError(
-            f"There is no checkpoint at {path}. gossip.save writes one, and so does a run with checkpoint_every. Give another "
-            "path."
+            f"There is no checkpoint at {path}. Checkpoints are written by gossip.save, and by runs with checkpoint_every."
         )
     try:
         table = archive.load(path, lazy)
@@ -154,8 +159,8 @@ def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
         raise CheckpointError(f"{path} cannot be read as a checkpoint ({error}). Resume from another one.") from error
     if not isinstance(table, dict) or "version" not in table:
         raise CheckpointError(
-            f"{path} is a file of torch.save, but no checkpoint. gossip.save and runs with checkpoint_every write checkpoints. "
-            "Give one of these, or load this file by torch.load."
+            f"{path} is a file of torch.save, but not a gossip checkpoint. Load it with torch.load, or pass a file that "
+            "gossip.save or a run with checkpoint_every wrote."
         )
     version = table["version"]
     if type(version) is not int or not 1 <= version <= VERSION:

@@ -37,7 +37,7 @@ class Group(Protocol):
 
 
 class PackedValue:
-    """A nested value as a small `skeleton` of plain types, and the `size` bytes of its tensors, which `read` returns."""
+    """A nested value, split into a small `skeleton` of plain types and the `size` bytes of its tensors, which `read` returns."""
 
     def __init__(self, value: Any) -> None:
         tensors: list[LazyTensor] = []
@@ -46,7 +46,8 @@ class PackedValue:
         def describe(tensor: Tensor | LazyTensor) -> Any:
             if not tensor.ndim:
                 return load_tensors(tensor)
-            lazy, offset = LazyTensor.of(tensor), self.size
+            lazy = LazyTensor.of(tensor)
+            offset = self.size
             tensors.append(lazy)
             self.size += lazy.nbytes
             return _MARK, offset, lazy.shape, lazy.strides, lazy.dtype
@@ -56,7 +57,7 @@ class PackedValue:
 
 
 def unpack(skeleton: Any, read: Read) -> Any:
-    """The value of a skeleton, with lazy tensors."""
+    """Rebuild a nested value from the skeleton of a `PackedValue`, with lazy tensors whose bytes come from `read`."""
 
     def is_mark(value: Any) -> bool:
         return type(value) is tuple and len(value) == 5 and isinstance(value[0], str) and value[0] == _MARK
@@ -65,7 +66,7 @@ def unpack(skeleton: Any, read: Read) -> Any:
 
 
 def to_plain_types(value: Any) -> Any:
-    """A value in the types that files and messages hold, with lazy views of its tensors. Other types raise a TypeError."""
+    """Convert a nested value to the types that files and messages hold, with lazy tensors. Raise a TypeError for other types."""
     packed = PackedValue(value)
     return unpack(decode(encode(packed.skeleton)), packed.read)
 
@@ -78,13 +79,14 @@ class ChunkCache:
         self._chunk = torch.empty(0, dtype=torch.uint8)
 
     def reader(self, fetch: Read, size: int) -> Read:
-        """Reads from a source of `size` bytes. If it is read from start to end, each chunk is fetched once."""
+        """Return a function that reads byte ranges from a source of `size` bytes. Reading in order fetches each chunk once."""
 
         def read(start: int, stop: int) -> Tensor:
             pieces = []
             for first in range(start // CHUNK * CHUNK, stop, CHUNK):
                 if self._key != (fetch, first):
-                    self._key, self._chunk = (fetch, first), fetch(first, min(first + CHUNK, size))
+                    self._key = (fetch, first)
+                    self._chunk = fetch(first, min(first + CHUNK, size))
                 pieces.append(self._chunk[max(0, start - first) : stop - first])
             return join_chunks(pieces)
 
@@ -94,15 +96,19 @@ class ChunkCache:
 def send_nested(
     transport: Transport, value: Any, source: int, target: int, what: str = "hand over a state", relayed: bool = False
 ) -> Any:
-    """Send nested tensors and plain types from one rank to another. Returns them at `target`, in main memory, else None.
+    """Send nested tensors and plain types from rank `source` to rank `target`, which returns them in CPU memory.
+
+    All other ranks return None.
 
     Only these two ranks take part; at others the call returns at once. If `relayed`, the two need no connection to each other:
     all ranks make the call, and those between them pass the chunks on.
     """
     if relayed:
-        route, move = transport.route(source, target), transport.relay_
+        route = transport.route(source, target)
+        move = transport.relay_
     else:
-        route, move = [source, target], transport.pass_
+        route = [source, target]
+        move = transport.pass_
     if transport.rank not in route:
         return None
     if source == target:
@@ -144,7 +150,9 @@ def stream_to_rank_0(
             transport.deal([(rank, index, start, stop)] * transport.size, what)
             return transport.relay_(allocate_chunk(stop - start), rank, 0, what)
 
-        return cache.reader(fetch, size) if rank else packed[index].read
+        if rank == 0:
+            return packed[index].read
+        return cache.reader(fetch, size)
 
     error = None
     if transport.rank == 0:
@@ -164,7 +172,7 @@ def stream_to_rank_0(
 
 
 def catch_error(act: Callable[[], T]) -> tuple[T | None, Exception | None]:
-    """The result of a call, or its error. A failure of the connection is raised, as it cannot be reported to the others."""
+    """Call `act`, and return (result, None) or (None, error). A connection error is raised, as it cannot be shared."""
     try:
         return act(), None
     except GivenUp as error:
@@ -176,7 +184,7 @@ def catch_error(act: Callable[[], T]) -> tuple[T | None, Exception | None]:
 
 
 def raise_together(group: Group, error: Exception | None, what: str) -> None:
-    """If any rank of a group has an error, raise it at all. Collective."""
+    """Raise an error at every rank of a group if any rank passes one. Every rank must call it."""
     kind = next((i for i, kind in enumerate(_ERRORS) if isinstance(error, kind)), -1)
     reports = group.gather(None if error is None else (kind, str(error)), what)
     if error is not None:

@@ -1,4 +1,4 @@
-"""One writer for a checkpoint of a run that outlives its workers, some of which may only seem to be lost."""
+"""Ensures that a checkpoint of a fault-tolerant run has one writer, even if workers that were declared lost are still alive."""
 
 import contextlib
 import json
@@ -15,16 +15,18 @@ from gossip.network.transports.transport import PeerError
 
 try:
     import fcntl
-except ImportError:  # on Windows, a second run is not noticed
+except ImportError:  # without locks, as on Windows, a second run is not detected
     fcntl = None
 
-PATIENCE = 3.0  # seconds for which a run that is ending may still hold a checkpoint
-_HELD = 4  # the most recent paths stay locked
-_locks: dict[Path, IO[str]] = {}  # closing any other handle of such a file would release its lock
+PATIENCE = 3.0  # seconds to wait for the lock of another run, which may be about to exit
+_HELD = 4  # the number of most recently written paths that stay locked
+_locks: dict[
+    Path, IO[str]
+] = {}  # these handles are reused, because closing any other handle of a file releases its lock
 
 
 class GivenUp(PeerError):
-    """Other workers have gone on in place of these, which must neither train nor write any more."""
+    """The run has continued without these workers, so they must stop training and writing checkpoints."""
 
 
 class Writer:
@@ -35,42 +37,46 @@ class Writer:
     successor first takes the right and then removes all unfinished files. So a writer that was suspended in between fails, too.
 
     Args:
-        run: names the run, through all its restarts.
-        generation: grows with every restart and change of members.
-        verify: raises `GivenUp` if the run is known to go on elsewhere.
+        run: an id of the run that stays the same across restarts.
+        generation: increases with every restart and every change of members.
+        verify: a function that raises `GivenUp` if the run is known to continue elsewhere.
     """
 
     def __init__(self, run: str, generation: list[int], verify: Callable[[], None] = lambda: None) -> None:
-        self.run, self.generation, self.verify = run, generation, verify
+        self.run = run
+        self.generation = generation
+        self.verify = verify
         self.token = uuid.uuid4().hex[:12]
 
     def take(self, path: Path) -> None:
-        """Become the writer of a checkpoint.
+        """Acquire the right to write the checkpoint at `path`.
 
         Raises:
             GivenUp: a later generation has written it.
-            OSError: another run, which is alive, writes it.
+            OSError: another active run writes it.
         """
         self.verify()
-        note, deadline = _get_note_path(path), time.monotonic() + PATIENCE
+        note = _get_note_path(path)
+        deadline = time.monotonic() + PATIENCE
         while (holder := _read_holder(note)) and holder["run"] != self.run and holder["locked"]:
             if time.monotonic() > deadline:
                 raise OSError(
-                    f"{path} is the checkpoint of another run, which is alive ({holder['process']}). A checkpoint has one "
-                    "writer at a time. End that run, or give this one another file."
+                    f"{path} is the checkpoint of another run, which is alive ({holder['process']}). Stop that run, or save to "
+                    "another file."
                 )
             time.sleep(0.1)
         self._refuse_later(path, holder)
         path.parent.mkdir(parents=True, exist_ok=True)
         unfinished = path.with_name(f"{path.name}.{self.token}.part")
-        file, process = unfinished.open("w+"), f"process {os.getpid()} on {socket.gethostname()}"
+        file = unfinished.open("w+")
+        process = f"process {os.getpid()} on {socket.gethostname()}"
         json.dump({"version": 1, "run": self.run, "generation": self.generation, "process": process}, file)
         file.flush()
-        _is_locked(file)
+        _lock_and_report_conflict(file)
         self._refuse_later(path, _read_holder(note))
         unfinished.replace(note)
-        if former := _locks.pop(note, None):
-            former.close()
+        if previous_file := _locks.pop(note, None):
+            previous_file.close()
         _locks[note] = file
         if len(_locks) > _HELD:
             _locks.pop(next(iter(_locks))).close()
@@ -79,27 +85,28 @@ class Writer:
                 other.unlink(missing_ok=True)
 
     def check(self, path: Path) -> None:
-        """Raise `GivenUp` unless this is still the writer."""
+        """Raise `GivenUp` if another run or generation has taken over the checkpoint at `path`."""
         self.verify()
         holder = _read_holder(_get_note_path(path))
         if holder and (holder["run"], holder["generation"]) != (self.run, self.generation):
             raise _make_given_up_error(path, holder)
 
     def _refuse_later(self, path: Path, holder: dict | None) -> None:
+        """Raise `GivenUp` if the current writer is a later generation of this run."""
         if holder and holder["run"] == self.run and holder["generation"] > self.generation:
             raise _make_given_up_error(path, holder)
 
 
 def release_locks() -> None:
-    """Let other runs write the checkpoints that this process has written."""
+    """Release this process's checkpoint locks, so that other runs can write to those paths."""
     while _locks:
         _locks.popitem()[1].close()
 
 
 def _make_given_up_error(path: Path, holder: dict) -> GivenUp:
     return GivenUp(
-        f"These workers were given up, and {holder['process']} writes {path} now. An older state never replaces a newer one. "
-        "Start them again, and they join the run."
+        f"These workers were given up as lost, and {holder['process']} writes {path} now. Their older state must not replace "
+        "it. Restart them to rejoin the run."
     )
 
 
@@ -108,22 +115,29 @@ def _get_note_path(path: Path) -> Path:
 
 
 def _read_holder(note: Path) -> dict | None:
-    """The writer that a note names, and whether another process has it "locked"; None if it is missing or damaged."""
+    """Read the current writer from a `.writer` file, or return None if the file is missing or damaged.
+
+    The entry "locked" says whether another process holds the file's lock.
+    """
     with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError), contextlib.ExitStack() as stack:
         file = _locks.get(note)
         if file is None or not os.path.samestat(os.fstat(file.fileno()), note.stat()):
             file = stack.enter_context(note.open("r+"))
         file.seek(0)
-        said = json.load(file)
-        return {key: said[key] for key in ("run", "generation", "process")} | {"locked": _is_locked(file)}
+        fields = json.load(file)
+        holder = {key: fields[key] for key in ("run", "generation", "process")}
+        return holder | {"locked": _lock_and_report_conflict(file)}
     return None
 
 
-def _is_locked(file: IO[str]) -> bool:
-    """Lock a file, unless another process has. Unlike those of flock, these locks do not pass to forked children."""
+def _lock_and_report_conflict(file: IO[str]) -> bool:
+    """Try to lock a file, and return whether another process already holds the lock.
+
+    Unlike the locks of flock, those of lockf are not inherited by forked children.
+    """
     try:
         if fcntl is not None:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:  # others come from a file system without locks
+    except OSError as error:  # any error but these two means that the file system has no locks
         return isinstance(error, BlockingIOError | PermissionError)
     return False

@@ -37,7 +37,9 @@ class BackgroundSave:
     ) -> None:
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._run, args=(write,), name="gossip checkpoint", daemon=False)
-        self._transport, self._survives, self._complete = transport, survives, False
+        self._transport = transport
+        self._survives = survives
+        self._complete = False
         _pending.append(self)
         BEFORE_DISCONNECT[id(_pending)] = wait
         self._thread.start()
@@ -50,10 +52,10 @@ class BackgroundSave:
         except Exception as error:
             log.warning("A checkpoint could not be saved in the background. %s", error)
             if not (self._survives and type(error) is PeerError):
-                self._error = error.with_traceback(None)  # whose frames hold the copy of the state
+                self._error = error.with_traceback(None)  # the traceback would keep the copy of the state alive
 
     def done(self) -> bool:
-        """Whether the save has ended, with a complete checkpoint or with an error."""
+        """Return whether the save has ended, with a complete checkpoint or with an error."""
         return not self._thread.is_alive()
 
     def result(self) -> bool:
@@ -99,8 +101,8 @@ def save(
         path: the file at rank 0. If `sharded`, it lists the parts, which each rank writes into the folder `<path>.shards`.
         part: the state of this process's workers, from `gossip.checkpoint.capture_part`.
         transport: the processes; None if there is only this one.
-        keep: the number of former checkpoints to keep.
-        background: copy the part to main memory, and return while a thread writes it. It needs `sharded`.
+        keep: the number of previous checkpoints to keep.
+        background: copy the part to CPU memory, and return while a thread writes it. It needs `sharded`.
         ranks: the global ranks that share a sharded checkpoint, if they are more than those of the transport.
         survives: see `BackgroundSave`.
         writer: prevents other runs, and workers that were declared lost, from replacing the checkpoint.
@@ -108,22 +110,25 @@ def save(
     """
     if background and not sharded:
         raise ValueError(
-            "background=True needs sharded=True. A single file is streamed over the connections that training uses. Pass both."
+            "background=True needs sharded=True, because a single file is streamed over the connections that training uses."
         )
     wait()
-    path, group = Path(path), transport or _SingleProcessGroup()
+    path = Path(path)
+    group = transport or _SingleProcessGroup()
     if transport is not None and sharded and (background or ranks):
         group = StoreGroup(transport, ranks, store)
     prepared, error = catch_error(lambda: _prepare_part(part, group.rank, copy=background))
 
     def write() -> None:
-        # Each step is collective. A rank that fails reports that at the next one, so that no other rank waits for it in vain.
+        # Each step is collective. A rank that fails reports its error at the next step, so that no other rank hangs.
         raise_together(group, error, "save: check the state")
         assert prepared is not None
         if writer is not None:  # before any rank writes
-            refusal = catch_error(lambda: writer.take(path))[1] if group.rank == 0 else None
-            raise_together(group, refusal, "save: take the file")
-        _refuse_other_steps(group.gather(_count_steps(part), "save: compare steps"))
+            take_error = None
+            if group.rank == 0:
+                _, take_error = catch_error(lambda: writer.take(path))
+            raise_together(group, take_error, "save: take the file")
+        _check_equal_steps(group.gather(_count_steps(part), "save: compare steps"))
         if sharded:
             _write_sharded(path, prepared, group, keep, writer)
         else:
@@ -147,7 +152,7 @@ class _SingleProcessGroup:
 
 
 def _prepare_part(part: dict[str, Any], rank: int, copy: bool) -> dict[str, Any]:
-    """The part in the types that a file holds. With `copy` its tensors are in main memory, and training may go on."""
+    """Convert a part to the types that a file holds. With `copy`, copy its tensors to CPU memory so training can continue."""
     for worker in part.get("workers", ()):
         for name, value in worker["extra"].items():
             _check_extra(name, value, rank)
@@ -165,36 +170,38 @@ def _check_extra(name: str, value: Any, rank: int) -> None:
         _check_extra(inner_name, item, rank)
     raise TypeError(
         f"rank {rank}: {name} is of type {type(value).__name__} or contains other types. A checkpoint contains tensors, plain "
-        "Python types, Namespace, Path and torch.device. Give its state_dict(), .item(), .tolist(), vars() or str()."
+        "Python types, Namespace, Path and torch.device. Convert it with state_dict(), .item(), .tolist(), vars() or str()."
     )
 
 
 def _count_steps(part: dict[str, Any]) -> Any:
-    """The steps that must be equal at all ranks; a tuple for several optimizers. Live workers are at different steps."""
+    """Return the step count that all ranks must share, or a tuple of counts for several optimizers.
+
+    It is None for a live optimizer, whose workers are at different steps.
+    """
     others = part["workers"][0].get("other_optimizers", ()) if part.get("workers") else ()
     steps = tuple(None if each.get("clock") == "live" else each.get("steps") for each in (part, *others))
     return steps if others else steps[0]
 
 
-def _refuse_other_steps(steps: list[Any]) -> None:
+def _check_equal_steps(steps: list[Any]) -> None:
     if len(set(steps)) > 1:
-        raise ValueError(
-            f"The ranks have taken {steps} steps. A checkpoint is of one step. Call save after the same step at every rank."
-        )
+        raise ValueError(f"The ranks have taken {steps} steps. Call save after the same step at every rank.")
 
 
 def _write_single(
     path: Path, part: dict[str, Any], transport: Transport | None, keep: int, writer: Writer | None
 ) -> None:
-    # The file takes these in turn from all ranks, so each is fetched separately.
+    """Stream the parts of all ranks to rank 0, which writes them to one file."""
+    # The file holds each tensor's rows from all ranks in turn, so each tensor is fetched separately.
     rest = {key: value for key, value in part.items() if key not in ("leaves", "meter")}
     values = [rest, part["meter"], *part["leaves"].items()]
 
     def write(ranks: list[list[Any]]) -> None:
         parts = [rest | {"meter": meter, "leaves": dict(leaves)} for rest, meter, *leaves in ranks]
-        former = storage.list_shards(path)
+        old_parts = storage.list_shards(path)
         storage.write(path, merge_parts(parts), keep, writer)
-        storage.remove_shards(former, storage.shards_in_use(path))
+        storage.remove_shards(old_parts, storage.shards_in_use(path))
 
     if transport is None:
         write([values])
@@ -203,12 +210,16 @@ def _write_single(
 
 
 def _write_sharded(path: Path, part: dict[str, Any], group: Group, keep: int, writer: Writer | None) -> None:
-    """Parts get new names, and replacing the index commits them all at once. Until then the former checkpoint stands.
+    """Write one file per rank, and then commit them all at once by replacing the index at `path`.
 
-    The draft of the index exists before any part. It keeps another run that saves here from removing the parts as leftovers.
+    The parts get new names, so the previous checkpoint stays valid until the commit. The draft of the index is created before any
+    part. It keeps another run that saves to this path from removing the parts as leftovers.
     """
-    former = storage.list_shards(path, f"rank-{group.rank}-" if group.rank else "rank-")
-    draft, error = catch_error(lambda: Draft(path, writer)) if group.rank == 0 else (None, None)
+    old_parts = storage.list_shards(path, f"rank-{group.rank}-" if group.rank else "rank-")
+    draft = None
+    error = None
+    if group.rank == 0:
+        draft, error = catch_error(lambda: Draft(path, writer))
     with draft or contextlib.nullcontext():
         raise_together(group, error, "save: begin the index")
         entries = _write_parts(path, part, group)
@@ -218,17 +229,20 @@ def _write_sharded(path: Path, part: dict[str, Any], group: Group, keep: int, wr
             with draft.committing(keep) as file:
                 archive.dump(index, file)
             used = storage.shards_in_use(path)
-            storage.remove_shards(former, used)
+            storage.remove_shards(old_parts, used)
             return used
 
-        used, error = (None, None) if draft is None else catch_error(partial(commit, draft))
+        used = None
+        error = None
+        if draft is not None:
+            used, error = catch_error(partial(commit, draft))
     raise_together(group, error, "save: write the index")
     used = group.gather(used, "save: remove former parts")[0]
-    storage.remove_shards(former, used)  # at every rank, as it may have a disk of its own
+    storage.remove_shards(old_parts, used)  # at every rank, as it may have a disk of its own
 
 
 def _write_parts(path: Path, part: dict[str, Any], group: Group) -> list[dict[str, Any]]:
-    """Write this rank's part; returns the entries of the index. Collective."""
+    """Write this rank's part to a new file, and return the index entries of all ranks. Every rank must call it."""
     file = storage.shards_folder(path) / f"rank-{group.rank}-{uuid.uuid4().hex[:12]}.pt"
     try:
         raise_together(group, catch_error(lambda: storage.write(file, part))[1], "save: write the parts")

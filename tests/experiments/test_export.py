@@ -63,7 +63,7 @@ def test_the_command_exports_a_model_that_loads(tmp_path, capsys):
     for words, error in (
         ([], "No checkpoint was given"),
         ([str(tmp_path)], "no checkpoint at"),
-        ([str(out)], "but no checkpoint"),
+        ([str(out)], "but not a gossip checkpoint"),
     ):
         assert export.main([*words, f"out={tmp_path / 'other.pt'}"]) == 2
         assert error in capsys.readouterr().err

@@ -48,7 +48,7 @@ def test_another_graph_is_refused_where_memory_depends_on_it_and_warned_of_elsew
         table = checkpoint.read(path)
         checkpoint.compare_graphs(table, graphs.static(graphs.metropolis(graphs.ring(N))), algorithm)  # equal weights
         if isinstance(algorithm, gossip.Choco):
-            with pytest.raises(ValueError, match=r"another graph.*What Choco remembers.*same topology"):
+            with pytest.raises(ValueError, match=r"another graph.*state of Choco depends.*same topology"):
                 checkpoint.compare_graphs(table, other, algorithm)
         else:
             with pytest.warns(UserWarning, match=r"made on another graph or with other weights"):
@@ -158,13 +158,13 @@ def test_a_full_disk_is_told_and_leaves_the_former_file(tmp_path):
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, limits[1]))
     try:
-        with pytest.raises(OSError, match=r"checkpoint .*c\.pt could not be written \(.*File too large.*as it was"):
+        with pytest.raises(OSError, match=r"checkpoint .*c\.pt could not be written \(.*File too large.*is unchanged"):
             checkpoint.write(path, wide)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         signal.signal(signal.SIGXFSZ, handler)
     assert torch.equal(checkpoint.read(path)["x"], wide["x"])
-    with pytest.raises(OSError, match=r"could not be written \(.*in a folder that may be written to"):
+    with pytest.raises(OSError, match=r"could not be written \(.*the folder is writable"):
         checkpoint.write(path / "below" / "d.pt", wide)
     assert [p.name for p in tmp_path.iterdir()] == ["c.pt"]
 
@@ -193,8 +193,8 @@ def test_a_missing_file_is_named(tmp_path):
     ("content", "says"),
     [
         ({"version": 0}, r"d\.pt is a checkpoint of version 0.*reads versions 1 to 6"),
-        ({"weights": torch.zeros(1)}, r"d\.pt is a file of torch.save, but no checkpoint"),
-        ([1, 2], "no checkpoint"),
+        ({"weights": torch.zeros(1)}, r"d\.pt is a file of torch.save, but not a gossip checkpoint"),
+        ([1, 2], "not a gossip checkpoint"),
     ],
     ids=["old", "foreign", "list"],
 )

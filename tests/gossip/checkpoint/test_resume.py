@@ -328,5 +328,5 @@ def test_a_simulation_goes_on_from_real_workers(tmp_path):
 def test_a_simulation_refuses_what_rows_do_not_have(saved, case, reason):
     net = gossip.Network(ring())
     table, state = checkpoint.read(saved[0] / f"{case}.pt"), gossip.DPSGD().init(torch.zeros(N, 34), net)
-    with pytest.raises(ValueError, match=f"{reason}.*Load it by gossip.load"):
+    with pytest.raises(ValueError, match=f"{reason}.*Load it with gossip.load"):
         checkpoint.restore(table, state, net)

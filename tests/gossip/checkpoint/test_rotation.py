@@ -48,7 +48,7 @@ def test_a_foreign_file_is_skipped_with_a_warning(tmp_path, caplog, write):
     for epoch in range(5):
         save(tmp_path / "ck.pt", epoch, keep=3)
     assert (tmp_path / "ck.1.pt").read_bytes() == content
-    assert caplog.text.count("ck.1.pt is not a former checkpoint") == 1
+    assert caplog.text.count("ck.1.pt is not a previous checkpoint") == 1
     (tmp_path / "ck.1.pt").unlink()
     assert rounds_in(tmp_path) == {"ck.pt": 4, "ck.2.pt": 3, "ck.3.pt": 2}
 

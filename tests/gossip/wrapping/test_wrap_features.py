@@ -1263,7 +1263,7 @@ def test_state_dicts_of_other_things_are_refused_and_change_nothing(alone):
         model=None,
     )
     for saved, told in (
-        (sgd(Net().parameters()).state_dict(), "state, param_groups and no gossip state.*loaded before wrap"),
+        (sgd(Net().parameters()).state_dict(), "state, param_groups and no gossip state.*before wrap"),
         (other.state_dict() | {"gossip": {"x": before + 1}}, "the model has other buffers here"),
         (two.state_dict(), r"parameter groups of \[1, 1, 1, 1\] parameters as saved and \[4\] here"),
     ):
