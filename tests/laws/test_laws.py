@@ -602,7 +602,7 @@ def test_law_9_overlap_and_local_steps_are_refused_where_undefined(cls):
         else:
             with pytest.raises(Incompatible, match=f"{option}={value}.*{cls.__name__}.*Set {option}="):
                 gossip.check(algorithm, schedule, **{option: value})
-    with pytest.raises(ValueError, match="local_steps=0"):
+    with pytest.raises(ValueError, match="local_steps must be .*, got 0"):
         gossip.check(algorithm, schedule, local_steps=0)
 
 
