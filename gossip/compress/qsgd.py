@@ -99,7 +99,7 @@ class QSGD:
 
     @property
     def gamma(self) -> float:
-        """The default consensus step size γ of the rescaled form, which is the δ of a bucket.
+        """The default consensus step size γ of the rescaled form: δ of a bucket but at most 0.7, or 0.7 with the ∞-norm.
 
         On Gaussian vectors, a torus is stable up to about 2 δ.
 

@@ -334,7 +334,7 @@ class Member(ABC):
         except GivenUp:
             raise
         except PeerError as error:
-            log.warning("A background save was cut off by a loss. The former checkpoint remains. %s", error)
+            log.warning("A background save was cut off by a lost worker. The previous checkpoint remains. %s", error)
 
     @torch.no_grad()
     def _adopt_view(self, view: View) -> None:

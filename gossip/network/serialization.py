@@ -54,7 +54,7 @@ def decode(data: bytearray | memoryview) -> Any:
         (size,) = _SIZE.unpack_from(data)
         start = _SIZE.size + size
         if not 0 < size <= len(data) - _SIZE.size:
-            raise ValueError(f"a head of {size} bytes")
+            raise ValueError(f"invalid header size of {size} bytes")
         value, _ = _from_json(json.loads(bytes(data[_SIZE.size : start])), memoryview(data), start)
     except (
         ArithmeticError,
@@ -115,10 +115,10 @@ def _from_json(description: Any, data: memoryview, offset: int) -> tuple[Any, in
         shape = items[1]
         order = items[2]
         if not all(type(size) is int and size >= 0 for size in shape):
-            raise ValueError(f"a tensor of shape {shape}")
+            raise ValueError(f"invalid tensor shape {shape}")
         size = math.prod(shape) * dtype.itemsize
         if size > len(data) - offset:
-            raise ValueError(f"a tensor of {size} bytes")
+            raise ValueError(f"a tensor of {size} bytes does not fit in the remaining data")
         raw = torch.empty(size, dtype=torch.uint8)
         if size:
             raw.copy_(torch.frombuffer(data[offset : offset + size], dtype=torch.uint8))

@@ -53,7 +53,10 @@ class Law(NamedTuple):
         return (self.outer if outer else 1.0) * (local_steps * (lag + overlap) + (local_steps - 1) / 2)
 
     def slowdown(self, age: float, heterogeneity: float, adaptive: bool = False) -> float:
-        """Return the slowdown s. Set `adaptive` if an optimizer such as Adam is applied to local gradients."""
+        """Return how many times more steps than an all-reduce a method needs, which is s in the formula of `Law`.
+
+        Set `adaptive` if an optimizer such as Adam is applied to local gradients.
+        """
         if adaptive:
             return self.floor + self.bias * heterogeneity + self.damped * age
         return 1 + (self.noise + self.drift * heterogeneity) * age

@@ -12,9 +12,10 @@ _WORD = 4  # bytes of a word of the range coder
 
 
 def encode(streams: list[tuple[np.ndarray, int]]) -> bytes:
-    """Encode streams of integers, each given as (numbers, direct), into one byte string.
+    """Entropy-code several arrays of integers into one byte string.
 
-    Each number below `direct` has its own symbol. A stream is written as its frequency table, its symbols, and its low bits.
+    Each stream is a pair (numbers, direct), and each number below `direct` has its own symbol. A stream is written as its
+    frequency table, its symbols, and its low bits.
 
     >>> numbers = np.array([3, 0, 0, 70_000, 3])
     >>> coded = encode([(numbers, 16)])

@@ -333,7 +333,7 @@ class Connections:
         connection.settimeout(_READ_INTERVAL)
         while len(data) < count:
             if self.closed:
-                raise ConnectionError("connection closed")
+                raise ConnectionError("connection closed by this process")
             try:
                 received = connection.recv(count - len(data))
             except TimeoutError:
