@@ -1,4 +1,4 @@
-"""From a model and a loss to the stochastic gradients of many rows at once."""
+"""Computes the stochastic gradients of many workers at once, given a model and a loss."""
 
 from gossip.oracle.gradients import Oracle
 

@@ -8,7 +8,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 
 def restrict_attention(device: torch.device) -> contextlib.AbstractContextManager[Any]:
-    """A block in which attention uses only the backends that work under vmap. Torch's switches are restored after it.
+    """Return a context that limits attention to the backends that work under vmap, and restores torch's settings on exit.
 
     The CPU's fused attention has no batching rule. Under vmap, CUDA's memory-efficient and cuDNN kernels are not asked for the
     log-sum-exp that their backward pass needs, and a mask that the workers share is not expanded for them.

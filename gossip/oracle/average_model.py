@@ -1,4 +1,4 @@
-"""The buffers with which the averaged model of a simulation is tested."""
+"""The buffers, such as BatchNorm's statistics, that are used to evaluate the averaged model of a simulation."""
 
 from collections.abc import Sequence
 from typing import Any, Protocol, runtime_checkable
@@ -9,7 +9,7 @@ from torch import Tensor
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.replica import Buffers
 
-BATCHES = 32  # of all workers together on which BatchNorm's statistics are estimated; each worker takes at least one
+BATCHES = 32  # total batches for estimating BatchNorm's statistics; each worker contributes at least one
 
 
 @runtime_checkable
@@ -19,7 +19,10 @@ class EstimatesStatistics(Protocol):
     n: int
 
     def estimate_statistics(self, x: Tensor, worker: int, batches: int, buffers: Buffers) -> Buffers:
-        """The worker's buffers with the statistics of the model x (d,) on so many of its batches; the same at every call."""
+        """Return `buffers` with the statistics of the model x (d,), estimated on `batches` batches of the worker.
+
+        Every call uses the same batches.
+        """
         ...
 
 
@@ -33,37 +36,45 @@ def average_buffers(
     pool: bool | None = None,
     weights: Sequence[float] | None = None,
 ) -> Buffers:
-    """The buffers of the averaged model x (d,), as `average_model(batches)` of `gossip.wrap` gives them.
+    """Return the buffers of the averaged model x (d,), like `average_model(batches)` of `gossip.wrap`.
 
-    Each worker estimates BatchNorm's statistics of x on its own batches, and these are pooled. The workers' running statistics
-    are pooled instead if the task cannot estimate any. Each worker counts as much as its data do in the run's objective.
+    Each worker estimates BatchNorm's statistics of x on its own batches, and the estimates are pooled. If the task cannot
+    estimate statistics, the workers' running statistics are pooled instead. Each worker has the weight that its data have in the
+    run's objective.
 
     Args:
-        workers: those that count and are hosted here.
-        net: joins them to the workers of other processes, all of which must call this.
-        own: the buffers of these workers; by default those that the task holds.
-        pool: pool the running statistics in any case; by default `pools` of the task's buffers.
-        weights: of all workers by their ids; by default `sample_weights` of the task's buffers.
+        workers: the workers of this process that contribute.
+        net: the network that connects them to the workers of other processes. All processes must call this function.
+        own: the buffers of `workers`; by default those that the task holds.
+        pool: pool the running statistics instead of estimating new ones; by default `pools` of the task's buffers.
+        weights: the weights of all workers, indexed by id; by default `sample_weights` of the task's buffers.
     """
     buffers = buffers_of(task)
-    each = buffers.of(workers) if own is None else list(own)
-    pool = buffers.pools if pool is None else pool
+    per_worker = buffers.of(workers) if own is None else list(own)
+    if pool is None:
+        pool = buffers.pools
     if buffers.has_batchnorm and not pool and isinstance(task, EstimatesStatistics):
         batches = -(-BATCHES // task.n)
-        each = [task.estimate_statistics(x, worker, batches, kept) for kept, worker in zip(each, workers)]
-    each = buffers.collect(net, each) if buffers else []
-    weights = buffers.sample_weights if weights is None else weights
-    if weights is None or not each:
-        return buffers.average(each)
+        per_worker = [
+            task.estimate_statistics(x, worker, batches, current) for current, worker in zip(per_worker, workers)
+        ]
+    per_worker = buffers.collect(net, per_worker) if buffers else []
+    if weights is None:
+        weights = buffers.sample_weights
+    if weights is None or not per_worker:
+        return buffers.average(per_worker)
     ids = workers if net is None else net.gather(torch.tensor(list(workers))).tolist()
-    return buffers.pool(each, [weights[worker] for worker in ids])
+    return buffers.pool(per_worker, [weights[worker] for worker in ids])
 
 
 def buffers_for_rows(task: Any, x: Tensor) -> list[Buffers]:
-    """Buffers for the models x (k, d): each worker's own if there is a row for each, else those of an averaged model."""
+    """Return the buffers for evaluating each of the models x (k, d).
+
+    If there is one model per worker, each gets its worker's buffers. Otherwise, each is treated as an averaged model.
+    """
     buffers = buffers_of(task)
     if buffers.has_batchnorm and len(buffers.held) not in (0, len(x)):
         workers = sorted(buffers.held)
-        own = None if buffers.trainers is None else [buffers.average()] * len(workers)
-        return [average_buffers(task, row, workers, own=own) for row in x]
+        worker_buffers = None if buffers.trainers is None else [buffers.average()] * len(workers)
+        return [average_buffers(task, row, workers, own=worker_buffers) for row in x]
     return buffers.for_rows(len(x))

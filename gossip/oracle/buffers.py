@@ -23,16 +23,18 @@ from gossip.state.buffers import (
 
 
 class WorkerBuffers:
-    """`buffers[worker]` is a dict of what that worker's forward passes have written. Constant buffers are held once.
+    """Stores the buffers of every simulated worker.
+
+    `buffers[worker]` is a dict of the buffers that this worker's forward passes have written. Constant buffers are stored once.
 
     Attributes:
-        statistics: the running statistics of normalisation layers, with which every worker starts.
+        statistics: the initial running statistics of the normalisation layers. Every worker starts with them.
         held: the buffers of the workers that have taken a step in this process.
-        pools: the average model gets the pooled running statistics of the workers, instead of newly estimated ones.
+        pools: whether the average model gets the workers' pooled running statistics instead of newly estimated ones.
         of_average: the buffers with which the command last evaluated the average model.
-        sample_weights: how much the data of each worker count in the run's objective, by its id; None if they count equally.
-        trainers: the workers that have trained the model last, if it has been handed on to others since; else None.
-        model_workers: the workers whose rows make up the model, if the algorithm names them; else None.
+        sample_weights: the weight of each worker's data in the run's objective, indexed by id; None for equal weights.
+        trainers: the workers that trained the model last, if it has since been passed on to other workers; otherwise None.
+        model_workers: the workers whose parameters are averaged into the model, if the algorithm specifies them; otherwise None.
 
     >>> from gossip import Oracle
     >>> oracle = Oracle(nn.BatchNorm1d(1, momentum=1.0), nn.functional.mse_loss)
@@ -47,7 +49,8 @@ class WorkerBuffers:
     model_workers: frozenset[int] | None = None
 
     def __init__(self, model: nn.Module) -> None:
-        self._model, self._initial = model, Slots(model).read()
+        self._model = model
+        self._initial = Slots(model).read()
         norms = [m for m in model.modules() if isinstance(m, nn.modules.batchnorm._NormBase) and m.training]
         tracked = {id(b) for norm in norms for b in norm.buffers(recurse=False)}
         self.statistics: Buffers = {name: b for name, b in model.named_buffers() if id(b) in tracked}
@@ -60,29 +63,32 @@ class WorkerBuffers:
         return self.held.get(int(worker), self.statistics)
 
     def __bool__(self) -> bool:
-        """Whether the model has any buffers."""
+        """Return whether the model has any buffers."""
         return bool(self._initial or self.held)
 
     def of(self, workers: Iterable[int] | Tensor) -> list[Buffers]:
-        """The buffers of these workers."""
-        return [self[worker] for worker in _numbers(workers)]
+        """Return the buffers of each of the given workers."""
+        return [self[worker] for worker in _worker_ids(workers)]
 
     def update(self, workers: Iterable[int] | Tensor, buffers: Iterable[Buffers]) -> None:
-        """Replace the buffers of these workers."""
-        for worker, own in zip(_numbers(workers), buffers, strict=True):
-            if own:
-                self.held[worker] = own
+        """Replace the buffers of the given workers."""
+        for worker, worker_buffers in zip(_worker_ids(workers), buffers, strict=True):
+            if worker_buffers:
+                self.held[worker] = worker_buffers
             else:
                 self.held.pop(worker, None)
 
     def reset(self) -> None:
-        """Let every worker start anew, with the buffers of the model."""
-        self.held, self.trainers, self.model_workers = {}, None, None
+        """Reset every worker to the model's initial buffers."""
+        self.held = {}
+        self.trainers = None
+        self.model_workers = None
 
     @contextlib.contextmanager
     def by_row(self, each: Sequence[Buffers]) -> Iterator[None]:
-        """Inside, worker i has `each[i]`, as for an evaluation of these rows. What is written inside is dropped."""
-        before, self.held = self.held, dict(enumerate(each))
+        """Temporarily give worker i the buffers `each[i]`, for an evaluation. Writes inside the context are discarded."""
+        before = self.held
+        self.held = dict(enumerate(each))
         try:
             yield
         finally:
@@ -90,76 +96,84 @@ class WorkerBuffers:
 
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
-        """What is written inside is dropped."""
-        before, self.held = self.held, dict(self.held)
+        """Discard all updates of the workers' buffers that happen inside the context."""
+        before = self.held
+        self.held = dict(self.held)
         try:
             yield
         finally:
             self.held = before
 
     def for_rows(self, rows: int) -> list[Buffers]:
-        """Buffers for models of unknown origin: each worker's own if there is a row for each, else those of the average."""
-        return self.of(sorted(self.held)) if rows == len(self.held) else [self.average()] * rows
+        """Return buffers for `rows` models: the workers' own if there is one model per worker, otherwise their average."""
+        if rows == len(self.held):
+            return self.of(sorted(self.held))
+        return [self.average()] * rows
 
     def load(self, workers: Iterable[int] | Tensor, saved: Sequence[Buffers]) -> None:
-        """`update` with buffers from a checkpoint or from another process; ValueError if they are of another model."""
-        for own in saved:
+        """Set the workers' buffers from a checkpoint or another process. Raise `ValueError` if they belong to another model."""
+        for worker_buffers in saved:
             for name, b in self.statistics.items():
-                if getattr(own.get(name), "shape", None) != b.shape:
+                if getattr(worker_buffers.get(name), "shape", None) != b.shape:
                     raise ValueError(f"there is no buffer {name} of shape {tuple(b.shape)}")
-            for name in own.keys() - self._initial.keys():
+            for name in worker_buffers.keys() - self._initial.keys():
                 self._model.get_submodule(name.rpartition(".")[0])
-        self.update(workers, self._here(saved))
+        self.update(workers, self._to_model_device(saved))
 
     def named(self, saved: Sequence[Tensor]) -> Buffers:
-        """A worker's buffers from the list that `gossip.save` keeps, without those that are still the model's."""
+        """Convert the list of buffers that `gossip.save` stores for a worker into a dict by name.
+
+        Buffers that still have their initial values are left out, except for running statistics.
+        """
         pairs = zip(get_dense_buffers(self._model).items(), saved, strict=True)
         return {
-            n: new
-            for (n, b), new in pairs
-            if n in self.statistics or not torch.equal(get_writable_view(b).cpu(), new.cpu())
+            name: value
+            for (name, initial), value in pairs
+            if name in self.statistics or not torch.equal(get_writable_view(initial).cpu(), value.cpu())
         }
 
     def gather(self, net: Any, workers: Iterable[int] | Tensor) -> list[Buffers]:
-        """The buffers of all workers of a network, in its order; `workers` are hosted here. Every process must call it."""
+        """Return the buffers of all workers of the network, in order, given the local `workers`. Every process must call it."""
         return self.collect(net, self.of(workers))
 
     def collect(self, net: Any, own: list[Buffers]) -> list[Buffers]:
-        """`gather` for any buffers of the hosted workers."""
+        """All-gather `own`, the buffers of the local workers, and return those of all workers in order."""
         if getattr(net, "transport", None) is None or net.placement.alone:
             return own
         parts = net.transport.gather(portable(own), "collect the buffers")
         found = {i: b for block, part in zip(net.placement.blocks, parts) for i, b in zip(block, part)}
-        return self._here([found[i] for i in range(net.n)])
+        return self._to_model_device([found[i] for i in range(net.n)])
 
     def weigh(self, workers: Sequence[int], counted: Sequence[bool] | None = None) -> list[float]:
-        """How much the buffers of these workers count in those of a model that is made up of the `counted` ones' rows.
+        """Return the weight of each worker's buffers in the averaged model.
 
-        Only the `trainers` count if there are any. Each counts by its `sample_weights`. By default, the `model_workers` are
-        counted, or all if none of them is among these.
+        If any of `workers` is among the `trainers`, only those contribute. Otherwise, the workers marked in `counted` contribute.
+        The default of `counted` is the `model_workers`, or all workers if `workers` has none of them. A contributing worker has
+        its `sample_weights` entry as its weight, and any other worker has 0.
         """
-        counts = [worker in (self.trainers or ()) for worker in workers]
-        if not any(counts):
-            named = (self.model_workers or frozenset()).intersection(workers) or set(workers)
-            counts = [worker in named for worker in workers] if counted is None else counted
+        contributes = [worker in (self.trainers or ()) for worker in workers]
+        if not any(contributes):
+            default = (self.model_workers or frozenset()).intersection(workers) or set(workers)
+            contributes = [worker in default for worker in workers] if counted is None else counted
         weights = self.sample_weights
-        return [float(count) * (1 if weights is None else weights[worker]) for worker, count in zip(workers, counts)]
+        return [float(flag) * (1 if weights is None else weights[worker]) for worker, flag in zip(workers, contributes)]
 
     def average(self, each: Sequence[Buffers] | None = None) -> Buffers:
-        """The buffers of the average model, as in `average_model` of `gossip.wrap`.
+        """Return the buffers of the average model, like `average_model` of `gossip.wrap`.
 
         Running variances are pooled: mean(var + mean²) − mean(mean)². Buffers that cannot be mixed are the first worker's.
 
         Args:
-            each: buffers that count equally. By default they are those of the workers held here, which count as in `weigh`.
+            each: the workers' buffers, with equal weights. The default is those in `held`, with the weights of `weigh`.
         """
         if each is None:
             return self.pool(self.of(sorted(self.held)), self.weigh(sorted(self.held)))
         return self._average(each, None)
 
     def pool(self, each: Sequence[Buffers], weights: Sequence[float]) -> Buffers:
-        """`average` with a weight for each. Those of weight 0 are left out."""
-        each, weights = list(compress(each, weights)), list(filter(None, weights))
+        """Return the weighted average of the workers' buffers `each`. Workers of weight 0 are left out."""
+        each = list(compress(each, weights))
+        weights = list(filter(None, weights))
         if len(set(weights)) <= 1:
             return self.average(each)
         return self._average(each, weights)
@@ -168,19 +182,24 @@ class WorkerBuffers:
         names = sorted({name for own in each for name in own})
         if not names:
             return self.statistics
-        each = [self._initial | own for own in self._here(each)]
+        each = [self._initial | own for own in self._to_model_device(each)]
         first = {name: each[0][name] for name in names if name in each[0]}
         with self._replica.holding(first):
             module = self._replica.module
             shapes = {name: b.shape for name, b in get_dense_buffers(module).items() if name in first}
-            alike = [n for n in shapes if all(getattr(own.get(n), "shape", None) == shapes[n] for own in each)]
-            averaged = average_worker_buffers(module, [[own[n] for n in alike] for own in each], alike, weights)
-            return first | dict(zip(alike, averaged))
+            averageable = [n for n in shapes if all(getattr(own.get(n), "shape", None) == shapes[n] for own in each)]
+            values = [[own[name] for name in averageable] for own in each]
+            averaged = average_worker_buffers(module, values, averageable, weights)
+            return first | dict(zip(averageable, averaged))
 
     def exchange(self, net: Any, workers: Tensor, mix: bool) -> None:
-        """After an exchange of the models, do what `gossip.wrap` does: mix the buffers, or renew those of a healed worker."""
+        """Update the buffers after the models were exchanged, as `gossip.wrap` does.
+
+        With `mix`, gossip-average the buffers. Otherwise, reset non-finite statistics if the exchange repaired a diverged worker.
+        """
         if mix and self._mixed is not None:
-            names, each = self._mixed.names, self.of(workers)
+            names = self._mixed.names
+            each = self.of(workers)
             new = [[own.get(name, self._initial[name]).clone() for name in names] for own in each]
             self._mixed.mix_each(new, net.mix)
             self.update(workers, [own | dict(zip(names, values)) for own, values in zip(each, new)])
@@ -188,8 +207,10 @@ class WorkerBuffers:
             self.renew(workers)
 
     def renew(self, workers: Tensor) -> None:
-        """Let the statistics of these workers begin again where they are not finite."""
-        for worker in workers.tolist() if self.statistics else ():
+        """Reset those running statistics of the given workers that contain NaN or infinity."""
+        if not self.statistics:
+            return
+        for worker in workers.tolist():
             with self._replica.holding(self[worker]) as self.held[worker]:
                 reset_nonfinite_statistics(self._replica.module)
 
@@ -199,26 +220,27 @@ class WorkerBuffers:
 
     @cached_property
     def _mixed(self) -> MixedBuffers | None:
+        # An expanded buffer is constant, so it is not mixed. Its writable view has a smaller shape.
         names = [
             name for name in find_mixable(self._model) if get_writable_view(b := self._initial[name]).shape == b.shape
         ]
-        return MixedBuffers(self._model, names) if names else None  # an expanded buffer is constant
+        return MixedBuffers(self._model, names) if names else None
 
-    def _here(self, buffers: Sequence[Buffers]) -> list[Buffers]:
+    def _to_model_device(self, buffers: Sequence[Buffers]) -> list[Buffers]:
         return mapped(lambda b: b.to(next(self._model.parameters()).device), list(buffers))
 
 
 def portable(buffers: Any) -> Any:
-    """Copies of buffers on the CPU, for a file or another process."""
+    """Return CPU copies of buffers, to be saved or sent to another process."""
     return mapped(lambda b: b.to("cpu", copy=True), buffers)
 
 
 def buffers_of(task: Any) -> WorkerBuffers:
-    """The workers' buffers of a task: its `buffers`, or those of its `oracle`. They are empty for a task without a model."""
+    """Return the `WorkerBuffers` of a task or of its oracle. For a task without a model, return an empty one."""
     task = getattr(task, "__self__", task)
     found = getattr(getattr(task, "oracle", task), "buffers", None)
     return found if isinstance(found, WorkerBuffers) else WorkerBuffers(nn.Module())
 
 
-def _numbers(workers: Iterable[int] | Tensor) -> Iterable[int]:
+def _worker_ids(workers: Iterable[int] | Tensor) -> Iterable[int]:
     return workers.tolist() if isinstance(workers, Tensor) else workers

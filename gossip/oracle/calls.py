@@ -1,4 +1,4 @@
-"""How a model is called and its output is read: tensors, tuples and dicts in; tensors, or objects with `logits` or `loss` out."""
+"""Helpers for calling a model on nested inputs (tensors, tuples, dicts) and for reading the logits or loss from its output."""
 
 import contextlib
 from collections.abc import Callable, Hashable, Mapping
@@ -15,7 +15,9 @@ Loss = Callable[[Any, Any], Tensor]
 
 
 def mapped(change: Callable[..., Any], first: Any, *others: Any) -> Any:
-    """Nested dicts, tuples and lists with each tensor replaced by `change(tensor, *those at its place in the others)`.
+    """Apply `change` to every tensor in nested dicts, tuples and lists, and return the results in the same structure.
+
+    `others` have the same structure as `first`. Their corresponding tensors are passed to `change` as further arguments.
 
     >>> mapped(len, {"ids": torch.zeros(3, 5), "use_cache": False})
     {'ids': 3, 'use_cache': False}
@@ -31,19 +33,19 @@ def mapped(change: Callable[..., Any], first: Any, *others: Any) -> Any:
 
 
 def tensors(nested: Any) -> list[Tensor]:
-    """The tensors in nested dicts, tuples and lists."""
+    """Return a flat list of the tensors in nested dicts, tuples and lists."""
     found: list[Tensor] = []
     mapped(found.append, nested)
     return found
 
 
 def take(nested: Any, index: Any) -> Any:
-    """`tensor[index]` of each tensor."""
+    """Replace every tensor in a nested structure by `tensor[index]`."""
     return mapped(lambda tensor: tensor[index], nested)
 
 
 def signature(nested: Any) -> Hashable:
-    """A value that is equal for batches that can be stacked."""
+    """Return a hashable description of a batch's shapes and dtypes. Batches with equal signatures can be stacked."""
     if isinstance(nested, Tensor):
         return nested.shape, nested.dtype
     if isinstance(nested, Mapping):
@@ -54,30 +56,35 @@ def signature(nested: Any) -> Hashable:
 
 
 def arguments(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """The arguments of a forward pass: a dict gives keywords, a tuple or list gives positions, anything else is one argument."""
+    """Convert inputs to the `(args, kwargs)` of a forward pass.
+
+    A dict becomes keyword arguments, a tuple or list becomes positional arguments, and anything else is the only argument.
+    """
     if isinstance(inputs, Mapping):
         return (), dict(inputs)
-    return (tuple(inputs) if type(inputs) in (tuple, list) else (inputs,)), {}
+    if type(inputs) in (tuple, list):
+        return tuple(inputs), {}
+    return (inputs,), {}
 
 
 def field(outputs: Any, name: str) -> Any:
-    """The item or attribute of this name in a model's output, or None."""
+    """Return the item or attribute `name` of a model's output, or None if it has none."""
     return outputs.get(name) if isinstance(outputs, Mapping) else getattr(outputs, name, None)
 
 
 def logits(outputs: Any) -> Any:
-    """The `logits` of an output that has them, else the output itself."""
+    """Return the `logits` of a model's output if it has them, and otherwise the output itself."""
     found = field(outputs, "logits")
     return outputs if found is None else widened(found)
 
 
 def widened(outputs: Any) -> Any:
-    """A bfloat16 tensor as float32, in which losses and metrics are computed."""
+    """Cast a bfloat16 tensor to float32, in which losses and metrics are computed. Return anything else unchanged."""
     return outputs.float() if isinstance(outputs, Tensor) and outputs.dtype == torch.bfloat16 else outputs
 
 
 def applied(function: Callable[[Any, Any], Any], outputs: Any, targets: Any) -> Any:
-    """A loss or metric of a model's output. One that cannot take an object with `logits` gets these."""
+    """Call `function(outputs, targets)`. If it rejects an output object with `logits`, retry with the logits."""
     if not isinstance(outputs, Tensor) and field(outputs, "logits") is not None:
         with contextlib.suppress(TypeError, AttributeError, LookupError, ValueError):
             return function(outputs, targets)
@@ -86,7 +93,7 @@ def applied(function: Callable[[Any, Any], Any], outputs: Any, targets: Any) -> 
 
 
 def class_axes(scores: Tensor, targets: Tensor) -> list[int]:
-    """The axes that can hold the classes, by shapes alone: 1 as in (b, C, h, w), and −1 as in (b, T, C).
+    """Return the axes of `scores` that can be the class axis, judging by shapes: 1 as in (b, C, h, w), −1 as in (b, T, C).
 
     >>> class_axes(torch.zeros(8, 5, 3), torch.zeros(8, 5)), class_axes(torch.zeros(8, 5, 5), torch.zeros(8, 5))
     ([-1], [1, -1])
@@ -96,33 +103,37 @@ def class_axes(scores: Tensor, targets: Tensor) -> list[int]:
 
 
 def sequence_cross_entropy(scores: Tensor, targets: Tensor) -> Tensor:
-    """The mean cross-entropy of scores (b, …, C), whose classes are on the last axis, for targets (b, …)."""
+    """Return the mean cross-entropy of scores (b, …, C), whose classes are on the last axis, for targets (b, …)."""
     return functional.cross_entropy(scores.flatten(0, -2), targets.flatten())
 
 
 def default_loss(outputs: Any, targets: Any) -> Tensor:
-    """The model's own `loss` if it returns one; else cross-entropy for classes and the squared error for values."""
-    if (own := field(outputs, "loss")) is not None:
-        return own
+    """Return the model's own `loss` if it has one, else the cross-entropy for integer targets or the squared error for floats."""
+    if (model_loss := field(outputs, "loss")) is not None:
+        return model_loss
     scores = logits(outputs)
     if isinstance(scores, Tensor) and not scores.ndim:
         return scores
     if not isinstance(scores, Tensor) or not isinstance(targets, Tensor):
         raise ValueError(
-            f"The model returns {type(outputs).__name__} without a loss, and the targets are {type(targets).__name__}. The "
-            "default loss compares two tensors. Give a loss, or put `labels` among the inputs."
+            f"The default loss needs tensors as outputs and targets, got {type(outputs).__name__} without a loss and "
+            f"{type(targets).__name__}. Pass a loss function, or include `labels` in the inputs."
         )
     if targets.is_floating_point():
         return squared_error(scores, targets)
     axes = class_axes(scores, targets)
     if len(axes) == 2 and scores.ndim == 3 and scores is outputs:
-        raise ValueError(f"Outputs of shape {tuple(scores.shape)} may have their classes on axis 1 or 2. Give a loss.")
-    last = axes == [-1] or (len(axes) == 2 and scores.ndim == 3)
-    return (sequence_cross_entropy if last else functional.cross_entropy)(scores, targets)
+        raise ValueError(
+            f"Outputs of shape {tuple(scores.shape)} may have their classes on axis 1 or 2. Pass a loss function."
+        )
+    classes_are_last = axes == [-1] or (len(axes) == 2 and scores.ndim == 3)
+    if classes_are_last:
+        return sequence_cross_entropy(scores, targets)
+    return functional.cross_entropy(scores, targets)
 
 
 def scalar_loss(loss: Loss, outputs: Any, targets: Any) -> Tensor:
-    """The loss of one batch; ValueError unless it is one number."""
+    """Compute the loss of one batch, and raise `ValueError` if it is not a scalar."""
     value = loss(outputs, targets) if loss is default_loss else applied(loss, outputs, targets)
     if value.ndim:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Gradients compiled by `torch.compile` for a fixed number of rows, and how many rows are the fastest on this machine."""
+"""Compiles the gradient computation with `torch.compile`, and measures which number of workers per call is fastest."""
 
 import contextlib
 import hashlib
@@ -24,32 +24,36 @@ from gossip.state.layout import Layout
 log = logging.getLogger(__name__)
 Compile = bool | Literal["auto"]
 
-BLOCKS = 32, 128  # rows at a time that are compared: fewer cost calls, more leave the processor's cache
-FIRST, AGAIN = 40.0, 5.0  # seconds of compiling, and of reading what is compiled already
-SAVED = 1 / 3  # of the time of a gradient, where it is not measured yet
+BLOCKS = 32, 128  # the block sizes to compare: smaller blocks need more calls, and larger ones overflow the CPU cache
+FIRST = 40.0  # estimated seconds for a first compilation
+AGAIN = 5.0  # estimated seconds for loading a cached compilation
+SAVED = 1 / 3  # the fraction of time that compiling is assumed to save until it has been measured
 
 
 class Compiled:
-    """Gradients of rows, compiled for `rows` of them at a time; of the last rows some may be computed twice.
+    """A gradient function that is compiled for blocks of `rows` workers. The last block may overlap the one before it.
 
     Args:
         gradients: (parameters {name: (rows, …)}, inputs, targets) → (their gradients, losses (rows,)), without side effects.
-        x, batch: rows (m, d), inputs and targets; later ones may have fewer rows.
+        x, batch: example parameters (m, d), inputs and targets. Later calls may have fewer workers.
     """
 
     def __init__(self, gradients: FunctionType, layout: Layout, rows: int, x: Tensor, *batch: Tensor) -> None:
-        self.layout, self.rows, self._most, self._kind = layout, rows, len(x), _kind(x, *batch)
-        # torch compiles the same code object for eight shapes at most; a sweep may need more
-        own = FunctionType(gradients.__code__.replace(), gradients.__globals__, closure=gradients.__closure__)
-        self._call = torch.compile(own, fullgraph=True, dynamic=False)
+        self.layout = layout
+        self.rows = rows
+        self._most = len(x)
+        self._kind = _kind(x, *batch)
+        # torch compiles one code object for at most eight shapes. A sweep may need more, so the code object is copied.
+        function = FunctionType(gradients.__code__.replace(), gradients.__globals__, closure=gradients.__closure__)
+        self._call = torch.compile(function, fullgraph=True, dynamic=False)
 
     def fits(self, x: Tensor, *batch: Tensor) -> bool:
-        """Whether it was compiled for such rows and batches."""
+        """Return whether the compiled function supports this number of workers and these shapes, dtypes and devices."""
         return self.rows <= len(x) <= self._most and _kind(x, *batch) == self._kind
 
     @torch.no_grad()
     def __call__(self, x: Tensor, inputs: Tensor, targets: Tensor, g: Tensor) -> Tensor:
-        """Losses (m,) of rows x (m, d); their gradients are written into g (m, d)."""
+        """Write the gradients at x (m, d) into g (m, d), and return the losses (m,)."""
         losses = x.new_empty(len(x))
         for begin in range(0, len(x), self.rows):
             block = slice(min(begin, len(x) - self.rows), min(begin + self.rows, len(x)))
@@ -66,53 +70,63 @@ def fastest(
     batch: tuple[Tensor, Tensor, Tensor],
     steps: int | None,
 ) -> Compiled | None:
-    """The fastest compiled form for such a batch; None if it would not earn back its compilation in so many steps.
+    """Compile `gradients` with the fastest block size. Return None if compiling would not save time over `steps` steps.
 
-    How many rows at a time are the fastest is measured once for a model, a batch and a machine, and kept in
-    ~/.cache/gossip-sgd/compiled.
+    The fastest block size is measured once per model, batch shape and machine, and cached in ~/.cache/gossip-sgd/compiled.
 
     Args:
         gradients: see `Compiled`.
-        eager: the same uncompiled, for all rows of the batch; returns losses.
+        eager: computes the same gradients for the whole batch without compilation, and returns the losses.
         batch: (x, inputs, targets) of a step.
-        steps: of the whole run; None compiles whatever their number.
+        steps: the number of steps of the run. None always compiles.
     """
-    file, uncompiled = _file(layout, batch), seconds(eager)
-    known = _read(file)
-    cost, saved = (AGAIN, known["saved"]) if known else (FIRST, SAVED)
+    file = _cache_file(layout, batch)
+    uncompiled = seconds(eager)
+    cached = _read_measurement(file)
+    if cached:
+        cost = AGAIN
+        saved = cached["saved"]
+    else:
+        cost = FIRST
+        saved = SAVED
     if steps is not None and not pays(steps, uncompiled, cost, saved):
         return None
-    began, g = time.perf_counter(), torch.empty_like(batch[0])
-    sizes = [known["rows"]] if known else sorted({min(rows, len(g)) for rows in BLOCKS})
-    forms = [Compiled(gradients, layout, rows, *batch) for rows in sizes]
-    times = [seconds(partial(form, *batch, g)) for form in forms]
-    least = min(times)
-    rows, form = sizes[times.index(least)], forms[times.index(least)]
+    began = time.perf_counter()
+    g = torch.empty_like(batch[0])
+    sizes = [cached["rows"]] if cached else sorted({min(rows, len(g)) for rows in BLOCKS})
+    candidates = [Compiled(gradients, layout, rows, *batch) for rows in sizes]
+    times = [seconds(partial(candidate, *batch, g)) for candidate in candidates]
+    best_time = min(times)
+    rows = sizes[times.index(best_time)]
+    best = candidates[times.index(best_time)]
     log.info(
         "compiled in %.0f s for %d rows at a time: a step takes %.2g s, and %.2g s uncompiled",
         time.perf_counter() - began,
         rows,
-        least,
+        best_time,
         uncompiled,
     )
-    if not known:
-        measured = json.dumps({"rows": rows, "saved": 1 - least / uncompiled})
+    if not cached:
+        measured = json.dumps({"rows": rows, "saved": 1 - best_time / uncompiled})
         keep(file, lambda part: part.write_text(measured))
-    return form if steps is None or least < uncompiled else None
+    return best if steps is None or best_time < uncompiled else None
 
 
 def seconds(step: Callable[[], Tensor]) -> float:
-    """The least that a step takes of three, after a first one."""
-    taken = []
+    """Return the shortest time of three calls of `step`, after one warm-up call."""
+    times = []
     for _ in range(4):
         began = time.perf_counter()
         float(step().sum())  # waits for the device
-        taken.append(time.perf_counter() - began)
-    return min(taken[1:])
+        times.append(time.perf_counter() - began)
+    return min(times[1:])
 
 
 def pays(steps: int, eager: float, cost: float, saved: float = SAVED) -> bool:
-    """Whether so many steps of `eager` seconds, of which compiling saves a part, earn back the seconds that it costs."""
+    """Return whether compiling saves more than the `cost` seconds that it takes, and log the decision.
+
+    The run has `steps` steps of `eager` seconds each, of which compiling saves the fraction `saved`.
+    """
     if compiler() is None:
         log.info("compile=auto: there is no C++ compiler, so gradients are not compiled. Install g++, or clang++")
         return False
@@ -133,14 +147,14 @@ def _kind(*tensors: Tensor) -> list[tuple[Any, ...]]:
     return [(t.dtype, t.device, t.shape[1:]) for t in tensors]
 
 
-def _file(layout: Layout, batch: tuple[Tensor, ...]) -> Path:
+def _cache_file(layout: Layout, batch: tuple[Tensor, ...]) -> Path:
     machine = platform.node(), torch.__version__, torch.get_num_threads()
     text = repr((layout.names, layout.shapes, len(batch[0]), _kind(*batch), machine))
     return cache_folder() / "compiled" / f"{hashlib.blake2b(text.encode(), digest_size=8).hexdigest()}.json"
 
 
-def _read(file: Path) -> dict[str, Any] | None:
-    """What was measured; None if the file is missing or damaged."""
+def _read_measurement(file: Path) -> dict[str, Any] | None:
+    """Return the cached measurement, or None if the file is missing or damaged."""
     with contextlib.suppress(OSError, ValueError):
         match json.loads(file.read_text()):
             case {"rows": int(rows), "saved": int() | float()} as known if 0 < rows <= max(BLOCKS):

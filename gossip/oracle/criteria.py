@@ -1,7 +1,7 @@
-"""Observes which of torch's loss functions a loss calls, and with what.
+"""Records which of torch's loss functions a user's loss calls, and with which arguments.
 
-Their arguments say where the classes are, which targets are ignored, and what a mean divides by. That holds for a loss module, a
-function around one, and the loss inside a model alike.
+The arguments show the class axis, the ignored targets and the denominator of a mean. This works for a loss module, for a
+function that wraps one, and for a loss that is computed inside a model.
 """
 
 import math
@@ -33,25 +33,26 @@ class Call(NamedTuple):
 
     @property
     def of_classes(self) -> bool:
-        """Whether the targets are class numbers."""
+        """Whether the targets are class indices."""
         return self.function in CATEGORICAL and not self.targets.is_floating_point()
 
     @property
     def ignored(self) -> int:
-        """The class number that does not count."""
+        """The call's `ignore_index`."""
         return self.options.get("ignore_index", BLANK)
 
     @property
     def denominator(self) -> float:
-        """What the mean divides by: the number of targets that count, or the sum of their class weights."""
+        """The denominator of the mean: the number of targets that are not ignored, or the sum of their class weights."""
         if not self.of_classes:
             return self.targets.numel()
-        counted, weight = self.targets != self.ignored, self.options.get("weight")
+        counted = self.targets != self.ignored
+        weight = self.options.get("weight")
         return float(counted.sum() if weight is None else weight[self.targets[counted]].sum())
 
 
 class Observer(TorchFunctionMode):
-    """Inside, `calls` collects the calls of torch's loss functions in this thread.
+    """A context that records this thread's calls of torch's loss functions in `calls`.
 
     >>> with Observer() as seen:
     ...     loss = torch.nn.CrossEntropyLoss(torch.tensor([1.0, 9.0]))(torch.zeros(3, 2), torch.tensor([0, 1, -100]))
@@ -70,15 +71,15 @@ class Observer(TorchFunctionMode):
         return value
 
     def mean(self, value: Any) -> Call | None:
-        """The call whose mean over samples this very value is, if there is one."""
+        """Return the recorded call with reduction="mean" whose unmodified result is `value`, or None."""
         unchanged = (call for call in self.calls if call.value is value and not value._version)
         return next((call for call in unchanged if call.options.get("reduction", "mean") == "mean"), None)
 
 
 def refuse_unless_mean(loss: Loss, forward: Callable[[], Any], targets: Any) -> None:
-    """Refuse a loss that would change its meaning if each example of a batch were taken alone.
+    """Raise `ValueError` if the loss of a batch differs from the mean of its per-example losses.
 
-    `forward` returns the outputs of the batch. A mean over tokens passes: it becomes the mean over sequences, as usual in DP-SGD.
+    `forward` returns the outputs of the batch. A mean over tokens is accepted: it becomes the mean over sequences, as in DP-SGD.
     """
     with Observer() as seen:
         outputs = forward()
@@ -86,10 +87,10 @@ def refuse_unless_mean(loss: Loss, forward: Callable[[], Any], targets: Any) -> 
     means = [call for call in seen.calls if call.of_classes and call.options["reduction"] == "mean"]
     differs = any(len(weight.unique()) > 1 for call in means if (weight := call.options["weight"]) is not None)
     if not differs and not means and isinstance(outputs, Tensor) and outputs.ndim and value.isfinite():
-        alone = torch.stack([loss(*take((outputs, targets), slice(i, i + 1))) for i in range(len(outputs))])
-        differs = not math.isclose(alone.nanmean(), value, rel_tol=1e-3, abs_tol=1e-6)
+        per_example = torch.stack([loss(*take((outputs, targets), slice(i, i + 1))) for i in range(len(outputs))])
+        differs = not math.isclose(per_example.nanmean(), value, rel_tol=1e-3, abs_tol=1e-6)
     if differs:
         raise ValueError(
-            "The loss of a batch is not the mean of the losses of its examples. Clipping takes each example alone, which would "
-            "change it. For class weights use cross_entropy(outputs, targets, weight, reduction='none').mean()."
+            "The loss of a batch is not the mean of the losses of its examples, so per-example clipping would change the "
+            "objective. For class weights, use cross_entropy(outputs, targets, weight, reduction='none').mean()."
         )

@@ -1,4 +1,4 @@
-"""Networks of linear layers: gradients of many rows by batched products and the chain rule, block by block in the cache.
+"""Closed-form gradients of multilayer perceptrons for many workers, by batched matrix products in cache-sized blocks.
 
 For layers a_k = σ(W_k a_{k−1} + b_k) with samples in columns:
 
@@ -26,15 +26,16 @@ from gossip.oracle.compiled import pays, seconds
 from gossip.oracle.kernel import TYPES, Kernel
 from gossip.state.layout import Layout
 
-CACHE = 2**23  # bytes of a block of rows: larger blocks do not fit the processor's cache, smaller ones take more calls
-BLANK = -100  # the target that cross-entropy ignores
-LARGEST = 256  # samples of a compiled batch: with more, torch's own products are as fast
-IN_PLACE = 2**14  # weights of a layer from which a product for each row is faster than one for all and a copy
-COMPILING = 1.0  # seconds
+CACHE = 2**23  # bytes of a block of workers: larger blocks do not fit the CPU cache, and smaller ones need more calls
+BLANK = -100  # cross-entropy's default ignore_index
+LARGEST = 256  # the largest batch size that is compiled; above it, torch's matrix products are as fast
+# From this number of weights on, writing a layer's gradient in place is faster than one product and a copy.
+IN_PLACE = 2**14
+COMPILING = 1.0  # estimated seconds for compiling the kernel
 
 
 def squared_error(outputs: Tensor, targets: Tensor) -> Tensor:
-    """The mean of (output − target)² over all numbers. Outputs may be (b, 1) for targets (b,), which `mse_loss` would broadcast.
+    """Return the mean of (output − target)². Outputs may be (b, 1) for targets (b,), which `mse_loss` would broadcast.
 
     >>> squared_error(torch.tensor([[1.0], [3.0]]), torch.tensor([1.0, 1.0]))
     tensor(2.)
@@ -46,7 +47,7 @@ SQUARED = functional.mse_loss, squared_error
 
 
 def function_of(loss: Callable) -> Callable:
-    """`cross_entropy` for an `nn.CrossEntropyLoss()`, `mse_loss` for an `nn.MSELoss()`, and any other loss itself.
+    """Return the functional form of a default `nn.CrossEntropyLoss()` or `nn.MSELoss()`, and any other loss unchanged.
 
     >>> function_of(nn.MSELoss()) is functional.mse_loss
     True
@@ -55,13 +56,14 @@ def function_of(loss: Callable) -> Callable:
         return functional.mse_loss
     if type(loss) is not nn.CrossEntropyLoss or loss.weight is not None:
         return loss
-    usual = (loss.ignore_index, loss.label_smoothing, loss.reduction) == (BLANK, 0, "mean")
-    return functional.cross_entropy if usual else loss
+    has_defaults = (loss.ignore_index, loss.label_smoothing, loss.reduction) == (BLANK, 0, "mean")
+    return functional.cross_entropy if has_defaults else loss
 
 
 _aten = torch.ops.aten
 ACTIVATIONS: dict[type[nn.Module], tuple[Callable[..., Tensor], Callable[[Tensor, Tensor], Tensor], str]] = {
-    # σ; (δ, z) → δ ⊙ σ' in the memory of δ, where z is the input of σ, or its output if σ works in place; its name in dense.cpp
+    # Each entry has the activation σ, its backward function, and its name in dense.cpp. The backward function maps (δ, z) to
+    # δ ⊙ σ' in the memory of δ, where z is the input of σ, or its output if σ works in place.
     nn.ReLU: (torch.relu_, lambda delta, a: _aten.threshold_backward(delta, a, 0, grad_input=delta), "relu"),
     nn.Tanh: (torch.tanh_, lambda delta, a: _aten.tanh_backward(delta, a, grad_input=delta), "tanh"),
     nn.Sigmoid: (torch.sigmoid_, lambda delta, a: _aten.sigmoid_backward(delta, a, grad_input=delta), "sigmoid"),
@@ -70,14 +72,14 @@ ACTIVATIONS: dict[type[nn.Module], tuple[Callable[..., Tensor], Callable[[Tensor
 }
 
 
-def _is_changed(module: nn.Module) -> bool:
-    """Whether a module has hooks, such as weight norm, or another `forward`, as some libraries give it."""
+def _is_modified(module: nn.Module) -> bool:
+    """Return whether a module has hooks, such as weight norm, or a `forward` that was replaced on the instance."""
     changes = "forward", "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
     return any(map(vars(module).get, changes))
 
 
 class Dense:
-    """Gradients of linear layers with activations between them; `of` is None for other models.
+    """Computes closed-form gradients of a model that alternates linear layers and activations. Create it with `of`.
 
     >>> model = nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 2))
     >>> Dense.of(model, functional.cross_entropy, Layout.of(model)).widths
@@ -87,7 +89,9 @@ class Dense:
     """
 
     def __init__(self, layout: Layout, loss: Callable, layers: list[Any], flatten: bool) -> None:
-        self.layout, self.loss, self.flatten = layout, loss, flatten
+        self.layout = layout
+        self.loss = loss
+        self.flatten = flatten
         self.widths = [layers[0].in_features, *(layer.out_features for layer in layers[::2])]
         self.biased = [layer.bias is not None for layer in layers[::2]]
         self.activations = [type(layer) for layer in layers[1::2]]
@@ -95,7 +99,7 @@ class Dense:
 
     @classmethod
     def of(cls, model: nn.Module, loss: Callable, layout: Layout) -> "Dense | None":
-        """The closed form of a model and a loss, or None."""
+        """Return a `Dense` for this model and loss, or None if they have no closed form."""
         loss = function_of(loss)
         if loss not in (functional.cross_entropy, *SQUARED):
             return None
@@ -105,34 +109,33 @@ class Dense:
         first = found[0][1]
         flatten = type(first) is nn.Flatten and (first.start_dim, first.end_dim) == (1, -1)
         layers = [layer for _, layer in found[flatten:]]
-        plain = not any(map(_is_changed, model.modules()))
-        alternate = all(
-            type(layer) in ACTIVATIONS and getattr(layer, "approximate", "none") == "none"
-            if i % 2
-            else type(layer) is nn.Linear
-            for i, layer in enumerate(layers)
+        unmodified = not any(map(_is_modified, model.modules()))
+        alternates = all(type(layer) is nn.Linear for layer in layers[::2]) and all(
+            type(layer) in ACTIVATIONS and getattr(layer, "approximate", "none") == "none" for layer in layers[1::2]
         )
-        trained = tuple(
+        ends_with_linear = len(layers) % 2 == 1
+        names = tuple(
             f"{name}.{kind}".lstrip(".") for name, layer in found[flatten:] for kind, _ in layer.named_parameters()
         )
-        if not (plain and alternate and len(layers) % 2 and layout.names == trained):  # frozen, tied or missing ones
+        # The names differ from the layout's if parameters are frozen, tied or outside these layers.
+        if not (unmodified and alternates and ends_with_linear and layout.names == names):
             return None
         return cls(layout, loss, layers, flatten)
 
     def fits(self, x: Tensor, inputs: Tensor, targets: Tensor) -> bool:
-        """Whether a batch is one of vectors with a class each, or as many values as the network has outputs."""
+        """Return whether the closed form supports a batch: input vectors, each with one class or one value per output."""
         width = math.prod(inputs.shape[2:]) if self.flatten else inputs.shape[-1]
-        shaped = inputs.ndim == 3 or self.flatten and inputs.ndim > 2
+        inputs_fit = inputs.ndim == 3 or self.flatten and inputs.ndim > 2
         if self.loss in SQUARED:
             outputs = self.widths[-1]
-            told = targets.dtype == x.dtype and targets.shape == (*inputs.shape[:2], outputs)
-            told |= self.loss is squared_error and outputs == 1 and targets.shape == inputs.shape[:2]
+            targets_fit = targets.dtype == x.dtype and targets.shape == (*inputs.shape[:2], outputs)
+            targets_fit |= self.loss is squared_error and outputs == 1 and targets.shape == inputs.shape[:2]
         else:
-            told = targets.dtype == torch.int64 and targets.shape == inputs.shape[:2]
-        return shaped and told and inputs.dtype == x.dtype and width == self.widths[0]
+            targets_fit = targets.dtype == torch.int64 and targets.shape == inputs.shape[:2]
+        return inputs_fit and targets_fit and inputs.dtype == x.dtype and width == self.widths[0]
 
     def can_predict(self, model: nn.Module, x: Tensor, inputs: Any) -> bool:
-        """Whether `predict` gives the outputs of the model. A class of the user's may do something else in evaluation mode."""
+        """Return whether `predict` gives the model's outputs. Custom modules are excluded, as evaluation mode may change them."""
         if type(inputs) is not Tensor or inputs.dtype != x.dtype or inputs.ndim < 2 or x.shape[1:] != (self.layout.d,):
             return False
         if inputs.shape[1:].numel() != self.widths[0] or (inputs.ndim > 2 and not self.flatten):
@@ -140,11 +143,11 @@ class Dense:
         if any(getattr(nn.modules.module, f"_global_forward{when}_hooks", True) for when in ("", "_pre")):
             return False
         kinds = nn.Sequential, nn.Linear, nn.Flatten, *ACTIVATIONS
-        return all(type(module) in kinds and not _is_changed(module) for module in model.modules())
+        return all(type(module) in kinds and not _is_modified(module) for module in model.modules())
 
     @torch.no_grad()
     def predict(self, x: Tensor, inputs: Tensor) -> Tensor:
-        """Outputs (k, b, C) of rows x (k, d) on the same inputs (b, …): the operations of vmap, without its overhead."""
+        """Return the outputs (k, b, C) of the models x (k, d) on shared inputs (b, …), as vmap would but without its overhead."""
         a = inputs.flatten(1)
         for k, (W, b) in enumerate(self._layers(x)):
             if k:
@@ -155,10 +158,10 @@ class Dense:
         return a
 
     def compile(self, x: Tensor, inputs: Tensor, targets: Tensor, steps: int | None) -> None:
-        """Compile for batches of this size, if that saves time in so many steps; None compiles whatever their number.
+        """Compile the C++ kernel for this batch size if that saves time over `steps` steps. With None, always compile.
 
         Raises:
-            ValueError: there is no compiled form for these.
+            ValueError: the kernel does not support this model or batch.
             RuntimeError: the compiler fails.
         """
         kind, *others = set(self.activations) or {nn.ReLU}
@@ -167,11 +170,11 @@ class Dense:
         if others or not fits:
             found = "several kinds of activation" if others else f"{samples} samples in {x.dtype} on {x.device}"
             raise ValueError(
-                f"There are {found}. Networks of linear layers are compiled for one kind, and for 1 to {LARGEST} samples in "
-                "float32 or float64 on a CPU"
+                f"There are {found}. The kernel for linear layers needs one kind of activation, 1 to {LARGEST} samples, "
+                "float32 or float64, and a CPU"
             )
         if any(strides[-1] != 1 for strides in self.layout.strides):
-            raise ValueError("There are transposed weights. Networks of linear layers are compiled for contiguous ones")
+            raise ValueError("There are transposed weights. The kernel for linear layers needs contiguous weights")
         eager = partial(self, x, inputs, targets, torch.empty_like(x))
         if steps is None or pays(steps, seconds(eager), COMPILING):
             self.kernel = Kernel(
@@ -180,28 +183,30 @@ class Dense:
 
     @torch.no_grad()
     def __call__(self, x: Tensor, inputs: Tensor, targets: Tensor, g: Tensor) -> Tensor:
-        """Losses (m,) of rows x (m, d); their gradients are written into g (m, d)."""
+        """Write the gradients at x (m, d) into g (m, d), and return the losses (m,)."""
         if self.kernel is not None and self.kernel.fits(x, inputs, targets):
             losses = self.kernel(x, inputs, targets, g)
             if losses is not None:
-                return losses  # else torch says which target is no class
-        inputs, samples = inputs.flatten(2).transpose(1, 2), targets.shape[1]
+                return losses
+            # A class index is out of range. The code below ignores it or raises torch's error.
+        inputs = inputs.flatten(2).transpose(1, 2)
+        samples = targets.shape[1]
         if self.loss in SQUARED:
             targets = targets.reshape(len(x), samples, self.widths[-1]).transpose(1, 2)
             return self._in_blocks(x, g, inputs, targets, 1 / max(1, samples * self.widths[-1]))
         targets = targets[:, None]
         if x.device.type == "cpu" and samples:
-            with suppress(RuntimeError):  # a target is BLANK, which is no class
+            with suppress(RuntimeError):  # raised if a target is BLANK, which the masked form below handles
                 return self._in_blocks(x, g, inputs, targets, 1 / samples)
         counts = (targets != BLANK).to(x.dtype)
         weight = counts / counts.sum(2, keepdim=True).clamp(min=1)
         losses = self._in_blocks(x, g, inputs, targets.masked_fill(counts == 0, 0), weight)
-        return losses.masked_fill_(weight.sum((1, 2)) == 0, torch.nan)  # as torch's loss of a batch without targets
+        return losses.masked_fill_(weight.sum((1, 2)) == 0, torch.nan)  # like torch, if all targets are ignored
 
     def _in_blocks(self, x: Tensor, g: Tensor, inputs: Tensor, targets: Tensor, weight: float | Tensor) -> Tensor:
-        """The losses of all rows, some at a time if they do not fit the cache."""
-        numbers = 2 * self.layout.d + inputs.shape[2] * (2 * sum(self.widths) - self.widths[0])
-        rows = max(1, CACHE // (numbers * x.element_size())) if x.device.type == "cpu" else len(x)
+        """Compute gradients and return losses like `_of_rows`, but on a CPU in blocks of workers that fit the cache."""
+        elements = 2 * self.layout.d + inputs.shape[2] * (2 * sum(self.widths) - self.widths[0])
+        rows = max(1, CACHE // (elements * x.element_size())) if x.device.type == "cpu" else len(x)
         if len(x) <= rows:
             return self._of_rows(x, g, inputs, targets, weight)
         blocks = -(-len(x) // rows)
@@ -209,12 +214,15 @@ class Dense:
         return torch.cat([self._of_rows(*block) for block in zip(*parts)])
 
     def _of_rows(self, x: Tensor, g: Tensor, a: Tensor, targets: Tensor, weight: float | Tensor) -> Tensor:
-        """The losses (m,) of samples a (m, in, B).
+        """Write the gradients for the inputs a (m, in, B) into g, and return the losses (m,).
 
-        Their targets are classes (m, 1, B) or values (m, C, B), with a weight for all or (m, 1, B), which is 0 for a blank.
+        The targets are classes (m, 1, B) or values (m, C, B). `weight` is one number for all samples, or a tensor (m, 1, B) that
+        is 0 for ignored targets.
         """
-        layers, grads = self._layers(x), self._layers(g)
-        inputs, saved = [], []  # of each layer; z of each σ
+        layers = self._layers(x)
+        grads = self._layers(g)
+        inputs = []  # the input of each linear layer
+        saved = []  # the argument z of each activation's backward function
         for k, (W, b) in enumerate(layers):
             inputs.append(a)
             a = torch.bmm(W, a) if b is None else torch.baddbmm(b[:, :, None], W, a)
@@ -244,6 +252,6 @@ class Dense:
         return losses
 
     def _layers(self, rows: Tensor) -> list[tuple[Tensor, Tensor | None]]:
-        """W (m, out, in) and b (m, out), or None, of each layer, as views of rows (m, d)."""
+        """Return each layer's weight (m, out, in) and bias (m, out) or None, as views of the flat parameters (m, d)."""
         pieces = iter(self.layout.pieces(rows))
         return [(next(pieces), next(pieces) if biased else None) for biased in self.biased]

@@ -1,4 +1,4 @@
-"""Gradients of rows: in closed form, by one backward of losses under `torch.func.vmap`, or in a loop over rows."""
+"""The `Oracle`, which computes the workers' gradients in closed form, in one pass under `torch.func.vmap`, or in a loop."""
 
 import logging
 import subprocess
@@ -37,17 +37,19 @@ from graphs.numbers import whole
 
 log = logging.getLogger(__name__)
 
-LARGE = 1 << 16  # mean bytes of a worker's activations from which a CPU gains nothing by vmap
-TOGETHER = 1 << 25  # bytes of all activations in one pass under vmap on a CPU, about the size of its cache
+LARGE = 1 << 16  # above this mean activation size in bytes, a CPU gains nothing from vmap
+TOGETHER = 1 << 25  # the most bytes of activations in one vmap pass on a CPU, about the size of its cache
 PRECISIONS = {"full": None, "bf16": torch.bfloat16}
 
 
 class Oracle:
     """Computes the stochastic gradients of all simulated workers at once.
 
-    Each row's loss depends on its own parameters only, so the gradient of Σ_i loss_i with respect to the rows is the stack
-    of their gradients. Networks of linear layers with cross-entropy or squared error have a closed form (`gossip.oracle.dense`).
-    Other small models run under vmap. Large ones, convolutions on a CPU and whatever vmap refuses run in a loop over rows, which
+    A row is one worker's flat parameter vector. Each row's loss depends only on that row, so the gradient of Σ_i loss_i with
+    respect to all rows is the stack of their gradients.
+
+    Networks of linear layers with cross-entropy or squared error have a closed form (`gossip.oracle.dense`). Other small models
+    run under vmap. Large models, convolutions on a CPU and models that vmap does not support run in a loop over rows, which
     torch's threads share. If a pass over all rows runs out of device memory, it is repeated in blocks of half as many rows.
     Under vmap, dropout and stochastic depth give each worker the masks that it gets in the loop (`gossip.oracle.masks`). On an
     accelerator, the loop is much slower, so its first use gives a warning.
@@ -69,13 +71,13 @@ class Oracle:
             second (`gossip.oracle.kernel`), and others use `torch.compile`. "auto" compiles only if that saves time over `steps`
             calls. Compiled gradients equal eager ones up to rounding (1e-6 in float32), so "auto" may change the last digits of a
             run.
-        steps: how many calls are to come, for compile="auto".
+        steps: the expected number of calls, for compile="auto".
         precision: "bf16" runs the forward passes in mixed precision, as `torch.autocast` does. Parameters, gradients and losses
             stay float32. On an accelerator, all workers stay in one batched pass (`gossip.oracle.precision`). A CPU runs them one
             after the other.
-        accumulate: take each batch in so many parts, one after the other, with the activations of one part in memory. The
-            result is that of the whole batch, or there is a warning, see `gossip.oracle.weighting`. BatchNorm sees each part
-            alone, and dropout draws other masks.
+        accumulate: split each batch into this number of micro-batches, and keep the activations of only one in memory. The
+            result equals that of the whole batch, or there is a warning, see `gossip.oracle.weighting`. BatchNorm sees each
+            micro-batch separately, and dropout draws other masks.
         label_smoothing: ε; every cross-entropy over C classes gets the targets (1 − ε) y + ε / C.
 
     Attributes:
@@ -111,7 +113,9 @@ class Oracle:
             refuse_noise(clip, 0.0)
         keep_freed_memory()
         self.layout = Layout.of(model).noting_unused()
-        self.model, self.loss, self.clip = copied(model), default_loss if loss is None else loss, clip
+        self.model = copied(model)
+        self.loss = default_loss if loss is None else loss
+        self.clip = clip
         if not model.training:
             self.model.train()
         modules.refuse_synchronised(self.model)
@@ -120,13 +124,14 @@ class Oracle:
         self._looped = Looped(self.model, self.layout)
         self._predicts_together = True
         self._profile: Profile | None = None  # known after the first batch
-        self._separable = False  # whether model and loss are known to take each example alone
-        self.draws = self._dense is None  # whether `keys` may matter
+        self._separable = False  # whether the model and the loss are known to treat examples independently
+        self.draws = self._dense is None  # whether the model may draw random numbers, so that `keys` matter
         self._g = self._scratch = torch.empty(0, self.layout.d, dtype=self.layout.dtype, device=self.layout.device)
         self._compiled: Compiled | None = None
         self.compile(compile, steps)
         self.set_precision(precision)
-        self.accumulate, self._smoothing = whole("accumulate", accumulate, 1), 0.0
+        self.accumulate = whole("accumulate", accumulate, 1)
+        self._smoothing = 0.0
         self.smooth_labels(label_smoothing)
 
     @property
@@ -134,38 +139,42 @@ class Oracle:
         return Objective(self.loss, self._smoothing, weighed=self.accumulate > 1)
 
     def smooth_labels(self, smoothing: float) -> None:
-        """Train with this `label_smoothing` from now on, see the class."""
-        self._smoothing, self._compiled = checked_smoothing(smoothing), None
+        """Set the `label_smoothing` for all later calls."""
+        self._smoothing = checked_smoothing(smoothing)
+        self._compiled = None
         if smoothing:
-            self._dense, self.draws = None, True
+            self._dense = None
+            self.draws = True
 
     @property
     def ignores_blanks(self) -> bool:
-        """Whether samples of the class −100 are known to change nothing, so that batches can be padded with them."""
+        """Whether samples with the target −100 are known to have no effect, so that batches can be padded with them."""
         return self._dense is not None and self._dense.loss is nn.functional.cross_entropy
 
     def set_precision(self, precision: str) -> None:
-        """Compute in this `precision` from now on, see the class."""
+        """Set the `precision`, "full" or "bf16", for all later calls."""
         if precision not in PRECISIONS:
-            raise ValueError(f"precision={precision!r} is not one of {', '.join(PRECISIONS)}. Give one of them.")
+            raise ValueError(f"precision must be one of {', '.join(PRECISIONS)}, got {precision!r}")
         if precision != "full" and self.layout.dtype != torch.float32:
             raise ValueError(
-                f"precision={precision} with parameters in {self.layout.dtype}. Autocast works on float32. Use dtype=float32."
+                f"precision={precision} requires float32 parameters, got {self.layout.dtype}. Use dtype=float32."
             )
         if self._looped.autocast != PRECISIONS[precision]:
             self._looped.autocast = PRECISIONS[precision]
             vars(self).pop("_vmapped", None)
 
     def compile(self, compile: Compile = True, steps: int | None = None) -> None:
-        """Compile at the next call, as the arguments `compile` and `steps` of the class say."""
+        """Request compilation at the next call. `compile` and `steps` have the same meaning as in the constructor."""
         if compile not in (True, False, "auto"):
-            raise ValueError(f"compile={compile!r} is not one of True, False and 'auto'. Give one of them.")
+            raise ValueError(f"compile must be True, False or 'auto', got {compile!r}")
         if compile == "auto" and steps is None:
             raise ValueError(
-                "compile='auto' without steps. It compiles if so many gradients earn the compilation back. Give their number, "
-                "or compile=True."
+                "compile='auto' requires steps, the expected number of calls, to decide whether compiling saves time. Pass "
+                "steps, or use compile=True."
             )
-        self._wanted, self._steps, self._compiled = compile, steps, None
+        self._wanted = compile
+        self._steps = steps
+        self._compiled = None
         if self._dense is not None:
             self._dense.kernel = None
 
@@ -178,39 +187,40 @@ class Oracle:
         workers: Tensor | None = None,
         counted: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """Gradients (m, d), borrowed until the next call, and losses (m,) of rows x (m, d).
+        """Return the gradients (m, d) and losses (m,) of m workers. The next call may overwrite the gradients.
 
         Args:
-            x: parameters of m rows.
-            inputs: (m, b, …), each row's batch; or a tuple of such arguments of the model, or a dict of such keywords.
+            x: (m, d), the flat parameters of each worker.
+            inputs: (m, b, …), each worker's batch; or a tuple of such positional arguments, or a dict of such keyword arguments.
             targets: (m, b, …); None for a model that returns its loss.
-            keys: (m,) int64, the randomness of each row's random layers (dropout), see `gossip.rng`.
-            workers: (m,) whose buffers the rows use and update; by default row i is worker i.
-            counted: (m, b) with `clip`, which examples are part of the sum that is divided by b; by default all.
+            keys: (m,) int64, each worker's seed for random layers such as dropout, see `gossip.rng`.
+            workers: (m,), the ids of the workers whose buffers are used and updated; by default row i is worker i.
+            counted: (m, b), with `clip`: which examples enter the sum that is divided by b; by default all.
         """
         m = x.shape[0]
-        if _rows(inputs, m) != m or _rows(targets, m) != m:
+        if _count_rows(inputs, m) != m or _count_rows(targets, m) != m:
             raise ValueError(
-                f"There are {m} rows, {_rows(inputs, m)} inputs and {_rows(targets, m)} targets. Each row needs a batch. Use "
-                "expand."
+                f"Expected one batch per row of x, got {m} rows, {_count_rows(inputs, m)} inputs and "
+                f"{_count_rows(targets, m)} targets. To give all rows the same batch, use expand."
             )
         batch = inputs, targets
         if self.clip is not None:
-            return self._of_examples(x, batch, keys, counted)
+            return self._clipped_per_example_gradients(x, batch, keys, counted)
         if self.accumulate == 1:
-            return self._of_batches(x, batch, keys, workers)
+            return self._batched_gradients(x, batch, keys, workers)
         parts = slices(size_of(batch, 1), self.accumulate)
 
         def add_parts(mean: WeightedMean) -> None:
             for k, part in enumerate(parts):
-                own = mapped(
-                    torch.clone, take(batch, (slice(None), part))
-                )  # contiguous, as a batch of this size would be
-                mean.add(*self._of_batches(x, own, keys_of_part(keys, k), workers), [part.stop - part.start] * m)
+                # The clone is contiguous, as a batch of this size would be.
+                microbatch = mapped(torch.clone, take(batch, (slice(None), part)))
+                sizes = [part.stop - part.start] * m
+                mean.add(*self._batched_gradients(x, microbatch, keys_of_part(keys, k), workers), sizes)
 
-        return self._accumulated(
-            x, add_parts, lambda i: [take(batch, (i, part)) for part in parts], keys, workers, True
-        )
+        def parts_of(row: int) -> list[Batch]:
+            return [take(batch, (row, part)) for part in parts]
+
+        return self._accumulate_gradients(x, add_parts, parts_of, keys, workers, can_cut=True)
 
     @cached_property
     def _gradient_blocks(self) -> Halving:
@@ -224,7 +234,7 @@ class Oracle:
     def _weighting(self) -> Weighting:
         return Weighting(self._looped)
 
-    def _accumulated(
+    def _accumulate_gradients(
         self,
         x: Tensor,
         add_parts: Callable[[WeightedMean], None],
@@ -233,22 +243,34 @@ class Oracle:
         workers: Tensor | None,
         can_cut: bool,
     ) -> tuple[Tensor, Tensor]:
-        """The gradients of batches in parts. The step is repeated if a check of its weighting leads to another one."""
-        weighting, ids = self._weighting, _ids(workers, len(x))
+        """Accumulate gradients and losses over micro-batches. Repeat the step if a check changes how they are weighted.
+
+        Args:
+            add_parts: computes all micro-batches and adds them to the given mean.
+            parts_of: returns the micro-batches of one row.
+            can_cut: whether the checks may split a micro-batch further.
+        """
+        weighting = self._weighting
+        ids = _worker_ids(workers, len(x))
         buffers = self.buffers.of(ids)
         if weighting.axes is None:
-            add_parts(mean := WeightedMean(x, weighting.rules[0]))
-            for i in weighting.select_rows(mean) if self._dense is None else ():
-                weighting.check(self._objective, x[i], parts_of(i), buffers[i], can_cut)
+            mean = WeightedMean(x, weighting.rules[0])
+            add_parts(mean)
+            if self._dense is None:
+                for i in weighting.select_rows(mean):
+                    weighting.check(self._objective, x[i], parts_of(i), buffers[i], can_cut)
             if weighting.axes is None and weighting.rules[0] is mean.rule:
                 return mean.result()
             self.buffers.update(ids, buffers)
         if weighting.axes is None:
-            add_parts(mean := WeightedMean(x, weighting.rules[0]))
+            mean = WeightedMean(x, weighting.rules[0])
+            add_parts(mean)
             return mean.result()
         assert self._profile is not None
-        g, losses = torch.empty_like(x), x.new_empty(len(x))
-        keys = torch.randint(2**62, (len(x),)) if keys is None else keys  # both passes of a part need the same masks
+        g = torch.empty_like(x)
+        losses = x.new_empty(len(x))
+        if keys is None:  # both passes of a micro-batch need the same dropout masks
+            keys = torch.randint(2**62, (len(x),))
         for i, worker in enumerate(ids):
             jobs = [
                 Job(x[i].detach(), g[i], part, int(rng.key(0, "part", keys[i : i + 1], k)), buffers[i])
@@ -258,28 +280,32 @@ class Oracle:
             self.buffers.update([worker], [written])
         return g, losses
 
-    def _of_examples(
+    def _clipped_per_example_gradients(
         self, x: Tensor, batch: Batch, keys: Tensor | None, counted: Tensor | None
     ) -> tuple[Tensor, Tensor]:
-        """The mean of the clipped gradients of the examples."""
+        """Return each worker's mean of the clipped per-example gradients, and its mean loss."""
         assert self.clip is not None
-        m, b = len(x), tensors(batch[0])[0].shape[1]
-        parts, total, losses = slices(b, self.accumulate), torch.zeros_like(x), x.new_empty(m, b)
+        m = len(x)
+        b = tensors(batch[0])[0].shape[1]
+        parts = slices(b, self.accumulate)
+        total = torch.zeros_like(x)
+        losses = x.new_empty(m, b)
         if not self._separable and m and b:
             self._refuse_coupled_examples(x, take(batch, (slice(None), slice(max(2, parts[0].stop)))))
         example_keys = None if keys is None else rng.key(0, "example", keys[:, None], torch.arange(b))
         for part in parts:
-            size, index = part.stop - part.start, (slice(None), part)
+            size = part.stop - part.start
+            index = (slice(None), part)
             examples = mapped(lambda t: t.flatten(0, 1)[:, None], take(batch, index))  # each in a batch of its own
-            own_keys = None if example_keys is None else example_keys[index].flatten()
-            g, own = self._of_batches(x.repeat_interleave(size, 0), examples, own_keys, None)
+            part_keys = None if example_keys is None else example_keys[index].flatten()
+            g, example_losses = self._batched_gradients(x.repeat_interleave(size, 0), examples, part_keys, None)
             self.buffers.reset()  # these rows were examples, not workers
             g.mul_((cast("float", self.clip) / g.norm(dim=1, keepdim=True)).clamp(max=1))
             if counted is not None:
                 g.mul_(counted[index].reshape(-1, 1).to(g))
             total += g.view(m, size, self.layout.d).sum(1)
-            losses[index] = (own[:, 0] if self._objective.weighed else own).view(m, size)
-        return total.div_(max(1, b)), losses.nanmean(1)  # a blank has no loss
+            losses[index] = (example_losses[:, 0] if self._objective.weighed else example_losses).view(m, size)
+        return total.div_(max(1, b)), losses.nanmean(1)  # an example with an ignored target has the loss NaN
 
     def each(
         self,
@@ -289,49 +315,49 @@ class Oracle:
         workers: Tensor | None = None,
         counted: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """Like calling the oracle, but with a list of (inputs, targets), one for each row. Their sizes and shapes may differ.
+        """Return gradients and losses like a call, but from a list with one (inputs, targets) per worker. Shapes may differ.
 
         >>> oracle, one = Oracle(nn.Linear(1, 1, bias=False)), torch.ones(3, 1)
         >>> oracle.each(torch.zeros(2, 1), [(one, one), (one[:2], 2 * one[:2])])[0].tolist()
         [[-2.0], [-4.0]]
         """
         if len(batches) != len(x):
-            raise ValueError(f"There are {len(x)} rows and {len(batches)} batches. Give one batch for each row.")
+            raise ValueError(f"Expected one batch per row of x, got {len(x)} rows and {len(batches)} batches")
         if self.accumulate == 1 or self.clip is not None:
-            return self._of_each(x, batches, keys, workers, counted)
+            return self._listed_gradients(x, batches, keys, workers, counted)
         parts = [[take(batch, part) for part in slices(size_of(batch), self.accumulate)] for batch in batches]
         if type(self).each_in_parts is not Oracle.each_in_parts:
             return self.each_in_parts(x, parts, keys, workers)
-        return self._of_parts(x, parts, keys, workers, can_cut=True)
+        return self._microbatch_gradients(x, parts, keys, workers, can_cut=True)
 
     def each_in_parts(
         self, x: Tensor, parts: Sequence[Sequence[Batch]], keys: Tensor | None = None, workers: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
-        """`each` with `accumulate`, for batches that cannot be cut, such as graphs: every row has a list of its parts."""
+        """Like `each` with `accumulate`, but take a list of micro-batches per worker, for unsplittable batches such as graphs."""
         if self.accumulate == 1 or self.clip is not None:
             raise ValueError(
-                f"accumulate={self.accumulate} and clip={self.clip}. Parts need accumulate above 1, and no clip. Call each."
+                f"each_in_parts requires accumulate > 1 and clip=None, got accumulate={self.accumulate} and clip={self.clip}. "
+                "Call each instead."
             )
-        return self._of_parts(x, parts, keys, workers, can_cut=False)
+        return self._microbatch_gradients(x, parts, keys, workers, can_cut=False)
 
-    def _of_parts(
+    def _microbatch_gradients(
         self, x: Tensor, parts: Sequence[Sequence[Batch]], keys: Tensor | None, workers: Tensor | None, can_cut: bool
     ) -> tuple[Tensor, Tensor]:
-        ids = torch.tensor(_ids(workers, len(x)))
+        ids = torch.tensor(_worker_ids(workers, len(x)))
 
         def add_parts(mean: WeightedMean) -> None:
             for k in range(max(map(len, parts), default=0)):
-                having = [i for i, own in enumerate(parts) if k < len(own)]
-                rows = slice(None) if len(having) == len(x) else having
-                batches = [
-                    mapped(torch.clone, parts[i][k]) for i in having
-                ]  # a pass that works in place may be repeated
-                g, losses = self._of_each(x[rows], batches, keys_of_part(take(keys, rows), k), ids[rows])
+                remaining = [i for i, row_parts in enumerate(parts) if k < len(row_parts)]
+                rows = slice(None) if len(remaining) == len(x) else remaining
+                # The batches are cloned because a pass may modify them in place, and may be repeated.
+                batches = [mapped(torch.clone, parts[i][k]) for i in remaining]
+                g, losses = self._listed_gradients(x[rows], batches, keys_of_part(take(keys, rows), k), ids[rows])
                 mean.add(g, losses, [count_samples(*batch) for batch in batches], rows)
 
-        return self._accumulated(x, add_parts, parts.__getitem__, keys, workers, can_cut)
+        return self._accumulate_gradients(x, add_parts, parts.__getitem__, keys, workers, can_cut)
 
-    def _of_each(
+    def _listed_gradients(
         self,
         x: Tensor,
         batches: Sequence[Batch],
@@ -339,58 +365,67 @@ class Oracle:
         workers: Tensor | None,
         counted: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        alike: dict[Hashable, list[int]] = defaultdict(list)
+        """Return gradients and losses for a list of batches, by stacking those of equal shapes or by a loop over workers."""
+        rows_by_shape: dict[Hashable, list[int]] = defaultdict(list)
         for i, batch in enumerate(batches):
-            alike[signature(batch)].append(i)
-        ids = _ids(workers, len(x))
+            rows_by_shape[signature(batch)].append(i)
+        ids = _worker_ids(workers, len(x))
         if batches and self.clip is None and self._dense is None:
-            self._examine(x[0], batches[0])
-            path = self._choose_path(x, None, workers, shapes=len(alike))
+            self._ensure_profile(x[0], batches[0])
+            path = self._choose_path(x, None, workers, shapes=len(rows_by_shape))
             if path.name == "loop" and not self._wanted:
-                g, losses = self._room_for(x), self._loop(x, batches, keys, ids)
+                g = self._gradient_buffer(x)
+                losses = self._loop_gradients(x, batches, keys, ids)
                 self._report_path(path, len(x))
                 return g, losses
-        g, losses = torch.empty_like(x), x.new_empty(len(x), *(self._objective.shape if self.clip is None else ()))
-        for rows in alike.values():
+        g = torch.empty_like(x)
+        loss_shape = self._objective.shape if self.clip is None else ()
+        losses = x.new_empty(len(x), *loss_shape)
+        for rows in rows_by_shape.values():
             batch = mapped(_stack, *(batches[i] for i in rows))
             if self.clip is None:
-                g[rows], losses[rows] = self._of_batches(x[rows], batch, take(keys, rows), torch.tensor(ids)[rows])
+                g[rows], losses[rows] = self._batched_gradients(
+                    x[rows], batch, take(keys, rows), torch.tensor(ids)[rows]
+                )
             else:
-                g[rows], losses[rows] = self._of_examples(x[rows], batch, take(keys, rows), take(counted, rows))
+                g[rows], losses[rows] = self._clipped_per_example_gradients(
+                    x[rows], batch, take(keys, rows), take(counted, rows)
+                )
         return g, losses
 
     def predict(
         self, x: Tensor, inputs: Any, workers: Tensor | None = None, *, buffers: Sequence[Buffers] | None = None
     ) -> Any:
-        """Outputs (k, b, …), or their `logits`, of k rows on the same inputs (b, …), in evaluation mode, without gradients.
+        """Return the outputs or `logits` (k, b, …) of k models on the same inputs (b, …), in evaluation mode, without gradients.
 
         Args:
-            workers: (k,) whose buffers the rows use; by default row i is worker i.
+            workers: (k,), the ids of the workers whose buffers are used; by default row i is worker i.
             buffers: the buffers to use for each row instead, such as `[oracle.buffers.average()]` for the average model.
         """
-        buffers = self.buffers.of(_ids(workers, len(x))) if buffers is None else buffers
-        together = self._predicts_together and self._find_reason_to_loop(buffers) is None
-        dense = self._dense if together and self._looped.autocast is None else None
+        buffers = self.buffers.of(_worker_ids(workers, len(x))) if buffers is None else buffers
+        batched = self._predicts_together and self._find_reason_to_loop(buffers) is None
+        dense = self._dense if batched and self._looped.autocast is None else None
         if dense is not None and dense.can_predict(self.model, x, inputs):
             return _concatenate(self._prediction_blocks.run(lambda block: dense.predict(x[block], inputs), len(x)))
-        if together and len(buffers) == len(x):
+        if batched and len(buffers) == len(x):
             with suppress(RuntimeError, ValueError):
                 blocks = self._prediction_blocks.run(
                     lambda block: self._vmapped.predict(x[block], inputs, buffers[block]), len(x)
                 )
                 return _concatenate(blocks)
-        outputs = [logits(self.outputs(row, inputs, own)) for row, own in zip(x, buffers, strict=True)]
-        self._predicts_together &= not together
+        outputs = [logits(self.outputs(row, inputs, row_buffers)) for row, row_buffers in zip(x, buffers, strict=True)]
+        if batched:  # the batched pass has failed, so do not try it again
+            self._predicts_together = False
         return mapped(_stack, *outputs)
 
     def outputs(self, x: Tensor, inputs: Any, buffers: Buffers | None = None, training: bool = False) -> Any:
-        """All that the model returns at one row x (d,), by default with its initial buffers. Nothing is changed."""
+        """Return the full output of one model x (d,), by default with its initial buffers. The call has no side effects."""
         return self._looped.outputs(x, inputs, buffers or self.buffers.statistics, training)
 
     def estimate_statistics(self, x: Tensor, batches: Iterable[Any], buffers: Buffers | None = None) -> Buffers:
-        """Buffers for the model x (d,), whose BatchNorm statistics are the means over these batches of inputs, each (b, …).
+        """Return buffers for the model x (d,) whose BatchNorm statistics are averaged over the input `batches`, each (b, …).
 
-        The passes start from `buffers`, by default the initial ones. Nothing is changed.
+        The passes start from `buffers`, by default the initial ones. The oracle's own buffers are not changed.
 
         >>> oracle = Oracle(nn.BatchNorm1d(1), nn.functional.mse_loss)
         >>> oracle.estimate_statistics(torch.ones(2), torch.tensor([[[0.0], [2.0]], [[4.0], [6.0]]]))["running_mean"]
@@ -402,19 +437,20 @@ class Oracle:
         """Free the memory that is kept for gradients, to make room for other work. The next call allocates it again."""
         self._g = self._scratch = self._scratch.new_empty(0, self.layout.d)
 
-    def _room_for(self, x: Tensor) -> Tensor:
-        """The memory for the gradients of these rows."""
+    def _gradient_buffer(self, x: Tensor) -> Tensor:
+        """Return a reusable tensor of the shape of x, into which the gradients are written."""
         if self._g.shape != x.shape or self._g.dtype != x.dtype:
-            self.layout.views(x)  # refuses rows of another length
+            self.layout.views(x)  # raises if the rows have the wrong length
             if len(self._scratch) < len(x) or self._scratch.dtype != x.dtype:
                 self._scratch = torch.empty_like(x, memory_format=torch.contiguous_format)
-            self._g = self._scratch[: len(x)]  # new memory for each number of rows would cost page faults
+            self._g = self._scratch[: len(x)]  # allocating anew for each number of rows would cost page faults
         return self._g
 
-    def _of_batches(
+    def _batched_gradients(
         self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Tensor | None
     ) -> tuple[Tensor, Tensor]:
-        g = self._room_for(x)
+        """Return gradients and losses for stacked batches, computed on the path that `_choose_path` selects."""
+        g = self._gradient_buffer(x)
         if not len(x):
             return g, x.new_empty(0, *self._objective.shape)
         path = self._choose_path(x, batch, workers)
@@ -423,7 +459,7 @@ class Oracle:
             if self._wanted:
                 self._compile_dense(x, *batch)
                 path = self._choose_path(x, batch, workers)
-            losses = self._in_closed_form(self._dense, x, batch, g)
+            losses = self._closed_form_gradients(self._dense, x, batch, g)
             if self.accumulate > 1:
                 counts = torch.ones_like(batch[1]) if self._dense.loss in SQUARED else batch[1] != BLANK
                 losses = torch.stack((losses, counts.flatten(1).sum(1).to(losses)), 1)
@@ -431,16 +467,17 @@ class Oracle:
             assert self._compiled is not None
             losses = self._compiled(x, *batch, g)
         else:
-            path, losses = self._by_autograd(path, x, batch, keys, _ids(workers, len(x)))
+            path, losses = self._autograd_gradients(path, x, batch, keys, _worker_ids(workers, len(x)))
             if self._wanted:
                 self._compile(x, batch, path)
                 if self._compiled is not None:
-                    path, losses = paths.COMPILED, self._compiled(x, *batch, g)
+                    path = paths.COMPILED
+                    losses = self._compiled(x, *batch, g)
         self._report_path(path, len(x))
         return g, losses
 
     def _choose_path(self, x: Tensor, batch: Batch | None, workers: Tensor | None, shapes: int = 1) -> GradientPath:
-        """Choose how to compute the gradients of x (m, d). No clock has a say, so that runs are repeatable.
+        """Choose how to compute the gradients at x (m, d). The choice never depends on timing, so that runs are repeatable.
 
         Args:
             batch: the stacked batches of the workers, or None if they are not stacked yet.
@@ -453,10 +490,10 @@ class Oracle:
                 if self._compiled is not None and self._compiled.fits(x, *batch):
                     return paths.COMPILED
             if self._profile is None:
-                self._examine(x[0], take(batch, 0))
+                self._ensure_profile(x[0], take(batch, 0))
         if self._fallback is not None:
             return self._fallback
-        if reason := self._find_reason_to_loop(self.buffers.of(_ids(workers, len(x)))):
+        if reason := self._find_reason_to_loop(self.buffers.of(_worker_ids(workers, len(x)))):
             return GradientPath("loop", reason)
         if batch is None and len(x) == 1:
             return paths.ONE_WORKER
@@ -465,7 +502,7 @@ class Oracle:
         return paths.VMAP
 
     def _find_reason_to_loop(self, buffers: Sequence[Buffers]) -> str | None:
-        """Why gradients and predictions of workers with these buffers do not run under vmap; None if they do."""
+        """Return the reason why workers with these buffers must run in a loop, or None if they can run under vmap."""
         profile = self._profile
         statistics = self.buffers.statistics.keys()
         if self._fallback is not None:
@@ -476,7 +513,7 @@ class Oracle:
             return "the model draws from the generators of Python or NumPy, or in its backward pass"
         if profile is not None:
             buffers = [profile.buffers, *buffers]
-        if any(own.keys() != statistics for own in buffers):
+        if any(worker_buffers.keys() != statistics for worker_buffers in buffers):
             return "the forward pass writes to buffers other than the running statistics of normalisation layers"
         if self.layout.device.type != "cpu":
             return None
@@ -489,7 +526,7 @@ class Oracle:
         return None
 
     def _report_path(self, path: GradientPath, workers: int) -> None:
-        """Note the path of a call, and warn the first time that several workers run in a loop on an accelerator."""
+        """Record the path of a call, and warn the first time that several workers run in a loop on an accelerator."""
         if path == paths.ONE_WORKER and self.gradient_path is not None:
             return  # under an asynchronous clock, such calls come between those for several workers
         self.gradient_path = path
@@ -500,22 +537,22 @@ class Oracle:
             paths.warn_about_loop(path, stacklevel=4)
 
     def _is_plain(self, batch: Batch) -> bool:
-        """Whether inputs and targets are one tensor each, and the precision is full."""
+        """Return whether inputs and targets are one tensor each, and mixed precision is off."""
         return isinstance(batch[0], Tensor) and isinstance(batch[1], Tensor) and self._looped.autocast is None
 
     @cached_property
     def _convolves(self) -> bool:
         return any(isinstance(module, nn.modules.conv._ConvNd) for module in self.model.modules())
 
-    def _in_closed_form(self, dense: Dense, x: Tensor, batch: Batch, g: Tensor) -> Tensor:
+    def _closed_form_gradients(self, dense: Dense, x: Tensor, batch: Batch, g: Tensor) -> Tensor:
         if x.is_cpu:  # `Dense` itself takes as many rows at a time as fit the cache
             return dense(x, *batch, g)
         inputs, targets = batch
         blocks = self._gradient_blocks.run(lambda rows: dense(x[rows], inputs[rows], targets[rows], g[rows]), len(x))
         return _concatenate(blocks)
 
-    def _examine(self, x: Tensor, batch: Batch) -> None:
-        """Profile the model at its first batch."""
+    def _ensure_profile(self, x: Tensor, batch: Batch) -> None:
+        """Profile the model on this batch, unless it has been profiled before."""
         if self._profile is None:
             self._profile = self._looped.profile(self._objective, x, batch, self.buffers.statistics)
 
@@ -523,29 +560,30 @@ class Oracle:
     def _vmapped(self) -> Vectorised:
         return Vectorised(self.model, self.layout, self._looped.autocast)
 
-    def _by_autograd(
+    def _autograd_gradients(
         self, path: GradientPath, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]
     ) -> tuple[GradientPath, Tensor]:
-        """Return the path that was taken, which is the loop if vmap fails, and the losses."""
+        """Compute gradients under vmap or in the loop. Return the path taken, which is the loop if vmap fails, and the losses."""
         error_text = None
         if path == paths.VMAP:
             try:
-                return path, self._together(x, batch, keys, workers)
+                return path, self._vmap_gradients(x, batch, keys, workers)
             except (RuntimeError, ValueError) as error:
                 path = paths.explain_vmap_error(error, self.model, batch)
                 error_text = str(error)
-        losses = self._loop(x, [take(batch, i) for i in range(len(x))], keys, workers)  # raises a user's mistake, too
+        # If the user's code is at fault rather than vmap, the loop raises the error again.
+        losses = self._loop_gradients(x, [take(batch, i) for i in range(len(x))], keys, workers)
         if error_text is not None:
             self._fallback = path
             self.draws = True
-            if path == paths.OUT_OF_MEMORY:  # even for one row, which needs a little less memory in the loop
+            if path == paths.OUT_OF_MEMORY:  # not even one row fitted, but the loop needs a little less memory
                 self._gradient_blocks.tell(len(x))
             else:
-                log.info("vmap refused this model. So gradients are taken in a loop over workers: %s", error_text)
+                log.info("vmap cannot run this model, so gradients are computed in a loop over workers: %s", error_text)
         return path, losses
 
-    def _together(self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]) -> Tensor:
-        """Under vmap; on a CPU as many rows at a time as fit its cache, and on an accelerator as fit its memory."""
+    def _vmap_gradients(self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]) -> Tensor:
+        """Compute gradients under vmap and return the losses. Blocks of workers fit a CPU's cache or an accelerator's memory."""
         assert self._profile is not None
         rows = max(1, TOGETHER // max(1, self._profile.nbytes)) if x.is_cpu else sys.maxsize
         losses = x.new_empty(len(x), *self._objective.shape)
@@ -563,32 +601,38 @@ class Oracle:
             )
             return written
 
-        buffers = [own for written in self._gradient_blocks.run(differentiate, len(x), rows) for own in written]
+        blocks = self._gradient_blocks.run(differentiate, len(x), rows)
+        buffers = [worker_buffers for written in blocks for worker_buffers in written]
         if buffers:
             self.buffers.update(workers, buffers)
-        self.draws = draws  # if a later pass draws after all, vmap refuses it
+        self.draws = draws  # if a later pass draws random numbers after all, vmap raises and the loop takes over
         return losses
 
-    def _loop(self, x: Tensor, batches: Sequence[Batch], keys: Tensor | None, workers: Sequence[int]) -> Tensor:
+    def _loop_gradients(
+        self, x: Tensor, batches: Sequence[Batch], keys: Tensor | None, workers: Sequence[int]
+    ) -> Tensor:
+        """Compute gradients one worker at a time, and return the losses."""
         assert self._profile is not None
         seeds = [None] * len(x) if keys is None else keys.tolist()
-        # `.data` counts versions for each row alone: a pass that works in place must not disturb that of another thread
-        own = [mapped(lambda t: t.data, batch) for batch in batches]
-        jobs = list(map(Job, x.detach(), self._g, own, seeds, self.buffers.of(workers)))
+        # `.data` gives each batch its own version counter, so that an in-place operation does not disturb another thread's pass.
+        detached = [mapped(lambda t: t.data, batch) for batch in batches]
+        jobs = list(map(Job, x.detach(), self._g, detached, seeds, self.buffers.of(workers)))
         losses, buffers = zip(*self._looped.gradients(self._objective, jobs, self._profile))
         self.buffers.update(workers, buffers)
         return torch.stack(losses).to(x.dtype)
 
     def _refuse_coupled_examples(self, x: Tensor, batch: Batch) -> None:
-        """Refuse a model or a loss that would mean something else for each example alone."""
+        """Raise `ValueError` if the model or the loss couples the examples of a batch, which per-example clipping forbids."""
         modules.refuse_statistics(self.model)
-        inputs, targets = first = take(batch, 0)
+        first = take(batch, 0)
+        inputs, targets = first
         if self.buffers and (once := self._looped.profile(self._objective, x[0], first, {}).buffers):
             twice = self._looped.profile(self._objective, x[0], first, once).buffers
-            if not all(map(torch.equal, tensors(once), tensors(twice))):  # else they are a cache
+            # Buffers that a second pass leaves unchanged are only a cache.
+            if not all(map(torch.equal, tensors(once), tensors(twice))):
                 raise ValueError(
-                    f"Buffer {next(iter(once))!r} is written by every forward pass. Clipping takes each example alone, and no "
-                    "pass sees a worker's batch. Use a layer that remembers nothing."
+                    f"Buffer {next(iter(once))!r} is written by every forward pass, which per-example clipping does not support, "
+                    "because no pass sees a worker's whole batch. Use a layer that keeps no state."
                 )
         if self._dense is None:
             refuse_unless_mean(self.loss, partial(self.outputs, x[0], inputs, training=True), targets)
@@ -603,7 +647,7 @@ class Oracle:
         self._wanted = False
 
     def _compile(self, x: Tensor, batch: Batch, path: GradientPath) -> None:
-        """Compile for such batches if that pays; a call has shown whether vmap takes the model."""
+        """Compile for batches of this shape, if supported and worthwhile. `path` is how this batch was just computed."""
         if not self._is_plain(batch) or self.buffers.statistics:
             self._stay_eager("The model has running statistics, several inputs or mixed precision")
             return
@@ -611,26 +655,24 @@ class Oracle:
             self._stay_eager("Only networks of linear layers are compiled with accumulate")
             return
         if path.name == "loop" or self.draws:
-            self._stay_eager("They are taken in a loop over workers, or have dropout")
+            self._stay_eager("The model runs in a loop over workers, or has dropout")
             return
-        loss, steps = (
-            partial(self._vmapped.loss_of_row, self._objective),
-            self._steps if self._wanted == "auto" else None,
-        )
+        loss = partial(self._vmapped.loss_of_row, self._objective)
+        steps = self._steps if self._wanted == "auto" else None
 
         def gradients(params: Any, inputs: Tensor, targets: Tensor) -> Any:
             return vmap(grad_and_value(loss))(params, inputs, targets)
 
-        eager = partial(self._together, x, batch, None, range(len(x)))
+        eager = partial(self._vmap_gradients, x, batch, None, range(len(x)))
         try:
             self._compiled = fastest(gradients, eager, self.layout, (x, *batch), steps)
-        except Exception as error:  # whatever torch's compiler meets
-            reason = " ".join(str(error).strip().splitlines()[:2])  # the first may say no more than who has raised it
+        except Exception as error:  # torch's compiler can raise any type of exception
+            reason = " ".join(str(error).strip().splitlines()[:2])  # the first line may only name the backend
             self._stay_eager(f"torch.compile failed ({type(error).__name__}: {reason})")
         self._wanted = False
 
     def _stay_eager(self, reason: str) -> None:
-        """Say why nothing is compiled: as a warning where it was forced."""
+        """Give up compiling and report the reason: as a warning with compile=True, and in the log with compile="auto"."""
         text = f"compile={self._wanted!r} compiles no gradients. {reason}."
         if self._wanted == "auto":
             log.info("%s", text)
@@ -639,21 +681,21 @@ class Oracle:
         self._wanted = False
 
 
-def _rows(nested: Any, expected: int) -> int:
-    """The first length of a tensor that is not the expected one; else that."""
+def _count_rows(nested: Any, expected: int) -> int:
+    """Return the first length among the nested tensors that differs from `expected`, or `expected` if none does."""
     if isinstance(nested, Tensor):
         return nested.shape[0]
     return next((len(t) for t in tensors(nested) if len(t) != expected), expected)
 
 
-def _ids(workers: Tensor | None, rows: int) -> Sequence[int]:
+def _worker_ids(workers: Tensor | None, rows: int) -> Sequence[int]:
     if workers is not None and len(workers) != rows:
-        raise ValueError(f"There are {rows} rows and {len(workers)} workers. Give one worker for each row.")
+        raise ValueError(f"Expected one worker id per row of x, got {rows} rows and {len(workers)} workers")
     return range(rows) if workers is None else torch.as_tensor(workers).tolist()
 
 
 def _concatenate(blocks: Sequence[Any]) -> Any:
-    """The results of all rows, from those of consecutive blocks."""
+    """Concatenate the results of consecutive blocks of workers."""
     if len(blocks) == 1:
         return blocks[0]
     return mapped(lambda *parts: torch.cat(parts), *blocks)

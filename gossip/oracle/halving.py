@@ -1,4 +1,4 @@
-"""Passes over blocks of workers, which are halved until they fit the memory of the device."""
+"""Runs a pass over the workers in blocks, and halves the block size whenever the device runs out of memory."""
 
 import gc
 import logging
@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # MPS, cuDNN, cuBLAS and the CPU's allocator raise a plain RuntimeError with one of these texts.
-_TEXTS = (
+_OUT_OF_MEMORY_TEXTS = (
     "out of memory",
     "ALLOC_FAILED",
     "ALLOCATION_FAILED",
@@ -23,15 +23,15 @@ _TEXTS = (
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether torch raised this error because an allocation failed."""
-    return isinstance(error, torch.OutOfMemoryError) or any(text in str(error) for text in _TEXTS)
+    """Return whether torch raised this error because an allocation failed."""
+    return isinstance(error, torch.OutOfMemoryError) or any(text in str(error) for text in _OUT_OF_MEMORY_TEXTS)
 
 
 class Halving:
     """Runs one kind of pass over all workers, as many at a time as fit the memory.
 
     Args:
-        name: what the pass computes, for the notice.
+        name: what the pass computes, such as "Gradients", for the log message.
 
     Attributes:
         limit: the largest number of workers in a block. It never grows, so that later rounds do not fail again.
@@ -41,16 +41,19 @@ class Halving:
     """
 
     def __init__(self, name: str) -> None:
-        self.name, self.limit, self._told = name, sys.maxsize, False
+        self.name = name
+        self.limit = sys.maxsize
+        self._told = False
 
     def run(self, compute: Callable[[slice], T], rows: int, most: int = sys.maxsize) -> list[T]:
-        """The results of `compute` for consecutive blocks of at most `most` rows.
+        """Call `compute` on consecutive blocks of at most `most` rows, and return the results.
 
-        A call that runs out of memory is repeated with half the rows, so it must change nothing that the next call reads. The
-        error of a single row is raised.
+        A call that runs out of memory is repeated with half the rows, so it must change nothing that the next call reads. If
+        even a single row does not fit, the error is raised.
         """
         results: list[T] = []
-        begin = failed = 0
+        begin = 0
+        failed = 0  # the size of the largest block that did not fit
         while begin < rows or not results:
             size = min(self.limit, most, rows - begin)
             try:
@@ -71,7 +74,7 @@ class Halving:
         return results
 
     def tell(self, failed: int) -> None:
-        """Say that so many workers did not fit: the first time as a warning."""
+        """Log that a block of `failed` workers ran out of memory. Only the first such message is a warning."""
         log.log(
             logging.INFO if self._told else logging.WARNING,
             "%s of %d workers at once do not fit the device's memory, so they are computed for %d at a time. The results are the "

@@ -1,4 +1,4 @@
-"""Cuts and joins the outputs and targets of a model along their samples, so that a loss can see other batches than the model."""
+"""Splits and concatenates model outputs and targets by sample, so that the loss can use another batch size than the model."""
 
 import copy
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,7 @@ class Scored(NamedTuple):
     """The outputs of a model for some samples, with their targets.
 
     Attributes:
-        axes: for each tensor of the outputs, the axis of the samples. That of the targets is 0.
+        axes: the batch axis of each tensor in the outputs. The batch axis of the targets is 0.
     """
 
     outputs: Any
@@ -30,14 +30,14 @@ class Scored(NamedTuple):
         return tensors(self.outputs)[0].shape[self.axes[0]]
 
     def cut(self, part: slice) -> "Scored":
-        """Some of the samples."""
+        """Return the outputs and targets of the samples in `part`."""
         pieces = [
             t.narrow(axis, part.start, part.stop - part.start) for t, axis in zip(tensors(self.outputs), self.axes)
         ]
         return Scored(_replace_tensors(self.outputs, pieces), mapped(lambda t: t[part], self.targets), self.axes)
 
     def differentiate(self, objective: Objective) -> tuple[Traced, list[Tensor | None]]:
-        """The loss, and its gradient with respect to each tensor of the outputs; None for those that it does not use."""
+        """Return the loss and its gradient with respect to each output tensor. The gradient of an unused tensor is None."""
         leaves = [t.detach().requires_grad_(t.is_floating_point()) for t in tensors(self.outputs)]
         with torch.enable_grad():
             outputs = _replace_tensors(self.outputs, [t.clone() for t in leaves])  # a loss may work in place
@@ -48,7 +48,7 @@ class Scored(NamedTuple):
 
 
 def join(parts: Sequence[Scored]) -> Scored:
-    """All samples of these parts, in their order."""
+    """Concatenate the outputs and targets of the parts along their batch axes."""
     first = parts[0]
     columns = zip(*(tensors(part.outputs) for part in parts), strict=True)
     outputs = _replace_tensors(first.outputs, [torch.cat(column, axis) for column, axis in zip(columns, first.axes)])
@@ -56,10 +56,10 @@ def join(parts: Sequence[Scored]) -> Scored:
 
 
 def find_sample_axes(outputs: Any, size: int, shorter: Any = None) -> list[int] | None:
-    """For each tensor of the outputs of `size` samples, the axis that has these; None unless all have one.
+    """Return the batch axis of each tensor in the outputs for `size` samples, or None if some tensor has no such axis.
 
     Args:
-        shorter: the outputs of one sample less, which tell the samples from another axis of their length.
+        shorter: the outputs for `size - 1` samples. They distinguish the batch axis from another axis of the same length.
 
     >>> find_sample_axes(torch.ones(4, 4, 9), 4, torch.ones(4, 3, 9)), find_sample_axes(torch.ones(16, 9), 4)
     ([1], None)
@@ -78,18 +78,19 @@ def find_sample_axes(outputs: Any, size: int, shorter: Any = None) -> list[int] 
 def joined_gradient(
     looped: Looped, objective: Objective, jobs: Sequence[Job], axes: Sequence[int], profile: Profile
 ) -> tuple[Tensor, Buffers]:
-    """The gradient of any loss L of a whole batch, with the activations of one part in memory.
+    """Compute the exact gradient of any loss L of a whole batch, while storing the activations of only one micro-batch.
 
-    First all parts run without gradients, and L is differentiated with respect to their joined outputs. Then each part runs again
-    with the same random numbers, and its share of that gradient is propagated back.
+    First all micro-batches run without gradients, and L is differentiated with respect to their concatenated outputs. Then each
+    micro-batch runs again with the same random numbers, and its slice of that gradient is backpropagated.
 
     Args:
-        jobs: one for each part. They have the same row, buffers and `g`, which gets the gradient.
+        jobs: one per micro-batch. They have the same parameters, buffers and `g`, into which the gradient is written.
 
     Returns:
-        The loss, and the buffers after all parts.
+        The loss, and the buffers after all micro-batches.
     """
-    scored, buffers = [], [jobs[0].buffers]
+    scored = []
+    buffers = [jobs[0].buffers]
     for job in jobs:
         outputs, written = looped.outputs_of_job(job._replace(buffers=buffers[-1]))
         scored.append(Scored(outputs, job.batch[1], axes))
@@ -97,17 +98,20 @@ def joined_gradient(
     sizes = [part.size for part in scored]
     traced, gradients = join(scored).differentiate(objective)
     del scored
-    shares = [[None] * len(jobs) if g is None else g.split(sizes, axis) for g, axis in zip(gradients, axes)]
-    total, own = jobs[0].g.zero_(), torch.empty_like(jobs[0].g)
-    for job, before, cotangents in zip(jobs, buffers, zip(*shares)):
-        again = job._replace(g=own, batch=(mapped(torch.clone, job.batch[0]), cotangents), buffers=before)
-        looped.gradients(Objective(_inner_product), [again], profile)
-        total += own
+    split_gradients = [[None] * len(jobs) if g is None else g.split(sizes, axis) for g, axis in zip(gradients, axes)]
+    total = jobs[0].g.zero_()
+    part_gradient = torch.empty_like(jobs[0].g)
+    for job, before, cotangents in zip(jobs, buffers, zip(*split_gradients)):
+        second_pass = job._replace(
+            g=part_gradient, batch=(mapped(torch.clone, job.batch[0]), cotangents), buffers=before
+        )
+        looped.gradients(Objective(_inner_product), [second_pass], profile)
+        total += part_gradient
     return traced.value, buffers[-1]
 
 
 def _inner_product(outputs: Any, cotangents: Sequence[Tensor | None]) -> Tensor:
-    """Σ ⟨output, cotangent⟩. With the cotangents ∂L/∂outputs, its gradient is the share of these outputs in that of L."""
+    """Return Σ ⟨output, cotangent⟩. With the cotangents ∂L/∂outputs, its gradient is what these outputs add to that of L."""
     pairs = zip(tensors(outputs), cotangents, strict=True)
     products = [(output * cotangent).sum() for output, cotangent in pairs if cotangent is not None]
     return sum(products) if products else tensors(outputs)[0].sum() * 0  # type: ignore[return-value]

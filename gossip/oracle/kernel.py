@@ -1,4 +1,4 @@
-"""Gradients of networks of linear layers in C++: `dense.cpp`, compiled for one network and one size of batches."""
+"""Compiles and calls `dense.cpp`, which computes the gradients of one multilayer perceptron for one batch size."""
 
 import ctypes
 from collections.abc import Callable, Sequence
@@ -15,21 +15,21 @@ TYPES = {torch.float32: "float", torch.float64: "double"}
 
 
 class Kernel:
-    """The gradients of `gossip.oracle.dense` for batches of one size, in half the time; for a single row in a tenth.
+    """Computes the gradients of `gossip.oracle.dense` in C++, in half the time, or in a tenth for a single worker.
 
-    The first use of a size takes a second. The library is kept in ~/.cache/gossip-sgd/compiled. Numbers are those of torch up to
-    rounding. They depend neither on the other rows nor on the number of threads.
+    Compiling takes a second for each new batch size. The library is cached in ~/.cache/gossip-sgd/compiled. The results equal
+    torch's up to rounding. A worker's results depend neither on the other workers nor on the number of threads.
 
     Args:
-        widths: numbers in and between the layers.
-        biased: whether each layer has a b.
-        activation: a function of `dense.cpp`.
-        samples: of a row's batch.
+        widths: the input size, followed by the output size of each layer.
+        biased: whether each layer has a bias.
+        activation: the name of an activation function in `dense.cpp`.
+        samples: the batch size of one worker.
         dtype: float32 or float64.
-        squared: the loss is the squared error, and no cross-entropy.
+        squared: use the squared error instead of the cross-entropy.
 
     Raises:
-        RuntimeError: the compiler refuses the file.
+        RuntimeError: the compilation fails.
     """
 
     def __init__(
@@ -41,7 +41,8 @@ class Kernel:
         dtype: torch.dtype,
         squared: bool,
     ) -> None:
-        self.samples, self.dtype = samples, dtype
+        self.samples = samples
+        self.dtype = dtype
         constants = {
             "WIDTHS": ",".join(map(str, widths)),
             "BIASED": ",".join(str(int(layer)) for layer in biased),
@@ -55,24 +56,30 @@ class Kernel:
         _library(*self._constants)
 
     def fits(self, x: Tensor, inputs: Tensor, targets: Tensor) -> bool:
-        """Whether it was compiled for such rows and batches."""
-        here = x.is_cpu and inputs.is_cpu and targets.is_cpu
-        return here and inputs.shape[1] == self.samples and x.dtype == self.dtype and x.stride(1) == 1
+        """Return whether the kernel supports the device, batch size, dtype and strides of these tensors."""
+        on_cpu = x.is_cpu and inputs.is_cpu and targets.is_cpu
+        return on_cpu and inputs.shape[1] == self.samples and x.dtype == self.dtype and x.stride(1) == 1
 
     def __call__(self, x: Tensor, inputs: Tensor, targets: Tensor, g: Tensor) -> Tensor | None:
-        """Losses (m,) of rows x (m, d); their gradients are written into g (m, d). None if a target is no class."""
-        inputs, targets, losses = inputs.contiguous(), targets.contiguous(), x.new_empty(len(x))
-        rows = [number for t in (targets, g) for number in (t.data_ptr(), t.stride(0))]
+        """Write the gradients at x (m, d) into g (m, d). Return the losses (m,), or None if a class index is out of range."""
+        inputs = inputs.contiguous()
+        targets = targets.contiguous()
+        losses = x.new_empty(len(x))
+        pointers_and_strides = [number for t in (targets, g) for number in (t.data_ptr(), t.stride(0))]
         threads = torch.get_num_threads()
-        gradients = _library(*self._constants)  # kept here, it would forbid copies of an oracle
-        valid = gradients(len(x), x.data_ptr(), x.stride(0), inputs.data_ptr(), *rows, losses.data_ptr(), threads)
+        # The function is not stored in an attribute, because it could not be copied or pickled with the oracle.
+        gradients = _library(*self._constants)
+        valid = gradients(
+            len(x), x.data_ptr(), x.stride(0), inputs.data_ptr(), *pointers_and_strides, losses.data_ptr(), threads
+        )
         return losses if valid else None
 
 
 @cache
 def _library(*constants: str) -> Callable[..., int]:
-    """The function of `dense.cpp` with these constants, from the cache or from the compiler."""
+    """Return the `gradients` function of `dense.cpp` for these compile-time constants, compiling it unless it is cached."""
     function = load_library(SOURCE, constants, ["gradients"]).gradients
-    number, pointer = ctypes.c_int64, ctypes.c_void_p
+    number = ctypes.c_int64
+    pointer = ctypes.c_void_p
     function.argtypes = number, pointer, number, pointer, pointer, number, pointer, number, pointer, ctypes.c_int
     return function

@@ -1,4 +1,4 @@
-"""Gradients of one worker after another by plain autograd. On a CPU with several threads, each thread takes whole workers."""
+"""Computes gradients one worker at a time with plain autograd. On a CPU, the workers may be spread over threads."""
 
 import contextlib
 import logging
@@ -22,23 +22,24 @@ from gossip.state.layout import Layout
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-THREADED = 1 << 14  # mean bytes of an activation from which threads gain more than they lose to the interpreter lock
-STREAMED = 1 << 18  # numbers of a parameter from which its gradient moves to the row as soon as it is known
+THREADED = 1 << 14  # above this mean activation size in bytes, threads gain more than they lose to the interpreter lock
+# A parameter with at least this number of elements gets its gradient copied out as soon as it is computed.
+STREAMED = 1 << 18
 
 
 class Profile(NamedTuple):
-    """What a trial pass shows of a model."""
+    """The properties of a model that a trial forward and backward pass reveals."""
 
-    nbytes: int  # kept for the backward pass
-    tensors: int  # in which they are kept
-    draws: bool  # the forward pass uses torch's random numbers
-    serial: bool  # other random numbers are used, so that threads would change their order
-    buffers: Buffers  # after the pass
+    nbytes: int  # the bytes saved for the backward pass
+    tensors: int  # the number of tensors saved for the backward pass
+    draws: bool  # whether the forward pass uses torch's random numbers
+    serial: bool  # whether other random numbers are used, whose order threads would change
+    buffers: Buffers  # the buffers after the pass
     writes_parameters: bool
 
 
 class Job(NamedTuple):
-    """The work of one worker: the gradient at x (d,) goes to g (d,)."""
+    """One worker's gradient computation. The gradient at x (d,) is written into g (d,)."""
 
     x: Tensor
     g: Tensor
@@ -48,103 +49,106 @@ class Job(NamedTuple):
 
 
 class Looped:
-    """Runs any model, as an ordinary training loop would.
+    """Runs any model for one worker at a time, as an ordinary training loop would.
 
     Attributes:
         autocast: the dtype of mixed precision, or None.
     """
 
     def __init__(self, model: nn.Module, layout: Layout) -> None:
-        self.model, self.layout = model, layout
+        self.model = model
+        self.layout = layout
         self.autocast: torch.dtype | None = None
         convolves = any(isinstance(module, nn.Conv2d) for module in model.modules())
-        self._channels_last = convolves and layout.device.type == "cpu"  # saves a CPU 10 to 50 % of the time
+        self._channels_last = convolves and layout.device.type == "cpu"  # saves 10 to 50 % of the time
         self._replicas: dict[tuple[int, bool], Replica] = {}
         self._threaded = layout.device.type == "cpu"
 
     @cached_property
     def _large(self) -> list[int]:
-        """The indices of the parameters whose gradients are streamed."""
+        """The indices of the large parameters, whose gradients are copied out during the backward pass."""
         return [i for i, size in enumerate(self.layout.sizes) if size >= STREAMED]
 
     def profile(self, loss: Objective, x: Tensor, batch: Batch, buffers: Buffers) -> Profile:
-        """Try a step at the row x (d,). It changes neither the row, nor buffers, nor torch's random numbers."""
-        return self._in_any_format(partial(self._profile, loss, x, batch, buffers))
+        """Run a trial pass at x (d,) and return its `Profile`. Parameters, buffers and torch's generators stay unchanged."""
+        return self._with_format_fallback(partial(self._profile, loss, x, batch, buffers))
 
     def _profile(self, loss: Objective, x: Tensor, batch: Batch, buffers: Buffers) -> Profile:
-        kept: dict[int, int] = {}
+        saved_bytes: dict[int, int] = {}
 
-        def note(t: Tensor) -> Tensor:
+        def record_size(t: Tensor) -> Tensor:
             if t.layout == torch.strided:
-                kept[t.data_ptr()] = t.nbytes
+                saved_bytes[t.data_ptr()] = t.nbytes
             return t.detach()
 
-        replica, others = self._replica(0), rng.host_generators()
+        replica = self._replica(0)
+        host_state = rng.host_generators()
         inputs, targets = mapped(torch.clone, batch)
         named = {name: p for name, p in replica.module.named_parameters() if p.layout == torch.strided}
         with (
-            self._forked(),
+            self._fork_rng(),
             torch.enable_grad(),
             replica.holding(buffers, thorough=True) as written,
             replica.at(self.layout.pieces(x.detach().clone())),
         ):
             before = {name: p.data for name, p in named.items()}
             stamps = {name: stamp(p) for name, p in named.items()}
-            start = rng.get_torch_state(x.device)
-            with torch.autograd.graph.saved_tensors_hooks(note, lambda t: t):
+            rng_before = rng.get_torch_state(x.device)
+            with torch.autograd.graph.saved_tensors_hooks(record_size, lambda t: t):
                 value = loss(partial(self._forward, replica), inputs, targets).sum()
-            middle = rng.get_torch_state(x.device)
+            rng_after_forward = rng.get_torch_state(x.device)
             with contextlib.ExitStack() as hooks:
                 for i in self._large:
                     hooks.enter_context(replica.parameters[i].register_post_accumulate_grad_hook(_drop_gradient))
                 _backward(value, replica.parameters)
-            serial = not torch.equal(middle[0], torch.get_rng_state()) or others != rng.host_generators()
+            serial = not torch.equal(rng_after_forward[0], torch.get_rng_state()) or host_state != rng.host_generators()
             changed = [name for name, p in named.items() if stamp(p) != stamps[name]]
         for name in changed:
             owner = replica.module.get_submodule(name.rpartition(".")[0])
-            p, old = named[name], before[name]
+            p = named[name]
+            old = before[name]
             only_moved = p.data_ptr() != old.data_ptr() and torch.equal(p, old)  # as by an RNN's flatten_parameters
             if not (p.requires_grad or only_moved) and getattr(owner, "max_norm", None) is None:
                 raise ValueError(
                     f"The forward pass writes the frozen parameter {name!r}. All simulated workers share frozen parameters. "
                     "Make it a buffer with register_buffer, so that each worker has its own."
                 )
-        draws = not all(map(torch.equal, start, middle))
-        return Profile(sum(kept.values()), len(kept), draws, serial, written, bool(changed))
+        draws = not all(map(torch.equal, rng_before, rng_after_forward))
+        return Profile(sum(saved_bytes.values()), len(saved_bytes), draws, serial, written, bool(changed))
 
     def gradients(self, loss: Objective, jobs: Sequence[Job], profile: Profile) -> list[tuple[Tensor, Buffers]]:
-        """Do the jobs; returns the loss and the new buffers of each."""
-        # Forward passes that draw take turns, which keeps two threads busy.
+        """Run the jobs, and return the loss and the updated buffers of each."""
+        # Forward passes that draw random numbers must take turns, so they can keep only two threads busy.
         lanes = min(len(jobs), torch.get_num_threads(), 2 if profile.draws else len(jobs))
-        pays = lanes > 1 and profile.nbytes > THREADED * profile.tensors
-        with self._forked(jobs[0].key is not None):
-            refusal = None
-            if pays and self._threaded and not profile.serial and not torch.is_autocast_enabled("cpu"):
+        threads_help = lanes > 1 and profile.nbytes > THREADED * profile.tensors
+        with self._fork_rng(jobs[0].key is not None):
+            thread_error = None
+            if threads_help and self._threaded and not profile.serial and not torch.is_autocast_enabled("cpu"):
                 start = torch.get_rng_state()
                 try:
                     return self._in_threads(loss, jobs, lanes, profile.draws)
-                except RuntimeError as error:  # a mistake of the user's is raised again below
-                    refusal = str(error)
+                except RuntimeError as error:  # if the user's code is at fault, the serial loop below raises it again
+                    thread_error = str(error)
                     torch.set_rng_state(start)
-            results = [self._in_any_format(partial(self._alone, loss, job)) for job in jobs]
-        if refusal is not None:
-            log.info("This model's workers cannot run in threads, so they run one after another: %s", refusal)
+            results = [self._with_format_fallback(partial(self._run_job, loss, job)) for job in jobs]
+        if thread_error is not None:
+            log.info("This model's workers cannot run in threads, so they run one after another: %s", thread_error)
             self._threaded = False
         return results
 
     def outputs(self, x: Tensor, inputs: Any, buffers: Buffers, training: bool = False) -> Any:
-        """What the model returns at the row x (d,). Nothing that the pass writes is kept."""
+        """Return the model's outputs at the parameters x (d,). Anything that the pass writes is discarded."""
 
         def forward() -> Any:
             replica = self._replica(0, training)
             with torch.no_grad(), replica.holding(buffers), self._at_copy(replica, x):
                 return self._forward(replica, mapped(torch.clone, inputs))
 
-        with self._forked(training):
-            return self._in_any_format(forward)
+        with self._fork_rng(training):
+            return self._with_format_fallback(forward)
 
     def outputs_of_job(self, job: Job) -> tuple[Any, Buffers]:
-        """What the model returns in the forward pass of a job, with the same random numbers, and the buffers after it."""
+        """Run only a job's forward pass, with the job's random numbers, and return the outputs and the updated buffers."""
 
         def forward() -> tuple[Any, Buffers]:
             replica = self._replica(0)
@@ -154,11 +158,11 @@ class Looped:
                 outputs = self._forward(replica, mapped(torch.clone, job.batch[0]))
             return outputs, written
 
-        with self._forked():
-            return self._in_any_format(forward)
+        with self._fork_rng():
+            return self._with_format_fallback(forward)
 
     def trace(self, loss: Objective, x: Tensor, batch: Batch, buffers: Buffers, seed: int = 0) -> tuple[Traced, Tensor]:
-        """The loss and its gradient (d,) at the row x (d,), in evaluation mode and without autocast. Nothing is changed."""
+        """Return the loss and its gradient (d,) at x (d,), in evaluation mode, without autocast and without side effects."""
 
         def differentiate() -> tuple[Traced, Tensor]:
             replica = self._replica(0, training=False)
@@ -169,11 +173,11 @@ class Looped:
                 grads = [(torch.zeros_like(p) if g is None else g.to_dense()).flatten() for g, p in pairs]
             return traced._replace(value=traced.value.detach()), torch.cat(grads).detach()
 
-        with self._forked(), _without_cudnn():  # whose RNNs have no backward pass in this mode
-            return self._in_any_format(differentiate)
+        with self._fork_rng(), _without_cudnn():  # cuDNN's RNNs have no backward pass in evaluation mode
+            return self._with_format_fallback(differentiate)
 
     def statistics(self, x: Tensor, batches: Sequence[Any], buffers: Buffers) -> Buffers:
-        """New buffers, whose BatchNorm statistics are those of the row x (d,) on these inputs."""
+        """Return new buffers with the BatchNorm statistics of the model x (d,), estimated on the input `batches`."""
 
         def estimate() -> Buffers:
             replica = self._replica(0)
@@ -183,15 +187,15 @@ class Looped:
                     pieces, buffers, batches, lambda inputs: self._forward(replica, mapped(torch.clone, inputs))
                 )
 
-        return self._in_any_format(estimate)
+        return self._with_format_fallback(estimate)
 
     @contextlib.contextmanager
     def _at_copy(self, replica: Replica, x: Tensor) -> Generator[None]:
-        """Inside, the replica's parameters are a copy of the row x (d,), which is freed afterwards."""
+        """Temporarily set the replica's parameters to a copy of x (d,), which is freed on exit."""
         with replica.restoring(), replica.at(self.layout.pieces(x.detach().clone())):
             yield
 
-    def _alone(self, loss: Objective, job: Job) -> tuple[Tensor, Buffers]:
+    def _run_job(self, loss: Objective, job: Job) -> tuple[Tensor, Buffers]:
         return self._step(self._replica(0), loss, job, _backward)
 
     def _step(
@@ -212,13 +216,15 @@ class Looped:
     def _in_threads(
         self, loss: Objective, jobs: Sequence[Job], lanes: int, draws: bool
     ) -> list[tuple[Tensor, Buffers]]:
-        """Thread k does the jobs k, k + lanes, …
+        """Run the jobs on `lanes` threads. Thread k runs the jobs k, k + lanes, …
 
-        torch has one generator for all threads. So forward passes that draw run in the order of the jobs, beside the backward
-        passes of others, and get the random numbers of a plain loop.
+        torch has one generator for all threads. So forward passes that draw random numbers run in the order of the jobs, and
+        get the numbers of a plain loop. They overlap only with the backward passes of other jobs.
         """
-        threads, start = torch.get_num_threads(), torch.get_rng_state()
-        drawn, stopped = [threading.Event() for _ in jobs], threading.Event()
+        threads = torch.get_num_threads()
+        start = torch.get_rng_state()
+        drawn = [threading.Event() for _ in jobs]
+        stopped = threading.Event()
         results: list[Any] = [None] * len(jobs)
 
         def stop() -> None:
@@ -230,7 +236,8 @@ class Looped:
             return torch.autograd.grad(value, parameters, allow_unused=True)
 
         def work(lane: int, replica: Replica) -> bool:
-            if resized := torch.get_num_threads() != threads // lanes:
+            resized = torch.get_num_threads() != threads // lanes
+            if resized:
                 torch.set_num_threads(threads // lanes)
             try:
                 with torch.autograd.graph.disable_saved_tensors_hooks("activation checkpointing resets the generator"):
@@ -250,11 +257,11 @@ class Looped:
             futures = [_thread(os.getpid(), lane).submit(work, lane, replica) for lane, replica in enumerate(replicas)]
         try:
             wait(futures)
-        finally:  # after Ctrl-C, too
+        finally:  # also after Ctrl-C
             stop()
             wait(futures)
             if any(future.exception() or future.result() for future in futures):
-                torch.set_num_threads(threads)  # the last call of any thread sets the default of new ones
+                torch.set_num_threads(threads)  # the latest call from any thread sets the default for new threads
         for future in futures:
             future.result()
         if not draws and not torch.equal(start, torch.get_rng_state()):
@@ -267,7 +274,7 @@ class Looped:
         with torch.autocast(self.layout.device.type, self.autocast):
             return widened(_call(replica.module, inputs))
 
-    def _forked(self, enabled: bool = True) -> contextlib.AbstractContextManager[Any]:
+    def _fork_rng(self, enabled: bool = True) -> contextlib.AbstractContextManager[Any]:
         device = self.layout.device
         if device.type in ("cpu", "meta"):
             return torch.random.fork_rng([], enabled)
@@ -281,17 +288,20 @@ class Looped:
                     module.register_forward_pre_hook(_channels_last)
         return self._replicas[lane, training]
 
-    def _in_any_format(self, run: Callable[[], T]) -> T:
-        """`run()`, without channels last from now on if only they make it fail, as they do for `view`."""
+    def _with_format_fallback(self, run: Callable[[], T]) -> T:
+        """Call `run()`. If it fails only in the channels-last format, as `view` can, stop using that format from now on."""
         if not self._channels_last:
             return run()
         with contextlib.suppress(RuntimeError):
             return run()
-        before, self._replicas, self._channels_last = self._replicas, {}, False
+        before = self._replicas
+        self._replicas = {}
+        self._channels_last = False
         try:
             return run()
         except Exception:
-            self._replicas, self._channels_last = before, True
+            self._replicas = before
+            self._channels_last = True
             raise
 
 
@@ -301,7 +311,7 @@ def _call(module: nn.Module, inputs: Any) -> Any:
 
 
 def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]:
-    """The gradients by `backward`, which reentrant checkpointing needs; None for unused parameters."""
+    """Return the gradients of the parameters, None for unused ones. Reentrant checkpointing requires the use of `backward`."""
     loss.backward()
     grads = [p.grad for p in parameters]
     for p in parameters:
@@ -311,7 +321,7 @@ def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]
 
 @contextlib.contextmanager
 def _without_cudnn() -> Generator[None]:
-    """Disable cuDNN inside. `cudnn.flags` would reset the other settings too, and raises after `fp32_precision` was set."""
+    """Temporarily disable cuDNN. `cudnn.flags` would also reset other settings, and raises once `fp32_precision` is set."""
     was_enabled = torch.backends.cudnn.enabled
     torch.backends.cudnn.enabled = False
     try:
@@ -321,13 +331,13 @@ def _without_cudnn() -> Generator[None]:
 
 
 def _drop_gradient(parameter: Tensor) -> None:
-    """A trial pass needs no result, and so never holds all gradients at once."""
+    """Free a parameter's gradient, so that a trial pass never holds all gradients at once."""
     parameter.grad = None
 
 
 @contextlib.contextmanager
 def _streaming(targets: Sequence[tuple[Tensor, Tensor]]) -> Generator[None]:
-    """Inside, a backward pass puts the gradient of each parameter into the memory of its target, and frees its own.
+    """Make backward passes in this context write each parameter's gradient into its target tensor, and free the original.
 
     Otherwise a second copy of the whole gradient would exist at the end of the pass.
     """
@@ -353,10 +363,11 @@ def _channels_last(_: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
     return args
 
 
-_SUBMITTING = threading.Lock()  # all threads take the work of several callers in the same order, so none waits for ever
+# Under this lock, all threads receive the work of concurrent callers in the same order, which prevents deadlocks.
+_SUBMITTING = threading.Lock()
 
 
 @cache
 def _thread(process: int, lane: int) -> ThreadPoolExecutor:
-    """A thread that lasts, with torch's caches in it. A forked process needs its own."""
+    """Return the persistent thread of a lane, which keeps torch's caches. A forked process needs its own, hence `process`."""
     return ThreadPoolExecutor(1, f"gossip-gradients-{lane}")

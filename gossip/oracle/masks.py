@@ -40,7 +40,7 @@ class Call(NamedTuple):
     """A call of a random function. It must be the same in the trial pass and in the batched pass.
 
     Attributes:
-        shape: of the input, or None for `torch.rand`.
+        shape: the shape of the input, or None for `torch.rand`.
         arguments: the further positional arguments.
         options: the keyword arguments, without the dtype and the device.
     """
@@ -52,7 +52,7 @@ class Call(NamedTuple):
 
 
 class Draw(NamedTuple):
-    """A call, and the layout of the tensor that it draws. Torch assigns the random numbers in the order of the memory."""
+    """A random call and the memory layout of its result. The layout matters because torch fills a tensor in memory order."""
 
     call: Call
     shape: torch.Size
@@ -89,7 +89,7 @@ class Masks:
         """List the draws of one worker's forward pass. It runs once for each `signature`, the shapes of a batch.
 
         Raises:
-            UnsupportedRandomness: the listed draws do not account for all that the pass does to torch's generators.
+            UnsupportedRandomness: the pass also draws random numbers in a way that is not supported.
         """
         if signature in self._traces:
             return self._traces[signature]
@@ -122,7 +122,7 @@ class Masks:
 
 
 class UseMasks(TorchFunctionMode):
-    """Inside, under vmap, the random calls use the given masks in order.
+    """A context, used under vmap, in which random calls consume the given masks in order instead of drawing.
 
     Args:
         batched: any tensor that vmap batches.
@@ -156,7 +156,7 @@ class UseMasks(TorchFunctionMode):
 
 
 class _ListDraws(TorchFunctionMode):
-    """Inside, the random calls run as usual and are listed in `draws`."""
+    """A context in which random calls run as usual and are recorded in `draws`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -179,7 +179,7 @@ class _ListDraws(TorchFunctionMode):
 
 
 class _Sampler:
-    """Fills the slices of one stack, with one kernel for each worker."""
+    """Draws one random call's tensors for all workers into a preallocated stack, with one kernel per worker."""
 
     def __init__(self, draw: Draw, workers: int) -> None:
         self.call = draw.call
@@ -220,11 +220,13 @@ class _FusedSampler:
 
 
 def _describe_call(function: Callable[..., Tensor], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call | None:
-    """Return None if the call draws nothing, or if its draws depend on a tensor's values or on another generator."""
+    """Describe a random call. Return None if it draws nothing, or if it depends on a tensor's values or on another generator."""
     if function is torch.rand:
-        shape, arguments = None, args
+        shape = None
+        arguments = args
     elif args:
-        shape, arguments = args[0].shape, args[1:]
+        shape = args[0].shape
+        arguments = args[1:]
     else:
         return None
     if any(isinstance(value, Tensor | torch.Generator) for value in (*arguments, *kwargs.values())):
@@ -240,7 +242,10 @@ def _is_fused(call: Call, device: torch.device) -> bool:
 
 
 def _channel_mask_shape(function: Callable[..., Tensor], shape: torch.Size) -> tuple[int, ...]:
-    """One number for each sample and channel. Two of the functions also accept an input without the axis of samples."""
+    """Return the shape of a channel dropout's mask: one entry per sample and channel.
+
+    `dropout1d` and `dropout3d` also accept an input without a batch axis.
+    """
     lacks_samples = (function is functional.dropout1d and len(shape) != 3) or (
         function is functional.dropout3d and len(shape) != 5
     )

@@ -1,4 +1,4 @@
-"""Modules whose work for many workers at once differs from that for one."""
+"""Checks and patches for modules that behave differently when many workers are computed at once."""
 
 from functools import partial
 
@@ -7,23 +7,19 @@ from torch import Tensor, nn
 
 
 def refuse_statistics(model: nn.Module) -> None:
-    """Refuse layers with running statistics in training mode, such as BatchNorm, where each example is clipped.
-
-    Raises:
-        ValueError: there is one.
-    """
+    """Raise `ValueError` if a layer, such as BatchNorm, updates running statistics, which per-example clipping cannot support."""
     for name, module in model.named_modules():
         tracks = getattr(module, "track_running_stats", False) and getattr(module, "running_mean", None) is not None
         if tracks and module.training:
             raise ValueError(
-                f"Module {name!r} ({type(module).__name__}) keeps running statistics, of examples that are not "
-                "clipped. Clipping needs each example alone. Use nn.GroupNorm, or track_running_stats=False. To train with the "
-                "statistics of a pretrained model, call model.train(), then eval() of each such module."
+                f"Module {name!r} ({type(module).__name__}) keeps running statistics of unclipped examples, which per-example "
+                "clipping does not support. Use nn.GroupNorm, or track_running_stats=False. To train with the "
+                "statistics of a pretrained model, call model.train(), then eval() on each such module."
             )
 
 
 def refuse_synchronised(model: nn.Module) -> None:
-    """Refuse `SyncBatchNorm` in training mode, which would silently be a local BatchNorm."""
+    """Raise `ValueError` for a `SyncBatchNorm` in training mode, which would silently act as a local BatchNorm."""
     for name, module in model.named_modules():
         if isinstance(module, nn.SyncBatchNorm) and module.training:
             raise ValueError(
@@ -33,7 +29,7 @@ def refuse_synchronised(model: nn.Module) -> None:
 
 
 def keep_padding(model: nn.Module) -> None:
-    """Let no gradient reach the vector of an embedding's `padding_idx`. Under vmap, torch ensures this for the first row only."""
+    """Patch embeddings so that their `padding_idx` vector gets no gradient. Under vmap, torch ensures this only for worker 0."""
     for module in model.modules():
         if isinstance(module, nn.Embedding) and module.padding_idx is not None:
             module.register_forward_hook(partial(_constant, module.padding_idx), with_kwargs=True)
@@ -66,5 +62,6 @@ def _average_pixels(input: Tensor) -> Tensor:
 def _constant(
     padding: int, _: nn.Module, args: tuple[Tensor, ...], kwargs: dict[str, Tensor], vectors: Tensor
 ) -> Tensor:
+    """Detach the embedding vectors at padding positions. This is a forward hook."""
     (indices,) = (*args, *kwargs.values())
     return torch.where((indices == padding).unsqueeze(-1), vectors.detach(), vectors)

@@ -1,6 +1,6 @@
-"""The training loss of one forward pass: with smoothed labels, and with the weight that it has as a part of a larger batch.
+"""The training loss of one forward pass, with label smoothing and with the loss's weight for gradient accumulation.
 
-Both watch the calls of torch's functions, so they hold for a loss module, a function and the loss inside a model alike.
+Both features intercept calls of torch's functions, so they work for a loss module, a loss function and a loss inside a model.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ DIVISIONS = torch.div, torch.true_divide, Tensor.div, Tensor.div_, Tensor.__true
 CLAMPS = torch.clamp, torch.clamp_min, Tensor.clamp, Tensor.clamp_min, Tensor.clip
 NAN_MEANS = torch.nanmean, Tensor.nanmean
 RECIPROCALS = torch.reciprocal, Tensor.reciprocal, Tensor.__rdiv__, Tensor.__rtruediv__
-# They pass a denominator on also between tensors that are no single number, as in (losses * (mask / count)).sum().
+# These operations keep a denominator even if their result is not a scalar, as in (losses * (mask / count)).sum().
 LINEAR = {
     "mul",
     "neg",
@@ -43,11 +43,11 @@ LINEAR = {
 
 
 class Traced(NamedTuple):
-    """A loss, and what it was seen to divide by.
+    """A loss together with the denominator that was observed while computing it.
 
     Attributes:
-        denominator: up to a constant factor; None if the loss is not known to be a mean.
-        is_plain: the loss is the unchanged result of one of torch's loss functions, with reduction="mean".
+        denominator: what the loss divides by, up to a constant factor; None if the loss is not known to be a mean.
+        is_plain: whether the loss is the unchanged result of one of torch's loss functions with reduction="mean".
     """
 
     value: Tensor
@@ -55,18 +55,18 @@ class Traced(NamedTuple):
     is_plain: bool
 
     def weight(self, samples: int) -> Tensor:
-        """The denominator in the dtype of the loss; without one, the number of samples."""
+        """Return the denominator, or `samples` if there is none, as a tensor with the dtype and device of the loss."""
         count = samples if self.denominator is None else self.denominator
         return count.detach().to(self.value) if isinstance(count, Tensor) else self.value.new_tensor(count)
 
 
 @dataclass(frozen=True)
 class Objective:
-    """A loss as it is used in training.
+    """A loss function with its training options. Calling it runs a forward pass and returns the loss.
 
     Args:
-        smoothing: ε of `Smoothing`.
-        weighed: the result is (loss, its denominator) instead of the loss, see `Denominators`.
+        smoothing: the label smoothing ε, see `Smoothing`.
+        weighed: return the pair (loss, denominator) instead of only the loss, see `Denominators`.
     """
 
     loss: Loss
@@ -88,27 +88,26 @@ class Objective:
         return torch.stack((traced.value, traced.weight(count_samples(inputs, targets))))
 
     def trace(self, forward: Callable[[Any], Any], inputs: Any, targets: Any) -> Traced:
-        """The loss with its denominator."""
+        """Run a forward pass, and return the loss with its denominator."""
         with Smoothing(self.smoothing) if self.smoothing else nullcontext(), Denominators() as seen:
             value = scalar_loss(self.loss, forward(inputs), targets)
         return Traced(value, seen.of(value), seen.is_plain(value))
 
 
 def checked_smoothing(smoothing: float) -> float:
-    """The number itself; ValueError unless it is a share."""
+    """Return `smoothing`, and raise `ValueError` unless it is a number between 0 and 1."""
     if not isinstance(smoothing, NUMBER) or not 0 <= smoothing <= 1:
-        raise ValueError(
-            f"label_smoothing={smoothing!r} is not between 0 and 1. It is the share of a target that goes evenly to all classes. "
-            "Give 0.1, say."
-        )
+        raise ValueError(f"label_smoothing must be a number between 0 and 1, got {smoothing!r}")
     return smoothing
 
 
 class Smoothing(TorchFunctionMode):
-    """Inside, every cross-entropy over C classes has the targets (1 − ε) y + ε / C (Szegedy et al. 2016, arXiv 1512.00567).
+    """A context that applies label smoothing to every cross-entropy (Szegedy et al. 2016, arXiv 1512.00567).
+
+    With C classes, the targets y become (1 − ε) y + ε / C.
 
     Attributes:
-        used: whether there was one.
+        used: whether a cross-entropy was computed inside the context.
 
     >>> with Smoothing(0.2):
     ...     functional.cross_entropy(torch.tensor([[0.0, -100.0]]), torch.tensor([0]))
@@ -117,7 +116,8 @@ class Smoothing(TorchFunctionMode):
 
     def __init__(self, smoothing: float) -> None:
         super().__init__()
-        self.smoothing, self.used = smoothing, False
+        self.smoothing = smoothing
+        self.used = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -133,20 +133,20 @@ class Smoothing(TorchFunctionMode):
         """Raise `ValueError` if no cross-entropy was computed inside."""
         if not self.used:
             raise ValueError(
-                f"label_smoothing={self.smoothing:g}, and the loss calls none of torch's cross-entropies. Only classes can be "
-                "smoothed. Leave it out."
+                f"label_smoothing={self.smoothing:g} has no effect, because the loss calls none of torch's cross-entropies. "
+                "Only classes can be smoothed, so remove the option."
             )
 
 
 class _Denominator(NamedTuple):
-    rank: int  # in a sum of several means, that of the highest rank counts: a loss function's, a quotient's, any mean's
+    rank: int  # in a sum of means, the highest rank wins: 2 for a loss function, 1 for a quotient, 0 for any other mean
     count: Tensor | float
 
 
 class Denominators(TorchFunctionMode):
-    """Inside, notes what each mean divides by: the targets that are not ignored, their class weights, or the sum of a mask.
+    """A context that tracks the denominator of each mean, such as the number of targets, their class weights or a mask's sum.
 
-    A number that is computed from a mean, such as its sum with a penalty, has the same denominator.
+    A scalar that is computed from a mean, such as its sum with a penalty, inherits the denominator.
 
     >>> losses, mask = torch.ones(4), torch.tensor([1.0, 1.0, 1.0, 0.0])
     >>> with Denominators() as seen:
@@ -157,16 +157,18 @@ class Denominators(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        # Tensors are weak keys, so that no activation lives longer than it would.
-        self._noted, self._unclamped, self._plain = WeakIdKeyDictionary(), WeakIdKeyDictionary(), WeakIdKeyDictionary()
+        # The keys are weak references, so that the tracking keeps no activation alive.
+        self._noted = WeakIdKeyDictionary()
+        self._unclamped = WeakIdKeyDictionary()
+        self._plain = WeakIdKeyDictionary()
 
     def of(self, value: Tensor) -> Tensor | float | None:
-        """The denominator of a mean, up to a constant factor; None if it is not known to be one."""
+        """Return the denominator of `value` up to a constant factor, or None if `value` is not known to be a mean."""
         found = self._noted.get(value)
         return None if found is None else found.count
 
     def is_plain(self, value: Tensor) -> bool:
-        """Whether this is the unchanged mean of one of torch's loss functions."""
+        """Return whether `value` is the unchanged result of one of torch's loss functions with reduction="mean"."""
         return self._plain.get(value, False)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -176,12 +178,11 @@ class Denominators(TorchFunctionMode):
             return value
         found = None
         if not value.ndim or func is torch.stack:
-            if value is not args[0] or func not in (
-                Tensor.to,
-                Tensor.float,
-            ):  # `loss += …` returns the same tensor, too
+            # Identity alone is not enough, because `loss += …` also returns the same tensor.
+            is_noop_cast = value is args[0] and func in (Tensor.to, Tensor.float)
+            if not is_noop_cast:
                 self._plain[value] = func in OBSERVED and options.get("reduction") == "mean"
-            if func in CLAMPS:  # mask.sum().clamp(min=1) must not give a part without targets a weight
+            if func in CLAMPS:  # mask.sum().clamp(min=1) must not give weight to a micro-batch without targets
                 self._unclamped[value] = args[0]
             found = self._denominator(func, args, options)
         elif func in DIVISIONS and len(args) > 1 and isinstance(args[1], Tensor) and not args[1].ndim:
@@ -194,23 +195,28 @@ class Denominators(TorchFunctionMode):
 
     def _denominator(self, func: Any, args: Any, options: dict[str, Any]) -> _Denominator | None:
         if func in OBSERVED:
-            return _Denominator(2, _count(func, args[1], options)) if options.get("reduction") == "mean" else None
+            return (
+                _Denominator(2, _mean_denominator(func, args[1], options))
+                if options.get("reduction") == "mean"
+                else None
+            )
         if func in DIVISIONS and len(args) > 1:
-            mean, divisor = self._inherit(args[0]), self._unclamp(args[1])
+            mean = self._inherit(args[0])
+            divisor = self._unclamp(args[1])
             return _Denominator(1, divisor) if mean is None else mean._replace(count=mean.count * divisor)
         known = self._inherit(args)
         if func in MEANS:
-            return (
-                _Denominator(0, args[0].numel())
-                if known is None
-                else known._replace(count=known.count * args[0].numel())
-            )
+            if known is None:
+                return _Denominator(0, args[0].numel())
+            return known._replace(count=known.count * args[0].numel())
         if func in NAN_MEANS:
             return _Denominator(0, (~args[0].isnan()).sum())
-        return _Denominator(1, self._unclamp(args[0])) if func in RECIPROCALS and known is None else known
+        if func in RECIPROCALS and known is None:
+            return _Denominator(1, self._unclamp(args[0]))
+        return known
 
     def _inherit(self, args: Any) -> _Denominator | None:
-        """The denominator of the highest rank among the tensors in these arguments."""
+        """Return the highest-ranking denominator among the tensors in `args`, or None if none has one."""
         known = [self._noted[t] for t in tensors(args) if t in self._noted]
         return max(known, key=lambda found: found.rank) if known else None
 
@@ -218,11 +224,11 @@ class Denominators(TorchFunctionMode):
         return abs(self._unclamped.get(divisor, divisor) if isinstance(divisor, Tensor) else divisor)
 
 
-def _count(function: Callable[..., Tensor], targets: Tensor, options: dict[str, Any]) -> Tensor | int:
-    """What the mean of a loss function divides by, in operations that vmap can do."""
+def _mean_denominator(function: Callable[..., Tensor], targets: Tensor, options: dict[str, Any]) -> Tensor | int:
+    """Return the denominator of a torch loss function's mean, using only operations that vmap supports."""
     weight = options.get("weight")
     if function not in CATEGORICAL or targets.is_floating_point():
-        weighs = weight is not None and function in (functional.mse_loss, functional.l1_loss)
-        return weight.sum() if weighs else targets.numel()
+        is_weighted = weight is not None and function in (functional.mse_loss, functional.l1_loss)
+        return weight.sum() if is_weighted else targets.numel()
     counted = targets != options.get("ignore_index", BLANK)
     return counted.sum() if weight is None else (weight[targets * counted] * counted).sum()

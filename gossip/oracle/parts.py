@@ -1,4 +1,4 @@
-"""A batch in parts, whose gradients are taken one after the other and add up to that of the whole."""
+"""Splits a batch into micro-batches ("parts"), and accumulates their gradients into the gradient of the whole batch."""
 
 from collections.abc import Mapping, Sequence
 from enum import Enum
@@ -14,7 +14,7 @@ from gossip.state.sums import Sum, try_sums
 
 
 def slices(size: int, count: int) -> list[slice]:
-    """At most `count` parts of so many samples, of sizes that differ by 1 at most. None is empty, unless the batch is.
+    """Split `size` samples into at most `count` slices whose lengths differ by at most 1. None is empty unless `size` is 0.
 
     >>> [(part.start, part.stop) for part in slices(5, 2)], len(slices(2, 8))
     ([(0, 2), (2, 5)], 2)
@@ -24,23 +24,25 @@ def slices(size: int, count: int) -> list[slice]:
 
 
 def size_of(batch: Batch, axis: int = 0) -> int:
-    """The samples of a batch; ValueError unless all its tensors have them on this axis."""
+    """Return the batch size, and raise `ValueError` unless all tensors of the batch have that length along `axis`."""
     sizes = {t.shape[axis] if t.ndim > axis else None for t in tensors(batch)}
     if len(sizes) != 1 or (size := sizes.pop()) is None:
         raise ValueError(
-            f"The tensors of a batch have the shapes {[tuple(t.shape) for t in tensors(batch)]}. To accumulate gradients it is "
-            f"cut along axis {axis}, which must be that of the samples in all. Give its parts to Oracle.each_in_parts."
+            f"To accumulate gradients, all tensors of a batch must have the batch size on axis {axis}, got the shapes "
+            f"{[tuple(t.shape) for t in tensors(batch)]}. Split the batch yourself and call Oracle.each_in_parts."
         )
     return size
 
 
 def count_samples(inputs: Any, targets: Any) -> int:
-    """The length of the targets, or else of the inputs, also for a batch that cannot be cut."""
+    """Return the length of the targets, or else of the inputs. This also works for a batch that cannot be split."""
     return next((len(t) for t in tensors((targets, inputs)) if t.ndim), 1)
 
 
 def can_be_cut(two: Any, three: Any) -> bool:
-    """Whether batches like these, of two and of three samples, hold nothing but constants and tensors with a row a sample.
+    """Return whether batches can be split along axis 0, given example batches of two and of three samples.
+
+    They can if they hold only constants, and dense tensors whose first axis is the batch axis.
 
     >>> can_be_cut({"x": torch.ones(2, 5)}, {"x": torch.ones(3, 7)}), can_be_cut(torch.ones(5, 2), torch.ones(5, 3))
     (True, False)
@@ -55,20 +57,20 @@ def can_be_cut(two: Any, three: Any) -> bool:
 
 
 def keys_of_part(keys: Tensor | None, part: int) -> Tensor | None:
-    """The randomness (m,) of one part of the batches with these keys."""
+    """Derive the random keys (m,) of micro-batch number `part` from the keys of the whole batches."""
     return None if keys is None else rng.key(0, "part", keys, part)
 
 
 class Rule(Enum):
-    """How the losses L_k of parts with the denominators w_k give the loss of the whole batch."""
+    """A rule that combines the losses L_k of micro-batches, whose denominators are w_k, into the loss of the whole batch."""
 
     MEAN = "a mean, by its denominator or else its samples"  # Σ w_k L_k / Σ w_k
     GUARDED = "a mean, and a part without targets as nothing"  # the same for a loss that divides by max(1, w_k)
-    SAMPLES = "a mean over its samples"  # with their number in place of w_k
+    SAMPLES = "a mean over its samples"  # with the number of samples in place of w_k
     SUM = "a sum"  # Σ L_k
 
     def weigh(self, losses: Tensor, denominators: Tensor, samples: Sequence[int]) -> Tensor:
-        """The weights (k,) of k parts with these losses, denominators and numbers of samples."""
+        """Return the weights (k,) of k micro-batches, given their losses, denominators and numbers of samples."""
         if self is Rule.SUM:
             return torch.ones_like(denominators)
         if self is Rule.SAMPLES:
@@ -79,39 +81,48 @@ class Rule(Enum):
 
 
 class WeightedMean:
-    """g = Σ_k w_k g_k / Σ_k w_k for each of the rows x (m, d), and the same of the losses. `Rule.SUM` does not divide.
+    """Accumulates each worker's weighted mean g = Σ_k w_k g_k / Σ_k w_k of micro-batch gradients, and likewise of the losses.
+
+    The gradients have the shape (m, d) of x. `Rule.SUM` omits the division.
 
     Attributes:
-        is_uneven, has_zero: (m,) whether the parts of a row differed in weight, and whether one had the loss 0.
+        is_uneven: (m,) whether a worker's micro-batches had different denominators.
+        has_zero: (m,) whether one of a worker's micro-batches had the loss 0.
     """
 
     def __init__(self, x: Tensor, rule: Rule = Rule.MEAN) -> None:
-        self.g, self.losses, self.weights = torch.zeros_like(x), x.new_zeros(len(x)), x.new_zeros(len(x))
-        self.rule, self._last = rule, x.new_full((len(x),), torch.nan)
+        self.g = torch.zeros_like(x)
+        self.losses = x.new_zeros(len(x))
+        self.weights = x.new_zeros(len(x))
+        self.rule = rule
+        self._last = x.new_full((len(x),), torch.nan)
         self.is_uneven, self.has_zero = x.new_zeros(2, len(x), dtype=torch.bool)
 
     def add(self, g: Tensor, weighed: Tensor, samples: Sequence[int], rows: list[int] | slice = slice(None)) -> None:
-        """Add the gradients (k, d) of some rows, which are overwritten, with their losses and denominators (k, 2)."""
+        """Add one micro-batch of the workers `rows`. Their gradients `g` (k, d) are overwritten.
+
+        `weighed` (k, 2) holds their losses and denominators.
+        """
         losses, denominators = weighed.unbind(1)
         self.is_uneven[rows] |= (denominators - self._last[rows]).abs() > 0
         self.has_zero[rows] |= losses == 0
         self._last[rows] = denominators
         weights = self.rule.weigh(losses, denominators, samples)
-        empty = weights == 0  # a mean of nothing is NaN
+        empty = weights == 0  # a mean over no targets is NaN, which must not enter the sum
         if not (rows == slice(None) and self._add_evenly(g, weights)):
             self.g[rows] += g.masked_fill_(empty[:, None], 0).mul_(weights[:, None])
         self.losses[rows] += losses.masked_fill(empty, 0) * weights
         self.weights[rows] += weights
 
     def _add_evenly(self, g: Tensor, weights: Tensor) -> bool:
-        """Add all rows in one pass, if they are on a CPU and have the same weight. Returns whether they were added."""
+        """Add all gradients in one fused pass if they are on a CPU and have the same weight. Return whether they were added."""
         values = set(weights.tolist()) if g.is_cpu else set()
         if len(values) != 1 or 0 in values:
             return False
         return try_sums(Sum(self.g, values.pop(), g, 1.0, self.g))
 
     def result(self) -> tuple[Tensor, Tensor]:
-        """Gradients (m, d) and losses (m,). A row without targets has the gradient 0 and the loss NaN, as in torch."""
+        """Return the gradients (m, d) and losses (m,). A worker without targets gets gradient 0 and loss NaN, as in torch."""
         if self.rule is Rule.SUM:
             return self.g, self.losses
         losses = self.losses / self.weights

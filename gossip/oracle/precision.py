@@ -40,12 +40,13 @@ class Casts(TorchFunctionMode):
 
     def __init__(self, device: torch.device, dtype: torch.dtype) -> None:
         super().__init__()
-        self.device, self.dtype = device, dtype
+        self.device = device
+        self.dtype = dtype
         self._rules: dict[Hashable, Rule] = {}
         self._learning = False
 
     def learn(self, forward: Callable[[], Any]) -> None:
-        """Note the dtypes of each call in a forward pass of one worker. The pass leaves torch's generators unchanged."""
+        """Record the dtypes of each call in a forward pass of one worker. The pass leaves torch's generators unchanged."""
         self._learning = True
         try:
             with fork_rng(self.device), self.applied():
@@ -55,7 +56,7 @@ class Casts(TorchFunctionMode):
 
     @contextlib.contextmanager
     def applied(self) -> Generator[None]:
-        """A block with the casts. Autocast stays enabled in it, because a model may ask for its state or switch it off."""
+        """Apply the casts inside this context. Autocast stays enabled, because a model may query it or switch it off."""
         with torch.autocast(self.device.type, self.dtype, cache_enabled=False), self:
             yield
 
@@ -82,8 +83,9 @@ class Casts(TorchFunctionMode):
         return _cast_results(result, rule.results)
 
     def _infer_rule(self, func: Any, args: Any, kwargs: Any, result: Any) -> Rule:
-        """Compare the result of a call under autocast with its result without autocast."""
-        given, results = _floats((args, kwargs)), _floats(result)
+        """Infer a call's casts by comparing its result under autocast with its result without autocast."""
+        given = _floats((args, kwargs))
+        results = _floats(result)
         dtypes = tuple(t.dtype for t in results)
         in_place = any(t is argument for t in results for argument in given)
         if in_place or not results:
@@ -95,7 +97,7 @@ class Casts(TorchFunctionMode):
         except RuntimeError as error:
             if is_out_of_memory(error):
                 raise
-            plain = None  # a product of two dtypes
+            plain = None  # without autocast, a product of two different dtypes fails
         if plain != dtypes:
             return Rule(dtypes[0], dtypes)
         if dtypes[0] != torch.float32 and any(t.dtype == torch.float32 and t.ndim for t in given):
@@ -117,7 +119,7 @@ def _floats(nested: Any) -> list[Tensor]:
 
 
 def _describe(arguments: Any) -> Hashable:
-    """What decides the dtype of a result. A tensor without axes counts less in torch's promotion of dtypes."""
+    """Return the properties of the arguments that determine a result's dtype. Torch promotes 0-d tensors differently."""
     described: list[Hashable] = []
     for leaf in _leaves(arguments):
         if isinstance(leaf, Tensor):
@@ -128,7 +130,10 @@ def _describe(arguments: Any) -> Hashable:
 
 
 def _cast_arguments(arguments: Any, dtype: torch.dtype) -> Any:
-    """A tensor that is passed twice is cast once: attention projects in one product if query, key and value are the same."""
+    """Cast the floating-point arguments to `dtype`.
+
+    A tensor that is passed twice is cast once, because attention uses one projection if query, key and value are identical.
+    """
     cast = {id(t): t for t in _floats(arguments)}
     cast = {key: t.to(dtype) for key, t in cast.items()}
     return mapped(lambda t: cast.get(id(t), t), arguments)
@@ -136,7 +141,7 @@ def _cast_arguments(arguments: Any, dtype: torch.dtype) -> Any:
 
 def _cast_results(result: Any, dtypes: tuple[torch.dtype, ...]) -> Any:
     found = _floats(result)
-    if len(found) != len(dtypes):  # as of a split into another number of parts
+    if len(found) != len(dtypes):  # for example, a split into another number of parts than in the trial pass
         dtypes = dtypes[:1] * len(found)
     cast = {id(t): t.to(dtype) for t, dtype in zip(found, dtypes)}
     return mapped(lambda t: cast.get(id(t), t), result)

@@ -1,4 +1,4 @@
-"""A copy of a model that takes on the parameters and buffers of one worker after another."""
+"""A working copy of a model, into which the parameters and buffers of one worker at a time are loaded."""
 
 import contextlib
 import copy
@@ -13,14 +13,15 @@ from gossip.devices import fork_rng
 from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import get_dense_buffers
 
-Buffers = dict[str, Any]  # what forward passes have written, by name; nobody changes these tensors in place
+# The values that forward passes have written, by name. The tensors are never modified in place.
+Buffers = dict[str, Any]
 
-COMPARED = 1 << 14  # buffers of up to so many numbers are compared by value after every pass
+COMPARED = 1 << 14  # buffers with at most this number of elements are compared by value after every pass
 SCALARS = bool, int, float, str, type(None)
 
 
 def copied(model: nn.Module, shared: Iterable[Tensor] | None = None) -> nn.Module:
-    """A deep copy in which the `shared` tensors, by default the frozen parameters, use the memory of the original.
+    """Return a deep copy of the model that shares the memory of the `shared` tensors, by default the frozen parameters.
 
     >>> model = nn.Linear(2, 2)
     >>> _ = model.weight.requires_grad_(False)
@@ -37,7 +38,7 @@ def copied(model: nn.Module, shared: Iterable[Tensor] | None = None) -> nn.Modul
             vars(memo[id(tensor)]).update(vars(tensor))
         elif not tensor.requires_grad:
             memo[id(tensor)] = tensor
-    for module in model.modules():  # `weight_norm` leaves a computed weight, which deepcopy refuses
+    for module in model.modules():  # `weight_norm` stores a non-leaf weight, which deepcopy cannot copy
         memo |= {id(t): t.detach() for t in vars(module).values() if isinstance(t, Tensor) and not t.is_leaf}
     with torch.enable_grad():
         model = copy.deepcopy(model, memo)
@@ -48,19 +49,19 @@ def copied(model: nn.Module, shared: Iterable[Tensor] | None = None) -> nn.Modul
 
 
 def assign(model: nn.Module, buffers: Mapping[str, Any]) -> None:
-    """Give a model copies of a worker's buffers."""
+    """Load copies of a worker's buffers into a model."""
     Slots(model).fill(buffers)
 
 
 def stamp(tensor: Tensor) -> tuple[int, int]:
-    """A value that changes when a tensor is written in place or gets other memory, but not by writes to its `.data`."""
+    """Return a value that changes when a tensor is modified in place or gets new memory. Writes to `.data` are not detected."""
     return tensor._version, tensor.data_ptr()
 
 
 class Slots:
-    """The places in which a model remembers something between forward passes.
+    """Reads and writes, by name, the state that a model keeps between forward passes.
 
-    They are its buffers, and the plain numbers and flags of modules with buffers, such as the length of a cached table.
+    This state is its buffers, and the scalar attributes of custom modules with buffers, such as the length of a cached table.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -70,7 +71,7 @@ class Slots:
         self.tied = {n: first[id(b)] for n, b in self.read().items() if first.get(id(b), n) != n}
 
     def read(self) -> dict[str, Any]:
-        """What is in them now."""
+        """Return the current value of every buffer and scalar attribute, by name."""
         found = {}
         for path, module in self.modules.items():
             if module._buffers:  # `named_buffers` leaves out those that are None
@@ -81,77 +82,83 @@ class Slots:
         return found
 
     def fill(self, buffers: Mapping[str, Any]) -> None:
-        """Put copies of these values into their places."""
+        """Store copies of the given values in the model, including under the names of tied buffers."""
         copies = {name: b.clone() if isinstance(b, Tensor) else b for name, b in buffers.items()}
-        for name, value in (copies | {n: copies[to] for n, to in self.tied.items() if to in copies}).items():
+        tied = {name: copies[source] for name, source in self.tied.items() if source in copies}
+        for name, value in (copies | tied).items():
             self.put(name, value)
 
     def put(self, name: str, value: Any) -> None:
-        """Put this very value into its place."""
+        """Store `value` as the buffer or attribute `name`, without copying it."""
         path, _, key = name.rpartition(".")
         module = self.modules[path]
-        (module._buffers if isinstance(value, Tensor) or key in module._buffers else vars(module))[key] = value
+        if isinstance(value, Tensor) or key in module._buffers:
+            module._buffers[key] = value
+        else:
+            vars(module)[key] = value
 
     def remove(self, name: str) -> None:
-        """Remove a place that a forward pass has made."""
+        """Delete a buffer or attribute that a forward pass has created."""
         path, _, key = name.rpartition(".")
         delattr(self.modules[path], key)
 
 
 class Replica:
-    """A working copy of a model, without memory for parameters. After each pass its buffers are the model's again."""
+    """A working copy of a model that allocates no parameter memory. Its buffers are reset to the model's after each pass."""
 
     def __init__(self, model: nn.Module, training: bool = True) -> None:
         self.module = copied(model, model.parameters())
         if not training:
             self.module.eval()
         self.parameters = [p for p in self.module.parameters() if p.requires_grad]
-        self._initial, self._slots = get_dense_buffers(model), Slots(self.module)
-        self._note()
+        self._initial = get_dense_buffers(model)
+        self._slots = Slots(self.module)
+        self._snapshot_buffers()
 
-    def _note(self) -> None:
+    def _snapshot_buffers(self) -> None:
         self._resting = self._slots.read()
         self._stamps = {name: stamp(self._resting[name]) for name in self._initial}
 
     @contextlib.contextmanager
     def holding(self, buffers: Buffers, thorough: bool = False) -> Iterator[Buffers]:
-        """Inside, the module has copies of a worker's buffers. Yields a dict that holds the worker's new ones afterwards.
+        """Temporarily load copies of a worker's buffers. Yield a dict that is filled with the updated buffers on exit.
 
-        `thorough` compares buffers of any size by value, to find writes to their `.data`.
+        With `thorough`, buffers of any size are compared by value, to detect writes to their `.data`.
         """
         written: Buffers = {}
         self._slots.fill(buffers)
         try:
             yield written
         finally:
-            spoilt = {n: b for n, b in self._initial.items() if n not in buffers and self._spoilt(n, thorough)}
+            modified = {n: b for n, b in self._initial.items() if n not in buffers and self._was_modified(n, thorough)}
             for name, value in self._slots.read().items():
                 if name not in self._resting:
                     self._slots.remove(name)
-                elif name in spoilt or not _same(value, self._resting[name]):
+                elif name in modified or not _same(value, self._resting[name]):
                     self._slots.put(name, self._resting[name])
                 else:
                     continue
                 if name not in self._slots.tied:
                     written[name] = value.detach() if isinstance(value, Tensor) and value.requires_grad else value
-            if spoilt:
-                self._slots.fill(spoilt)
-                self._note()
+            if modified:
+                self._slots.fill(modified)
+                self._snapshot_buffers()
 
-    def _spoilt(self, name: str, thorough: bool) -> bool:
-        """Whether a pass has written to the module's own copy of a buffer."""
-        own = self._resting[name]
-        if stamp(own) != self._stamps[name]:
+    def _was_modified(self, name: str, thorough: bool) -> bool:
+        """Return whether a pass has modified the replica's own copy of the buffer `name`."""
+        current = self._resting[name]
+        if stamp(current) != self._stamps[name]:
             return True
-        compared = thorough or (own.is_cpu and own.numel() <= COMPARED)
-        return compared and not own.is_meta and not torch.equal(own, self._initial[name])
+        compared = thorough or (current.is_cpu and current.numel() <= COMPARED)
+        return compared and not current.is_meta and not torch.equal(current, self._initial[name])
 
     @contextlib.contextmanager
     def at(self, views: list[Tensor]) -> Iterator[None]:
-        """Inside, the parameters are these views of a row. What a pass writes to them (`max_norm`) is written to the row."""
+        """Point the parameters to `views` of a worker's flat vector. Writes to parameters (`max_norm`) reach that vector."""
         torch.clear_autocast_cache()  # it would hold the last worker's weights
         for p, view in zip(self.parameters, views):
-            p.data, p.grad = view, None
+            p.data = view
+            p.grad = None
         yield
         for p, view in zip(self.parameters, views):
             if p.data_ptr() != view.data_ptr():
@@ -159,18 +166,18 @@ class Replica:
 
     @contextlib.contextmanager
     def restoring(self) -> Generator[None]:
-        """Afterwards, the parameters are in their present memory again, so that they keep no temporary row alive."""
-        present = [p.data for p in self.parameters]
+        """Point the parameters back to their current memory on exit, so that they keep no temporary vector alive."""
+        original = [p.data for p in self.parameters]
         try:
             yield
         finally:
-            for p, data in zip(self.parameters, present):
+            for p, data in zip(self.parameters, original):
                 p.data = data
 
     def statistics(
         self, views: list[Tensor], buffers: Buffers, batches: Iterable[Any], forward: Callable[[Any], object]
     ) -> Buffers:
-        """A worker's buffers after BatchNorm's statistics were estimated with these parameters. Dropout is seeded."""
+        """Estimate BatchNorm's statistics at the parameters `views`, and return the updated buffers. Dropout has a fixed seed."""
         with fork_rng(views[0].device), self.holding(buffers) as written, self.at(views):
             rng.seed_torch(0, views[0].device)
             estimate_statistics(self.module, batches, forward)

@@ -23,16 +23,17 @@ from gossip.state.layout import Layout
 
 
 class Vectorised:
-    """Runs a model on a stack of rows. Its methods raise RuntimeError or ValueError for what vmap cannot do, or does slowly.
+    """Runs a model for many workers at once. Its methods raise RuntimeError or ValueError if vmap fails or would be slow.
 
-    A call that fails leaves the rows, the batch, the buffers and torch's generator unchanged, so it can be repeated.
+    A call that fails leaves the parameters, the batch, the buffers and torch's generator unchanged, so it can be repeated.
 
     Args:
         autocast: the dtype of mixed precision, or None.
     """
 
     def __init__(self, model: nn.Module, layout: Layout, autocast: torch.dtype | None = None) -> None:
-        self.layout, self._evaluating = layout, Replica(model, training=False)
+        self.layout = layout
+        self._evaluating = Replica(model, training=False)
         model = copied(model, [*model.parameters(), *model.buffers()])
         modules.keep_padding(model)
         modules.pool_by_mean(model)
@@ -45,7 +46,7 @@ class Vectorised:
         self._learnt: set[Hashable] = set()  # the replicas and shapes of inputs whose casts are known
 
     def loss_of_row(self, loss: Objective, tensors: dict[str, Tensor], inputs: Any, targets: Any) -> Tensor:
-        """The loss of one worker, whose parameters and buffers are `tensors`."""
+        """Return the loss of one worker, whose parameters and buffers are `tensors`."""
         return loss(partial(self._forward, self._training, tensors), inputs, targets)
 
     def _forward(self, replica: Replica, tensors: dict[str, Tensor], inputs: Any) -> Any:
@@ -56,7 +57,7 @@ class Vectorised:
         return widened(outputs)
 
     def _learn_casts(self, replica: Replica, x: Tensor, stacks: dict[str, Tensor], inputs: Any) -> None:
-        """Let the first row show the casts of autocast, once for each shape of its inputs."""
+        """Record autocast's casts in a forward pass of the first worker, once for each input shape."""
         if self._casts is None or (key := (replica, signature(inputs))) in self._learnt:
             return
         row = self.layout.views(x[0].detach().clone()) | {name: b[0].clone() for name, b in stacks.items()}
@@ -74,21 +75,21 @@ class Vectorised:
         *,
         draws: bool = False,
     ) -> tuple[Tensor, list[Buffers]]:
-        """Losses (m,) and new buffers of rows x (m, d); their gradients are written into g (m, d).
+        """Write the gradients at x (m, d) into g (m, d), and return the losses (m,) and the workers' updated buffers.
 
-        `draws` says that the forward pass uses random numbers, which each row then gets from its key.
+        Set `draws` if the forward pass uses random numbers. Each worker then draws them from its key.
         """
-        start = rng.get_torch_state(x.device) if draws and keys is None else None
-        copies = self._writes_batch or self._training not in self._tried
-        if copies:
+        rng_state = rng.get_torch_state(x.device) if draws and keys is None else None
+        copies_batch = self._writes_batch or self._training not in self._tried
+        if copies_batch:
             batch = mapped(torch.clone, batch)
         try:
             result = self._differentiate(loss, x, batch, keys, buffers, g, draws)
         except (RuntimeError, ValueError):
-            if start is not None:
-                rng.set_torch_state(start, x.device)
+            if rng_state is not None:
+                rng.set_torch_state(rng_state, x.device)
             raise
-        if copies:
+        if copies_batch:
             self._writes_batch |= any(t.is_inference() or t._version for t in tensors(batch))
         return result
 
@@ -102,7 +103,7 @@ class Vectorised:
         g: Tensor,
         is_random: bool,
     ) -> tuple[Tensor, list[Buffers]]:
-        stacks = _stacked(buffers)
+        stacks = _stack_buffers(buffers)
         with self._guarded(self._training), torch.enable_grad():
             if self._casts is not None:
                 self._learn_casts(self._training, x, stacks, take(batch[0], 0))
@@ -124,23 +125,25 @@ class Vectorised:
         grads = self.layout.filled(grads, leaves.values())
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
             copy_all(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
-        return losses.detach().to(x.dtype), [dict(zip(stacks, own)) for own in zip(*stacks.values())]
+        return losses.detach().to(x.dtype), [dict(zip(stacks, values)) for values in zip(*stacks.values())]
 
     def _run_first_worker(self, loss: Objective, x: Tensor, stacks: dict[str, Tensor], batch: Batch) -> None:
-        """A forward pass without vmap, on copies of the first worker's buffers and batch."""
+        """Run a forward pass without vmap, on copies of the first worker's buffers and batch."""
         row = self.layout.views(x[0]) | {name: stack[0].clone() for name, stack in stacks.items()}
         self.loss_of_row(loss, row, *mapped(torch.clone, take(batch, 0)))
 
     def predict(self, x: Tensor, inputs: Any, buffers: Sequence[Buffers]) -> Any:
-        """Outputs (k, b, …) of k rows on the same inputs, in evaluation mode."""
-        replica, stacks = self._evaluating, _stacked(buffers)
+        """Return the outputs (k, b, …) of the k models x on the same inputs, in evaluation mode."""
+        replica = self._evaluating
+        stacks = _stack_buffers(buffers)
         with self._guarded(replica), restrict_attention(x.device), torch.no_grad():
             self._learn_casts(replica, x, stacks, inputs)
             inputs = mapped(torch.clone, inputs)  # a first layer may work in place
-            return vmap(lambda own: logits(self._forward(replica, own, inputs)))(self.layout.views(x) | stacks)
+            return vmap(lambda state: logits(self._forward(replica, state, inputs)))(self.layout.views(x) | stacks)
 
     @contextlib.contextmanager
     def _guarded(self, replica: Replica) -> Iterator[None]:
+        """Raise RuntimeError if the pass writes to the replica's own buffers, or if its first run hits vmap's slow fallback."""
         with contextlib.ExitStack() as stack:
             if replica not in self._tried:
                 stack.enter_context(warnings.catch_warnings())
@@ -155,5 +158,8 @@ class Vectorised:
         self._tried.add(replica)
 
 
-def _stacked(buffers: Sequence[Buffers]) -> dict[str, Tensor]:
-    return {name: torch.stack([own[name] for own in buffers]) for name in (buffers[0] if buffers else ())}
+def _stack_buffers(buffers: Sequence[Buffers]) -> dict[str, Tensor]:
+    return {
+        name: torch.stack([worker_buffers[name] for worker_buffers in buffers])
+        for name in (buffers[0] if buffers else ())
+    }

@@ -1,12 +1,12 @@
-"""Finds out how the losses of the parts of a batch add up to that of the whole, without running the model on the whole.
+"""Determines how the losses of micro-batches combine into the loss of the whole batch, without running the model on all of it.
 
-Each `Rule` predicts the gradient of two neighbouring pieces of a batch from their own. A check compares that with the gradient of
-both together, for which the model never sees more samples than a part has (or two).
+Each `Rule` predicts the gradient of two neighbouring pieces of a batch from their separate gradients. A check compares the
+prediction with the gradient of both pieces together. The model never sees more samples than a micro-batch has (or two).
 
 - If the loss is a function of outputs and targets, only the loss is differentiated, at the outputs of one forward pass. So
-  dropout and BatchNorm play no role. If no rule fits, the loss gets the joined outputs of all parts, which is exact for any loss.
-  That takes their memory and a second forward pass.
-- If the model computes its loss itself, or its outputs have no axis of samples, the model runs in evaluation mode. If no rule
+  dropout and BatchNorm play no role. If no rule fits, the loss gets the concatenated outputs of all micro-batches, which is
+  exact for any loss. That needs memory for these outputs, and a second forward pass.
+- If the model computes its loss itself, or its outputs have no batch axis, the model runs in evaluation mode. If no rule
   fits, there is a warning.
 """
 
@@ -29,13 +29,14 @@ from gossip.oracle.replica import Buffers
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-LARGE_OUTPUTS = 1 << 26  # bytes of a batch's outputs above which they are joined only if no rule fits
-OF_LOSS, OF_MODEL = 1e-4, 2e-3  # relative errors that count as rounding; a model's products may be in TensorFloat-32
+LARGE_OUTPUTS = 1 << 26  # if a batch's outputs take more bytes than this, they are concatenated only if no rule fits
+OF_LOSS = 1e-4  # the relative tolerance when only the loss is differentiated
+OF_MODEL = 2e-3  # the same for a whole model, whose matrix products may use TensorFloat-32
 REMEDY = "Write the loss as one quotient, losses.sum() / mask.sum(), or as a function of the model's outputs and the targets."
 
 
 class Measured(NamedTuple):
-    """The loss of some samples, their number, and the loss's gradient."""
+    """The loss, the number of samples and the gradient of one piece of a batch."""
 
     traced: Traced
     samples: int
@@ -43,29 +44,34 @@ class Measured(NamedTuple):
 
 
 class Weighting:
-    """The rule for the losses of one oracle, and when to check it.
+    """Chooses the `Rule` that combines the micro-batch losses of one oracle, and schedules the checks of that rule.
 
-    A batch may hide a wrong rule, as one without padding does. So checks are due at the batches 1, 2, 4, 8, …, at the first one
-    whose parts differ in weight, and at the first one with a part whose loss is 0. A plain mean of torch needs only one check.
+    A wrong rule can pass on one batch, for example on a batch without padding. So the batches 1, 2, 4, 8, … are checked, as well
+    as the first whose micro-batches differ in weight, and the first with a micro-batch loss of 0. One of torch's loss functions
+    with reduction="mean" needs only one check.
 
     Attributes:
-        rules: those that have passed all checks. The first is used.
-        axes: if not None, no rule is used, and the outputs of the parts are joined along these axes.
+        rules: the rules that have passed all checks so far. The first is used.
+        axes: if not None, no rule is used, and the outputs of the micro-batches are concatenated along these axes.
     """
 
     def __init__(self, looped: Looped) -> None:
         self._looped = looped
         self.rules: list[Rule] = list(Rule)
         self.axes: Sequence[int] | None = None
-        self._settled, self._batches = False, 0
+        self._settled = False
+        self._batches = 0
         self._unseen = {"uneven weights", "a loss of 0"}
 
     def select_rows(self, mean: WeightedMean) -> list[int]:
-        """The rows whose batches are to be checked, after their parts were added to `mean`."""
+        """Return the rows whose current batch should be checked, after their micro-batches were added to `mean`."""
         if self._settled or not len(mean.g):
             return []
         self._batches += 1
-        rows = set() if self._batches & (self._batches - 1) else {(self._batches.bit_length() - 1) % len(mean.g)}
+        rows = set()
+        is_power_of_two = not self._batches & (self._batches - 1)
+        if is_power_of_two:
+            rows.add((self._batches.bit_length() - 1) % len(mean.g))
         for name, found in (("uneven weights", mean.is_uneven), ("a loss of 0", mean.has_zero)):
             if name in self._unseen and found.any():
                 self._unseen.remove(name)
@@ -73,14 +79,17 @@ class Weighting:
         return sorted(rows)
 
     def check(self, objective: Objective, x: Tensor, parts: Sequence[Batch], buffers: Buffers, can_cut: bool) -> None:
-        """Drop the rules that are wrong for these parts of a batch, at the row x (d,). Nothing else is changed."""
+        """Discard the rules that give a wrong gradient for these micro-batches at x (d,). The model's state is not changed."""
         if self._settled or len(parts) < 2:
             return
         forward = partial(self._looped.outputs, x, buffers=buffers, training=True)
         outputs = []
-        first = objective.trace(
-            lambda inputs: outputs.append(forward(inputs)) or outputs[0], *mapped(torch.clone, parts[0])
-        )
+
+        def forward_and_keep(inputs: object) -> object:
+            outputs.append(forward(inputs))
+            return outputs[0]
+
+        first = objective.trace(forward_and_keep, *mapped(torch.clone, parts[0]))
         try:
             axes = self._find_axes(x, parts[0], outputs.pop(), buffers, can_cut)
             if axes is not None:
@@ -91,13 +100,14 @@ class Weighting:
             elif can_cut:
                 self._check_model(objective, x, parts, buffers)
             else:
-                self._give_up(first, "its batches can be neither cut nor joined")
-        except Warning:  # one from here, which a filter has made an error
+                self._give_up(first, "its batches can be neither split nor concatenated")
+        except Warning:  # one of this class's warnings, which a warning filter has turned into an error
             raise
-        except Exception as error:  # the user's code has run on the parts themselves, but may refuse other batches
+        except Exception as error:  # the user's code has accepted the micro-batches, but may reject other batch sizes
             self._give_up(first, f"it fails on a batch of another size, {type(error).__name__}: {error}")
 
     def _find_axes(self, x: Tensor, part: Batch, outputs: object, buffers: Buffers, can_cut: bool) -> list[int] | None:
+        """Return the batch axis of each output tensor for one micro-batch, or None if the axes cannot be determined."""
         inputs, targets = part
         lengths = {len(t) if t.ndim else 0 for t in tensors(part if can_cut else targets)}
         if len(lengths) != 1:
@@ -114,13 +124,15 @@ class Weighting:
         return find_sample_axes(outputs, size, shorter)
 
     def _check_loss(self, objective: Objective, parts: Iterator[Scored], count: int, first: Traced) -> None:
+        """Check the rules by differentiating only the loss. If no rule is reliable, switch to concatenating the outputs."""
         axes: Sequence[int] = ()
         nbytes = 0
 
         def pieces() -> Iterator[Scored]:
             nonlocal axes, nbytes
             for part in parts:
-                axes, nbytes = part.axes, count * sum(t.nbytes for t in tensors(part.outputs))
+                axes = part.axes
+                nbytes = count * sum(t.nbytes for t in tensors(part.outputs))
                 yield from map(part.cut, slices(part.size, 2 if part.size >= 4 else 1))  # a loss may squeeze one sample
 
         def measure(piece: Scored) -> Measured:
@@ -137,10 +149,12 @@ class Weighting:
         if self.rules and not (compared and is_guess and nbytes <= LARGE_OUTPUTS):
             self._settled = compared and first.is_plain
             return
-        self.axes, self._settled = axes, True
+        self.axes = axes
+        self._settled = True
         text = (
-            "With accumulate, this loss is not known to be one mean or sum over samples. So it gets the outputs of the whole "
-            f"batch, {nbytes / 2**20:.0f} MiB, and each part takes a second forward pass. One quotient needs neither."
+            "With accumulate, this loss is not known to be a single mean or sum over samples. It is therefore computed on the "
+            f"outputs of the whole batch ({nbytes / 2**20:.0f} MiB), and each micro-batch needs a second forward pass. To avoid "
+            "both costs, write the loss as one quotient, such as losses.sum() / mask.sum()."
         )
         if nbytes > LARGE_OUTPUTS:
             warnings.warn(text, stacklevel=2)
@@ -148,6 +162,8 @@ class Weighting:
             log.info("%s", text)
 
     def _check_model(self, objective: Objective, x: Tensor, parts: Sequence[Batch], buffers: Buffers) -> None:
+        """Check the rules by differentiating the whole model in evaluation mode, and warn if none fits."""
+
         def measure(piece: Batch) -> Measured:
             traced, gradient = self._looped.trace(objective, x, piece, buffers)
             return Measured(traced, size_of(piece), gradient)
@@ -158,7 +174,7 @@ class Weighting:
         pieces = [take(part, piece) for part in parts for piece in slices(size_of(part), 2)]
         once, again = (self._looped.trace(objective, x, pieces[0], buffers, seed)[0] for seed in (0, 1))
         if not torch.allclose(once.value, again.value, equal_nan=True):
-            # Noise hides small errors, but not that a sum doubles with the samples.
+            # Noise hides small errors, but a summed loss can still be recognised: it doubles when the samples are duplicated.
             twice = measure(concatenate([pieces[0]] * 2)).traced.value
             if 1.6 < float(2 * twice / (once.value + again.value)) < 2.5:
                 self.rules = [Rule.SUM]
@@ -167,7 +183,8 @@ class Weighting:
         before = self.rules
         self._compare(pieces, measure, concatenate, torch.add, OF_MODEL)
         if not self.rules:
-            self.rules, self._settled = before, True
+            self.rules = before
+            self._settled = True
             warnings.warn(
                 "With accumulate, the gradient is not that of the whole batch. The loss is neither one mean nor one sum over "
                 f"samples, and it cannot be separated from the model. Each part counts as {before[0].value}. {REMEDY}",
@@ -182,22 +199,29 @@ class Weighting:
         combine: Callable[[Tensor, Tensor], Tensor],
         tolerance: float,
     ) -> bool:
-        """Compare each piece with the last one before it that has a gradient; returns whether any two could be compared."""
-        compared, last = False, None
+        """Keep only the rules that fit each piece paired with the latest earlier piece that has a nonzero gradient.
+
+        Return whether any pair could be compared.
+        """
+        compared = False
+        last = None
         for piece in pieces:
-            own = measure(piece)
+            measured = measure(piece)
             if last is not None:
                 both = measure(concatenate((last[0], piece)))
                 if both.traced.value.isfinite() and both.gradient.isfinite().all() and both.gradient.any():
-                    self.rules = [rule for rule in self.rules if _fits(rule, last[1], own, both, combine, tolerance)]
+                    self.rules = [
+                        rule for rule in self.rules if _fits(rule, last[1], measured, both, combine, tolerance)
+                    ]
                     compared = True
-            if last is None or own.gradient.nan_to_num().any():
-                last = piece, own
+            if last is None or measured.gradient.nan_to_num().any():
+                last = piece, measured
         return compared
 
     def _give_up(self, traced: Traced, reason: str) -> None:
-        """Keep the present rule, with a warning unless the loss is a plain mean of torch."""
-        self.rules, self._settled = self.rules or [Rule.MEAN], True
+        """Stop checking and keep the current rule. Warn, unless the loss is one of torch's with reduction="mean"."""
+        self.rules = self.rules or [Rule.MEAN]
+        self._settled = True
         text = f"With accumulate, each part counts as {self.rules[0].value}. That cannot be checked for this loss: {reason}."
         if traced.is_plain:
             log.info("%s", text)
@@ -208,7 +232,7 @@ class Weighting:
 def _fits(
     rule: Rule, a: Measured, b: Measured, both: Measured, combine: Callable[[Tensor, Tensor], Tensor], tolerance: float
 ) -> bool:
-    """Whether a rule gives the loss and the gradient of two pieces together."""
+    """Return whether `rule`, applied to the pieces `a` and `b`, reproduces the loss and gradient measured on `both`."""
     losses = torch.stack((a.traced.value, b.traced.value))
     weights = rule.weigh(
         losses, torch.stack([piece.traced.weight(piece.samples) for piece in (a, b)]), (a.samples, b.samples)

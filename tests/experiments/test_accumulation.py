@@ -220,7 +220,7 @@ def test_label_smoothing_changes_the_gradient_of_the_loss_but_no_test(name):
     ("options", "words"),
     [
         ("accumulate=0", "accumulate=0 is below 1"),
-        ("label_smoothing=2", "not between 0 and 1"),
+        ("label_smoothing=2", "must be a number between 0 and 1"),
         ("label_smoothing=0.1 task=least_squares", "Only classes can be smoothed"),
         ("label_smoothing=0.1 task=quadratic", "Only classes can be smoothed"),
     ],

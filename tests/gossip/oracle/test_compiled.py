@@ -122,7 +122,7 @@ def test_what_is_not_compiled_is_said_once(monkeypatch):
     loops = nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 2, 3), nn.Flatten(), nn.Linear(8, 3))
     for module, reason in (
         (model, r"torch.compile failed \(RuntimeError: no linker more\)"),
-        (loops, "They are taken in a loop"),
+        (loops, "The model runs in a loop"),
     ):
         batch[0] = Layout.of(module).flatten(module).repeat(M, 1)
         oracle = Oracle(module, F.cross_entropy, compile=True)
@@ -150,7 +150,9 @@ def test_a_real_compiler(monkeypatch):
     assert oracle._compiled is not None
 
 
-@pytest.mark.parametrize(("options", "message"), [({"compile": "yes"}, "not one of"), ({"compile": "auto"}, "steps")])
+@pytest.mark.parametrize(
+    ("options", "message"), [({"compile": "yes"}, "must be True, False or"), ({"compile": "auto"}, "steps")]
+)
 def test_wrong_options_are_refused(options, message):
     with pytest.raises(ValueError, match=message):
         Oracle(nn.Linear(2, 1), F.mse_loss, **options)

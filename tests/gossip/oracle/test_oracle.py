@@ -296,7 +296,7 @@ def test_wrong_rows_are_refused_again_and_do_not_disturb_right_ones():
     for _ in range(2):
         with pytest.raises(ValueError, match="but the layout expects"):
             oracle(x[:, 1:], inputs, targets)
-    with pytest.raises(ValueError, match="There are 4 rows, 2 inputs and 4 targets"):
+    with pytest.raises(ValueError, match="got 4 rows, 2 inputs and 4 targets"):
         oracle(x, inputs[:2], targets)
     assert torch.equal(oracle(x, inputs, targets)[0], Oracle(model, loss)(x, inputs, targets)[0])
 
