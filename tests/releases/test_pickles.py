@@ -28,6 +28,8 @@ def test_a_pickle_of_each_release_works(expression):
     expected = use(pickles.make(expression))
     for release, stored in STORED.items():
         if expression in stored:
+            if b"numpy._core" in stored[expression]:
+                pytest.importorskip("numpy._core", reason="NumPy reads the pickles of NumPy 2 only from 1.26.1 on")
             result = use(pickle.loads(stored[expression]))
             torch.testing.assert_close(
                 result, expected, rtol=0, atol=1e-12, equal_nan=True, msg=lambda text, name=release: f"{name}: {text}"
