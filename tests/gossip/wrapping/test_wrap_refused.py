@@ -215,7 +215,7 @@ def test_what_the_optimizer_does_not_train_is_dealt_out_and_its_change_is_told_a
         if seed:
             gossip.load(tmp_path / "run.pt", optimizer)
         gossip.save(tmp_path / "run.pt", optimizer)
-        assert ("The frozen 0.weight had other numbers" in caplog.text) == bool(seed)
+        assert ("The frozen 0.weight had other values" in caplog.text) == bool(seed)
     model[0].requires_grad_(True)  # trainable, but not in the optimizer
     optimizer = gossip.wrap(SGD(model[1].parameters()), gossip.DPSGD(), ONE, transport=alone, model=model)
     assert [r.shape for r in tensors_outside_row(optimizer.row)] == [p.shape for p in model[0].parameters()]
