@@ -60,7 +60,7 @@ class MultiGossip(Algorithm):
         whole("gossip_steps", self.gossip_steps, 1)
 
     def _require_single_exchange(self, declared: bool) -> bool:
-        """Turn a flag off if a round has several exchanges. Overlap and skipping a worker both need a single one."""
+        """Return the declared value of `overlaps` or `may_be_left_out`, or False unless a round is one plain gossip step."""
         return declared and self._single
 
     def _add_requirements(self, declared: frozenset[str]) -> frozenset[str]:

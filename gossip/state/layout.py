@@ -76,7 +76,10 @@ class Layout:
         return self._hidden
 
     def get_hidden(self, kernels: bool) -> frozenset[str] | None:
-        """Return the names in `hidden`, and with `kernels` also those of the hidden convolution kernels."""
+        """Return the names of the hidden layers' weight matrices, and with `kernels` also of their convolution kernels.
+
+        The result is None unless the layout was made from a module. See `gossip.hidden_matrices`.
+        """
         return self._hidden_with_kernels if kernels else self.hidden
 
     @cached_property

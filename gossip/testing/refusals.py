@@ -19,7 +19,10 @@ class Refusals:
         return {case.graph: reason for case in self._cases if (reason := _find_refusal(case)) is not None}
 
     def explain(self, case: Case) -> str | None:
-        """Return a message with the remedy if the algorithm rejects the graph of this case at run time, and otherwise None."""
+        """Return a message with the remedy if the algorithm rejects the graph of this case at run time.
+
+        Return None if the algorithm ran on the graph, or if the graph is not the reason for the rejection.
+        """
         if case.graph not in self._reasons:
             return None
         refused = [each for each in self._cases if each.graph in self._reasons]

@@ -49,7 +49,9 @@ _TORCH = _Operations(
 
 
 def planes(base: int) -> list[int]:
-    """Return the bit widths of the planes in which codes below `base` are packed. `base` is at most 2^15.
+    """Split the number of bits of an integer below `base` into widths of 8, 4, 2 and 1, and return these widths.
+
+    The bits of each width are packed separately, as one plane. `base` is at most 2^15.
 
     >>> planes(2), planes(33), planes(512)
     ([1], [4, 2], [8, 1])
