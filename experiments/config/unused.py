@@ -13,7 +13,6 @@ from experiments.config import optional_compressor, own_files, undeclared
 from experiments.config.clipping import describe_clipping
 from experiments.config.schema import CONF
 from experiments.run_config import RunConfig
-from gossip.compress import Identity
 from gossip.network.transports.launchers import launcher_variables
 
 # an option, and the part that uses it: the part has a copy of its value, or a key of its name
@@ -149,11 +148,11 @@ def _note_replaced_default(algorithm: Mapping[str, Any]) -> str:
     """A class from a user's file gets compressor=identity even if it has, or inherits, another default."""
     if "_file_" not in algorithm:
         return ""
-    default = getattr(own_files.find_algorithm_class(algorithm), "compressor", None)
-    if not callable(default) or isinstance(default, Identity):
+    cls = own_files.find_algorithm_class(algorithm)
+    if cls is None or not cls.compresses_by_default():
         return ""
     return (
-        f"{algorithm['_file_']} gets compressor=identity in place of its default {default!r}, so it sends whole models. "
+        f"{algorithm['_file_']} gets compressor=identity in place of its default compressor, so it sends whole models. "
         "Choose one with compressor=…, such as paper/demo for DeMo or paper/sparseloco for SparseLoCo"
     )
 

@@ -40,7 +40,7 @@ def test_a_subclass_in_a_file_is_told_that_it_lacks_the_default_of_its_parent(pa
     choice = f"algorithm={tmp_path}/mine.py:Mine"
     default = getattr(gossip, parent).compressor
     (note,) = make_notes(make_config([choice]), [])
-    assert f"in place of its default {default!r}" in note
+    assert "in place of its default compressor" in note
     assert f"paper/{name} for {parent}" in note
     advised = make_config([choice, f"compressor=paper/{name}"])
     assert instantiate(advised["algorithm"]).compressor == default
