@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 from hydra._internal.config_loader_impl import ConfigLoaderImpl, get_overrides_dirname
 from hydra._internal.config_repository import CachingConfigRepository
-from hydra._internal.core_plugins.basic_sweeper import BasicSweeper
+from hydra._internal.core_plugins import basic_sweeper
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override
 from hydra.core.plugins import Plugins
@@ -132,27 +132,28 @@ class Composer(Loader):
         return isinstance(word.value(), dict) or not self.repository.group_exists(word.key_or_group)
 
 
-class ListSweeper(BasicSweeper):
-    """Hydra's basic sweeper for a list of jobs that is no product of overrides."""
+class ListSweeper:
+    """Makes Hydra's basic sweeper run a list of jobs that is no product of overrides.
 
-    _NAME: ClassVar[str] = f"{BasicSweeper.__module__}.{BasicSweeper.__name__}"
+    This is no subclass: Hydra's search for plugins defines the sweeper's class anew, and a subclass of the earlier one cannot
+    be instantiated.
+    """
+
+    _NAME: ClassVar[str] = "hydra._internal.core_plugins.basic_sweeper.BasicSweeper"
     _next_jobs: ClassVar[Sequence[Sequence[str]]] = ()
 
     @classmethod
     def run_next(cls, jobs: Sequence[Sequence[str]]) -> None:
-        """Take the place of the next basic sweeper that Hydra makes, and run these jobs."""
+        """Make the next basic sweeper that Hydra creates run these jobs."""
         cls._next_jobs = jobs
         Plugins.instance().class_name_to_class[cls._NAME] = cls
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        Plugins.instance().class_name_to_class[self._NAME] = BasicSweeper
-        super().__init__(*args, **kwargs)
-
-    @staticmethod
-    def split_arguments(overrides: list[Override], max_batch_size: int | None) -> list[list[list[str]]]:
-        """The batches of jobs."""
-        jobs = [list(job) for job in ListSweeper._next_jobs]
-        return list(BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size))
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        Plugins.instance().class_name_to_class[cls._NAME] = basic_sweeper.BasicSweeper
+        sweeper: Any = basic_sweeper.BasicSweeper(*args, **kwargs)
+        jobs = [list(job) for job in cls._next_jobs]
+        sweeper.split_arguments = lambda _, batch_size: list(sweeper.split_overrides_to_chunks(jobs, batch_size))
+        return sweeper
 
 
 def _concerns_helper_key(word: Override) -> bool:

@@ -52,3 +52,13 @@ def test_values_need_no_composing(loaders, monkeypatch):
 def test_the_words_of_the_command_are_read_without_torch():
     program = "import sys, experiments.train; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], timeout=PATIENCE).returncode == 0
+
+
+@pytest.mark.integration
+def test_the_list_sweeper_works_if_it_is_imported_before_hydra_looks_for_plugins():
+    program = (
+        "from experiments.config.composing import ListSweeper\n"
+        "ListSweeper.run_next([('n=4',), ('n=8', 'seed=1')])\n"
+        "assert ListSweeper(max_batch_size=1).split_arguments([], 1) == [[['n=4']], [['n=8', 'seed=1']]]"
+    )
+    assert subprocess.run([sys.executable, "-c", program], timeout=PATIENCE).returncode == 0
