@@ -146,7 +146,8 @@ class ListSweeper:
     def run_next(cls, jobs: Sequence[Sequence[str]]) -> None:
         """Make the next basic sweeper that Hydra creates run these jobs."""
         cls._next_jobs = jobs
-        Plugins.instance().class_name_to_class[cls._NAME] = cls
+        classes: dict[str, Any] = Plugins.instance().class_name_to_class
+        classes[cls._NAME] = cls
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         Plugins.instance().class_name_to_class[cls._NAME] = basic_sweeper.BasicSweeper
