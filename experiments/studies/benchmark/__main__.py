@@ -9,7 +9,7 @@ python -m experiments.studies.benchmark algorithm=mine.py:Mine topology=hypercub
 With algorithm=… or recipe=…, further options of `gossip-sgd train` belong to that method. Otherwise they change the protocol.
 
 scenario=…      images_8, images_32, ring_16, ring_32, ring_64, geant, calibrated, straggler, short_step, long_step,
-                language_8, language_32, language_8_muon or language_32_muon.
+                ring_16_cnn, ring_32_retuned, ring_64_retuned, language_8, language_32, language_8_muon or language_32_muon.
                 Each takes up to about an hour on two cores.
 only=…          The methods to run: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon, and ceiling, which is
                 an all-reduce whose messages take no time. These run only if you name them: powersgd, sparseloco and

@@ -10,6 +10,8 @@ from experiments.tuning import ranges
 
 CEILING = "ceiling"  # the key of the all-reduce whose messages are free
 OUTER_MUON_RATE = "algorithm.outer.optimizer.lr"
+MUON_DECAY = "optimizer.matrices.weight_decay"
+OUTER_MUON_DECAY = f"algorithm.outer.{MUON_DECAY}"
 
 
 class Entry(NamedTuple):
@@ -158,6 +160,26 @@ FURTHER_ON_IMAGES = {
         "optimizer.lr=0.06",
         f"{_OVERLAP}, {_STEPS}, {_RATE}, {_BITS}, {_GAMMA}, {_MOMENTUM}, {_GRAPH}, {_ACCUMULATE}",
     ),
+}
+
+
+def _widen_muon_search(entry: Entry, over: str) -> Entry:
+    """Return the entry with these ranges added to, or replaced in, the search space of its Muon variant."""
+    if entry.with_muon is not None:
+        return entry._replace(with_muon=_widen_muon_search(entry.with_muon, over))
+    return entry._replace(over={**entry.over, **ranges.read(f"{{{over}}}")})
+
+
+_DECAYS = [0.0, 0.01, 0.03, 0.07, 0.15, 0.3, 0.6]
+_RING_STEPS = [4, 6, 8, 10, 12, 16, 20, 24, 30, 40, 50, 62, 75]  # rounds of these lengths nearly fill the 750 steps
+# The best gossip method and the best baseline on rings, and the ceiling. They also tune Muon's weight decay.
+RING_FINALISTS = {
+    "demuon": _widen_muon_search(ON_IMAGES["demuon"], f"{MUON_DECAY}: {_DECAYS}"),
+    "diloco": _widen_muon_search(
+        ON_IMAGES["diloco"],
+        f"{OUTER_MUON_DECAY}: {_DECAYS}, {OUTER_MUON_RATE}: loguniform(0.1, 40), local_steps: {_RING_STEPS}",
+    ),
+    CEILING: _widen_muon_search(ON_IMAGES[CEILING], f"{MUON_DECAY}: {_DECAYS}"),
 }
 
 

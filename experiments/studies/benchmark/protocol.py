@@ -14,6 +14,8 @@ from experiments.studies.benchmark.entries import Entry
 FIRST_TUNING_SEED, FIRST_REPORTED_SEED = 1000, 600
 INTERVALS = [0.025, 0.05, 0.1, 0.15, 0.2, 0.3]
 FRESH_SEED = 4000  # for scenarios that were designed after the results from FIRST_REPORTED_SEED on were known
+FINALISTS_SEED = 8000  # for scenarios that were designed after the results from FRESH_SEED on were known
+FINAL_AVERAGES = [False, "timed"]  # not True, which would average the models at no cost in time
 FIRST_INTERVAL = "local_steps=1 interval=0.1 overlap=0"  # one step of the straggler
 WAITING = "local_steps=1 overlap=1"  # one step of the straggler hides any exchange
 
@@ -38,6 +40,9 @@ class Scenario(NamedTuple):
         fixed: the options that are not tuned here.
         first_seed: of the reported ones.
         second_paces: for single entries, the options in which a second start differs from the first.
+        tunes_workers: whether to tune for the workers' own models instead of the averaged model. The search then also decides
+            whether a run ends with a timed average.
+        prior_trials: by entry, the trials that were spent elsewhere to find its start. They count towards `trials`.
     """
 
     title: str
@@ -57,9 +62,12 @@ class Scenario(NamedTuple):
     fixed: tuple[str, ...] = ()
     first_seed: int = FIRST_REPORTED_SEED
     second_paces: Mapping[str, str] = {}
+    tunes_workers: bool = False
+    prior_trials: Mapping[str, int] = {}
 
 
 _RATES = (entries.OUTER_MUON_RATE, "optimizer.lr")
+_DECAYS = (entries.OUTER_MUON_DECAY, entries.MUON_DECAY)
 _PACE = ("overlap", "local_steps", "accumulate")
 _IMAGES = Scenario(
     "8 workers", "study=benchmark", "accuracy", entries.ON_IMAGES, trials=12, further=entries.FURTHER_ON_IMAGES
@@ -103,6 +111,49 @@ def _select_leaders(scenario: Scenario) -> dict[str, Entry]:
     """The two best gossip methods, the two best rivals and the ceiling."""
     keys = ("demuon", "choco", "diloco", "compressed_allreduce", entries.CEILING)
     return {key: scenario.entries[key] for key in keys}
+
+
+def _retune_ring(parent_name: str, diloco_start: str, prior_trials: int) -> Scenario:
+    """Return the scenario that tunes DeMuon and DiLoCo further on a larger ring, for the workers' own models.
+
+    DiLoCo starts from `diloco_start`, the best of `prior_trials` pilot runs, and gets 14 trials. DeMuon gets the sum of both.
+    """
+    parent = SCENARIOS[parent_name]
+    return parent._replace(
+        title=f"{parent.title}, tuned further",
+        entries={key: entries.RING_FINALISTS[key] for key in ("demuon", "diloco")},
+        further={},
+        parent=parent_name,
+        paces={"diloco": diloco_start},
+        second_paces={},
+        first=("final_average", *_DECAYS, *_RATES),
+        trials=14 + prior_trials,
+        prior_trials={"diloco": prior_trials},
+        tunes_workers=True,
+        first_seed=FINALISTS_SEED,
+    )
+
+
+def _with_conv_net(parent_name: str) -> Scenario:
+    """Return the scenario that trains a conv net on the parent's ring. Muon also updates the convolution kernels."""
+    parent = SCENARIOS[parent_name]
+    return parent._replace(
+        title=f"{parent.title}, conv net",
+        options=f"{parent.options} task/model=cnn ~task.model.hidden",
+        entries=entries.RING_FINALISTS,
+        further={},
+        parent=parent_name,
+        paces={
+            "demuon": "optimizer.kernels=true",
+            "diloco": "+algorithm.outer.optimizer.kernels=true",
+            entries.CEILING: "optimizer.kernels=true",
+        },
+        first=(*_RATES, *_DECAYS, "final_average"),
+        trials=10,
+        seeds=5,
+        tunes_workers=True,
+        first_seed=FINALISTS_SEED,
+    )
 
 
 def _on_language(title: str, options: str) -> Scenario:
@@ -167,3 +218,8 @@ SCENARIOS = {
     "long_step": _vary_images("a step of 25 ms", "cost.work.seconds=0.025 budget=simulated:18.75", _PACE),
 }
 SCENARIOS |= {f"{name}_muon": _with_muon(SCENARIOS[name], name) for name in ("language_8", "language_32")}
+SCENARIOS["ring_16_cnn"] = _with_conv_net("ring_16")
+SCENARIOS["ring_32_retuned"] = _retune_ring("ring_32", f"{entries.OUTER_MUON_DECAY}=0.15", prior_trials=3)
+SCENARIOS["ring_64_retuned"] = _retune_ring(
+    "ring_64", f"{entries.OUTER_MUON_DECAY}=0.15 local_steps=50 optimizer.lr=0.06", prior_trials=11
+)

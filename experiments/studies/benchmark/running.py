@@ -59,9 +59,11 @@ def plan_starts(
 def _plan_variant(scenario: Scenario, key: str, entry: Entry, common: Sequence[str]) -> list[Start]:
     paces = scenario.paces.get(key, "").split()
     if not uses_muon(entry.options):
-        paces = [word for word in paces if ".matrices." not in word]  # these are options of Muon
+        paces = [option for option in paces if not _is_muon_option(option)]
     options = merge_options([*entry.options, *scenario.restart.split(), *paces])
     space = {name: values for name, values in entry.over.items() if name not in scenario.fixed}
+    if scenario.tunes_workers and key != CEILING:
+        space["final_average"] = protocol.FINAL_AVERAGES
     starts = [(options, space)]
     if key in scenario.second_paces:
         starts.append((merge_options([*options, *scenario.second_paces[key].split()]), space))
@@ -72,6 +74,10 @@ def _plan_variant(scenario: Scenario, key: str, entry: Entry, common: Sequence[s
         starts = [(timed, timed_space), (merge_options([*timed, "overlap=1"]), timed_space)]
         starts.append((merge_options([*options, *protocol.WAITING.split()]), space))
     return [(start, {name: over[name] for name in [*scenario.first, *over] if name in over}) for start, over in starts]
+
+
+def _is_muon_option(option: str) -> bool:
+    return ".matrices." in option or ".kernels=" in option
 
 
 def _can_take_interval(options: Sequence[str]) -> bool:
@@ -108,6 +114,11 @@ def run_entry(
     """The result of an entry. Trials and runs that are in the scenario's folder already are not repeated."""
     shared = list_shared_options(scenario, key, common)
     starts = plan_starts(scenario, key, entry, inherited, common)
+    scenario = scenario._replace(
+        trials=max(1, scenario.trials - scenario.prior_trials.get(key, 0)),
+        # The ceiling's workers all hold the averaged model, so one evaluation is enough.
+        tunes_workers=scenario.tunes_workers and key != CEILING,
+    )
     tuned, trials, validation, stress = _tune(scenario, shared, starts, folder / "trials" / f"{key}.jsonl")
     options = [*shared, *tuned]
 
@@ -129,7 +140,10 @@ def _tune(
     """The tuned options, the number of trials of the search, the validation metric, and the notes of the stress test."""
     memory.parent.mkdir(parents=True, exist_ok=True)
     seeds = range(protocol.FIRST_TUNING_SEED, protocol.FIRST_TUNING_SEED + scenario.tuning_seeds)
-    tuner = Tuner(memory, f"eval/average/val_{scenario.metric}", seeds, plan_trial=plan_trial)
+    average_tuner = Tuner(memory, f"eval/average/val_{scenario.metric}", seeds, plan_trial=plan_trial)
+    tuner = average_tuner
+    if scenario.tunes_workers:
+        tuner = Tuner(memory, f"eval/mean/val_{scenario.metric}", seeds, plan_trial=plan_trial)
 
     def rank_start(start: Start) -> float:
         method, space = [*shared, *start[0]], start[1]
@@ -143,9 +157,12 @@ def _tune(
         share = (scenario.trials - others) // len(searched)
         searches = [search(tuner, [*shared, *options], space, share, sampler="local") for options, space in searched]
         (options, space), trials = min(zip(searched, searches), key=lambda pair: tuner.rank(pair[1][0].value))
-        stressed = stress_rates(tuner, trials, space)
-    chosen, count = stressed.trials[0], sum(map(len, searches)) + others
-    return merge_options([*options, *words(chosen.point)]), count, chosen.value, list(stressed.notes)
+        # The stress test stops its runs early, where the benchmark evaluates only the averaged model.
+        stressed = stress_rates(average_tuner, trials, space)
+        chosen = stressed.trials[0]
+        (validation,) = tuner.values(chosen.method, [chosen.point], chosen.rounds)
+    count = sum(map(len, searches)) + others
+    return merge_options([*options, *words(chosen.point)]), count, validation, list(stressed.notes)
 
 
 def _record_run(options: list[str], folder: Path) -> None:
