@@ -2,9 +2,9 @@
 
 import copy
 import os
-import pickle
 import warnings
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, ClassVar
 
 from hydra._internal.config_loader_impl import ConfigLoaderImpl, get_overrides_dirname
@@ -17,10 +17,9 @@ from hydra.errors import HydraException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments.config import command_line, epochs
-from experiments.config.helper_keys import find_references
+from experiments.config import command_line, epochs, reusing
 from experiments.config.loading import Loader
-from experiments.config.schema import CONF, KEYS
+from experiments.config.schema import CONF
 
 
 class Snapshot(CachingConfigRepository):
@@ -45,8 +44,7 @@ class Composer(Loader):
     def __init__(self, loader: ConfigLoaderImpl) -> None:
         super().__init__(loader.config_search_path)
         self.repository: Any = Snapshot(self.repository)
-        # choices → config; pickled, as copying takes five times as long
-        self._composed: dict[tuple[str, ...], bytes] = {}
+        self._cache = reusing.CompositionCache()  # one per sweep, as it is valid only for this snapshot
         self._recipes: dict[str, list[str]] = {}  # file → its options
         self._searched: list[str] | None = None  # the options that chose the folders in which the repository looks
 
@@ -56,26 +54,8 @@ class Composer(Loader):
         given = parser.parse_overrides(list(sweep_overrides))
         words = [option for word in given for option in self._expanded(word, parser)]
         self._search_folders_of(master_config, [str(word.input_line) for word in words if word.is_hydra_override()])
-        values = [word for word in words if self._is_value(word)]
-        if any(map(_concerns_helper_key, values)):  # the loader checks these keys while it composes
-            values = []
-        choices = tuple(str(word.input_line) for word in words if word not in values)
-        choices += tuple(command_line.keep_recipe_optimizer(choices, CONF))
-        if choices not in self._composed:
-            composed = super().load_sweep_config(master_config, list(choices))
-            asked, used = (c.hydra.runtime.choices["hydra/launcher"] for c in (composed, master_config))
-            if asked != used:
-                warnings.warn(
-                    f"{' '.join(choices)} asks for hydra/launcher={asked}, and this sweep has {used}. All jobs "
-                    f"of a sweep have one launcher. Give hydra/launcher={asked} on the command line.",
-                    stacklevel=2,
-                )
-            with flag_override(composed.hydra, ["struct", "readonly"], False):
-                del composed.hydra["help"], composed.hydra["hydra_help"]  # every job would copy and save these texts
-            composed.hydra.sweep = master_config.hydra.sweep  # a swept study may name a folder of its own
-            self._composed[choices] = pickle.dumps(composed)
-        config = pickle.loads(self._composed[choices])
-        self._apply_overrides_to_config(values, config)
+        choices, values = reusing.split_overrides(words, self.repository.group_exists, custom_files=True)
+        config = self._cache.load(choices, partial(self._compose_choices, master_config, choices), values)
         for file in filter(None, map(_recipe_file, given)):
             config.recipe = config.hydra.runtime.choices.recipe = file
             for name in epochs.find_overruled(
@@ -87,6 +67,23 @@ class Composer(Loader):
         form = job.config.override_dirname
         job.override_dirname = get_overrides_dirname(task, form.exclude_keys, form.item_sep, form.kv_sep)
         OmegaConf.copy_cache(from_config=master_config, to_config=config)
+        return config
+
+    def _compose_choices(self, master_config: DictConfig, choices: tuple[str, ...]) -> DictConfig:
+        """Compose the config that all jobs with these choices of files share."""
+        choices += tuple(command_line.keep_recipe_optimizer(choices, CONF))
+        config = super().load_sweep_config(master_config, list(choices))
+        asked = config.hydra.runtime.choices["hydra/launcher"]
+        used = master_config.hydra.runtime.choices["hydra/launcher"]
+        if asked != used:
+            warnings.warn(
+                f"{' '.join(choices)} asks for hydra/launcher={asked}, and this sweep has {used}. All jobs "
+                f"of a sweep have one launcher. Give hydra/launcher={asked} on the command line.",
+                stacklevel=4,  # the caller of `load_sweep_config`
+            )
+        with flag_override(config.hydra, ["struct", "readonly"], False):
+            del config.hydra["help"], config.hydra["hydra_help"]  # every job would copy and save these texts
+        config.hydra.sweep = master_config.hydra.sweep  # a swept study may name another folder
         return config
 
     def read_recipe(self, file: str) -> list[str]:
@@ -126,11 +123,6 @@ class Composer(Loader):
         normal = command_line.normalize_option(str(word.input_line), CONF)  # a word of a grid is not translated yet
         return [word if normal == word.input_line else parser.parse_override(normal)]
 
-    def _is_value(self, word: Override) -> bool:
-        if word.is_hydra_override():
-            return False
-        return isinstance(word.value(), dict) or not self.repository.group_exists(word.key_or_group)
-
 
 class ListSweeper:
     """Makes Hydra's basic sweeper run a list of jobs that is no product of overrides.
@@ -155,14 +147,6 @@ class ListSweeper:
         jobs = [list(job) for job in cls._next_jobs]
         sweeper.split_arguments = lambda _, batch_size: list(sweeper.split_overrides_to_chunks(jobs, batch_size))
         return sweeper
-
-
-def _concerns_helper_key(word: Override) -> bool:
-    """Whether an option adds a top-level key that is not ours, or refers to one."""
-    names = find_references(word.input_line)
-    if word.is_add() or word.is_force_add():
-        names.add(word.key_or_group.partition(".")[0])
-    return not names <= set(KEYS)
 
 
 def _recipe_file(word: Override) -> str:

@@ -1,11 +1,10 @@
 """Reads the options of `experiments.train` for other commands and for notebooks, with the same errors."""
 
 import contextlib
-import copy
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from typing import Any
@@ -79,6 +78,7 @@ def _user_hydra_set_aside() -> Iterator[None]:
 
 
 _LOCK = Lock()  # Hydra has one state for all threads
+_CACHE = reusing.CompositionCache(max_size=64)
 
 
 def compose_cached(options: tuple[str, ...], hydra: bool = False) -> DictConfig:
@@ -87,20 +87,23 @@ def compose_cached(options: tuple[str, ...], hydra: bool = False) -> DictConfig:
     The result is the caller's own. After a change of any config file, it is composed anew.
     """
     with raise_as_value_error():
-        words = command_line.translate_arguments(options, CONF)
-        if not any("hydra.searchpath" in word for word in words):  # its folders may hold any number of files
-            choices, values = (words, []) if hydra else reusing.split_values(words)
-            digests = (*own_files.register_choices(words), reusing.digest_configs())
-            with contextlib.suppress(HydraException, OmegaConfBaseException):  # Hydra explains them below
-                config = copy.deepcopy(_compose_cached(tuple(choices), hydra, digests))
-                if reusing.write_values(config, values):
-                    return config
-        return _compose(words, hydra)
+        overrides = command_line.translate_arguments(options, CONF)
+        # The folders of a search path may hold too many files to check for changes.
+        if not any("hydra.searchpath" in override for override in overrides):
+            # Hydra reports an invalid override below. The last two errors mean that its internals have changed.
+            with contextlib.suppress(HydraException, OmegaConfBaseException, ImportError, AttributeError):
+                return _load_from_cache(overrides, hydra)
+        return _compose(overrides, hydra)
 
 
-@lru_cache(64)
-def _compose_cached(words: tuple[str, ...], hydra: bool, digests: tuple[str, ...]) -> DictConfig:
-    return _compose(words, hydra)
+def _load_from_cache(overrides: list[str], hydra: bool) -> DictConfig:
+    choices = tuple(overrides)
+    values = []
+    if not hydra:  # the `hydra` node lists all overrides, including the values
+        parsed = OverridesParser.create().parse_overrides(overrides)
+        choices, values = reusing.split_overrides(parsed, reusing.is_known_group)
+    key = (choices, hydra, own_files.register_choices(overrides), reusing.digest_configs())
+    return _CACHE.load(key, partial(_compose, choices, hydra), values)
 
 
 def make_config(options: Sequence[str], objects: dict[str, Any] | None = None, **changes: Any) -> RunConfig:

@@ -1,5 +1,6 @@
 """A sweep's loader gives every job the config that Hydra's own would, and composes each choice of files once."""
 
+import pickle
 import subprocess
 import sys
 
@@ -11,6 +12,7 @@ from hydra.types import RunMode
 from omegaconf import OmegaConf, open_dict
 
 from experiments.config.composing import Composer
+from experiments.config.loading import Loader
 from experiments.train import CONF
 from tests.support import PATIENCE
 
@@ -39,6 +41,15 @@ def test_a_job_has_the_config_that_hydra_composes(loaders, words):
         assert OmegaConf.to_yaml(ours.load_sweep_config(master, words)) == OmegaConf.to_yaml(expected)
 
 
+@pytest.mark.parametrize("overrides", ["seed=1 +size=4 n=${size}", "n=8 +size=4 n=${size}", "+size=4 n=${size} n=8"])
+def test_job_with_helper_keys_matches_the_uncached_loader(loaders, overrides):
+    theirs, ours, master = loaders
+    expected = Loader(theirs.config_search_path).load_sweep_config(master, overrides.split())
+    with open_dict(expected.hydra):
+        del expected.hydra["help"], expected.hydra["hydra_help"]
+    assert OmegaConf.to_yaml(ours.load_sweep_config(master, overrides.split())) == OmegaConf.to_yaml(expected)
+
+
 def test_values_need_no_composing(loaders, monkeypatch):
     theirs, ours, master = loaders
     ours.load_sweep_config(master, ["algorithm=sgp", "seed=0"])
@@ -46,6 +57,29 @@ def test_values_need_no_composing(loaders, monkeypatch):
     assert ours.load_sweep_config(master, ["seed=1", "algorithm=sgp"]).seed == 1
     with pytest.raises(ConfigCompositionException):
         ours.load_sweep_config(master, ["algorithm=sgp", "sed=1"])
+
+
+def test_cache_keeps_its_compositions_when_pickled(loaders, monkeypatch):
+    _, ours, master = loaders
+    ours.load_sweep_config(master, ["+size=4", "n=${size}", "seed=0"])
+    copied = pickle.loads(pickle.dumps(ours._cache))
+    monkeypatch.setattr(ours, "_cache", copied)
+    monkeypatch.setattr(ours, "load_configuration", lambda **_: pytest.fail("composed again"))
+    assert ours.load_sweep_config(master, ["+size=4", "n=${size}", "seed=1"]).seed == 1
+
+
+def test_edited_config_file_changes_the_next_sweep_but_not_the_running_one(loaders, tmp_path):
+    theirs, _, _ = loaders
+    file = tmp_path / "optimizer" / "mine.yaml"
+    file.parent.mkdir()
+    file.write_text("lr: 0.1\n")
+    master = theirs.load_configuration("train", [f"hydra.searchpath=['file://{tmp_path}']"], RunMode.MULTIRUN)
+    running = Composer(theirs)
+    running.load_sweep_config(master, ["optimizer=mine"])
+    file.write_text("lr: 0.2\n")
+    for other in ("seed=1", "topology=torus"):  # from the cache, and newly composed
+        assert running.load_sweep_config(master, ["optimizer=mine", other]).optimizer.lr == 0.1
+    assert Composer(theirs).load_sweep_config(master, ["optimizer=mine"]).optimizer.lr == 0.2
 
 
 @pytest.mark.integration

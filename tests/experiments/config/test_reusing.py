@@ -1,8 +1,12 @@
 """The trials of a search share compositions, and get what Hydra would compose from the files as they are now."""
 
+import dataclasses
 import shutil
+import sys
 
+import hydra
 import pytest
+from hydra._internal import config_loader_impl
 from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 
@@ -13,6 +17,20 @@ from experiments.runners.building import build
 from tests.support.files import rewrite
 
 
+@pytest.fixture
+def compositions(monkeypatch):
+    """The overrides of each call of Hydra's real `compose`, starting with an empty cache."""
+    calls = []
+
+    def compose(name, overrides, **kwargs):
+        calls.append(overrides)
+        return hydra.compose(name, overrides, **kwargs)
+
+    monkeypatch.setattr(options, "compose", compose)
+    monkeypatch.setattr(options, "_CACHE", reusing.CompositionCache())
+    return calls
+
+
 @pytest.mark.parametrize(
     "words",
     [
@@ -20,9 +38,15 @@ from tests.support.files import rewrite
         "task.model=mlp task.model.hidden=[3,4] seed=${n} code='1' recipe=dpsgd overlap=true",
         "optimizer.lr=1 ++optimizer.lr=2 +optimizer.new=0 optimizer.new=0.5 ~optimizer.weight_decay n=3",
         "task.model.hidden=[3] task.model={hidden:[2]} rounds=3",
+        "seed=1 +size=4 n=${size} rounds=3",
+        "n=8 +size=4 n=${size}",
+        "+size=4 n=${size} n=8",
+        "task.model={hidden:[2]} +sizes=[4] task.model.hidden=${sizes}",
+        "+_a=1 +_b=2 ~_a",
+        "+_a=1 _a=2 ++_a=3 _a=2",
     ],
 )
-def test_the_config_is_that_of_hydra(words):
+def test_the_config_is_that_of_hydra(words, compositions):
     cached, composed = compose_cached(tuple(words.split())), compose_config(words.split())
     assert OmegaConf.to_yaml(cached) == OmegaConf.to_yaml(composed)
     assert OmegaConf.is_struct(cached)
@@ -38,11 +62,50 @@ def test_errors_are_those_of_hydra(word):
 
 
 def test_other_values_need_no_composition_and_change_no_later_config(monkeypatch):
-    options._compose_cached.cache_clear()
+    monkeypatch.setattr(options, "_CACHE", reusing.CompositionCache())
     compose_cached(("n=4", "topology=torus")).rounds = 7
     monkeypatch.setattr(options, "compose", None)
     config = compose_cached(("seed=2", "topology=torus"))
     assert (config.n, config.rounds, config.seed) == (16, 300, 2)
+
+
+@pytest.mark.parametrize(
+    "others", ["", "++optimizer.new=1 ~optimizer.weight_decay", "+size=4 n=${size} size=K", "code=${oc.env:VK}"]
+)
+def test_configs_that_differ_in_values_are_composed_once(others, compositions):
+    for seed in range(3):
+        assert compose_cached((f"seed={seed}", "topology=torus", *others.replace("K", str(seed)).split())).seed == seed
+    assert len(compositions) == 1
+
+
+def test_unused_helper_key_is_rejected():
+    with pytest.raises(ValueError, match="no key size"):
+        compose_cached(("+size=4", "n=8"))
+
+
+def test_full_cache_drops_the_least_recently_used_config():
+    cache = reusing.CompositionCache(max_size=2)
+    composed_at = [cache.load(key, lambda k=k: OmegaConf.create({"k": k}), []).k for k, key in enumerate("abacab")]
+    assert composed_at == [0, 1, 0, 3, 0, 5]
+
+
+def test_unpicklable_config_is_cached_and_copied(monkeypatch, compositions):
+    @dataclasses.dataclass
+    class Local:
+        lr: float = 0.1
+
+    monkeypatch.setitem(ConfigStore.instance().repo, "optimizer", {})
+    ConfigStore.instance().store("local", Local, "optimizer")
+    assert compose_cached(("optimizer=local", "optimizer.lr=2")).optimizer.lr == 2
+    assert compose_cached(("optimizer=local",)).optimizer.lr == 0.1
+    assert len(compositions) == 1
+
+
+def test_values_are_composed_if_the_internals_of_hydra_are_missing(monkeypatch, compositions):
+    compose_cached(())
+    monkeypatch.setitem(sys.modules, config_loader_impl.__name__, None)
+    assert compose_cached(("seed=2",)).seed == 2
+    assert compositions == [[], ["seed=2"]]
 
 
 @pytest.mark.parametrize("is_built_in", [True, False])
