@@ -54,11 +54,11 @@ FREE |= {"local_steps", "accumulate", "interval", "overlap", "force", "code", "d
 
 
 class Request(NamedTuple):
-    """What the command is asked for, in every scenario.
+    """The command's options, which apply to every selected scenario.
 
     Attributes:
-        own: the user's method, which then is the only one that runs.
-        only: the keys of the entries that run; all but the further ones if empty.
+        own: the user's method. If it is set, no other entry runs.
+        only: the comma-separated keys of the entries to run. If it is empty, all of `Scenario.entries` run.
         common: options that change the protocol.
         counts: `trials` and `seeds`, if they differ from the protocol's.
     """
@@ -79,7 +79,7 @@ def main(words: list[str]) -> None:
     counts = {key: parse_count(key, given[key], "8") for key in ("trials", "seeds") if given[key]}
     jobs = parse_count("jobs", given["jobs"], "2", least=0)
     request = Request(own, given["only"], () if own else options, counts, jobs, Path(given["out"]))
-    for name in names:  # what is wrong is said before anything runs
+    for name in names:  # report invalid options before the first long run
         _check_entries(name, request)
     torch.set_num_threads(1)
     for name in names:
@@ -94,9 +94,10 @@ def main(words: list[str]) -> None:
 
 
 def run_scenario(name: str, request: Request) -> list[Result]:
-    """The results of the requested entries, which are also added to the scenario's file in the folder."""
+    """Tune and run the requested entries, add their results to the scenario's file, and return them."""
     scenario = SCENARIOS[name]
-    trials, seeds = request.counts.get("trials", scenario.trials), request.counts.get("seeds", scenario.seeds)
+    trials = request.counts.get("trials", scenario.trials)
+    seeds = request.counts.get("seeds", scenario.seeds)
     scenario = scenario._replace(trials=trials, seeds=seeds)
     entries = _select_entries(scenario, request)
     starts = _find_starts(scenario, entries, request)
@@ -120,9 +121,9 @@ def _select_entries(scenario: Scenario, request: Request) -> dict[str, Entry]:
 
 
 def _find_starts(scenario: Scenario, entries: Mapping[str, Entry], request: Request) -> dict[str, list[str] | None]:
-    """For each entry that takes part, the options that were tuned in the parent scenario, or None without one.
+    """Return each competing entry's tuned options from the parent scenario, or None if there is no parent.
 
-    The parent's results come from the folder, or else from the manual, so that a scenario runs by itself.
+    The parent's results come from the output folder, or else from the package, so the parent need not run first.
     """
     if scenario.parent is None:
         return dict.fromkeys(entries)
@@ -143,26 +144,28 @@ def _check_entries(name: str, request: Request) -> None:
 
 
 def _read_own_entry(given: Mapping[str, str], options: Sequence[str]) -> Entry | None:
-    method = next((word.partition("=")[2] for word in options if word.startswith(("algorithm=", "recipe="))), None)
-    if method is None:
+    """Return the user's method as an entry, or None if the options select neither an algorithm nor a recipe."""
+    methods = [option.partition("=")[2] for option in options if option.startswith(("algorithm=", "recipe="))]
+    if not methods:
         if given["over"] or given["name"]:
             raise ValueError(
-                "over=… or name=… without algorithm=…. They describe a method of your own. Add it, or leave them out."
+                "over=… and name=… describe a custom method, and cannot be used without algorithm=… or recipe=…."
             )
         return None
     if given["only"]:
         raise ValueError(
-            "only=… with algorithm=…. Your method is run alone, beside stored results. Leave one of them out."
+            "only=… cannot be combined with algorithm=… or recipe=…. Your method is run alone, "
+            "and compared with the stored results."
         )
     over = ranges.read(given["over"]) if given["over"] else {}
-    name = given["name"] or method.rpartition(":")[2]
+    name = given["name"] or methods[0].rpartition(":")[2]
     if any(entry.name == name for scenario in SCENARIOS.values() for entry in scenario.entries.values()):
         name += " (yours)"
     return Entry(name, tuple(options), LEARNING_RATE | over)
 
 
 def _load_rivals(name: str, request: Request) -> list[Result]:
-    """The manual's results, unless the user's method has changed the protocol, so that they would be no fair comparison."""
+    """Load the stored results to compare the user's method with, or none if its options change the protocol."""
     assert request.own is not None
     keys = [option.lstrip("+~").partition("=")[0] for option in request.own.options]
     changed = [key for key in [*keys, *request.own.over] if key.partition(".")[0] not in FREE] + list(request.counts)

@@ -15,12 +15,12 @@ OUTER_MUON_DECAY = f"algorithm.outer.{MUON_DECAY}"
 
 
 class Entry(NamedTuple):
-    """A method.
+    """A method that competes in the benchmark, with its starting point and its search space.
 
     Attributes:
-        options: of `gossip-sgd train`. Its search begins at their values.
-        over: what is tuned, see `ranges.read`. The options take turns in this order.
-        with_muon: the same method with Muon. Both starts get a trial, and the search goes on from the better one.
+        options: overrides for `gossip-sgd train`. The search starts from their values.
+        over: the search space, as `ranges.read` returns it. The search varies the options in this order.
+        with_muon: the same method with Muon. Both starts get a trial, and the search continues from the better one.
     """
 
     name: str
@@ -30,20 +30,24 @@ class Entry(NamedTuple):
 
 
 def uses_muon(options: Sequence[str]) -> bool:
-    """Whether these options of an entry choose Muon, as the local or as the outer optimizer."""
-    return any(word.startswith(("optimizer=muon", "algorithm=diloco/outer_muon")) for word in options)
+    """Return whether these options select Muon, as the local or as the outer optimizer."""
+    return any(option.startswith(("optimizer=muon", "algorithm=diloco/outer_muon")) for option in options)
 
 
 def _entry(name: str, options: str, over: str) -> Entry:
     return Entry(name, tuple(options.split()), ranges.read(f"{{{over}}}"))
 
 
-def _with_both(name: str, options: str, over: str, plain: tuple[str, str], muon: tuple[str, str]) -> Entry:
-    """An entry with the study's optimizer and with Muon. Each has further options, and further ones that are tuned."""
-    first, second = (
-        _entry(name, f"{options} {own}", ", ".join(filter(None, (over, tuned)))) for own, tuned in (plain, muon)
-    )
-    return first._replace(with_muon=second)
+def _entry_with_muon(name: str, options: str, over: str, plain: tuple[str, str], muon: tuple[str, str]) -> Entry:
+    """Build an entry with two variants: one with the study's optimizer, and one with Muon.
+
+    `plain` and `muon` each hold the variant's additions to `options` and to `over`.
+    """
+
+    def build_variant(extra_options: str, extra_over: str) -> Entry:
+        return _entry(name, f"{options} {extra_options}", ", ".join(filter(None, (over, extra_over))))
+
+    return build_variant(*plain)._replace(with_muon=build_variant(*muon))
 
 
 _RATE = "optimizer.lr: loguniform(0.002, 16)"
@@ -63,12 +67,12 @@ _GRAPH = "topology: [hypercube, ring, complete]"
 _PEERS = "schedule.peers: [1, 2, 4, 6]"
 LEARNING_RATE = ranges.read(f"{{{_RATE}}}")
 
-_HALVES = "algorithm.message_dtype=bfloat16"
+_BFLOAT16 = "algorithm.message_dtype=bfloat16"
 _FOUR_BITS = "compressor=nearest compressor.bits=4"
 _CHOCO = "algorithm=choco compressor=block_sign algorithm.gamma=1.0 topology=hypercube overlap=1"
 _DEMUON = f"algorithm=beer {_FOUR_BITS} algorithm.gamma=1.0 topology=hypercube overlap=1"
-_DPSGD = f"algorithm=dpsgd {_HALVES} schedule=one_peer_exponential topology=hypercube local_steps=2 overlap=1"
-_ADPSGD = f"algorithm=adpsgd {_HALVES} clock.wait=false"
+_DPSGD = f"algorithm=dpsgd {_BFLOAT16} schedule=one_peer_exponential topology=hypercube local_steps=2 overlap=1"
+_ADPSGD = f"algorithm=adpsgd {_BFLOAT16} clock.wait=false"
 
 
 # -- images --------------------------------------------------------------------------------------------------------------
@@ -85,14 +89,14 @@ def _muon(factor: float, momentum: float) -> tuple[str, str]:
 
 
 ON_IMAGES = {
-    "allreduce": _with_both(
+    "allreduce": _entry_with_muon(
         "all-reduce",
-        f"algorithm=allreduce {_HALVES} accumulate=3",
+        f"algorithm=allreduce {_BFLOAT16} accumulate=3",
         f"{_RATE}, {_ACCUMULATE}",
         _sgd(0.21, 0.8),
         _muon(3.0, 0.6),
     ),
-    "compressed_allreduce": _with_both(
+    "compressed_allreduce": _entry_with_muon(
         "compressed all-reduce",
         f"algorithm=compressed_allreduce {_FOUR_BITS} overlap=1 accumulate=2",
         f"{_RATE}, {_ACCUMULATE}, {_BITS}",
@@ -100,7 +104,7 @@ ON_IMAGES = {
         _muon(2.0, 0.8),
     ),
     # Muon is the outer optimizer here: on these skewed data it fails along a worker's own gradient.
-    "diloco": _with_both(
+    "diloco": _entry_with_muon(
         "DiLoCo",
         f"{_FOUR_BITS} optimizer.momentum=0.0",
         "",
@@ -113,21 +117,21 @@ ON_IMAGES = {
             f"{OUTER_MUON_RATE}: loguniform(0.1, 16), {_RATE}, {_OUTER_MUON_MOMENTUM}, {_STEPS}, {_OVERLAP}, {_BITS}",
         ),
     ),
-    "dpsgd": _with_both(
+    "dpsgd": _entry_with_muon(
         "D-PSGD",
         _DPSGD,
         f"{_RATE}, {_STEPS}, {_OVERLAP}, schedule: [one_peer_exponential, static]",
         _sgd(0.08, 0.9),
         _muon(0.4, 0.9),
     ),
-    "adpsgd": _with_both(
+    "adpsgd": _entry_with_muon(
         "AD-PSGD",
         f"{_ADPSGD} topology=complete local_steps=1",
         f"{_RATE}, {_STEPS}, {_GRAPH}, clock.wait: [false, true]",
         _sgd(0.065, 0.9),
         _muon(0.4, 0.9),
     ),
-    "choco": _with_both(
+    "choco": _entry_with_muon(
         "CHOCO-SGD",
         _CHOCO,
         f"{_RATE}, {_STEPS}, {_GAMMA}, compressor: [block_sign, nearest], {_BITS}, {_GRAPH}, {_OVERLAP}",
@@ -139,7 +143,7 @@ ON_IMAGES = {
         f"{_DEMUON} algorithm.momentum=0.15 accumulate=2 {_muon(1.0, 0.0)[0]}",
         f"{_RATE}, {_ACCUMULATE}, {_TRACKED_MOMENTUM}, {_BITS}, {_GAMMA}, {_GRAPH}",
     ),
-    CEILING: _with_both("ceiling", "algorithm=allreduce", _RATE, _sgd(0.1, 0.9), _muon(1.0, 0.9)),
+    CEILING: _entry_with_muon("ceiling", "algorithm=allreduce", _RATE, _sgd(0.1, 0.9), _muon(1.0, 0.9)),
 }
 FURTHER_ON_IMAGES = {
     "powersgd": _entry(
@@ -196,38 +200,38 @@ def _muon_on_language(factor: float, momentum: float) -> tuple[str, str]:
 
 
 ON_LANGUAGE = {
-    "allreduce": _with_both(
+    "allreduce": _entry_with_muon(
         "all-reduce",
-        f"algorithm=allreduce {_HALVES} accumulate=3",
+        f"algorithm=allreduce {_BFLOAT16} accumulate=3",
         f"{_RATE}, {_ACCUMULATE}",
         _adamw(0.021),
         _muon_on_language(3.0, 0.8),
     ),
-    "compressed_allreduce": _with_both(
+    "compressed_allreduce": _entry_with_muon(
         "compressed all-reduce",
         f"algorithm=compressed_allreduce {_FOUR_BITS} overlap=1 accumulate=2",
         f"{_RATE}, {_ACCUMULATE}",
         _adamw(0.016),
         _muon_on_language(2.0, 0.9),
     ),
-    "diloco": _with_both(
+    "diloco": _entry_with_muon(
         "DiLoCo",
         f"algorithm=diloco local_steps=3 overlap=3 {_FOUR_BITS} algorithm.outer.lr=0.8 algorithm.outer.momentum=0.3",
         f"{_RATE}, {_OUTER_RATE}, {_OUTER_MOMENTUM}, {_STEPS}, {_OVERLAP}",
         _adamw(0.032),
         _muon_on_language(3.0, 0.95),
     ),
-    "dpsgd": _with_both(
+    "dpsgd": _entry_with_muon(
         "D-PSGD", _DPSGD, f"{_RATE}, {_STEPS}, {_OVERLAP}", _adamw(0.048), _muon_on_language(3.0, 0.95)
     ),
-    "adpsgd": _with_both(
+    "adpsgd": _entry_with_muon(
         "AD-PSGD",
         f"{_ADPSGD} topology=hypercube local_steps=2",
         f"{_RATE}, {_STEPS}, {_GRAPH}",
         _adamw(0.048),
         _muon_on_language(3.0, 0.95),
     ),
-    "choco": _with_both(
+    "choco": _entry_with_muon(
         "CHOCO-SGD",
         _CHOCO,
         f"{_RATE}, {_GAMMA}, {_OVERLAP}, {_STEPS}, {_GRAPH}",
@@ -239,12 +243,12 @@ ON_LANGUAGE = {
         f"{_DEMUON} compressor.bits=3 algorithm.momentum=0.15 accumulate=3 {_muon_on_language(2.0, 0.0)[0]}",
         f"{_RATE}, {_TRACKED_MOMENTUM}, {_ACCUMULATE}, {_BITS}",
     ),
-    CEILING: _with_both("ceiling", "algorithm=allreduce", _RATE, _adamw(0.016), _muon_on_language(1.5, 0.95)),
+    CEILING: _entry_with_muon("ceiling", "algorithm=allreduce", _RATE, _adamw(0.016), _muon_on_language(1.5, 0.95)),
 }
 FURTHER_ON_LANGUAGE = {
     "gasloc": _entry(
         "GASLoC",
-        f"recipe=gasloc {_HALVES} local_steps=4 optimizer.lr=0.048 algorithm.outer.lr=0.8 algorithm.outer.momentum=0.4",
+        f"recipe=gasloc {_BFLOAT16} local_steps=4 optimizer.lr=0.048 algorithm.outer.lr=0.8 algorithm.outer.momentum=0.4",
         f"{_RATE}, {_OUTER_MOMENTUM}, {_STEPS}, {_PEERS}",
     ),
     "spice": _entry(

@@ -42,7 +42,7 @@ ONE_ALL_REDUCE = (
 
 
 class Lead(NamedTuple):
-    """The best gossip method against the best baseline, which is an entry that averages over all workers.
+    """How far the best gossip method is ahead of the best baseline. A baseline averages over all workers.
 
     Attributes:
         gossip, baseline: their names.
@@ -57,7 +57,7 @@ class Lead(NamedTuple):
 
 
 class Point(NamedTuple):
-    """A network, on which an all-reduce takes as long as so many gradient `steps`."""
+    """One network in the figure: the time of an all-reduce in gradient `steps`, and the lead of gossip."""
 
     label: str
     metric: str
@@ -66,7 +66,7 @@ class Point(NamedTuple):
 
 
 def find_lead(scenario: Scenario, results: Sequence[Result], *, averaged: bool = False) -> Lead:
-    """The lead of gossip in these results, by the workers' own models or by the `averaged` model. The ceiling is no baseline."""
+    """Compute the lead of gossip, for the workers' own models or for the `averaged` model. The ceiling is ignored."""
     averages_all = {each.name: (each.setup or {})["graph"] == "all" for each in results if each.key != CEILING}
     standings = rank_results(scenario, results, averaged=averaged)
     ranked = [standing for standing in standings if standing.name in averages_all]
@@ -78,7 +78,7 @@ def find_lead(scenario: Scenario, results: Sequence[Result], *, averaged: bool =
 
 
 def time_all_reduce(scenario: Scenario) -> float:
-    """The simulated time of the fastest all-reduce of a 4-bit model, in gradient steps."""
+    """Return the simulated time of the fastest all-reduce of a 4-bit model, in gradient steps."""
     config = make_config([*scenario.options.split(), *ONE_ALL_REDUCE.split()])
     rows: list[dict[str, Any]] = []
     with warnings.catch_warnings(action="ignore"):  # advice on training does not concern a single round
@@ -90,7 +90,7 @@ def time_all_reduce(scenario: Scenario) -> float:
 
 
 def find_point(name: str) -> Point:
-    """The point of one of the `NETWORKS`."""
+    """Compute the figure's point for one of the `NETWORKS`."""
     scenario = SCENARIOS[name]
     return Point(NETWORKS[name], scenario.metric, time_all_reduce(scenario), find_lead(scenario, load_results(name)))
 
@@ -101,7 +101,7 @@ def find_averaged_leads() -> dict[str, Lead]:
 
 
 def format_points(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> str:
-    """A Markdown table with the numbers of the figure. `averaged` has the lead of the averaged model for a point's label."""
+    """Format the figure's numbers as a Markdown table. `averaged` maps a point's label to the averaged model's lead."""
     lines = [
         "| network | steps per all-reduce | best gossip method | best baseline | lead of gossip | lead of the averaged model |",
         "|---|---:|---|---|---:|---:|",
@@ -115,12 +115,13 @@ def format_points(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) ->
 def _format_lead(lead: Lead | None, metric: str) -> str:
     if lead is None:
         return "–"
-    digits, unit = (2, "points") if metric == "accuracy" else (3, "nats")
-    return f"{lead.mean:+.{digits}f} ± {lead.error:.{digits}f} {unit}"
+    if metric == "accuracy":
+        return f"{lead.mean:+.2f} ± {lead.error:.2f} points"
+    return f"{lead.mean:+.3f} ± {lead.error:.3f} nats"
 
 
 def draw(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> "Figure":
-    """Two panels with the same horizontal axis, as accuracy and loss have different units."""
+    """Plot the lead of gossip against the time of an all-reduce, with one panel for accuracy and one for loss."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7.5, 5.2), layout="constrained")
@@ -169,7 +170,7 @@ def main(words: list[str]) -> None:
     """Print the table and write the figure."""
     given, others = split_options(words, {"out": "runs/benchmark/lead.png"})
     if others:
-        raise ValueError(f"{others[0]} has no effect, as the figure shows stored results. The only option is out=FILE.")
+        raise ValueError(f"Unknown option {others[0]}. This command plots stored results, and accepts only out=FILE.")
     points = [find_point(name) for name in NETWORKS]
     averaged = find_averaged_leads()
     print(format_points(points, averaged))

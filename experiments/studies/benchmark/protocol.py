@@ -11,7 +11,8 @@ from typing import NamedTuple
 from experiments.studies.benchmark import entries
 from experiments.studies.benchmark.entries import Entry
 
-FIRST_TUNING_SEED, FIRST_REPORTED_SEED = 1000, 600
+FIRST_TUNING_SEED = 1000
+FIRST_REPORTED_SEED = 600
 INTERVALS = [0.025, 0.05, 0.1, 0.15, 0.2, 0.3]
 FRESH_SEED = 4000  # for scenarios that were designed after the results from FIRST_REPORTED_SEED on were known
 FINALISTS_SEED = 8000  # for scenarios that were designed after the results from FRESH_SEED on were known
@@ -21,25 +22,26 @@ WAITING = "local_steps=1 overlap=1"  # one step of the straggler hides any excha
 
 
 class Scenario(NamedTuple):
-    """A task on a network, with its entries.
+    """One setting of the benchmark: a task, a network, the competing methods and how they are tuned.
 
     Attributes:
-        options: of `gossip-sgd train`, the same for all entries. The ceiling leaves out the network and the straggler.
-        metric: tuned for the averaged model on the validation set, and reported for the workers' own models on the test set.
-        trials, tuning_seeds: the full-length trials of each entry, and the runs that each trial averages.
-        seeds: how many are reported.
-        parent: the scenario at whose tuned options, with their optimizer, the search begins.
-        restart: options that replace those found in the parent.
-        first: the options that have the first turns in a search, as they matter most here.
-        finalists: only so many entries take part, those with the parent's best validation results, and the ceiling.
-        in_equal_time: entries with local steps have three starts. In two they take as many steps as fit into an `interval`,
-            without overlap and with it. In the third they wait for the slowest worker. These need different learning
-            rates, so each start has its own search, with a third of the trials.
-        further: entries that run only if they are named.
-        paces: like `restart`, for single entries, mostly the steps that fit into one exchange on this network.
+        options: overrides for `gossip-sgd train` that all entries share. The ceiling drops the network and the straggler.
+        metric: "accuracy" or "loss". It is tuned on the validation set, and reported on the test set.
+        trials: the number of full-length tuning trials for each entry.
+        tuning_seeds: the number of runs that each trial averages.
+        seeds: the number of reported runs.
+        parent: the scenario from whose tuned options, including the optimizer, the search starts.
+        restart: overrides that replace the parent's tuned options for all entries.
+        first: the options that the search varies first, because they matter most here.
+        finalists: if set, only this number of entries and the ceiling run. The parent's validation results select them.
+        in_equal_time: whether entries with local steps have three starts. In two they take as many steps as fit into an
+            `interval`, without overlap and with it. In the third they wait for the slowest worker. These need different
+            learning rates, so each start has its own search, with a third of the trials.
+        further: entries that run only if `only=` names them.
+        paces: like `restart`, but by entry. Most set the number of steps that fit into one exchange on this network.
         fixed: the options that are not tuned here.
-        first_seed: of the reported ones.
-        second_paces: for single entries, the options in which a second start differs from the first.
+        first_seed: the seed of the first reported run.
+        second_paces: by entry, the options in which a second start differs from the first.
         tunes_workers: whether to tune for the workers' own models instead of the averaged model. The search then also decides
             whether a run ends with a timed average.
         prior_trials: by entry, the trials that were spent elsewhere to find its start. They count towards `trials`.
@@ -80,8 +82,8 @@ def _vary_images(title: str, options: str, first: tuple[str, ...] = _RATES) -> S
     )
 
 
-def _on_lines(title: str, options: str, topology: str, paces: Mapping[str, str]) -> Scenario:
-    """Messages share the lines of a physical network, which is also the graph of every entry."""
+def _on_routed_network(title: str, options: str, topology: str, paces: Mapping[str, str]) -> Scenario:
+    """Return an image scenario whose messages share the links of `topology`, which is also every entry's gossip graph."""
     scenario = _vary_images(title, f"cost=routed cost.links.topology={topology} {options}")
     return scenario._replace(
         restart=f"topology={topology} schedule=static", fixed=("topology", "schedule"), paces=paces
@@ -89,9 +91,9 @@ def _on_lines(title: str, options: str, topology: str, paces: Mapping[str, str])
 
 
 def _on_larger_ring(n: int, steps: int, momentum: float, choco_rate: float) -> Scenario:
-    """The ring of 16 with more workers, on which a compressed average takes so many steps.
+    """Return the scenario for a ring of `n` workers, on which a compressed all-reduce takes `steps` gradient steps.
 
-    Each rival starts once with these steps in a round, and once with a quarter of them. The rivals have fewer rounds than on the
+    Each baseline starts once with `steps` steps per round, and once with a quarter of them. They have fewer rounds than on the
     ring of 16, so their Muon starts with a smaller `momentum`. CHOCO-SGD has smaller batches, so it starts with a smaller rate.
     """
     paces = {
@@ -99,16 +101,19 @@ def _on_larger_ring(n: int, steps: int, momentum: float, choco_rate: float) -> S
         "diloco": f"local_steps={steps} overlap={steps} algorithm.outer.optimizer.matrices.momentum={momentum}",
         "choco": f"optimizer.lr={choco_rate}",
     }
-    few = 2 * math.ceil(steps / 8)  # an even number, as in the lists that are searched
-    second_paces = {"compressed_allreduce": f"accumulate={few} overlap=0", "diloco": f"local_steps={few} overlap={few}"}
-    scenario = _on_lines(f"a ring of {n}", f"n={n} batch={256 // n} cost.links.latency=0.01", "ring", paces)
+    quarter = 2 * math.ceil(steps / 8)  # an even number, as in the lists that are searched
+    second_paces = {
+        "compressed_allreduce": f"accumulate={quarter} overlap=0",
+        "diloco": f"local_steps={quarter} overlap={quarter}",
+    }
+    scenario = _on_routed_network(f"a ring of {n}", f"n={n} batch={256 // n} cost.links.latency=0.01", "ring", paces)
     return scenario._replace(
         entries=_select_leaders(scenario), parent="ring_16", trials=10, first_seed=FRESH_SEED, second_paces=second_paces
     )
 
 
 def _select_leaders(scenario: Scenario) -> dict[str, Entry]:
-    """The two best gossip methods, the two best rivals and the ceiling."""
+    """Select the two best gossip methods, the two best baselines and the ceiling."""
     keys = ("demuon", "choco", "diloco", "compressed_allreduce", entries.CEILING)
     return {key: scenario.entries[key] for key in keys}
 
@@ -176,7 +181,7 @@ SCENARIOS = {
             "demuon": "compressor.bits=3 accumulate=3",
         }
     ),
-    "ring_16": _on_lines(
+    "ring_16": _on_routed_network(
         "a ring of 16",
         "n=16 batch=16 cost.links.latency=0.01",
         "ring",
@@ -188,7 +193,7 @@ SCENARIOS = {
     )._replace(trials=12),
     "ring_32": _on_larger_ring(32, steps=20, momentum=0.6, choco_rate=0.05),
     "ring_64": _on_larger_ring(64, steps=40, momentum=0.3, choco_rate=0.03),
-    "geant": _on_lines(
+    "geant": _on_routed_network(
         "GÉANT",
         "n=37 batch=7",
         "geant",

@@ -21,16 +21,17 @@ COSTS = {"epoch": "epochs", "megabytes": "MB sent", "simulated": "seconds"}
 
 
 class Result(NamedTuple):
-    """What an entry has reached in a scenario.
+    """The tuned options and the scores of one entry in one scenario.
 
     Attributes:
-        options: of the entry, as tuned.
-        trials: how many the search has run. It is fewer than the scenario allows if the search has ended by itself.
+        options: the entry's overrides after tuning.
+        trials: the number of tuning trials, without `Scenario.prior_trials`. A search that converges may stop early.
         validation: the metric of the chosen trial.
         scores: metric or cost → seed → final value, None if the run diverged.
         setup: its optimizer, graph and so on, in words.
         stress: what short runs at a higher learning rate have shown.
-        commits, processor: of the library and of the machine. Another processor rounds otherwise.
+        commits: the library's commits that produced the runs.
+        processor: the kind of CPU, on which rounding errors depend.
     """
 
     key: str
@@ -52,7 +53,7 @@ def save_results(results: Sequence[Result], path: Path) -> None:
 
 
 def load_results(scenario: str, folder: Path = Path(__file__).parent) -> list[Result]:
-    """A scenario's results in a folder, by default those of the manual; none if it has not been run."""
+    """Load a scenario's results from `folder`, by default the packaged ones. The list is empty if it has not been run."""
     path = folder / f"{scenario}.jsonl"
     if not path.exists():
         return []
@@ -63,21 +64,21 @@ def load_results(scenario: str, folder: Path = Path(__file__).parent) -> list[Re
             return [Result(**{field: line[field] for field in Result._fields if field in line}) for line in lines]
     except (ValueError, AttributeError, TypeError) as error:
         raise ValueError(
-            f"{path} cannot be read ({error!r}). The study writes it from its records. Delete it, and run {scenario} again."
+            f"{path} cannot be read ({error!r}). Delete it and run {scenario} again to rebuild it from the run records."
         ) from None
     raise ValueError(f"{path} has format {newest}. This release reads formats up to {FORMAT}. Install a newer one.")
 
 
 def rank_results(scenario: Scenario, results: Sequence[Result], *, averaged: bool = False) -> list[Standing]:
-    """The entries from the best to the worst, each against the best. The ceiling comes last, and does not compete.
+    """Rank the entries from best to worst, and compare each with the best. The ceiling comes last, and does not compete.
 
     Args:
         averaged: rank by the average of the workers' models, which no gossip worker holds, instead of by the workers' own models.
     """
     metric = f"eval/{'average' if averaged else 'mean'}/{scenario.metric}"
 
-    def rank(some: Sequence[Result], baseline: str | None = None) -> list[Standing]:
-        scores = {result.name: {key: result.scores[key] for key in (metric, *COSTS)} for result in some}
+    def rank(subset: Sequence[Result], baseline: str | None = None) -> list[Standing]:
+        scores = {result.name: {key: result.scores[key] for key in (metric, *COSTS)} for result in subset}
         return rank_entries(scores, metric, baseline=baseline, scale=100 if scenario.metric == "accuracy" else 1)
 
     ceilings = {result.name for result in results if result.key == CEILING}
@@ -85,13 +86,18 @@ def rank_results(scenario: Scenario, results: Sequence[Result], *, averaged: boo
     if not rivals:
         return rank(results)
     standings = rank(rivals)
-    beside = rank(results, standings[0].reference)
-    return standings + [replace(standing, leading=False) for standing in beside if standing.name in ceilings]
+    with_ceiling = rank(results, standings[0].reference)
+    return standings + [replace(standing, leading=False) for standing in with_ceiling if standing.name in ceilings]
 
 
 def format_results(scenario: Scenario, results: Sequence[Result], costs: Sequence[str] = tuple(COSTS)) -> str:
-    """The Markdown table of a scenario: the workers' own models, the averaged model, these `COSTS`, and each entry's setup."""
-    title, digits = ("workers' accuracy, %", 2) if scenario.metric == "accuracy" else ("workers' loss", 3)
+    """Format a Markdown table with the scores of the workers' models and of their average, the `costs` and the setups."""
+    if scenario.metric == "accuracy":
+        title = "workers' accuracy, %"
+        digits = 2
+    else:
+        title = "workers' loss"
+        digits = 3
     standings = rank_results(scenario, results)
     averaged = {standing.name: standing.value for standing in rank_results(scenario, results, averaged=True)}
     without_costs = [replace(standing, costs={}) for standing in standings]
@@ -108,5 +114,5 @@ def format_results(scenario: Scenario, results: Sequence[Result], costs: Sequenc
 
 
 def format_options(results: Sequence[Result]) -> str:
-    """A line for each entry with its tuned options."""
+    """Format the tuned options, one line per entry."""
     return "\n".join(f"{markdown(result.name)}: {' '.join(result.options)}" for result in results)

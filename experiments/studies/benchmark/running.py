@@ -26,13 +26,12 @@ from experiments.tuning.search import count_rounds, find_start, normalise_point,
 from experiments.tuning.stress import stress_rates
 
 Space = dict[str, ranges.Values]
-Start = tuple[
-    list[str], Space
-]  # the entry's options at which a search begins, and what is tuned, in the order of the turns
+# The options from which a search starts, and its search space in the order in which the options are varied.
+Start = tuple[list[str], Space]
 
 
 def list_shared_options(scenario: Scenario, key: str, common: Sequence[str]) -> list[str]:
-    """The options that an entry cannot choose. Of the cost, the ceiling keeps only the seconds of a step.
+    """Return the options that the protocol fixes for an entry. The ceiling pays for gradient steps, but not for messages.
 
     Args:
         common: options that change the protocol for all entries.
@@ -40,19 +39,26 @@ def list_shared_options(scenario: Scenario, key: str, common: Sequence[str]) -> 
     options = [*scenario.options.split(), "progress=false", *common]
     if key != CEILING:
         return options
-    kept = [word for word in options if not _key_of(word).startswith("cost") or _key_of(word) == "cost.work.seconds"]
+    kept = [
+        option for option in options if not _key_of(option).startswith("cost") or _key_of(option) == "cost.work.seconds"
+    ]
     return [*kept, "cost.links.latency=0", "cost.links.nic=inf"]
 
 
 def plan_starts(
     scenario: Scenario, key: str, entry: Entry, inherited: Sequence[str] | None, common: Sequence[str] = ()
 ) -> list[Start]:
-    """The starts of an entry, for each of its optimizers or for the options `inherited` from the scenario's parent."""
+    """Return the starting points of an entry's search.
+
+    They derive from the options `inherited` from the parent scenario or, without these, from each of the entry's optimizers.
+    """
     if inherited is not None:
         variant = entry.with_muon if entry.with_muon and uses_muon(inherited) else entry
         variants = [variant._replace(options=tuple(inherited))]
+    elif entry.with_muon:
+        variants = [entry, entry.with_muon]
     else:
-        variants = [entry, entry.with_muon] if entry.with_muon else [entry]
+        variants = [entry]
     return [start for variant in variants for start in _plan_variant(scenario, key, variant, common)]
 
 
@@ -73,7 +79,11 @@ def _plan_variant(scenario: Scenario, key: str, entry: Entry, common: Sequence[s
         timed_space["interval"] = protocol.INTERVALS
         starts = [(timed, timed_space), (merge_options([*timed, "overlap=1"]), timed_space)]
         starts.append((merge_options([*options, *protocol.WAITING.split()]), space))
-    return [(start, {name: over[name] for name in [*scenario.first, *over] if name in over}) for start, over in starts]
+    return [(start, _move_to_front(over, scenario.first)) for start, over in starts]
+
+
+def _move_to_front(space: Space, names: Sequence[str]) -> Space:
+    return {name: space[name] for name in [*names, *space] if name in space}
 
 
 def _is_muon_option(option: str) -> bool:
@@ -81,9 +91,9 @@ def _is_muon_option(option: str) -> bool:
 
 
 def _can_take_interval(options: Sequence[str]) -> bool:
-    """Whether the workers take local steps in lockstep. Under the other clocks nobody waits for a straggler."""
-    chosen = make_config(options)
-    return clock_of(chosen) is None and check_parts(chosen).algorithm.steps_locally
+    """Return whether the workers take local steps in synchronous rounds. Asynchronous ones never wait for a straggler."""
+    config = make_config(options)
+    return clock_of(config) is None and check_parts(config).algorithm.steps_locally
 
 
 def _key_of(option: str) -> str:
@@ -91,7 +101,7 @@ def _key_of(option: str) -> str:
 
 
 def merge_options(options: Sequence[str]) -> list[str]:
-    """Each option once, with its last value. A new choice of a group drops the group's earlier options.
+    """Merge overrides so that each key keeps its last value. Changing a config group drops its earlier overrides.
 
     >>> merge_options(["compressor=nearest", "compressor.bits=3", "overlap=1", "overlap=2", "compressor=block_sign"])
     ['compressor=block_sign', 'overlap=2']
@@ -103,15 +113,17 @@ def merge_options(options: Sequence[str]) -> list[str]:
         key = option.partition("=")[0].lstrip("+")
         earlier = merged.get(key, option)
         if earlier != option:
-            merged = {other: word for other, word in merged.items() if not other.startswith(f"{key}.")}
-        merged[key] = f"+{option}" if earlier.startswith("+") and not option.startswith("+") else option
+            merged = {other: override for other, override in merged.items() if not other.startswith(f"{key}.")}
+        if earlier.startswith("+") and not option.startswith("+"):
+            option = f"+{option}"
+        merged[key] = option
     return list(merged.values())
 
 
 def run_entry(
     scenario: Scenario, key: str, entry: Entry, inherited: Sequence[str] | None, common: Sequence[str], folder: Path
 ) -> Result:
-    """The result of an entry. Trials and runs that are in the scenario's folder already are not repeated."""
+    """Tune an entry and run it on the reported seeds. Trials and runs that `folder` already holds are reused."""
     shared = list_shared_options(scenario, key, common)
     starts = plan_starts(scenario, key, entry, inherited, common)
     scenario = scenario._replace(
@@ -130,14 +142,16 @@ def run_entry(
     keys = [f"eval/average/{scenario.metric}", f"eval/mean/{scenario.metric}", *COSTS]
     scores = read_scores({key: runs}, keys)[key]
     processor = f"{platform.machine()}, {torch.backends.cpu.get_cpu_capability()}"
-    origin = _read_commits(runs), processor
-    return Result(key, entry.name, tuned, trials, validation, scores, describe_setup(options), stress, *origin)
+    commits = _read_commits(runs)
+    return Result(
+        key, entry.name, tuned, trials, validation, scores, describe_setup(options), stress, commits, processor
+    )
 
 
 def _tune(
     scenario: Scenario, shared: Sequence[str], starts: Sequence[Start], memory: Path
 ) -> tuple[list[str], int, float, list[str]]:
-    """The tuned options, the number of trials of the search, the validation metric, and the notes of the stress test."""
+    """Tune an entry, and return its options, the number of trials, the validation metric and the stress test's notes."""
     memory.parent.mkdir(parents=True, exist_ok=True)
     seeds = range(protocol.FIRST_TUNING_SEED, protocol.FIRST_TUNING_SEED + scenario.tuning_seeds)
     average_tuner = Tuner(memory, f"eval/average/val_{scenario.metric}", seeds, plan_trial=plan_trial)
@@ -146,32 +160,35 @@ def _tune(
         tuner = Tuner(memory, f"eval/mean/val_{scenario.metric}", seeds, plan_trial=plan_trial)
 
     def rank_start(start: Start) -> float:
-        method, space = [*shared, *start[0]], start[1]
+        options, space = start
+        method = [*shared, *options]
         point = normalise_point(method, space, find_start(method, space))
         return tuner.costs(method, count_rounds(tuple(method)), [point])[0]
 
     starts = starts[: scenario.trials]
     with warnings.catch_warnings(action="ignore"):  # a search tries bad values on purpose
         searched = starts if scenario.in_equal_time else [min(starts, key=rank_start)]
-        others = len(starts) - len(searched)
-        share = (scenario.trials - others) // len(searched)
-        searches = [search(tuner, [*shared, *options], space, share, sampler="local") for options, space in searched]
+        discarded = len(starts) - len(searched)
+        trials_each = (scenario.trials - discarded) // len(searched)
+        searches = [
+            search(tuner, [*shared, *options], space, trials_each, sampler="local") for options, space in searched
+        ]
         (options, space), trials = min(zip(searched, searches), key=lambda pair: tuner.rank(pair[1][0].value))
         # The stress test stops its runs early, where the benchmark evaluates only the averaged model.
         stressed = stress_rates(average_tuner, trials, space)
         chosen = stressed.trials[0]
         (validation,) = tuner.values(chosen.method, [chosen.point], chosen.rounds)
-    count = sum(map(len, searches)) + others
+    count = sum(map(len, searches)) + discarded
     return merge_options([*options, *words(chosen.point)]), count, validation, list(stressed.notes)
 
 
 def _record_run(options: list[str], folder: Path) -> None:
     objects: dict[str, Any] = {}
-    chosen = make_config(options, objects)
-    job.run(chosen, folder, setup=build(chosen, objects), overrides=options)
+    config = make_config(options, objects)
+    job.run(config, folder, setup=build(config, objects), overrides=options)
 
 
 def _read_commits(runs: Sequence[Path]) -> list[str]:
-    """The library's commits that made these runs; none if it was not installed from a clone."""
+    """Return the library's commits that produced these runs, or none if it was not installed from a clone."""
     states = [records.read(found).header.get("git") for run in runs for found in records.find(run)]
     return sorted({state["commit"][:8] + ("-dirty" if state["dirty"] else "") for state in states if state})

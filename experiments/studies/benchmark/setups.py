@@ -1,4 +1,4 @@
-"""Says in a few words how an entry trains, for the columns beside its result."""
+"""Short descriptions of an entry's optimizer, graph and compression, for the benchmark's tables."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -12,14 +12,14 @@ _OPTIMIZERS |= dict.fromkeys(("muon", "muon_hidden", "muon_batched"), "Muon")
 
 
 def describe_setup(options: Sequence[str]) -> dict[str, str]:
-    """The `COLUMNS` of a run with these options.
+    """Describe a run with these options by a short text for each of the table's `COLUMNS`.
 
     >>> describe_setup(["algorithm=diloco", "compressor=nearest", "compressor.bits=4", "local_steps=6", "overlap=2"])
     {'optimizer': 'SGD', 'graph': 'all', 'compression': '4 bits', 'overlap': 'yes', 'batches a round': '6'}
     """
     config = make_config(options)
-    chosen = compose_cached(tuple(options), hydra=True).hydra.runtime.choices
-    graph = chosen["topology"] if chosen["schedule"] == "static" else chosen["schedule"]
+    choices = compose_cached(tuple(options), hydra=True).hydra.runtime.choices
+    graph = choices["topology"] if choices["schedule"] == "static" else choices["schedule"]
     if check_parts(config).algorithm.averages_all:
         graph = "all"
     overlap = "yes" if config["overlap"] else "no"
@@ -28,10 +28,10 @@ def describe_setup(options: Sequence[str]) -> dict[str, str]:
     batches = str(config["local_steps"] * config["accumulate"])
     if config["interval"]:
         batches = f"{1000 * config['interval']:g} ms"
-    optimizer = _OPTIMIZERS.get(chosen["optimizer"], chosen["optimizer"])
-    if chosen["algorithm"] == "diloco/outer_muon":
+    optimizer = _OPTIMIZERS.get(choices["optimizer"], choices["optimizer"])
+    if choices["algorithm"] == "diloco/outer_muon":
         optimizer += ", outer Muon"
-    compression = _describe_compression(config["algorithm"], chosen["compressor"])
+    compression = _describe_compression(config["algorithm"], choices["compressor"])
     return dict(zip(COLUMNS, (optimizer, graph.replace("_", " "), compression, overlap, batches)))
 
 

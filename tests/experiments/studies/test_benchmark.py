@@ -88,7 +88,7 @@ def test_entries_have_equal_seconds_and_trials_and_are_reported_on_other_seeds(s
 
 
 @pytest.mark.integration
-def test_a_scenario_begins_at_its_parents_options_and_gives_rounds_of_equal_time(small, tmp_path):
+def test_straggler_scenario_inherits_tuned_options_and_sets_an_interval(small, tmp_path):
     line = {"key": "diloco", "name": "DiLoCo", "trials": 1, "validation": 0.5, "scores": {}}
     options = [
         "algorithm=diloco",
@@ -109,7 +109,7 @@ def test_a_scenario_begins_at_its_parents_options_and_gives_rounds_of_equal_time
 
 
 @pytest.mark.parametrize("key", ["diloco", "dpsgd", "choco", "demuon"])
-def test_beside_a_straggler_an_entry_tries_overlap_and_waiting(key):
+def test_straggler_scenario_starts_from_interval_overlap_and_waiting(key):
     scenario = SCENARIOS["straggler"]
     (parent,) = (result for result in load_results("images_8") if result.key == key)
     starts = running.plan_starts(scenario, key, scenario.entries[key], parent.options, DIGITS.split())
@@ -119,7 +119,7 @@ def test_beside_a_straggler_an_entry_tries_overlap_and_waiting(key):
 
 @pytest.mark.parametrize(("name", "steps"), [("ring_32", 20), ("ring_64", 40)])
 @pytest.mark.parametrize(("key", "pace"), [("diloco", "local_steps"), ("compressed_allreduce", "accumulate")])
-def test_a_rival_starts_from_the_steps_of_its_average_with_either_optimizer(name, steps, key, pace):
+def test_baseline_starts_with_as_many_steps_as_its_all_reduce_takes(name, steps, key, pace):
     scenario = SCENARIOS[name]
     starts = running.plan_starts(scenario, key, scenario.entries[key], None)
     assert len(starts) == 4
@@ -128,7 +128,7 @@ def test_a_rival_starts_from_the_steps_of_its_average_with_either_optimizer(name
         assert max(space[pace]) >= 3 * steps
 
 
-def test_beside_a_straggler_a_start_that_needs_a_smaller_rate_can_win(small, tmp_path, monkeypatch):
+def test_straggler_scenario_tunes_each_start_separately(small, tmp_path, monkeypatch):
     def measured(options, *_):
         config = make_config(options)
         if not config["interval"]:
@@ -159,7 +159,7 @@ def test_the_ceiling_takes_a_step_every_10_ms_on_any_network(name):
     assert make_config([*options, "algorithm=allreduce"])["rounds"] == 30
 
 
-def test_gossip_on_routed_lines_keeps_to_them():
+def test_routed_scenario_fixes_the_gossip_graph_to_the_physical_links():
     scenario = SCENARIOS["ring_16"]
     for key in ("dpsgd", "adpsgd", "choco", "demuon"):
         entry = scenario.entries[key]
@@ -168,7 +168,7 @@ def test_gossip_on_routed_lines_keeps_to_them():
         assert not {"topology", "schedule"} & space.keys()
 
 
-def test_muon_goes_to_the_two_best_on_the_validation_set(tmp_path):
+def test_muon_scenario_selects_the_two_best_entries_by_validation_loss(tmp_path):
     scenario = SCENARIOS["language_8_muon"]
     lines = [
         {"key": key, "name": key, "options": [key], "trials": 8, "validation": loss, "scores": {}}
@@ -213,7 +213,7 @@ def test_stored_results_are_shown_only_under_their_protocol(option, tmp_path, ca
         (["trials=0"], "trials=0 is no whole number"),
     ],
 )
-def test_what_is_wrong_is_said_before_anything_runs(small, words, said, tmp_path):
+def test_invalid_options_raise_before_anything_runs(small, words, said, tmp_path):
     with pytest.raises(ValueError, match=said):
         study.main([*words, f"out={tmp_path}/new"])
     assert not (tmp_path / "new").exists()
