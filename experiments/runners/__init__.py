@@ -1,1 +1,1 @@
-"""Runs of a config: the trainer, the clocks, and the processes."""
+"""Runs a config: builds its components, starts its processes, and trains it synchronously or asynchronously."""

@@ -1,4 +1,4 @@
-"""How many local steps a run needs for a length in epochs or tokens if some workers are idle, found by a dry run."""
+"""Uses a dry run to convert epochs or tokens into local steps for algorithms in which some workers are idle."""
 
 import copy
 import logging
@@ -20,14 +20,15 @@ from gossip.run.options import RunOptions
 from graphs import Schedule, as_schedule, complete
 
 log = logging.getLogger(__name__)
-DRY_STEPS = 1000  # of the dry run at most; their share of active workers stands for all later steps
-TOLERANCE = 0.05  # relative, of the length that a run has reached
+DRY_STEPS = 1000  # the maximum length of the dry run; longer runs are extrapolated from its fraction of active workers
+TOLERANCE = 0.05  # the relative deviation from the requested epochs or tokens that passes without a warning
 
 
 class Pace:
-    """Converts the steps that the mean worker takes into the local steps of a run.
+    """Converts the mean number of steps per worker into the length of a run, which is longer if workers are sometimes idle.
 
-    The dry run has no gradients and no faults. Its seed is 0, as the runs of one setting may differ in their seeds only.
+    The conversion uses a dry run without gradients and faults. It always has seed 0, because the configs of one setting must
+    differ only in their seeds.
 
     Args:
         algorithm: None if all workers step.
@@ -41,18 +42,19 @@ class Pace:
     def __init__(
         self, algorithm: Any = None, schedule: Schedule | None = None, task: Any = None, local_steps: int = 1
     ) -> None:
-        self._name, self._taken = type(algorithm).__name__, [0.0]  # by the mean worker, after each local step
+        self._name = type(algorithm).__name__
+        self._taken = [0.0]  # the mean number of steps per worker after each local step of the dry run
         self._dry_run = None
         if schedule is not None and has_idle_workers(algorithm):
             self._dry_run = _count_taken_steps(algorithm, schedule, task, local_steps)
 
     @property
     def has_idle_workers(self) -> bool:
-        """Whether `stretch` changes anything."""
+        """Whether some workers skip steps. If none do, `stretch` returns its argument."""
         return self._dry_run is not None
 
     def stretch(self, steps: float) -> float:
-        """The local steps of the run, not rounded, after which the mean worker has taken so many."""
+        """Return the run length in local steps, not rounded, at which the workers have taken `steps` steps on average."""
         if self._dry_run is None or steps <= 0:
             return steps
         taken = self._taken
@@ -60,8 +62,8 @@ class Pace:
             taken.append(next(self._dry_run))
         if not taken[-1]:
             raise ValueError(
-                f"{self._name} has no active worker in {DRY_STEPS} local steps without gradients. Lengths in epochs or tokens "
-                "are converted by such a dry run. Give them in rounds or steps."
+                f"Cannot convert epochs or tokens into steps, because {self._name} has no active worker in {DRY_STEPS} local "
+                "steps of a dry run without gradients. Specify lengths in rounds or steps."
             )
         if taken[-1] < steps:
             return steps * (len(taken) - 1) / taken[-1]
@@ -72,13 +74,16 @@ class Pace:
 def _count_taken_steps(
     algorithm: gossip.Algorithm, schedule: Schedule, task: Task, local_steps: int
 ) -> Iterator[float]:
-    """The steps that the mean worker has taken, after each local step of a dry run."""
-    start, layout = torch.zeros(1), None
+    """Yield the mean number of steps that the workers have taken after each local step of a dry run."""
+    start = torch.zeros(1)
+    layout = None
     if algorithm.get_compressor() is not None or type(algorithm).bind is not gossip.Algorithm.bind:
-        start, layout = task.initial(), layout_of(task)  # it may need the model's shapes
+        # The algorithm may need the shapes of the model's parameters.
+        start = task.initial()
+        layout = layout_of(task)
     algorithm = gossip.prepare(algorithm, schedule, len(start), layout)
     x = start.expand(schedule.n, -1).clone()
-    run = LockstepRun(_make_zeros, algorithm, schedule, x, RunOptions(local_steps=local_steps))
+    run = LockstepRun(_zero_gradient, algorithm, schedule, x, RunOptions(local_steps=local_steps))
     assert run.activity is not None
     while True:
         for _ in range(local_steps):
@@ -89,12 +94,12 @@ def _count_taken_steps(
             run.exchange()
 
 
-def _make_zeros(x: torch.Tensor, workers: torch.Tensor, step: int) -> tuple[torch.Tensor, torch.Tensor]:
+def _zero_gradient(x: torch.Tensor, workers: torch.Tensor, step: int) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.zeros_like(x), 0 * workers.to(x)
 
 
 def find_pace(config: RunConfig, task: Task, objects: Mapping[str, Any] | None = None) -> Pace:
-    """That of a resolved config. `objects` are its parts that exist already, by name."""
+    """Return the `Pace` of a resolved config. `objects` maps names to components that are already built."""
     if config.get("count_idle"):
         return Pace()
     parts: dict[str, Any] = dict(objects or {})
@@ -103,7 +108,7 @@ def find_pace(config: RunConfig, task: Task, objects: Mapping[str, Any] | None =
         if not has_idle_workers(algorithm):
             return Pace()
         schedule = parts["schedule"] if "schedule" in parts else instantiate(config["schedule"])
-    except InstantiationException:  # its error is clearer when the run is built
+    except InstantiationException:  # building the run reports this error more clearly
         return Pace()
     if not isinstance(schedule, Schedule):  # the config only describes a graph that was given as an object
         schedule = as_schedule(complete(config["n"]))
@@ -113,27 +118,30 @@ def find_pace(config: RunConfig, task: Task, objects: Mapping[str, Any] | None =
 
 
 def warn_of_missed_length(config: RunConfig, work: Mapping[str, float]) -> None:
-    """Warn if a finished run with idle workers has not the epochs or tokens that the dry run has predicted."""
+    """Warn if a finished run with idle workers deviates from the requested number of epochs or tokens."""
     option, axis = ("tokens", "tokens") if config.get("tokens") else ("epochs", "epoch")
-    asked, reached = config.get(option), work.get(axis)
+    asked = config.get(option)
+    reached = work.get(axis)
     if not isinstance(asked, int | float) or reached is None:
         return
     if abs(reached - asked) > TOLERANCE * asked + reached / max(1, config["rounds"]):
         log.warning(
-            "%s=%g, but the run has reached %g. Its share of active workers differs from that of a dry run without gradients "
-            "and faults. To set the length yourself, give rounds.",
-            *(option, asked, reached),
+            "%s=%g, but the run has reached %g, because its fraction of active workers differs from the estimate of a dry run "
+            "without gradients and faults. Set rounds to control the length directly.",
+            option,
+            asked,
+            reached,
         )
 
 
 def with_all_workers_counted(algorithm: gossip.Algorithm) -> gossip.Algorithm:
-    """For `count_idle=true`: a walk that names neither its active workers nor its model."""
+    """For `count_idle=true`, return a copy of a random-walk algorithm that also counts and averages its idle workers."""
     if not has_idle_workers(algorithm):
         return algorithm
     if not isinstance(algorithm, Walk):
         raise gossip.Incompatible(
-            f"count_idle=true with {type(algorithm).__name__}. It continues runs of the walks from before 0.5.0. Set "
-            "count_idle=false."
+            f"count_idle=true is not supported by {type(algorithm).__name__}. It only serves to resume random-walk runs from "
+            "before version 0.5.0. Set count_idle=false."
         )
     algorithm = copy.copy(algorithm)
     for method in ("select_active_rows", "select_model_rows"):

@@ -1,4 +1,4 @@
-"""Decides whether one more job fits into memory, by what the jobs before it were seen to take."""
+"""Decides whether one more job fits into memory, based on the measured memory use of earlier jobs."""
 
 import enum
 import math
@@ -7,17 +7,17 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-PROCESS_BYTES = 150 * 2**20  # that a forked process takes beside its job, as it writes to shared pages
-RESERVE_BYTES = 200 * 2**20  # that stay free
-TRAINING_SECONDS = 10.0  # after which a job that has begun counts as training, however seldom it reports
+PROCESS_BYTES = 150 * 2**20  # the overhead of a forked process, which copies the shared pages that it writes to
+RESERVE_BYTES = 200 * 2**20  # memory that is kept free
+TRAINING_SECONDS = 10.0  # a job counts as training this long after it has begun, even if it has not reported so
 
 
 class Load(NamedTuple):
     """What is known of a job's memory before it runs.
 
     Attributes:
-        kind: equal for jobs that take about the same.
-        size: a number, such as that of its workers, in proportion to which another kind may take more.
+        kind: a label shared by jobs that need about the same memory.
+        size: a scale, such as the number of workers, used to extrapolate from measured jobs to larger ones.
     """
 
     kind: str
@@ -25,20 +25,21 @@ class Load(NamedTuple):
 
 
 class Stage(enum.IntEnum):
-    """How far a job has come."""
+    """The phase of a job, which tells how much of its memory it has allocated."""
 
     LOADING = 0
     BEGUN = 1  # it has its data and its models
     TRAINING = 2  # it also has gradients, messages and the state of its optimizer
 
 
-_MARGINS = {Stage.LOADING: 1.0, Stage.BEGUN: 8.0, Stage.TRAINING: 1.25}  # what a job may take, over what was seen
+# The factor by which a job's memory may still exceed the peak measured up to each stage.
+_MARGINS = {Stage.LOADING: 1.0, Stage.BEGUN: 8.0, Stage.TRAINING: 1.25}
 
 
 class Admission:
-    """The most memory that the jobs of each load have taken so far.
+    """Tracks the peak memory of each kind of job, and decides whether another job may start.
 
-    Until a job of some load has begun, no further job starts beside it.
+    No job is admitted while a running job's load is still unmeasured.
 
     >>> admission, small, large = Admission(), Load("a", size=1), Load("b", size=10)
     >>> admission.admits(small, [], room=0), admission.admits(small, [small], room=1e12)
@@ -54,7 +55,7 @@ class Admission:
         self._begun: dict[Load, float] = {}
 
     def observe(self, load: Load, taken: int, stage: Stage = Stage.LOADING) -> None:
-        """Note the bytes that a job has at present, and how far it has come at least."""
+        """Record that a job currently uses `taken` bytes and has reached at least `stage`."""
         if stage == Stage.BEGUN:
             self._begun.setdefault(load, time.monotonic())
         if time.monotonic() - self._begun.get(load, math.inf) > TRAINING_SECONDS:
@@ -63,18 +64,23 @@ class Admission:
         self._stages[load] = max(self._stages[load], stage)
 
     def is_measured(self, load: Load) -> bool:
-        """Whether a job of this load has begun."""
+        """Return whether a job with this load has finished loading, so that its memory can be estimated."""
         return self._stages[load] > Stage.LOADING
 
     def admits(self, load: Load, running: Sequence[Load], room: float) -> bool:
-        """Whether a job may start beside the running ones, if they all have `room` bytes. A single job always may."""
+        """Return whether a new job and the running ones fit into `room` bytes together. A lone job is always admitted."""
         if not running:
             return True
         if not all(map(self.is_measured, running)):
             return False
-        return sum(map(self._estimate, [load, *running])) + RESERVE_BYTES <= room
+        return sum(map(self._estimate_bytes, [load, *running])) + RESERVE_BYTES <= room
 
-    def _estimate(self, load: Load) -> float:
-        alike = [load] if self.is_measured(load) else [other for other in self._peaks if self.is_measured(other)]
-        guesses = (self._peaks[o] * _MARGINS[self._stages[o]] * max(1, load.size / o.size) for o in alike)
-        return PROCESS_BYTES + max(guesses)
+    def _estimate_bytes(self, load: Load) -> float:
+        if self.is_measured(load):
+            references = [load]
+        else:
+            references = [other for other in self._peaks if self.is_measured(other)]
+        estimates = (
+            self._peaks[other] * _MARGINS[self._stages[other]] * max(1, load.size / other.size) for other in references
+        )
+        return PROCESS_BYTES + max(estimates)

@@ -1,6 +1,6 @@
-"""A run under the asynchronous clock: the same metrics as in lockstep, after so many rounds or virtual seconds.
+"""A simulated asynchronous run. It reports the metrics of a synchronous run, at intervals of rounds or simulated seconds.
 
-A round is as much work as in lockstep: n · local_steps gradients, of any workers.
+One round is the same amount of work as in a synchronous run: n · local_steps gradients, computed by any workers.
 """
 
 import logging
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 class EventRun:
-    """An asynchronous run, see `TrainingRun` in `experiments.runners.loop`."""
+    """A simulated asynchronous run that implements `experiments.runners.loop.TrainingRun`."""
 
     def __init__(
         self,
@@ -38,7 +38,9 @@ class EventRun:
     ) -> None:
         clock: Any = setup.clock
         local_workers = range(config["n"]) if placement is None else placement.rows.tolist()
-        self.config, self.setup, self.every_seconds = config, setup, getattr(clock, "every_seconds", None)
+        self.config = config
+        self.setup = setup
+        self.every_seconds = getattr(clock, "every_seconds", None)
         self.buffers = buffers_of(setup.task)
         self.buffers.reset()
         self.events = clock.start(
@@ -52,23 +54,30 @@ class EventRun:
             placement=placement,
             transport=transport,
         )
-        self.net, self.queue = self.events.net, self.events.queue
+        self.net = self.events.net
+        self.queue = self.events.queue
         self.updates_per_round = self.net.n * config["local_steps"]
 
     @property
     def round(self) -> float:
-        """Rounds done; a fraction if evaluations are at virtual seconds, as a record has one evaluation per round."""
+        """The number of completed rounds.
+
+        It is fractional if evaluations are scheduled in simulated seconds, because each evaluation in a record needs a distinct
+        round.
+        """
         updates = self.queue.updates
-        return updates // self.updates_per_round if self.every_seconds is None else updates / self.updates_per_round
+        if self.every_seconds is None:
+            return updates // self.updates_per_round
+        return updates / self.updates_per_round
 
     @property
     def mean_steps(self) -> float:
-        """Local steps, mean over workers."""
+        """The mean number of local steps per worker."""
         return self.queue.updates / self.net.n
 
     @property
     def step_counts(self) -> list[int]:
-        """Local steps of each worker."""
+        """The number of local steps of each worker."""
         return list(self.queue.steps)
 
     @property
@@ -78,32 +87,32 @@ class EventRun:
 
     @property
     def models(self) -> Tensor:
-        """(m, d) the models here."""
+        """The flat parameters of the local workers, shape (m, d)."""
         return self.events.models
 
     @property
     def losses(self) -> Tensor:
-        """(m,) the losses of the gradients applied last."""
+        """The loss of each local worker's last applied gradient, shape (m,)."""
         return self.events.progress.losses
 
     @property
     def bits(self) -> Tensor:
-        """(m,) bits that each worker here has sent."""
+        """The number of bits that each local worker has sent, shape (m,)."""
         return self.net.meter.bits[self.net.workers]
 
     @property
     def simulated(self) -> float:
-        """Virtual seconds."""
+        """The simulated time in seconds."""
         return self.queue.time
 
     @property
     def alive(self) -> tuple[int, ...]:
-        """All workers."""
+        """The ids of all workers, since none can fail in this kind of run."""
         return tuple(range(self.net.n))
 
     @cached_property
     def poll(self) -> SignalPoll:
-        """Says at which round the processes look for SIGTERM."""
+        """The schedule of rounds at which the processes check for SIGTERM."""
         return SignalPoll()
 
     def price_final_average(self) -> AverageCost:
@@ -111,8 +120,9 @@ class EventRun:
         return price_final_average(self.events, self.setup.task.initial())
 
     def advance(self) -> bool:
-        """Run until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
-        queue, evaluate_every = self.queue, self.config["evaluate_every"]
+        """Train until an evaluation or a checkpoint is due. Return whether an evaluation is due."""
+        queue = self.queue
+        evaluate_every = self.config["evaluate_every"]
         round_before = queue.updates // self.updates_per_round
         last_update = self._find_next_stop(round_before) * self.updates_per_round
         evaluation_time = self._find_next_evaluation_time()
@@ -121,7 +131,7 @@ class EventRun:
             self.events.evaluate_begun()
         stopped_by_time = queue.updates < last_update
         if stopped_by_time:
-            queue.time = evaluation_time  # nothing else happens before
+            queue.time = evaluation_time  # no event is left before that time
         if self.finished:
             return True
         if self.every_seconds is not None:
@@ -130,7 +140,7 @@ class EventRun:
         return round_after // evaluate_every > round_before // evaluate_every
 
     def _find_next_stop(self, round: int) -> int:
-        """The first later round at which the run ends, evaluates, saves, or polls for SIGTERM."""
+        """Return the first round after `round` at which the run ends, evaluates, saves, or polls for SIGTERM."""
         periods = [self.config["checkpoint_every"]]
         if self.every_seconds is None:
             periods.append(self.config["evaluate_every"])
@@ -140,7 +150,7 @@ class EventRun:
         return min(stops)
 
     def _find_next_evaluation_time(self) -> float:
-        """The next multiple of `every_seconds` before which something happens; infinity if evaluations go by rounds."""
+        """Return the next multiple of `every_seconds`, skipping periods without events, or infinity if it is not set."""
         period = self.every_seconds
         if period is None:
             return math.inf
@@ -149,31 +159,31 @@ class EventRun:
         return max(after_now, after_next_event) * period
 
     def collect_metrics(self) -> dict[str, float]:
-        """The loss, over the workers that have done a step, idle shares, staleness and the algorithm's own."""
+        """Return the mean loss of the workers that have stepped, idle fractions, staleness and the algorithm's metrics."""
         values = {"train/loss": float(self.net.gather(self.losses).nanmean())}
         values |= metrics.summarize_idle_time(torch.tensor(self.queue.idle, dtype=torch.float64), self.queue.time)
         return values | metrics.summarize_staleness(self.queue.staleness) | self.events.gather_metrics()
 
     def gather_checkpoint(self) -> dict[str, Any]:
-        """A copy of the whole checkpoint; every process must call it."""
+        """Gather a copy of the complete checkpoint. Every process must call this."""
         return checkpoint.gather_table(self.capture_checkpoint(), self.net)
 
     def capture_checkpoint(self) -> dict[str, Any]:
-        """This process's part of a checkpoint; every process must call it."""
+        """Return this process's shard of the checkpoint. Every process must call this."""
         state_dict = self.events.part(self.queue.updates // self.updates_per_round)
         return state_dict | gather_buffers(self.buffers, self.net, self.events.workers)
 
     def restore(self, state_dict: dict[str, Any]) -> int:
-        """Go on from a checkpoint; returns its round."""
+        """Load a checkpoint and return its round."""
         round = self.events.restore(state_dict)
         restore_buffers(self.buffers, state_dict, self.events.workers, self.events.workers)
         return round
 
     def disconnect(self) -> None:
-        """Nothing to do: the launcher disconnects this process."""
+        """Do nothing, because the launcher disconnects this process."""
 
     def write_reports(self, folder: Path | None) -> None:
         """Log the staleness and the steps of each worker."""
         staleness = dict(sorted(self.queue.staleness.items()))
-        log.info("staleness (gradients applied by others meanwhile: how often): %s", staleness)
+        log.info("staleness histogram (updates by other workers during a step: count): %s", staleness)
         log.info("steps by worker: %s", self.queue.steps)

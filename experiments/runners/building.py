@@ -1,4 +1,4 @@
-"""Builds a run from its config, and refuses here what can be refused, before any process starts."""
+"""Builds the components of a run from its config, and validates them before any worker process starts."""
 
 import dataclasses
 import math
@@ -57,15 +57,16 @@ from gossip.simulation import check_rows
 from gossip.state.by_shape import bind_layout
 from graphs import delimited
 
-LARGEST_TRIAL = 1 << 28  # bytes of state that a process makes only to check it
+LARGEST_TRIAL = 1 << 28  # the largest algorithm state, in bytes, that a process allocates only to validate the options
 
 
 def clock_of(config: RunConfig) -> gossip.Asynchronous | Literal["live"] | None:
-    """The clock of a config, for `Setup.clock`."""
+    """Return the config's execution mode: a `gossip.Asynchronous` clock, "live", or None for synchronous rounds."""
     node = config.get("clock") or {}
     if not node and (config.get("algorithm") or {}).get("_target_", "").endswith(".adpsgd"):
         raise gossip.Incompatible(
-            "algorithm=adpsgd with clock=lockstep. AD-PSGD has no rounds. Leave out the clock, or use algorithm=dpsgd."
+            "algorithm=adpsgd does not support clock=lockstep, because AD-PSGD has no rounds. Remove the clock override, or "
+            "use algorithm=dpsgd."
         )
     if "_target_" in node:
         return instantiate(node)
@@ -73,7 +74,10 @@ def clock_of(config: RunConfig) -> gossip.Asynchronous | Literal["live"] | None:
 
 
 def _make_node(config: Mapping[str, Any], name: str) -> Any:
-    """A part of a config for `instantiate`, whose errors then name the key. Converting the other parts takes 20 ms."""
+    """Convert `config[name]` into an OmegaConf node, so that errors of `instantiate` name the key.
+
+    The rest of the config is included only if the node refers to it, because converting it takes 20 ms.
+    """
     refers_to_others = "${" in repr(config[name])
     return OmegaConf.create(dict(config) if refers_to_others else {name: config[name]})[name]
 
@@ -83,48 +87,48 @@ def _get_or_instantiate(config: RunConfig, objects: Mapping[str, Any], name: str
 
 
 def build(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
-    """Instantiate and check all parts of a config, before any process starts.
+    """Instantiate and validate all components of a config, before any worker process starts.
 
-    `objects` are parts that exist already, by name: topology, schedule, algorithm and task.
+    `objects` maps any of "topology", "schedule", "algorithm" and "task" to a component that is already built.
     """
     select_device(config)
-    with delimited.reports() as read, watch_data_folders(config):
+    with delimited.reports() as file_reports, watch_data_folders(config):
         setup = _build_with_task(config, objects)
     if _has_user_data(config["task"] or {}) and supports(setup.task, HasAbout):
         about = setup.task.about
-        read = [line for line in read if line not in about] + about.splitlines()
-    read += advise_on_standardising(config["task"] or {}, model_of(setup.task))
-    return setup._replace(read=tuple(dict.fromkeys(read)))
+        file_reports = [line for line in file_reports if line not in about] + about.splitlines()
+    file_reports += advise_on_standardising(config["task"] or {}, model_of(setup.task))
+    return setup._replace(read=tuple(dict.fromkeys(file_reports)))
 
 
 def _has_user_data(task: Mapping[str, Any]) -> bool:
-    """Whether a task reads a file of the user, or got its samples through `experiments.run`."""
+    """Return whether a task reads a user's file, or received its samples through `experiments.run`."""
     if task.get("path") or task.get("kind") == "experiments.data.tasks.own.of":
         return True
     return isinstance(task.get("data"), str) and os.path.isfile(os.path.expanduser(task["data"]))
 
 
 def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any] | None = None) -> Task:
-    """The task of a config, or the one that is given, without the samples that it holds out, and with its `accumulate`.
+    """Build the config's task, unless `task` is given, then hold out its evaluation samples and apply gradient accumulation.
 
-    If the config resumes a run, the task's batches go on where those of that run have ended. Its adapters fit the
-    checkpoint `saved`, which is by default the resumed one.
+    If the config resumes a run, the task's batches continue where that run stopped. PEFT adapters are matched to the checkpoint
+    `saved`, which defaults to the resumed one.
     """
     if task is None:
         with watch_data_folders(config):
             task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
     if is_peft_model(model_of(task)):
-        task = fit_to_checkpoint(task, saved or _read_resumed(config.get("resume")))
+        task = fit_to_checkpoint(task, saved or _read_resume_checkpoint(config.get("resume")))
     if task.n != config["n"]:
         raise ValueError(
-            f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
+            f"n={config['n']}, but the task has {task.n} workers. Keep the default task.n=${{n}} so that they match."
         )
     hold_out(task, config["validation"], config["worker_tests"], config["seed"])
     return with_progress(with_accumulation(task, config.get("accumulate", 1)), config)
 
 
-def _read_resumed(resume: str | None) -> Mapping[str, Any]:
-    """The checkpoint that `resume` names; empty if it cannot be read, which the resume itself reports."""
+def _read_resume_checkpoint(resume: str | None) -> Mapping[str, Any]:
+    """Read the checkpoint that `resume` names. Return {} if it is unreadable, since resuming reports that error later."""
     if resume is None:
         return {}
     try:
@@ -135,22 +139,27 @@ def _read_resumed(resume: str | None) -> Mapping[str, Any]:
 
 
 def check_parts(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
-    """Instantiate and check the parts that need no data. The result has no task, no cost and an unprepared algorithm.
+    """Instantiate and validate the components that need no data. The result has no task, no cost and an unprepared algorithm.
 
-    The task is loaded only for a graph that takes its label histograms.
+    The task is loaded only if the graph is built from its label histograms.
     """
     on_cpu = config
     if "device" in (config["task"] or {}):  # this process may not have chosen its GPU yet
         on_cpu = cast("RunConfig", {**config, "task": {**config["task"], "device": "cpu"}})
     with watch_data_folders(config):
-        return _check_parts(config, objects, cache(partial(task_of, on_cpu, (objects or {}).get("task"))))
+        load_task = cache(partial(task_of, on_cpu, (objects or {}).get("task")))
+        return _check_parts(config, objects, load_task)
 
 
 def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task: Callable[[], Task]) -> Setup:
-    part = partial(_get_or_instantiate, config, objects or {})
+    component = partial(_get_or_instantiate, config, objects or {})
     with offer_histograms(load_task):
-        clock, topology, schedule, algorithm = clock_of(config), part("topology"), part("schedule"), part("algorithm")
-    topology = topology if isinstance(topology, graphs.Topology) else None
+        clock = clock_of(config)
+        topology = component("topology")
+        schedule = component("schedule")
+        algorithm = component("algorithm")
+    if not isinstance(topology, graphs.Topology):
+        topology = None
     faults = instantiate(_make_node(config, "faults")) if config["faults"] else None
     if faults is not None and not isinstance(faults, gossip.Faults):
         faults = gossip.Faults(faults)
@@ -158,16 +167,17 @@ def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task
         faults = _set_default_times(faults, config["rounds"])
     attack = instantiate(_make_node(config, "attack")) if config["attack"] else None
     options = make_options(config, attack, faults)
-    _refuse_conflicts(config, clock, options)
+    _check_option_conflicts(config, clock, options)
     refuse_independent_starts(config, algorithm)
     if schedule.n != config["n"]:
         raise ValueError(
-            f"n={config['n']}, but the schedule connects {schedule.n} workers. Both must be the same. Choose a topology "
-            f"of {config['n']} workers, or n={schedule.n}."
+            f"n={config['n']}, but the schedule connects {schedule.n} workers. Choose a topology of {config['n']} workers, or "
+            f"set n={schedule.n}."
         )
-    real = config["launch"]["kind"] == "workers"
-    is_trial = config.get("budget") and not config.get("fitted")  # it may end before a fault that the run will have
-    lossy = check_run(
+    real_processes = config["launch"]["kind"] == "workers"
+    # A trial run that fits a budget may end before a fault that the real run will reach.
+    is_trial = config.get("budget") and not config.get("fitted")
+    lossy_schedule = check_run(
         algorithm,
         schedule,
         options,
@@ -175,14 +185,16 @@ def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task
         rounds=math.inf if is_trial else config["rounds"],
         force=config["force"],
         topology=topology,
-        real=real,
+        real=real_processes,
         has_cost=bool(config["cost"]),
     )
-    lossless = None if lossy is schedule else schedule
-    return Setup(cast("Task", None), algorithm, lossy, topology, None, faults, attack, clock, lossless=lossless)
+    lossless = None if lossy_schedule is schedule else schedule
+    return Setup(
+        cast("Task", None), algorithm, lossy_schedule, topology, None, faults, attack, clock, lossless=lossless
+    )
 
 
-def _refuse_conflicts(
+def _check_option_conflicts(
     config: RunConfig, clock: gossip.Asynchronous | Literal["live"] | None, options: RunOptions
 ) -> None:
     """Raise `gossip.Incompatible` or `ValueError` for the first two options of a config that conflict."""
@@ -196,7 +208,7 @@ def _refuse_conflicts(
         clock_name: f"clock={clock_name}",
         launch: f"launch={launch}",
         "torchrun": "torchrun" if under_torchrun() else None,
-        "timed_death": "a death at seconds of real time" if timed else None,
+        "timed_death": "a worker failure scheduled in wall-clock seconds" if timed else None,
         "cost": "a cost" if config["cost"] else None,
         "resume_average": "resume_average=true" if config["resume"] is not None and config["resume_average"] else None,
     }
@@ -206,10 +218,12 @@ def _refuse_conflicts(
 def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Setup:
     load_task = cache(partial(task_of, config, (objects or {}).get("task")))
     setup = _check_parts(config, objects, load_task)
-    schedule, clock = setup.schedule, setup.clock
+    schedule = setup.schedule
+    clock = setup.clock
     task = load_task()
-    algorithm, start = with_protocol(setup.algorithm, config, task), task.initial()
-    if not (clock == "live" and under_torchrun()):  # there, no host holds all workers
+    algorithm = with_protocol(setup.algorithm, config, task)
+    start = task.initial()
+    if not (clock == "live" and under_torchrun()):  # in a live run under torchrun, no host holds all workers
         check_rows(schedule.n, start, 1 if under_torchrun() else 2)
     check_starts_differ(task, config)
     _require_labels(task, setup.attack)
@@ -218,27 +232,28 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     smoothing = config.get("label_smoothing", 0.0)
     task, algorithm = prepare_run(task, algorithm, schedule, len(start), attack=setup.attack, label_smoothing=smoothing)
     _configure_task(task, algorithm, config)
-    trial = PAIR if clock == "live" else schedule  # live exchanges are on networks of two
+    trial_schedule = PAIR if clock == "live" else schedule  # each live exchange uses a network of two workers
     try:
-        _try_start(algorithm, start, trial)
+        _check_algorithm_init(algorithm, start, trial_schedule)
     except (ArithmeticError, TypeError) as error:
         raise ValueError(
-            f"{type(algorithm).__name__} cannot start ({error}). Look at optimizer.* and scheduler.*."
+            f"{type(algorithm).__name__} cannot start ({error}). Check the options optimizer.* and scheduler.*."
         ) from error
     cost = None
     if config["cost"]:
         cost = _build_cost(_make_node(config, "cost"), setup.topology).with_batches(batches_per_step(task))
-        gossip.Timeline(cost, config["n"])  # refuses tables of fewer workers
+        gossip.Timeline(cost, config["n"])  # raises if a cost table has too few workers
     setup = setup._replace(task=task, algorithm=algorithm, cost=cost)
     if clock == "live":
         live.check_config(config, setup)
     return setup
 
 
-def _try_start(algorithm: gossip.Algorithm, start: Tensor, schedule: graphs.Schedule) -> None:
-    """Make the algorithm's state and drop it, to check its options. If that is large, only the local optimizer is tried.
+def _check_algorithm_init(algorithm: gossip.Algorithm, start: Tensor, schedule: graphs.Schedule) -> None:
+    """Validate the algorithm's options by initializing a throwaway state.
 
-    Every process builds the run, and most host only some of the workers.
+    If the state is large, only the local optimizer is created, because every process runs this check and most hold only some of
+    the workers.
     """
     if schedule.n * start.nbytes <= LARGEST_TRIAL:  # on the CPU, as the rows of all workers may not fit one GPU
         algorithm.init(start.cpu().expand(schedule.n, -1).clone(), gossip.Network(schedule))
@@ -247,7 +262,7 @@ def _try_start(algorithm: gossip.Algorithm, start: Tensor, schedule: graphs.Sche
 
 
 def _build_cost(node: Any, topology: Any) -> gossip.Cost:
-    """The cost model. A file of links that names its hosts numbers them as the topology does."""
+    """Instantiate the cost model. Hosts that are named in a link table get the same indices as in the topology."""
     names = getattr(topology, "names", None)
     if not names or OmegaConf.select(node, "links._target_") != "gossip.links.table" or "names" in node.links:
         return instantiate(node)
@@ -256,7 +271,7 @@ def _build_cost(node: Any, topology: Any) -> gossip.Cost:
 
 
 def _configure_task(task: Task, algorithm: gossip.Algorithm, config: RunConfig) -> None:
-    """Let the task weigh its workers and compile its gradients, if the config asks for it."""
+    """Apply the config's `objective`, `precision`, `batchnorm` and `compile` options to the task."""
     if config["objective"] == "samples":
         _weigh_workers(task, algorithm)
     _set_precision(task, config.get("precision", "full"))
@@ -265,30 +280,34 @@ def _configure_task(task: Task, algorithm: gossip.Algorithm, config: RunConfig) 
 
 
 def _require_clipping(task: Task, algorithm: Any) -> None:
-    """Refuse a task that cannot clip the examples of a private algorithm. `simulate` leaves that to its caller's gradients."""
+    """Ensure that the task clips per-example gradients if a private algorithm needs that. Raise ValueError if it cannot.
+
+    `simulate` has no such check, because it leaves clipping to the caller's gradient function.
+    """
     batch = clipped_batch(scale_private_batch(algorithm, task))
     if batch == 1 or supports(task, ClipsExamples):
         return
     size, _ = batch_and_size(task)
     if not supports(task, HasOracle) or size != batch:
         raise ValueError(
-            f"algorithm.batch={batch} with task={type(task).__name__} and batches of {size}. "
-            "It is the number of examples whose gradients are clipped each. Set algorithm.batch=${batch}, or 1 to clip the batch."
+            f"algorithm.batch={batch} needs a task that clips per-example gradients in batches of that size, got "
+            f"task={type(task).__name__} with batches of {size}. Set algorithm.batch=${{batch}}, or 1 to clip the gradient of "
+            "the whole batch."
         )
     task.oracle.clip = algorithm.clip
 
 
 def _weigh_workers(task: Task, algorithm: gossip.Algorithm) -> None:
-    """Let the task weigh each worker by its number of samples, unless the algorithm does."""
+    """Make the task weight each worker by its number of samples, unless the algorithm already does."""
     if not supports(task, WeighsWorkers):
         raise ValueError(
-            f"objective=samples with task={type(task).__name__}. Only tasks of a model on samples can weigh their workers. "
-            "Leave it out."
+            f"objective=samples is not supported by task={type(task).__name__}. Only tasks that train a model on a dataset can "
+            "weight workers by their sample counts. Use objective=workers."
         )
     if task.oracle.clip is not None:
         raise gossip.Incompatible(
-            "objective=samples with clipped examples. The algorithm's noise hides examples of equal weight. Use "
-            "objective=workers."
+            "objective=samples cannot be combined with per-example clipping, because the privacy noise assumes that all "
+            "examples have equal weight. Use objective=workers."
         )
     if get_sample_counts(algorithm) is None:  # a user's task may be unable to drop its weights again
         task.weigh_by_samples()
@@ -300,32 +319,32 @@ def _set_precision(task: Task, precision: str) -> None:
         task.oracle.set_precision(precision)
     elif precision != "full":
         raise ValueError(
-            f"precision={precision} with task={type(task).__name__}. Only a model on samples runs under autocast. Leave it out."
+            f"precision={precision} is not supported by task={type(task).__name__}. Autocast needs a task that trains a torch "
+            "model on a dataset. Use precision=full."
         )
 
 
 def _compile_gradients(task: Task, config: RunConfig) -> None:
-    """Let the task compile its gradients if the config asks for it; "auto" passes over tasks without a model."""
+    """Compile the task's gradient computation if the config asks for it. "auto" skips tasks without a model."""
     if config["compile"] and supports(task, HasOracle):
         task.oracle.compile(cast("Compile", config["compile"]), count_steps(config) * task.oracle.accumulate)
     elif config["compile"] is True:
         raise ValueError(
-            f"compile=true with task={type(task).__name__}, which has no model. Only gradients of a model are "
-            "compiled. Leave it out."
+            f"compile=true needs a torch model, but task={type(task).__name__} has no model. Remove compile=true."
         )
 
 
 def _require_labels(task: Task, attack: Attack | None) -> None:
-    """Refuse `LabelFlip` on a task without labels. `simulate` only warns, as its caller may have flipped them."""
+    """Reject `LabelFlip` on a task without labels. `simulate` only warns, because its caller may have flipped them."""
     if isinstance(attack, LabelFlip) and not supports(task, FlipsLabels):
         raise gossip.Incompatible(
-            f"attack=label_flip, and the task {type(task).__name__} has no labels. Its workers have no classes to swap. Take "
-            "another attack, or a task of classification."
+            f"attack=label_flip needs class labels, but the task {type(task).__name__} has no labels. Use another attack, or a "
+            "classification task."
         )
 
 
 def _set_default_times(faults: gossip.Faults, rounds: int) -> gossip.Faults:
-    """Put deaths and pauses without a time in the middle of the run."""
+    """Schedule each `Kill` and `Pause` that has no time for the middle round of the run."""
 
     def set_time(event: Any) -> Any:
         untimed = isinstance(event, Kill | Pause) and event.round is None and event.seconds is None

@@ -1,4 +1,4 @@
-"""What the command adds to the state of its workers in a checkpoint, under every clock."""
+"""The fields that `gossip-sgd train` saves besides the workers' state: model buffers and a description of the run."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -23,33 +23,40 @@ from gossip.state.layout import Layout
 
 
 def gather_buffers(buffers: WorkerBuffers, net: Any, workers: Tensor) -> dict[str, Any]:
-    """A checkpoint's "buffers", a dict for each worker, and their weights, if it has any. Every process must call it."""
-    each = buffers.gather(net, workers) if buffers else []
-    if not any(each):
+    """Gather the checkpoint fields "buffers" (one dict per worker) and "sample_weights". Every process must call this.
+
+    The result is empty if the model has no buffers, and omits the weights if there are none.
+    """
+    worker_buffers = buffers.gather(net, workers) if buffers else []
+    if not any(worker_buffers):
         return {}
     if buffers.sample_weights is None:
-        return {"buffers": portable(each)}
-    return {"buffers": portable(each), "sample_weights": [float(weight) for weight in buffers.sample_weights]}
+        return {"buffers": portable(worker_buffers)}
+    return {"buffers": portable(worker_buffers), "sample_weights": [float(weight) for weight in buffers.sample_weights]}
 
 
 def restore_buffers(
     buffers: WorkerBuffers, state_dict: Mapping[str, Any], rows: Tensor, workers: Tensor, average: bool = False
 ) -> None:
-    """Give this process's workers the buffers in these rows of a checkpoint, or the average of all its rows."""
+    """Load the buffers at the indices `rows` of a checkpoint into `workers`. With `average`, load the average of all instead."""
     with explain_load_errors("buffers"):
         saved = load_tensors(state_dict.get("buffers", []))
         if not saved:
             return
         if average:
-            # The table may have the present number of workers already.
+            # The checkpoint may already be resharded, so its "n" need not be the number of saved buffers.
             fields = {key: state_dict[key] for key in ("alive", "trainers", "sample_weights") if key in state_dict}
-            buffers.load(workers, [buffers.pool(saved, weigh_buffers(fields | {"n": len(saved)}))] * len(rows))
+            pooled = buffers.pool(saved, weigh_buffers(fields | {"n": len(saved)}))
+            buffers.load(workers, [pooled] * len(rows))
         else:
             buffers.load(workers, [saved[row] for row in rows.tolist()])
 
 
 def capture_average_buffers(task: Task) -> dict[str, Any]:
-    """A checkpoint's "average_buffers", those of the last evaluation. An export may lack the data to estimate them again."""
+    """Return the checkpoint field "average_buffers": the averaged model's buffers at the last evaluation, if it has BatchNorm.
+
+    They are saved because an export may lack the data to estimate them again.
+    """
     buffers = buffers_of(task)
     return {"average_buffers": portable(buffers.of_average)} if buffers.has_batchnorm else {}
 
@@ -57,46 +64,46 @@ def capture_average_buffers(task: Task) -> dict[str, Any]:
 def with_estimated_statistics(
     task: Task, weights: dict[str, Tensor], workers: Sequence[int], sample_weights: Sequence[float] | None = None
 ) -> dict[str, Tensor]:
-    """The state dict of an average model, with BatchNorm's statistics estimated on these workers' training data."""
+    """Return the state dict `weights` with its BatchNorm statistics re-estimated on the training data of `workers`."""
     if not isinstance(task, EstimatesStatistics) or (model := model_of(task)) is None:
         return weights
     model = copied(model, shared=())
     model.load_state_dict(weights)
     estimated = average_buffers(task, Layout.of(model).flatten(model).detach(), workers, weights=sample_weights)
-    statistics = {model.get_buffer(name): b for name, b in estimated.items() if name.endswith(("_mean", "_var"))}
-    slots = model.state_dict(keep_vars=True)  # a layer that is used twice has two names
+    statistics = {
+        model.get_buffer(name): buffer for name, buffer in estimated.items() if name.endswith(("_mean", "_var"))
+    }
+    model_tensors = model.state_dict(keep_vars=True)  # a layer that is used twice has two names
     return {
-        key: statistics.get(slots[key], value).to(value) if isinstance(value, Tensor) else value
+        key: statistics.get(model_tensors[key], value).to(value) if isinstance(value, Tensor) else value
         for key, value in weights.items()
     }
 
 
 def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
-    """The settings that a resume compares, and what an export needs to know."""
+    """Return a checkpoint's metadata: the settings that are compared on resume, and what is needed to export the model."""
     attackers = [] if setup.attack is None else list(setup.attack.workers)
     library_fields = describe_library_model(model_of(setup.task), config["task"])
     if library_fields.keys() & {"transformers", "peft"}:
         library_fields["inputs"] = describe_inputs(setup.task, config["task"])
-    return (
-        {
-            "run": extract_identity(config),
-            "layout": _describe_layout(setup.task),
-            "attackers": attackers,
-            "personalized": setup.algorithm.personalizes,
-        }
-        | saved_stages(setup.task)
-        | library_fields
-    )
+    fields = {
+        "run": extract_identity(config),
+        "layout": _describe_layout(setup.task),
+        "attackers": attackers,
+        "personalized": setup.algorithm.personalizes,
+    }
+    return fields | saved_stages(setup.task) | library_fields
 
 
 def _describe_layout(task: Task) -> dict[str, Any]:
-    """The parameters of a task by name; without a layout, the whole row as "x"."""
-    layout, model = layout_of(task), model_of(task)
+    """Describe the task's named parameters. A task without a layout has a single flat parameter called "x"."""
+    layout = layout_of(task)
+    model = model_of(task)
     if layout is None:
         return describe_model([("x", task.initial())], [(1,)], None, ())
-    known = {} if model is None else dict(model.named_parameters())
-    if model is None or not known.keys() >= set(layout.names):
+    parameters = {} if model is None else dict(model.named_parameters())
+    if model is None or not parameters.keys() >= set(layout.names):
         return describe_model(layout.views(task.initial()).items(), layout.strides, None, ())
     return describe_model(
-        [(name, known[name]) for name in layout.names], layout.strides, model, dict(model.named_buffers())
+        [(name, parameters[name]) for name in layout.names], layout.strides, model, dict(model.named_buffers())
     )

@@ -17,7 +17,7 @@ from gossip import PeerError
 from gossip.network.serialization import decode, encode
 from gossip.network.transports.sockets import Sockets, pack_address
 
-BLOCK = 1 << 20  # bytes, the limit for a block
+BLOCK = 1 << 20  # the maximum size of a block in bytes
 _LENGTH = struct.Struct("!I")
 
 Message = dict[str, Any]
@@ -38,11 +38,12 @@ class Connection:
     """One end of a connection, with a thread that sends and one that receives. Call `start` to start them.
 
     Args:
-        sock: connected.
-        timeout: the connection is lost after so many seconds without a byte. An idle end sends heartbeats. None is for
-            processes on one host, whose launcher sees them end, and which may be paused for any time.
+        sock: a connected socket.
+        timeout: the seconds without a received byte after which the connection counts as lost. An idle end sends heartbeats. Use
+            None for processes on one host: their launcher sees them exit, and they may be paused for any time.
         on_message: called by the receiving thread with each message and the blocks of its body.
-        on_error: called once, with `ConnectionLost` or with the error of `on_message` or of writing a body. Not after `close`.
+        on_error: called once, with `ConnectionLost` or with an error from `on_message` or from writing a body. It is not called
+            after `close`.
     """
 
     def __init__(
@@ -54,7 +55,10 @@ class Connection:
     ) -> None:
         sock.settimeout(timeout)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket, self._timeout, self._on_message, self._on_error = sock, timeout, on_message, on_error
+        self._socket = sock
+        self._timeout = timeout
+        self._on_message = on_message
+        self._on_error = on_error
         self._hidden_from_forks = Sockets()  # a DataLoader's process must not keep the connection of a dead worker open
         self._hidden_from_forks.add(pack_address(sock.getsockname()))
         self._changed = threading.Condition()
@@ -68,7 +72,7 @@ class Connection:
         ]
 
     def start(self) -> None:
-        """Begin to send and to receive."""
+        """Start the sending and the receiving thread."""
         for thread in self._threads:
             thread.start()
 
@@ -79,19 +83,19 @@ class Connection:
             self._changed.notify_all()
 
     def send_bulk(self, message: Message, write_body: WriteBody | None = None, size: int = 0) -> None:
-        """Queue a message that others may overtake, and that holds `size` bytes of memory until it has left."""
+        """Queue a low-priority message, which those of `send` overtake. It holds `size` bytes of memory until it is sent."""
         with self._changed:
             self._bulk.append(_Outgoing(message, write_body, size))
             self._changed.notify_all()
 
     @property
     def queued_bytes(self) -> int:
-        """The sizes of the bulk messages that have not begun to leave."""
+        """The total size of the bulk messages that are still waiting to be sent."""
         with self._changed:
             return sum(each.size for each in self._bulk)
 
     def flush(self, seconds: float | None = None) -> None:
-        """Wait until all messages have left or the connection is lost. Bulk messages that wait after `seconds` are dropped."""
+        """Wait until all messages are sent or the connection is lost. Drop bulk messages still queued after `seconds`."""
         with self._changed:
             self._changed.wait_for(lambda: self._closed or not (self._urgent or self._bulk or self._sending), seconds)
             self._bulk.clear()
@@ -108,7 +112,8 @@ class Connection:
     def _shut_down(self) -> bool:
         """Wake both threads, so that they end. Returns whether the connection was open."""
         with self._changed:
-            was_open, self._closed = not self._closed, True
+            was_open = not self._closed
+            self._closed = True
             self._changed.notify_all()
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
@@ -122,12 +127,12 @@ class Connection:
                 self._on_error(error)
 
     def _send_all(self) -> None:
-        idle = None if self._timeout is None else self._timeout / 8
+        heartbeat_seconds = None if self._timeout is None else self._timeout / 8
         while True:
             with self._changed:
                 self._sending = None
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: self._closed or self._urgent or self._bulk, idle)
+                self._changed.wait_for(lambda: self._closed or self._urgent or self._bulk, heartbeat_seconds)
                 if self._closed:
                     return
                 waiting = self._urgent or self._bulk
@@ -158,7 +163,7 @@ class Connection:
             body = iter(self._receive_block, b"")
             if message["kind"] != "heartbeat":
                 self._on_message(message, body)
-            for _ in body:  # what the handler has not read
+            for _ in body:  # discard the blocks that the handler has not read
                 pass
 
     def _receive_block(self) -> bytearray:
@@ -172,7 +177,8 @@ class _BodyWriter(io.RawIOBase):
     """A stream that sends what is written to it in blocks."""
 
     def __init__(self, send_block: Callable[[memoryview], None]) -> None:
-        self._send_block, self._position = send_block, 0
+        self._send_block = send_block
+        self._position = 0
 
     def write(self, data: Any) -> int:
         view = memoryview(data).cast("B")
@@ -186,7 +192,7 @@ class _BodyWriter(io.RawIOBase):
 
 
 def receive_exactly(sock: socket.socket, length: int) -> bytearray:
-    """The next `length` bytes of a socket; raises `ConnectionLost` if they do not come."""
+    """Receive exactly `length` bytes from a socket. Raise `ConnectionLost` if they do not arrive."""
     data = bytearray(length)
     rest = memoryview(data)
     with _raise_connection_lost():
@@ -200,7 +206,7 @@ def receive_exactly(sock: socket.socket, length: int) -> bytearray:
 
 @contextlib.contextmanager
 def _raise_connection_lost() -> Iterator[None]:
-    """Errors of the network must not be taken for errors of the disk, which are OSErrors too."""
+    """Convert network errors into `ConnectionLost`, to tell them from disk errors, which are also OSErrors."""
     try:
         yield
     except TimeoutError as error:

@@ -1,15 +1,15 @@
-"""The coordinator of a live run: it evaluates the workers' snapshots and keeps their checkpoints, in the process of the record.
+"""The coordinator of a live run: evaluates the workers' snapshots and stores their checkpoints, in the recording process.
 
-Each worker has a `Connection` to it, on one host as on many. No exchange between workers passes through it.
+Each worker has a `Connection` to it, whether on one host or many. Exchanges between workers do not pass through it.
 
 | message | from | meaning |
 |---|---|---|
-| welcome | coordinator | the first; in a resumed run its body is the worker's checkpoint |
-| ready | worker | it can start |
-| state | coordinator | whether the run has started, whether it is to stop, and who is lost; sent at each change |
-| snapshot, skip | worker | a model for evaluation, or the rounds for which it could not keep one |
+| welcome | coordinator | the first message; in a resumed run its body is the worker's checkpoint |
+| ready | worker | the worker can start |
+| state | coordinator | whether the run has started, whether it should stop, and which workers failed; sent at each change |
+| snapshot, skip | worker | a model for evaluation, or the rounds for which the worker could not queue one |
 | checkpoint, leave | worker | its checkpoint, and its last message; the coordinator answers both with confirm |
-| event, return, stop, failure | worker | a sentence for the record, its restart, its SIGTERM, its error |
+| event, return, stop, failure | worker | a text for the record, a restart, a SIGTERM, and an error |
 | end | coordinator | the record is closed |
 
 The main thread evaluates and writes the record. Whatever a worker waits for is done by other threads, so that no evaluation
@@ -19,7 +19,7 @@ delays it. These threads leave work for the main thread in a queue.
 |---|---|
 | main | `run`: takes tasks from the queue, and evaluates each round whose snapshots are complete |
 | listening | accepts sockets, starts the run when all workers are ready, and watches for SIGTERM |
-| greeting, one per socket | reads the token, so that a silent stranger cannot block the listening thread |
+| greeting, one per socket | reads the token, so that a client that sends nothing cannot block the listening thread |
 | receiving and sending, per worker | see `Connection`; the first writes snapshots and checkpoints to disk |
 
 `Connection.send` only queues, so it is called under the lock. Every worker therefore gets the states in the order in which
@@ -58,21 +58,21 @@ from gossip.network.transports.addresses import listen_at
 
 log = logging.getLogger(__name__)
 SPOOL = "snapshots.tmp"  # in the run's folder
-POLL_SECONDS = 0.05  # seconds between two looks for SIGTERM
-EVALUATE_AFTER_STOP = 10.0  # seconds from SIGTERM or a failure in which evaluations go on; torchrun allows 30
-RECEIVE_AFTER_FAILURE = 1.0  # seconds for the snapshots that are on their way
+POLL_SECONDS = 0.05  # the time between two checks for SIGTERM
+EVALUATE_AFTER_STOP = 10.0  # seconds for which evaluations continue after SIGTERM or a failure; torchrun allows 30
+RECEIVE_AFTER_FAILURE = 1.0  # seconds to wait for snapshots in flight
 
 
 class Coordinator:
-    """Listens from its creation until `close`, and admits workers during `run`.
+    """The server to which live workers report. It listens from construction until `close`, and admits workers during `run`.
 
     Args:
-        config: resolved; `resume` is a folder on this host.
-        folder: of the run.
+        config: the resolved config. Its `resume` is a folder on this host.
+        folder: the run's folder.
         host: the address to listen at.
-        children: the workers whose processes this one starts. The caller reports their deaths by `drop_worker`, and their end by
-            `report_children_ended`. Any other worker is lost when its connection is.
-        recorded: the last round that the record has already, or -1.
+        children: the workers whose processes this process starts. The caller reports their deaths with `drop_worker`, and their
+            exit with `report_children_ended`. Any other worker counts as failed when its connection is lost.
+        recorded: the last round that is already in the record, or -1.
     """
 
     def __init__(
@@ -84,8 +84,12 @@ class Coordinator:
         children: Collection[int],
         recorded: int = -1,
     ) -> None:
-        self._config, self._setup, self._folder, self._children = config, setup, folder, set(children)
-        self._timeout, self._recorded = config["launch"]["timeout"], recorded
+        self._config = config
+        self._setup = setup
+        self._folder = folder
+        self._children = set(children)
+        self._timeout = config["launch"]["timeout"]
+        self._recorded = recorded
         self._saved = None if config["resume"] is None else live.read_saved_workers(config, setup)
         self._server = listen_at(host, config["n"] + 16)
         self._server.settimeout(POLL_SECONDS)
@@ -96,15 +100,19 @@ class Coordinator:
         # Shared by all threads, under the lock:
         self._lock = threading.RLock()
         self._connections: list[Connection] = []
-        self._connected, self._ready, self._left = set[int](), set[int](), set[int]()
+        self._connected = set[int]()
+        self._ready = set[int]()
+        self._left = set[int]()
         self._lost: list[int] = []  # a restarted worker may be listed twice
-        self._started = self._closed = False
+        self._started = False
+        self._closed = False
         self._children_running = bool(children)
-        self._stopped_at = self._failed_at = math.inf
+        self._stopped_at = math.inf
+        self._failed_at = math.inf
         self._failure: BaseException | None = None
-        # Of the main thread:
+        # Used only by the main thread:
         self._has_skipped = False
-        self._last_rounds = dict.fromkeys(range(config["n"]), max(recorded, 0))  # of each worker's snapshots
+        self._last_rounds = dict.fromkeys(range(config["n"]), max(recorded, 0))  # worker → round of its latest snapshot
 
     # -- the main thread -------------------------------------------------------------------------------------------
 
@@ -115,7 +123,8 @@ class Coordinator:
             WorkerError: a worker has failed.
             Preempted: the workers have saved and ended on SIGTERM.
         """
-        self._emit, self._spool = emit, Spool(self._folder / SPOOL)
+        self._emit = emit
+        self._spool = Spool(self._folder / SPOOL)
         self._pending = PendingEvaluations(self._spool, self._config["n"], self._recorded)
         self._report_missing_checkpoints()
         self._listener.start()
@@ -137,8 +146,8 @@ class Coordinator:
         if self._stopped_at < math.inf:
             raise preemption.Preempted
         raise WorkerError(
-            f"Nobody is left to go on after round {max(self._pending.done, 0)} of {self._config['rounds']}. All workers were "
-            "lost. Resume from a checkpoint."
+            f"No worker can continue after round {max(self._pending.done, 0)} of {self._config['rounds']}, because all of them "
+            "were lost. Resume from a checkpoint."
         )
 
     def close(self, failure: str = "") -> None:
@@ -149,7 +158,7 @@ class Coordinator:
         if self._listener.is_alive():
             self._listener.join()
         self._server.close()
-        # All get the message before the first flush, so that a silent worker delays nobody else's.
+        # Queue the message for every worker before the first flush, so that an unresponsive one does not delay the others.
         for connection in self._connections:
             connection.send({"kind": "end", "failure": failure[-100_000:]})
         deadline = time.monotonic() + 2.0
@@ -165,12 +174,12 @@ class Coordinator:
             return not self._children_running and others <= {*self._left, *self._lost}
 
     def _run_queued_tasks(self) -> None:
-        """Run the tasks that are queued now. Later ones wait, or fast workers would leave no time for evaluations."""
+        """Run only the tasks that are already queued, so that fast workers cannot starve the evaluations."""
         for _ in range(self._tasks.qsize()):
             self._tasks.get()()
 
     def _evaluate_next(self) -> bool:
-        """Evaluate a round; False if there is none to evaluate now."""
+        """Evaluate the next round whose snapshots are complete. Return False if nothing can be evaluated now."""
         if time.monotonic() > min(self._stopped_at, self._failed_at) + EVALUATE_AFTER_STOP:
             return False
         complete = self._pending.next_complete()
@@ -200,10 +209,10 @@ class Coordinator:
         if not self._has_skipped:
             self._has_skipped = True
             text = f"some evaluations from round {rounds[0]} on are left out, as {reason}"
-            log.warning("%s. Raise evaluate_every.", text)
+            log.warning("%s. Increase evaluate_every.", text)
             self._emit({"event": text})
 
-    def _report_loss(self, worker: int) -> None:
+    def _report_lost_worker(self, worker: int) -> None:
         alive = self._pending.first_rounds
         alive.pop(worker, None)
         text = (
@@ -222,26 +231,27 @@ class Coordinator:
     # -- any thread ------------------------------------------------------------------------------------------------
 
     def drop_worker(self, worker: int) -> None:
-        """Go on without a worker, unless it has done its part."""
+        """Mark a worker as failed and tell the others, unless it has already left the run normally."""
         with self._lock:
             if worker not in self._left:
                 # Queued before the worker counts as gone: see `run`.
-                self._tasks.put(partial(self._report_loss, worker))
+                self._tasks.put(partial(self._report_lost_worker, worker))
                 self._lost.append(worker)
                 self._broadcast_state()
 
     def report_children_ended(self, error: BaseException | None) -> None:
-        """All processes of the `children` have ended, or one has failed with this error."""
+        """Record that all child processes have exited, or that one of them has failed with `error`."""
         with self._lock:
             self._children_running = False
             if error is not None:
                 self._set_failure(error)
 
     def _set_failure(self, error: BaseException) -> None:
-        """End the run with the first error, once the evaluations before it are in the record."""
+        """Store the first error. `run` raises it once the earlier evaluations are recorded."""
         with self._lock:
             if self._failure is None:
-                self._failure, self._failed_at = error, time.monotonic()
+                self._failure = error
+                self._failed_at = time.monotonic()
 
     def _request_stop(self) -> None:
         with self._lock:
@@ -280,7 +290,10 @@ class Coordinator:
             threading.Thread(target=self._admit_worker, args=(sock,), name="gossip greeting", daemon=True).start()
 
     def _start_if_ready(self, overdue: bool) -> None:
-        """Start all workers together. One that has connected may take any time to receive its checkpoint."""
+        """Start the run once all surviving workers are ready. If `overdue`, drop remote workers that have not connected.
+
+        A connected worker has no deadline, because receiving its checkpoint may take any time.
+        """
         with self._lock:
             missing = set(range(self._config["n"])) - self._ready - set(self._lost)
             absent = missing - self._children - self._connected
@@ -328,7 +341,7 @@ class Coordinator:
         if not isinstance(error, ConnectionLost):
             self._set_failure(error)
         elif worker not in self._children and worker not in self._left:
-            log.warning("Worker %d is lost: %s. The others go on.", worker, error)
+            log.warning("Worker %d is lost: %s. The other workers continue.", worker, error)
             self.drop_worker(worker)
 
     def _handle_message(self, worker: int, connection: Connection, message: Message, body: Iterator[bytearray]) -> None:
@@ -338,7 +351,7 @@ class Coordinator:
         elif kind == "checkpoint":
             with replace_atomically(name_live_file(self._folder, worker), keep=2) as file:
                 file.writelines(body)
-            connection.send({"kind": "confirm"})  # only now that the file is in place: the worker may end on it
+            connection.send({"kind": "confirm"})  # only after the file is in place, because the worker may then exit
         elif kind == "ready":
             with self._lock:
                 self._ready.add(worker)

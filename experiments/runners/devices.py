@@ -1,4 +1,4 @@
-"""Which GPU each process of a run takes, and whether its messages go through NCCL or gloo."""
+"""Assigns a GPU to each process of a run, and chooses between the NCCL and gloo backends."""
 
 import contextlib
 import hashlib
@@ -30,11 +30,11 @@ class Backend(NamedTuple):
     def __str__(self) -> str:
         if self.name == "nccl":
             return "backend: nccl, as each process has its own GPU"
-        return f"backend: gloo, through main memory, as {self.reason}"
+        return f"backend: gloo, through CPU memory, because {self.reason}"
 
 
 def select_device(config: RunConfig) -> None:
-    """Make the device of this process the current one, and refuse a dtype that it lacks."""
+    """Set the current device of this process. Raise ValueError if it does not support the config's dtype."""
     device = local_device(config["device"])
     if config["dtype"] == "float64" and widest(device) != torch.float64:
         raise ValueError(
@@ -43,24 +43,28 @@ def select_device(config: RunConfig) -> None:
 
 
 def devices_of(device: str, processes: int) -> list[torch.device]:
-    """The devices of the processes that this one starts: the GPUs in turn, from its own on, unless `device` names one.
+    """Return a device for each child process: round-robin over the GPUs from the current one, unless `device` has an index.
 
     >>> devices_of("cpu", 2)
     [device(type='cpu'), device(type='cpu')]
     """
-    own = local_device(device)
-    if own.type == "cpu" or checked_device(device).index is not None:
-        return [own] * processes
-    return [torch.device(own.type, (own.index + rank) % torch.accelerator.device_count()) for rank in range(processes)]
+    current = local_device(device)
+    if current.type == "cpu" or checked_device(device).index is not None:
+        return [current] * processes
+    return [
+        torch.device(current.type, (current.index + rank) % torch.accelerator.device_count())
+        for rank in range(processes)
+    ]
 
 
 def backend_for(config: RunConfig, setup: Setup, devices: list[torch.device] | None = None) -> Backend:
-    """The backend of a run whose processes have these devices. Without them it may stay "auto", for `connect` to decide.
+    """Choose the backend for processes on `devices`. If they are unknown, it may stay "auto" for `connect` to decide.
 
     Raises:
         ValueError: backend=nccl, and the devices do not allow it.
     """
-    wanted, obstacle = config["backend"], ""
+    wanted = config["backend"]
+    obstacle = ""
     if wanted == "gloo":
         return Backend("gloo", "backend=gloo is set")
     if backend_of(torch.device(config["device"])) is None:
@@ -75,35 +79,34 @@ def backend_for(config: RunConfig, setup: Setup, devices: list[torch.device] | N
     if obstacle:
         return Backend("gloo", obstacle)
     if setup.clock == "live" or setup.faults is not None:
-        return Backend("gloo", "NCCL cannot go on without a lost worker")
+        return Backend("gloo", "NCCL cannot continue after a worker fails")
     if _has_variable_length(setup.algorithm.get_compressor()):
-        return Backend("gloo", "the length of these messages varies")
+        return Backend("gloo", "the length of the compressed messages varies")
     return Backend(wanted if devices is None else "nccl", SHARED)
 
 
 def _has_variable_length(compressor: Any) -> bool:
-    """Whether a built-in compressor has messages of variable length. The transport notices it for all others."""
-    return isinstance(compressor, gossip.Threshold | gossip.RangeCoded) or any(
-        map(_has_variable_length, made_of(compressor))
-    )
+    """Return whether a built-in compressor sends variable-length messages. The transport detects this for custom ones."""
+    if isinstance(compressor, gossip.Threshold | gossip.RangeCoded):
+        return True
+    return any(map(_has_variable_length, made_of(compressor)))
 
 
 @contextlib.contextmanager
 def reserve_gpus(device: str, processes: int, sweep: Path, number: int) -> Iterator[None]:
-    """Move job `number` of a sweep to other GPUs than those of the jobs that run beside it on this host.
+    """Reserve GPUs for job `number` of a sweep, so that concurrent jobs on this host are spread over the GPUs.
 
-    Slot s stands for GPU s modulo their number. A job holds the first free ones in a row, one for each of its processes, so
-    the next job gets the GPUs of whichever one ends first.
+    Slot s stands for GPU s modulo the number of GPUs. A job locks the first free consecutive slots, one for each of its
+    processes, so the next job gets the GPUs of whichever job ends first.
     """
-    kind = checked_device(device)
+    requested = checked_device(device)
     with contextlib.ExitStack() as stack:
-        if kind.type != "cpu" and kind.index is None and (count := torch.accelerator.device_count()) > 1:
-            slots = Path(
-                tempfile.gettempdir(), f"gossip-gpus-{hashlib.sha256(bytes(sweep.resolve())).hexdigest()[:16]}"
-            )
-            for first in itertools.count(
-                0 if lock.fcntl else number * processes, processes
-            ):  # without locks, all seem free
+        if requested.type != "cpu" and requested.index is None and (count := torch.accelerator.device_count()) > 1:
+            sweep_hash = hashlib.sha256(bytes(sweep.resolve())).hexdigest()[:16]
+            slots = Path(tempfile.gettempdir(), f"gossip-gpus-{sweep_hash}")
+            # Without file locks every slot looks free, so the job's number decides.
+            start = 0 if lock.fcntl else number * processes
+            for first in itertools.count(start, processes):
                 try:
                     for slot in range(first, first + processes):
                         (slots / str(slot)).mkdir(parents=True, exist_ok=True)
@@ -111,6 +114,6 @@ def reserve_gpus(device: str, processes: int, sweep: Path, number: int) -> Itera
                 except lock.Locked:
                     stack.close()
                 else:
-                    local_device(torch.device(kind.type, first % count))
+                    local_device(torch.device(requested.type, first % count))
                     break
         yield

@@ -1,4 +1,4 @@
-"""The metrics and axes of an evaluation, under every clock."""
+"""Evaluates the workers' models and adds the progress axes (rounds, bits, seconds), for every execution mode."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -15,17 +15,17 @@ from gossip.run.final_average import AverageCost
 
 
 class EvaluationPoint(NamedTuple):
-    """A run at the time of an evaluation.
+    """The state and the counters of a run at the time of an evaluation.
 
     Attributes:
-        x, losses: (m, d) and (m,), of the workers in this process.
-        workers: the ids of all that are left.
+        x, losses: the parameters (m, d) and training losses (m,) of the local workers.
+        workers: the ids of all surviving workers.
         round, bits, seconds, simulated: see `experiments.record.metrics.make_axes`.
         work: the local `steps`, with the `samples`, `epoch` and private `releases` that apply.
-        traffic: the messages and the bits in the meters of all workers.
+        traffic: the total number of messages and of bits that all workers have sent.
         last: whether the run is over.
-        stepped, counted: (m,) who has taken the last step, and whose rows make up the model; None for all.
-        average_cost: of the final average, if that is timed.
+        stepped, counted: masks (m,) of the workers that took the last step, and of those in the averaged model. None means all.
+        average_cost: the cost of the final average, with `final_average=timed`.
     """
 
     x: Tensor
@@ -44,10 +44,15 @@ class EvaluationPoint(NamedTuple):
 
 
 def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: EvaluationPoint) -> tuple[Evaluation, Tensor]:
-    """The metrics, and the models (m, d) that they are of, which may be a final average. Every process of `net` must call it."""
-    task, x, bits = setup.task, point.x, point.bits
+    """Evaluate the workers' models. Every process of `net` must call this.
+
+    Return the metrics and the evaluated parameters (m, d), which are averaged first at the end of a run with `final_average`.
+    """
+    task = setup.task
+    x = point.x
+    bits = point.bits
     if x.shape[1] > metrics.COLUMNS and isinstance(oracle := getattr(task, "oracle", None), Oracle):
-        oracle.free_gradients()  # the averaged model takes their place
+        oracle.free_gradients()  # frees memory for the averaged model
     if point.stepped is not None:  # a process that has not stepped yet does not know the dtype of losses
         point = point._replace(losses=point.losses.cpu().double())
     merged = point.last and bool(config["final_average"])
@@ -62,9 +67,11 @@ def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: Evaluation
         task, net, x, point.losses, point.workers, individually=individually, merged=merged, counted=point.counted
     )
     if point.stepped is not None:
-        losses, stepped = net.gather(point.losses), net.gather(point.stepped)
+        losses = net.gather(point.losses)
+        stepped = net.gather(point.stepped)
         if (honest := getattr(net, "honest", None)) is not None:
-            losses, stepped = losses[honest], stepped[honest]
+            losses = losses[honest]
+            stepped = stepped[honest]
         evaluation["train/loss"] = float(losses[stepped].mean())
     evaluation.gradient_path = describe_gradient_path(task)
     return _add_axes(evaluation, setup, point, bits), x
@@ -73,7 +80,7 @@ def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: Evaluation
 def evaluate_models_in_turn(
     config: RunConfig, setup: Setup, load: Callable[[int], tuple[Tensor, Any]], point: EvaluationPoint
 ) -> Evaluation:
-    """The metrics of models that are not in memory together, see `metrics.measure_in_turn`. `point.x` is any one model (1, d)."""
+    """Evaluate models by loading one at a time, with `metrics.measure_in_turn`. `point.x` is any one model, shape (1, d)."""
     merged = point.last and bool(config["final_average"])
     individually = setup.tests_workers and (point.last or config["evaluate_workers"])
     evaluation = metrics.measure_in_turn(
@@ -84,7 +91,7 @@ def evaluate_models_in_turn(
 
 
 def describe_gradient_path(task: object) -> dict[str, str] | None:
-    """How this process has computed its latest gradients, and why; None if neither the task nor its oracle says so."""
+    """Return the method by which the latest gradients were computed and the reason for it, or None if the task reports none."""
     path = getattr(getattr(task, "oracle", task), "gradient_path", None)
     return path._asdict() if isinstance(path, GradientPath) else None
 

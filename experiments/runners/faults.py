@@ -1,4 +1,4 @@
-"""The command's rounds with faults: their events, and checkpoints of the workers that are left."""
+"""Synchronous training with simulated faults: reports them as events, and checkpoints the surviving workers."""
 
 from typing import Any
 
@@ -13,39 +13,43 @@ from graphs import Topology
 
 
 class FaultyRun(SynchronousRun):
-    """Rounds whose workers and links change, all in this process.
+    """A synchronous run, simulated in this process, in which workers and links can fail and come back.
 
     Args:
-        emit: receives each loss and each return as {"event": sentence}.
+        emit: receives {"event": text} whenever a worker fails or rejoins.
         resumed: the round of the checkpoint that is about to be loaded.
     """
 
     def __init__(self, config: RunConfig, setup: Setup, emit: Emit, resumed: int = 0) -> None:
-        self.emit, self.resumed = emit, resumed
+        self.emit = emit
+        self.resumed = resumed
         super().__init__(config, setup)
 
     def collect_metrics(self) -> dict[str, float]:
-        """How many workers are left."""
+        """Return the run's metrics, including the number of surviving workers."""
         return super().collect_metrics() | {"workers": len(self.alive)}
 
     def apply_changes(self) -> bool:
-        """The faults before a checkpoint are part of it."""
+        """Apply the faults that are due, except before the resumed round, since the checkpoint already reflects those."""
         return self.round < self.resumed or super().apply_changes()
 
     def report_loss(self, lost: list[int], remaining: Subgraph, round: int) -> None:
         super().report_loss(lost, remaining, max(round, self.resumed))
 
     def announce(self, event: str, lost: list[int]) -> None:
-        self.emit({"event": event} | ({"lost": lost} if lost else {}))
+        entry: dict[str, Any] = {"event": event}
+        if lost:
+            entry["lost"] = lost
+        self.emit(entry)
 
     def capture_checkpoint(self) -> dict[str, Any]:
-        """A checkpoint of the workers that are left."""
-        own = {"alive": list(self.alive), "sent": self.retired[:, BITS].clone(), "used_links": self.used_links}
-        return super().capture_checkpoint() | own
+        """Return a checkpoint of the surviving workers."""
+        fields = {"alive": list(self.alive), "sent": self.retired[:, BITS].clone(), "used_links": self.used_links}
+        return super().capture_checkpoint() | fields
 
     @property
     def used_links(self) -> list[bool]:
-        """Whether the algorithm has used the graph so far, and whether links of its own."""
+        """Two flags: whether the algorithm has communicated over the graph, and whether over links that it chooses itself."""
         return [self.engine.used_graph, self.engine.used_own_links]
 
     @used_links.setter
@@ -53,47 +57,51 @@ class FaultyRun(SynchronousRun):
         self.engine.used_graph, self.engine.used_own_links = used
 
     def restore(self, state_dict: dict[str, Any]) -> int:
-        """Go on from a checkpoint, with the workers that were alive then; returns its round."""
-        round, alive = state_dict["round"], tuple(state_dict.get("alive", range(self.schedule.n)))
-        self.returned = {k for k in self.faults.kills if k.back is not None and k.back <= round and k.worker in alive}
+        """Load a checkpoint, with the workers that were alive when it was saved, and return its round."""
+        round = state_dict["round"]
+        alive = tuple(state_dict.get("alive", range(self.schedule.n)))
+        self.returned = {
+            kill for kill in self.faults.kills if kill.back is not None and kill.back <= round and kill.worker in alive
+        }
         self.retired[:, BITS] = state_dict.get("sent", 0)
         self.used_links = state_dict.get("used_links", self.used_links)
-        left = self.restrict(alive, round - 1 if "alive" in state_dict else -1)
-        saved = self._network_of_earlier_releases(state_dict, alive, left) or left
+        remaining = self.restrict(alive, round - 1 if "alive" in state_dict else -1)
+        saved = self._find_legacy_subgraph(state_dict, alive, remaining) or remaining
         self.load_state(state_dict, saved)
         self.restored_schedule = saved.schedule
-        if self.net.schedule is not left.schedule and self.alive == alive:
-            self.change_graph(left)
+        if self.net.schedule is not remaining.schedule and self.alive == alive:
+            self.change_graph(remaining)
         self.check_plan_again()
         return round
 
     def load_state(self, state_dict: dict[str, Any], saved: Subgraph) -> None:
-        """Load the state of the workers here, on the network on which it was saved."""
+        """Load the state of the local workers, on the subgraph `saved` on which it was saved."""
         net = self.connect(saved.workers, saved.schedule)
         self.engine.net = net
         self.engine.state = self.make_state(self.task.initial().expand(len(net.workers), -1).clone(), net)
         super().restore(state_dict)
 
-    def _network_of_earlier_releases(
-        self, state_dict: dict[str, Any], alive: tuple[int, ...], left: Subgraph
+    def _find_legacy_subgraph(
+        self, state_dict: dict[str, Any], alive: tuple[int, ...], remaining: Subgraph
     ) -> Subgraph | None:
-        """The graph that an earlier release had after a fault, if the checkpoint has that and not the present one.
+        """Return the subgraph that an earlier release built after a fault, if the checkpoint was saved on it, or else None.
 
         Before 0.6.0, a schedule lost all cut links or none. Before 0.3.0, a static graph replaced any schedule.
         """
         topology = self.setup.topology
-        saved_digest = state_dict.get("schedule", left.schedule.digest)
-        if saved_digest == left.schedule.digest:
+        saved_digest = state_dict.get("schedule", remaining.schedule.digest)
+        if saved_digest == remaining.schedule.digest:
             return None
-        for cut in (self.cut, frozenset()) if self.cut else ():
-            former = restrict(
+        cuts = (self.cut, frozenset()) if self.cut else ()
+        for cut in cuts:
+            legacy = restrict(
                 self.schedule, alive, self.algorithm, cut=cut, loss=self.faults.loss, seed=self.options.seed
             )
-            if former.schedule.digest == saved_digest:
-                return former
+            if legacy.schedule.digest == saved_digest:
+                return legacy
         if not isinstance(topology, Topology):
             return None
         if topology.n != self.schedule.n or (len(alive) == topology.n and not self.cut):
             return None
-        former = remaining_subgraph(topology, alive, self.cut, self.faults.loss, self.options.seed)
-        return former if former.schedule.digest == saved_digest else None
+        legacy = remaining_subgraph(topology, alive, self.cut, self.faults.loss, self.options.seed)
+        return legacy if legacy.schedule.digest == saved_digest else None

@@ -1,6 +1,7 @@
-"""Imported only by the fork server. Its children end with it, so it must outlive a signal to the whole job while they save.
+"""Makes the fork server ignore termination signals. Only the fork server imports this module.
 
-It ends when the process that started it does.
+The server's children die with it, so it must survive a signal to the whole job while they save. It exits when the process that
+started it does.
 """
 
 import atexit
@@ -12,18 +13,18 @@ from experiments.runners.fork_server_start import IS_SERVER
 
 
 def _restore_signals() -> None:
-    if os.getppid() == _server:
+    if os.getppid() == _server_pid:
         for number, handler in _handlers.items():
             signal.signal(number, handler)
 
 
-def _end_at_once() -> None:
-    if os.getpid() == _server:
+def _exit_without_cleanup() -> None:
+    if os.getpid() == _server_pid:
         os._exit(0)
 
 
 if IS_SERVER:
-    _server = os.getpid()
+    _server_pid = os.getpid()
     gc.freeze()  # a collection over all imports would take each child half a second
     gc.enable()
     if signal.getsignal(signal.SIGINT) == signal.SIG_DFL:
@@ -32,4 +33,4 @@ if IS_SERVER:
     _handlers[signal.SIGTERM] = signal.SIG_DFL
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.register_at_fork(after_in_child=_restore_signals)
-    atexit.register(_end_at_once)  # unloading torch would keep it alive for a while after the command
+    atexit.register(_exit_without_cleanup)  # unloading torch would keep it alive for a while after the command

@@ -1,4 +1,7 @@
-"""Imported only by the fork server, before all else. `fork_server` follows its other imports, and undoes these settings."""
+"""Disables garbage collection and the Ctrl-C handler while the fork server preloads modules.
+
+Only the fork server imports this module, before any other. It imports `fork_server` last, which undoes these settings.
+"""
 
 import gc
 import signal
@@ -6,6 +9,6 @@ import sys
 
 IS_SERVER = "multiprocessing.forkserver" in " ".join(sys.orig_argv)
 if IS_SERVER:
-    gc.disable()  # nearly all that the imports make stays alive
+    gc.disable()  # nearly all objects that the imports create stay alive
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends it without a traceback

@@ -1,4 +1,4 @@
-"""The local steps of a config's run. With an `interval` they follow from the cost model, and differ between workers.
+"""Counts the local steps of a run. With an `interval`, they follow from the cost model and differ between workers.
 
 The workers' mean number of steps includes those that a dead worker misses. With random step times, `epochs` and `tokens` give
 all seeds the rounds that seed 0 needs.
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 
 
 def has_simulated_interval(config: RunConfig) -> bool:
-    """Whether a config has a valid `interval`, and the cost that gives its steps their seconds."""
+    """Return whether the config has a valid `interval` and a cost model that simulates the duration of steps."""
     return 0 < (config.get("interval") or 0) < math.inf and bool(config.get("cost"))
 
 
 def plan_intervals(config: RunConfig, batches: int | None = None, nominal: bool = False) -> "Intervals":
-    """The steps in the rounds of a config for which `has_simulated_interval` holds.
+    """Return the plan of how many steps each worker takes in each round. The config must satisfy `has_simulated_interval`.
 
     Args:
-        batches: in a local step; by default what `accumulate` gives for most tasks.
-        nominal: draw random step times with the seed 0. Lengths that are written into a config use these, as the runs of one
-            setting may differ in their seeds only.
+        batches: the number of batches per local step. Defaults to `accumulate`, or to 1 with full batches.
+        nominal: draw random step times with seed 0. Lengths that are written into a config use this, because the configs of one
+            setting must differ only in their seeds.
     """
     cost: Any = config["cost"]
     if isinstance(cost, DictConfig):
@@ -48,8 +48,8 @@ def plan_intervals(config: RunConfig, batches: int | None = None, nominal: bool 
         cost = {"_target_": "gossip.Cost", "work": cost["work"]}
     if batches is None:
         batches = 1 if config["batch"] is None else config["accumulate"]
-    described = json.dumps(_with_seed_0(cost) if nominal else cost)
-    return _plan_intervals(described, batches, config["n"], config["interval"], tuple(_list_versions(cost)))
+    cost_json = json.dumps(_with_seed_0(cost) if nominal else cost)
+    return _plan_intervals(cost_json, batches, config["n"], config["interval"], tuple(_list_versions(cost)))
 
 
 @lru_cache(maxsize=8)
@@ -60,7 +60,7 @@ def _plan_intervals(cost: str, batches: int, n: int, interval: float, versions: 
 
 
 def _list_versions(node: Any, key: str = "") -> Iterator[Hashable]:
-    """What changes with the code and the files that a part of a config names, such as a trace of step times."""
+    """Yield cache keys for the code and the files that a config node refers to, such as a trace of step times."""
     if isinstance(node, dict):
         for inner, value in node.items():
             yield from _list_versions(value, inner)
@@ -79,7 +79,9 @@ def _with_seed_0(node: Any) -> Any:
 
 
 def count_steps(config: RunConfig, batches: int | None = None, nominal: bool = True) -> int:
-    """The local steps of a whole run; with an `interval`, their mean over the workers, rounded down. See `plan_intervals`.
+    """Return the number of local steps of a run. With an `interval`, return the mean over the workers, rounded down.
+
+    See `plan_intervals` for the arguments.
 
     >>> from experiments.runners.interval import count_steps
     >>> cost = {"work": {"_target_": "gossip.work.Constant", "seconds": [1.0, 3.0]}}
@@ -88,12 +90,13 @@ def count_steps(config: RunConfig, batches: int | None = None, nominal: bool = T
     """
     if not has_simulated_interval(config):
         return config["rounds"] * config["local_steps"]
-    return int(plan_intervals(config, batches, nominal).count_steps(max(0, config["rounds"])).sum()) // config["n"]
+    worker_steps = plan_intervals(config, batches, nominal).count_steps(max(0, config["rounds"]))
+    return int(worker_steps.sum()) // config["n"]
 
 
 def resolve_steps(*, _root_: Any) -> int:
-    """`count_steps` as the interpolation `${gossip.steps:}`."""
+    """Resolve the interpolation `${gossip.steps:}` to the run's number of local steps."""
     try:
         return count_steps(_root_)
-    except (InstantiationException, ValueError):  # a wrong cost; its error is clearer when the run is built
+    except (InstantiationException, ValueError):  # the cost is invalid, which building the run reports more clearly
         return _root_["rounds"]

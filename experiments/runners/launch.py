@@ -4,7 +4,7 @@ The launcher has a pipe to each child, which sends pairs of a kind and an item:
 
 | kind | item | the launcher |
 |---|---|---|
-| record | an evaluation or an event | passes it to `receive`, and only then lets the child go on |
+| record | an evaluation or an event | passes it to `receive`, and only then lets the child continue |
 | started, pause | None; a `Pause` that is due | passes it to the `Supervisor`, in a run with faults |
 | result, error | the target's value; its traceback | expects nothing more of this child |
 """
@@ -40,7 +40,7 @@ from experiments.runners.supervisor import SupervisedWorker, Supervisor
 from gossip.network.transports.connecting import refuse_few_files
 from gossip.step_size import lag
 
-# Slow imports, done once for all children if this process has done them.
+# Slow imports. The fork server preloads those that this process has imported, so that no child repeats them.
 PRELOAD = ("torch._dynamo", "scipy.sparse.csgraph", "sklearn.datasets", "sklearn.model_selection")
 KINDS = ("here", "workers", "blocks")
 
@@ -64,32 +64,38 @@ class ChildSettings(NamedTuple):
 
 
 def count_processes(config: RunConfig) -> int:
-    """How many processes a run needs; refuses wrong options before any process starts."""
-    launch, n = config["launch"], config["n"]
+    """Validate the `launch` options and return the number of processes that the run needs."""
+    launch = config["launch"]
+    n = config["n"]
     _check_options(launch)
     kind = launch["kind"]
     if under_torchrun():
         size = int(os.environ["WORLD_SIZE"])
         if kind == "here":
             raise ValueError(
-                f"launch=here under torchrun, which started {size} processes. They would all do the same. Use launch=blocks "
-                "or launch=workers, or start the run without torchrun."
+                f"launch=here under torchrun would repeat the same run in all {size} processes. Use launch=blocks or "
+                "launch=workers, or start the run without torchrun."
             )
         if kind == "workers" and size != n:
             raise ValueError(
-                f"launch=workers with n={n}, and torchrun started {size} processes. It needs one per worker. Use "
+                f"launch=workers needs one process per worker, but n={n} and torchrun started {size} processes. Use "
                 f"--nproc-per-node {n}, or launch=blocks."
             )
+    elif kind == "blocks":
+        size = launch["processes"]
+    elif kind == "workers":
+        size = n
     else:
-        size = launch["processes"] if kind == "blocks" else {"here": 1, "workers": n}[kind]
+        size = 1
     if size < 1 or size > n:
         raise ValueError(
-            f"{size} processes for n={n} workers. Each process hosts at least one worker. Use 1 to {n} processes."
+            f"Cannot use {size} processes for n={n} workers, because each process needs at least one worker. Use 1 to {n} "
+            "processes."
         )
     if kind != "here" and size > 64 and not under_torchrun():
         raise ValueError(
-            f"launch={kind} would start {size} processes on this machine. At most 64 are started. Use launch=here, which "
-            "computes the same trajectory in one process, or launch=blocks, which uses a few."
+            f"launch={kind} would start {size} processes on this machine, but the limit is 64. Use launch=here, which computes "
+            "the same trajectory in one process, or launch=blocks, which uses a few."
         )
     if kind != "here":
         refuse_few_files(size)
@@ -98,34 +104,29 @@ def count_processes(config: RunConfig) -> int:
 
 def _check_options(launch: Mapping[str, Any]) -> None:
     if launch["kind"] not in KINDS:
-        raise ValueError(
-            f"launch.kind={launch['kind']!r} is not one of {', '.join(KINDS)}. It says where the workers run. Give one of these."
-        )
+        raise ValueError(f"launch.kind must be one of {', '.join(KINDS)}, got {launch['kind']!r}.")
     for key, value in launch.items():
         if key == "kind" or (key == "threads" and value is None):
             continue
         if key in ("processes", "threads"):
             if not (isinstance(value, int) and value >= 1):
-                raise ValueError(f"launch.{key}={value!r} is no whole number of at least 1. Give one.")
+                raise ValueError(f"launch.{key} must be an integer >= 1, got {value!r}.")
         elif key == "timeout":
             if not (isinstance(value, int | float) and value > 0):
                 raise ValueError(
-                    f"launch.timeout={value!r} is no positive number of seconds. It bounds every wait for another process. Give "
-                    "300, say."
+                    f"launch.timeout must be a positive number of seconds, got {value!r}. It limits every wait for another "
+                    "process."
                 )
         else:
-            raise ValueError(
-                f"launch.{key} is no option of a launch. The options are kind, processes, threads and timeout."
-            )
+            raise ValueError(f"Unknown option launch.{key}. The options are kind, processes, threads and timeout.")
 
 
 def count_threads(config: RunConfig, processes: int) -> int:
-    """torch threads per process: from the config or OMP_NUM_THREADS, else cores // processes."""
+    """Return the number of torch threads per process: `launch.threads`, else OMP_NUM_THREADS, else cores // processes."""
     wanted = config["launch"].get("threads") or os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
     if wanted and not (str(wanted).isdecimal() and int(wanted) >= 1):
         raise ValueError(
-            f"OMP_NUM_THREADS={wanted!r} is no whole number of at least 1. Unset it, or set launch.threads, which goes "
-            "first."
+            f"OMP_NUM_THREADS must be an integer >= 1, got {wanted!r}. Unset it, or set launch.threads, which takes precedence."
         )
     return int(wanted) if wanted else max(1, cores() // processes)
 
@@ -153,10 +154,10 @@ def run_processes(
     it is killed. `devices` has the device of each process, and `backend` is that of `gossip.connect`.
 
     With `faults`, the transport is None and targets get `supervised=SupervisedWorker(…)`, which connects the processes again
-    after each death. A killed process is no failure then: `on_loss` is called with its rank, and its result is None.
+    after each death. A killed process then does not fail the run: `on_loss` is called with its rank, and its result is None.
 
-    If the target `saves`, SIGTERM to this process asks all to do so, and takes effect when they have. Another thread
-    can end the processes by setting `cancelled`.
+    With `saves=True`, SIGTERM to this process asks all children to save a checkpoint, and takes effect once they have. Another
+    thread can end the processes by setting `cancelled`.
     """
     loaded = [name for name in PRELOAD if name in sys.modules]
     context = start_context(["torch", "torch.distributed", "gossip", __name__, target.__module__, *loaded])
@@ -195,8 +196,8 @@ def run_processes(
             except (AttributeError, TypeError, pickle.PicklingError) as error:
                 _terminate_children([child for _, child in children.values()], 0.0)
                 raise ValueError(
-                    f"The run's parts cannot be sent to its processes ({error}). Functions and classes are found there by their "
-                    "module. Give such, and no lambdas or local functions."
+                    f"Cannot pickle the run's components for its worker processes ({error}). Use module-level functions and "
+                    "classes, not lambdas or local functions."
                 ) from error
             child_end.close()  # while our copy is open, the child's death would not end the pipe
             children[launcher_end] = (rank, child)
@@ -227,13 +228,14 @@ def _collect_results(
     timeout: float = 0.0,
     cancelled: threading.Event | None = None,
 ) -> None:
-    """Handle messages until all children have returned; raises the failure that caused the others.
+    """Handle messages until all children have returned. If some fail, raise `WorkerError` with the likely root cause.
 
     When one child fails, its peers fail with a `PeerError`, and their messages may arrive first. So the first failure only sets
-    a deadline, until which a cause can still take the place of a consequence. Of equal failures, the earliest is raised.
+    a deadline, until which a likelier root cause can replace it. Among equally likely causes, the earliest is raised.
     """
     replies = Replies(children)
-    failed_rank, failure = -1, None
+    failed_rank = -1
+    failure = None
     deadline = math.inf
     # SIGTERM and a cancellation send no message that would wake this loop, so it looks for them often.
     poll_seconds = 1.0 if preemption_file is None and cancelled is None else 0.1
@@ -253,12 +255,14 @@ def _collect_results(
         if kind == "exit":
             if supervisor is not None and supervisor.handle_exit(rank, item):
                 continue
-            kind, item = "error", describe_exit(item)
+            kind = "error"
+            item = describe_exit(item)
         if kind == "result":
             results[rank] = item
         elif kind == "error":
-            if failure is None or _rate_as_cause(item) > _rate_as_cause(failure):
-                failed_rank, failure = rank, item
+            if failure is None or _root_cause_score(item) > _root_cause_score(failure):
+                failed_rank = rank
+                failure = item
             wait_for_cause = GRACE if "PeerError" in failure else 1.0
             deadline = min(deadline, time.monotonic() + wait_for_cause)
         elif supervisor is None or not supervisor.handle_message(rank, kind, item):
@@ -267,8 +271,11 @@ def _collect_results(
         raise WorkerError(f"rank {failed_rank} failed, and the run was ended:\n{failure}")
 
 
-def _rate_as_cause(error: str) -> int:
-    """2 for a process's own error, 1 for a timeout, and 0 for a lost peer, which may have ended after its own timeout."""
+def _root_cause_score(error: str) -> int:
+    """Score how likely an error is the root cause: 2 for a local error, 1 for a timeout, and 0 for a lost peer.
+
+    A lost peer scores lowest because it may have exited after a timeout of its own.
+    """
     if "PeerError" not in error:
         return 2
     return 1 if "no answer from" in error else 0
@@ -293,7 +300,7 @@ def _terminate_children(children: Sequence[BaseProcess], grace: float) -> None:
 
 
 def _run_child(settings: ChildSettings, pipe: Pipe, target: Callable[..., Any], args: tuple) -> None:
-    """The main function of a child process."""
+    """Set up a child process, run `target` in it, and send the result or the traceback to the launcher."""
     if settings.preemption_file is not None:  # first, as SIGTERM would otherwise kill this process while it starts
         preemption.follow_launcher(settings.preemption_file)
     set_environment(settings.environment)
@@ -326,7 +333,8 @@ def _run_child(settings: ChildSettings, pipe: Pipe, target: Callable[..., Any], 
 def _connect_and_call(
     settings: ChildSettings, send: Callable[[str, Any], None], target: Callable[..., Any], args: tuple
 ) -> Any:
-    rank, emit = settings.rank, partial(send, "record")
+    rank = settings.rank
+    emit = partial(send, "record")
     if settings.supervisor_folder is None:
         transport = gossip.connect(
             rank, settings.size, settings.store, settings.backend, settings.timeout, device=settings.device

@@ -41,33 +41,35 @@ SAVE_ALONE_AFTER = 10.0  # seconds for which a worker waits for the others after
 
 
 def check_config(config: RunConfig, setup: Setup) -> None:
-    """Refuse an algorithm, a schedule or a pace that the live clock cannot run."""
+    """Raise if the live clock does not support the run's algorithm, schedule or `clock.pace`."""
     refuse_unless_pairwise(setup.algorithm)
     edges_of(setup.schedule)
     _read_paces(config)
 
 
 def find_resume_round(config: RunConfig, setup: Setup) -> int:
-    """The round to resume from, by the steps in the workers' checkpoints; refuses those of another algorithm or model."""
-    tables = _read_checkpoints(config)
+    """Return the round to resume from, given the workers' saved step counts. Reject checkpoints of another algorithm or model."""
+    state_dicts = _read_checkpoints(config)
     with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
-        topology, x = complete(1), setup.task.initial()[None].clone()
+        topology = complete(1)
+        x = setup.task.initial()[None].clone()
         trial = Live(setup.algorithm, x, topology, 0, str(Path(folder, "store")), answers=False)
-        for table in tables.values():
-            trial.load_state_dict(load_tensors(table))
-    done = sum(count_saved_steps(tables, config["n"])) // (config["n"] * config["local_steps"])
-    planned = [table.get("run", {}).get("rounds") for table in tables.values()]
-    if config["rounds"] in planned:  # workers pass the end of a run by some steps, before they learn of it
+        for state_dict in state_dicts.values():
+            trial.load_state_dict(load_tensors(state_dict))
+    done = sum(count_saved_steps(state_dicts, config["n"])) // (config["n"] * config["local_steps"])
+    planned = [state_dict.get("run", {}).get("rounds") for state_dict in state_dicts.values()]
+    if config["rounds"] in planned:  # workers overshoot the end of a run by a few steps before they learn of it
         return min(done, config["rounds"])
     return done
 
 
 class SavedWorkers(NamedTuple):
-    """What the workers of a resumed run start from.
+    """The step count and the checkpoint from which each worker of a resumed run starts.
 
     Attributes:
-        steps: the local steps of each.
-        sources: whose checkpoint each loads. One that was lost before it had saved gets a neighbour's, as if it had returned.
+        steps: the number of local steps of each worker.
+        sources: for each worker, the id of the worker whose checkpoint it loads. A worker that failed before it had saved loads a
+            neighbour's, as if it were rejoining.
     """
 
     steps: list[int]
@@ -75,13 +77,14 @@ class SavedWorkers(NamedTuple):
 
 
 def read_saved_workers(config: RunConfig, setup: Setup) -> SavedWorkers:
-    """Those of the run that a config resumes."""
-    tables, graph = _read_checkpoints(config), edges_of(setup.schedule)
+    """Read the step counts of the resumed run, and choose the checkpoint that each worker loads."""
+    state_dicts = _read_checkpoints(config)
+    graph = edges_of(setup.schedule)
     sources = []
     for worker in range(config["n"]):
-        candidates = [worker, *graph.target[graph.source == worker].tolist(), *tables]
-        sources.append(next(candidate for candidate in candidates if candidate in tables))
-    return SavedWorkers(count_saved_steps(tables, config["n"]), sources)
+        candidates = [worker, *graph.target[graph.source == worker].tolist(), *state_dicts]
+        sources.append(next(candidate for candidate in candidates if candidate in state_dicts))
+    return SavedWorkers(count_saved_steps(state_dicts, config["n"]), sources)
 
 
 def save_average_buffers(folder: Path, worker: int, setup: Setup) -> None:
@@ -92,18 +95,18 @@ def save_average_buffers(folder: Path, worker: int, setup: Setup) -> None:
 
 
 def _read_checkpoints(config: RunConfig) -> dict[int, dict[str, Any]]:
-    """The lazy table of each worker that has saved one; at least one has."""
+    """Lazily read and validate the checkpoint of each worker that saved one. The result is never empty."""
     folder = get_resume_folder(config)
     files = list_live_files(folder) or {0: name_live_file(folder, 0)}
-    tables = {worker: checkpoint.read(file, lazy=True) for worker, file in files.items()}
-    for table in tables.values():
-        if table["n"] != config["n"]:
+    state_dicts = {worker: checkpoint.read(file, lazy=True) for worker, file in files.items()}
+    for state_dict in state_dicts.values():
+        if state_dict["n"] != config["n"]:
             raise ValueError(
-                f"The checkpoint in {config['resume']} holds n={table['n']} workers, and this run has n={config['n']}. Each "
-                "worker of a live run continues from its own. Resume with the same n."
+                f"The checkpoint in {config['resume']} holds n={state_dict['n']} workers, but this run has n={config['n']}. "
+                "Each worker of a live run resumes from its own checkpoint. Resume with the same n."
             )
-        refuse_another_run(table, config)
-    return tables
+        refuse_another_run(state_dict, config)
+    return state_dicts
 
 
 def train_worker(
@@ -117,7 +120,7 @@ def train_worker(
     """Train one worker until the sum of all workers' steps reaches rounds · n · local_steps.
 
     Args:
-        store: in which the neighbours find each other, see `Live`.
+        store: the rendezvous store through which neighbours find each other. See `Live`.
         supervised: injects the run's faults; None under torchrun.
     """
     torch.manual_seed(config["seed"])
@@ -143,7 +146,9 @@ def train_worker(
         restarts=restarts,
         returning=frozenset(kill.worker for kill in faults.kills if kill.back is not None),
         timeout=config["launch"]["timeout"],
-        answers=bool(restarts),  # others first load their checkpoint, or report their model of round 0
+        answers=bool(
+            restarts
+        ),  # a worker that was not restarted first loads its checkpoint or reports its initial model
         common_start=not is_independent(config),
         incidents=partial(uplink.incidents, config["n"]) if supervised is None else supervised.incidents,
         nonfinite=config["nonfinite"],
@@ -155,7 +160,7 @@ def train_worker(
     worker = WorkerLoop(config, setup, uplink, supervised, clock)
     if resumed is not None:
         worker.restore(*resumed)
-        del resumed  # a second copy of the state
+        del resumed  # frees the second copy of the state
     try:
         with torch.no_grad():
             worker.run()
@@ -174,40 +179,48 @@ class WorkerLoop:
     def __init__(
         self, config: RunConfig, setup: Setup, uplink: Uplink, supervised: SupervisedWorker | None, clock: Live
     ) -> None:
-        self.config, self.setup, self.uplink = config, setup, uplink
-        self.supervised, self.worker, self.clock = supervised, clock.rank, clock
-        self._paused: set[int] = set()  # the numbers of the pauses that have taken place
+        self.config = config
+        self.setup = setup
+        self.uplink = uplink
+        self.supervised = supervised
+        self.worker = clock.rank
+        self.clock = clock
+        self._paused: set[int] = set()  # the indices of the pauses that have taken place
         self._invited: set[int] = set()  # restarted workers
         self.loss = math.nan
         self.start_time = time.perf_counter()
         self.buffers = buffers_of(setup.task)
         self.snapshots_sent = 0  # the number of evaluations for which a snapshot was sent
-        self.saved_round = 0  # of the last checkpoint
-        self._repairs = (
-            0  # exchanges that replaced a model that was not finite, and after which the buffers were renewed
-        )
+        self.saved_round = 0  # the round of the last checkpoint
+        # The number of exchanges that had replaced a non-finite model when the buffers were last renewed.
+        self._repairs = 0
         if "buffers" in clock.extra:
             self.buffers.load([self.worker], [clock.extra["buffers"]])
         clock.capture_extra = lambda: {"buffers": portable(self.buffers[self.worker])}
-        # The learning rate follows the run's progress, as the end of the run does. By its own steps, a worker that is fast or
-        # makes up for a lost one would pass the end of its schedule. The step that asks is not counted yet.
+        # The learning rate follows the global progress, which also ends the run. If it followed local steps, a worker that is
+        # fast or makes up for a failed one would overrun its schedule. The + 1 is the current step, which is not counted yet.
         for optimizer in clock.saved_parts()[1].values():
             optimizer.progress = lambda: (clock.total + 1) // config["n"]
 
     @property
     def round(self) -> float:
-        """The sum of all workers' steps, as far as this one knows, in rounds of n · local_steps steps."""
+        """The global progress in rounds: all workers' steps that this worker knows of, divided by n · local_steps."""
         return self.clock.total / (self.config["n"] * self.config["local_steps"])
 
     def run(self) -> None:
         """Step and exchange until the end of the run."""
-        clock, config, worker = self.clock, self.config, self.worker
-        local_steps, workers = config["local_steps"], torch.tensor([worker])
-        pace, reweight = _read_paces(config)[worker], bool(config["clock"].get("reweight"))
+        clock = self.clock
+        config = self.config
+        worker = self.worker
+        local_steps = config["local_steps"]
+        workers = torch.tensor([worker])
+        pace = _read_paces(config)[worker]
+        reweight = bool(config["clock"].get("reweight"))
         if clock.restarts:
             self.snapshots_sent = int(self.round) // config["evaluate_every"] + 1
             self.uplink.send_return(
-                int(self.round), min(self.snapshots_sent * config["evaluate_every"], config["rounds"])
+                round=int(self.round),
+                first_snapshot=min(self.snapshots_sent * config["evaluate_every"], config["rounds"]),
             )
         with clock.hold() as x:
             model_copy = x.clone()
@@ -226,7 +239,9 @@ class WorkerLoop:
             if pace is not None:
                 time.sleep(max(0.0, pace - (time.perf_counter() - step_start)))
             with clock.hold() as x:
-                clock.step(StaleGradient(gradient, x, clock.algorithm), model_copy, clock.scale() if reweight else 1.0)
+                stale_gradient = StaleGradient(gradient, x, clock.algorithm)
+                scale = clock.scale() if reweight else 1.0
+                clock.step(stale_gradient, model_copy, scale)
             if (repairs := clock.left_out) > self._repairs and is_finite(model_copy):
                 self._repairs = repairs
                 self.buffers.renew(workers)
@@ -234,7 +249,7 @@ class WorkerLoop:
             if ends_round and time.perf_counter() - last_exchange >= interval and clock.exchange():
                 last_exchange = time.perf_counter()
             self._send_checkpoint()
-        self._send_due_snapshots()  # of the rounds that have passed during the last step
+        self._send_due_snapshots()  # for the rounds that passed during the last step
         report = clock.finish(rounds=config["clock"].get("consensus"))
         if clock.left_out:
             self.buffers.renew(workers)
@@ -243,7 +258,7 @@ class WorkerLoop:
         self.uplink.leave()
 
     def _save_and_stop(self) -> None:
-        """Save and end, together with all other workers."""
+        """Stop together with all other workers, send a last checkpoint, and raise `Preempted`."""
         preemption.extend_deadline(self.config["launch"]["timeout"])
         self.uplink.request_stop()
         # Once all have finished, no exchange is in flight, and the checkpoints fit together. But a worker that is slow or
@@ -261,7 +276,7 @@ class WorkerLoop:
         raise preemption.Preempted
 
     def _inject_faults(self, supervised: SupervisedWorker) -> None:
-        """Die, pause or invite restarted workers, if that is due."""
+        """Inject the faults that are due: kill or pause this worker, or invite restarted workers to rejoin."""
         faults = self.setup.faults or Faults()
         deaths = [kill.round for kill in faults.kills if kill.worker == self.worker and kill.round is not None]
         if not supervised.restarts and any(death <= self.round for death in deaths):
@@ -275,7 +290,8 @@ class WorkerLoop:
 
     def _send_due_snapshots(self) -> None:
         """Send the model for the evaluations that are due, other than the last one."""
-        every, reached = self.config["evaluate_every"], min(int(self.round), self.config["rounds"] - 1)
+        every = self.config["evaluate_every"]
+        reached = min(int(self.round), self.config["rounds"] - 1)
         due = list(range(self.snapshots_sent * every, reached + 1, every))
         if not due:
             return
@@ -286,29 +302,31 @@ class WorkerLoop:
 
     def _send_snapshot(self, rounds: list[int], report: dict[str, Any] | None = None) -> None:
         with self.clock.hold() as x:
-            model, bits, messages = x.to("cpu", copy=True), self.clock.bits, int(self.clock.meter.messages.sum())
+            model = x.to("cpu", copy=True)
+            bits = self.clock.bits
+            messages = int(self.clock.meter.messages.sum())
             logged = average_metrics(read_metrics(self.clock.algorithm, self.clock.state))
         path = describe_gradient_path(self.setup.task)
         stats = WorkerStats(self.loss, bits, messages, time.perf_counter() - self.start_time, report, logged, path)
         self.uplink.send_snapshot(rounds, model, portable(self.buffers[self.worker]), stats)
 
     def _send_checkpoint(self, last: bool = False, final: bool = False) -> None:
-        """Send this worker's checkpoint if it is due. The `last` one of this process is `final` if the run is complete."""
+        """Send this worker's checkpoint if one is due. `last` makes it due now, and `final` marks the run as complete."""
         every = self.config["checkpoint_every"]
         if not every or not (last or self.round >= self.saved_round + every):
             return
         self.saved_round = int(self.round) // every * every
         state_dict = {"version": checkpoint.VERSION, "n": self.config["n"]} | describe_run(self.config, self.setup)
         state_dict["seconds"] = time.perf_counter() - self.start_time
-        if own := self.buffers[self.worker]:
-            state_dict["buffers"] = [portable(own)]
-        self.uplink.await_confirmation()  # of the former one, so that there is one copy of the state at most
+        if worker_buffers := self.buffers[self.worker]:
+            state_dict["buffers"] = [portable(worker_buffers)]
+        self.uplink.await_confirmation()  # wait for the previous checkpoint, so that at most one copy is in memory
         self.uplink.send_checkpoint(to_plain_types(state_dict | self._capture_clock() | {"final": final}))
         if last or not self.config.get("checkpoint_background"):
             self.uplink.await_confirmation()
 
     def _capture_clock(self) -> dict[str, Any]:
-        """The clock's state, with what this worker knows of the others: their files may be older, or missing."""
+        """Return the clock's state, including the other workers' progress, because their checkpoints may be older or missing."""
         clock = self.clock
         with clock.hold() as x:
             return clock.state_dict() | {
@@ -332,12 +350,13 @@ class WorkerLoop:
 
 
 def _read_paces(config: RunConfig) -> list[float | None]:
-    """The least seconds of a step, for each worker."""
-    pace, n = config["clock"].get("pace"), config["n"]
+    """Return each worker's minimum duration of a step in seconds, from `clock.pace`."""
+    pace = config["clock"].get("pace")
+    n = config["n"]
     paces = list(pace) if isinstance(pace, list | tuple) else [pace] * n
     if len(paces) != n or any(p is not None and not p >= 0 for p in paces):
         raise ValueError(
-            f"clock.pace={pace!r} is no time per step. Give one number of seconds for all workers, or one for each of the {n} "
-            "workers."
+            f"clock.pace must be a non-negative number of seconds per step, or a list with one for each of the {n} workers, "
+            f"got {pace!r}."
         )
     return paces

@@ -1,4 +1,4 @@
-"""The training loop of every clock: advances a run, evaluates and saves it, until it is over or has diverged."""
+"""The training loop: advances, evaluates and checkpoints a run until it finishes or diverges."""
 
 import contextlib
 import math
@@ -30,35 +30,37 @@ from gossip.run.final_average import AverageCost
 from gossip.simulation import spread_rows
 
 CHECKPOINT = "checkpoint.pt"
-MAX_STALLED_RECOVERIES = 3  # recoveries of the same workers without a completed exchange
+MAX_STALLED_RECOVERIES = (
+    3  # give up after this many recoveries in a row with the same workers and no completed exchange
+)
 
 Emit = Callable[[dict[str, Any]], None]  # adds an evaluation or an event to the record
 
 
 class TrainingRun(Protocol):
-    """What the loop needs of a run, under any clock."""
+    """The interface that `TrainingLoop` needs from a synchronous or asynchronous run."""
 
     net: Any  # its `mean` and `gather` reach all processes; None for a worker that has left the run
     setup: Setup
 
     @property
     def poll(self) -> SignalPoll:
-        """Names the next round at which all processes check for SIGTERM. `advance` stops there, unless it has passed."""
+        """The schedule of rounds at which all processes check for SIGTERM. `advance` stops at `poll.next` if it lies ahead."""
         ...
 
     @property
     def round(self) -> float:
-        """Rounds done, of n · local_steps gradients each."""
+        """The number of completed rounds. One round is n · local_steps gradients."""
         ...
 
     @property
     def mean_steps(self) -> float:
-        """Local steps, mean over workers."""
+        """The mean number of local steps per worker."""
         ...
 
     @property
     def step_counts(self) -> list[int]:
-        """Local steps of each worker."""
+        """The number of local steps of each worker."""
         ...
 
     @property
@@ -68,22 +70,22 @@ class TrainingRun(Protocol):
 
     @property
     def models(self) -> Tensor:
-        """(m, d) the models of the m workers in this process."""
+        """The flat parameters of the m workers in this process, shape (m, d)."""
         ...
 
     @property
     def losses(self) -> Tensor:
-        """(m,) the last batches' losses."""
+        """The loss of each local worker's last batch, shape (m,)."""
         ...
 
     @property
     def bits(self) -> Tensor:
-        """(m,) bits that each worker in this process has sent."""
+        """The number of bits that each local worker has sent, shape (m,)."""
         ...
 
     @property
     def simulated(self) -> float | None:
-        """Simulated seconds, if there is a cost."""
+        """The simulated time in seconds, or None without a cost model."""
         ...
 
     def price_final_average(self) -> AverageCost:
@@ -92,56 +94,58 @@ class TrainingRun(Protocol):
 
     @property
     def alive(self) -> tuple[int, ...]:
-        """The ids of the workers that are left."""
+        """The ids of the surviving workers."""
         ...
 
     def advance(self) -> bool:
-        """Run until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
+        """Train until an evaluation or a checkpoint is due. Return whether an evaluation is due."""
         ...
 
     def collect_metrics(self) -> dict[str, float]:
-        """Further metrics of this kind of run."""
+        """Return the additional metrics that are specific to this kind of run."""
         ...
 
     def capture_checkpoint(self) -> dict[str, Any]:
-        """This process's part of a checkpoint."""
+        """Return this process's shard of the checkpoint."""
         ...
 
     def restore(self, state_dict: dict[str, Any]) -> int:
-        """Load a checkpoint; returns its round."""
+        """Load a checkpoint and return its round."""
         ...
 
     def disconnect(self) -> None:
-        """Disconnect from the others after the last round."""
+        """Disconnect from the other processes after the last round."""
         ...
 
 
 class RunWithIdleWorkers(Protocol):
-    """What the loop asks of a run in rounds besides, whose algorithm may have idle workers."""
+    """The additional interface of a synchronous run, whose algorithm may leave some workers idle."""
 
     activity: Activity | None
 
     def gather_participation(self) -> tuple[Tensor | None, Tensor | None]:
-        """Bring `activity` up to date; returns `stepped` and `counted` of an `EvaluationPoint`. Every process must call it."""
+        """Update `activity`, and return the masks `stepped` and `counted` of `EvaluationPoint`. Every process must call this."""
         ...
 
 
 class TrainingLoop:
-    """Trains a run to its end. Every process runs one, and all take the same actions in the same order, as each is collective.
+    """Trains a run to its end, with evaluations, checkpoints and recovery from worker failures.
+
+    Every process has one loop. All loops take the same actions in the same order, because each action is a collective.
 
     Args:
-        run: new or restored.
-        config: resolved.
+        run: a new or restored run.
+        config: the resolved config.
         emit: receives the metrics and axes of each evaluation; called at rank 0 only.
-        folder: for checkpoints.
-        keep: True keeps the models of all evaluations, a number those of the last ones.
+        folder: where checkpoints are written.
+        keep: True keeps the models of all evaluations, and an integer k keeps those of the last k.
         seconds: wall time of the run so far.
         resumed_work: the `steps`, `samples`, `epoch` and private `releases` in the checkpoint, if the run is resumed.
-        recover: goes on after a worker was lost, for the given reason; None if the run needs all its workers.
+        recover: called with the error text after a worker fails, to continue without it. None if the run needs all its workers.
 
     Attributes:
-        trajectory: (n, d) the models at each evaluation that is kept; NaN for workers that are lost.
-        model_workers: those whose rows made up the model at the last of these; None for all.
+        trajectory: the models (n, d) at each kept evaluation, with NaN for failed workers.
+        model_workers: the workers in the averaged model at the last kept evaluation. None means all.
     """
 
     def __init__(
@@ -156,30 +160,39 @@ class TrainingLoop:
         resumed_work: Mapping[str, float] | None = None,
         recover: Callable[[str], None] | None = None,
     ) -> None:
-        self.run, self.config, self.emit = run, config, emit
-        self.folder, self.keep, self.seconds, self.recover = folder, keep, seconds, recover
+        self.run = run
+        self.config = config
+        self.emit = emit
+        self.folder = folder
+        self.keep = keep
+        self.seconds = seconds
+        self.recover = recover
         self.trajectory: deque[Tensor] = deque(maxlen=None if keep is True else int(keep))
         self.model_workers: list[int] | None = None
-        self._in_rounds = cast("RunWithIdleWorkers", run) if hasattr(run, "gather_participation") else None
+        self._in_rounds: RunWithIdleWorkers | None = None
+        if hasattr(run, "gather_participation"):
+            self._in_rounds = cast("RunWithIdleWorkers", run)
         self._saves_checkpoints = bool(config["checkpoint_every"]) and folder is not None
         self._recoveries: list[tuple[float, tuple[int, ...]]] = []  # the round and the workers after each recovery
         self._find_divergence = Divergence()
         self._has_diverged = False
         self._evaluated_round: float | None = None
-        if self._saves_checkpoints and not run.poll.next:  # a worker that has rejoined has copied its donor's
+        if self._saves_checkpoints and not run.poll.next:  # a rejoined worker has copied `poll.next` from a neighbour
             run.poll.next = math.floor(run.round) + 1
 
         resumed_work = dict(resumed_work or {})
-        # Private releases count from the start, unless the resumed run had other batches: then they are added to its count.
+        # Noisy gradient releases are counted from step 0. If the resumed run used other batches, that would be wrong, so the
+        # new releases are added to its saved count.
         self._former_releases = 0.0
         self._steps_at_resume: list[int] | None = None
         releases = resumed_work.pop("releases", None)
         if releases is not None and (releases != self._count_releases() or config["resume_average"]):
-            self._former_releases, self._steps_at_resume = releases, run.step_counts
-        # What the resumed run has done beyond what its rounds say, as it had another batch, local_steps or n.
+            self._former_releases = releases
+            self._steps_at_resume = run.step_counts
+        # The saved work minus what this config implies. They differ if the resumed run had another batch, local_steps or n.
         work = self._count_work_of_rounds()
         self._surplus_work = {key: value - work[key] for key, value in resumed_work.items()}
-        # Earlier releases have saved fewer axes, and a worker that was restarted has read no checkpoint.
+        # Checkpoints of earlier versions lack some counters, and a restarted worker has not read a checkpoint.
         if work.keys() - resumed_work.keys() and (progress := read_progress(config, run.setup.task)):
             self._surplus_work = progress.surplus | self._surplus_work
 
@@ -199,7 +212,8 @@ class TrainingLoop:
                     due = self._recover_from(peer_failure)
                     peer_failure = ""
                 elif due:
-                    due.pop(0)()
+                    action = due.pop(0)
+                    action()
                     if self._has_diverged:
                         checkpoint.wait()
                         return
@@ -215,12 +229,13 @@ class TrainingLoop:
                 peer_failure = str(error)  # not the error itself, whose frames would keep the connections open
 
     def _advance_run(self) -> list[Callable[[], None]]:
-        """Advance the run; returns the actions that are due then.
+        """Advance the run, and return the actions (evaluate, save, stop) that are then due.
 
         An evaluation comes before a save, so that a checkpoint is never ahead of the record.
         """
-        run, round_before = self.run, self.run.round
-        with self._count_seconds():
+        run = self.run
+        round_before = self.run.round
+        with self._time_training():
             evaluation_is_due = run.advance()
         if run.net is None:
             return []
@@ -235,12 +250,12 @@ class TrainingLoop:
         return due
 
     def _recover_from(self, peer_failure: str) -> list[Callable[[], None]]:
-        """Regroup with the other survivors; returns the actions that are due then."""
+        """Regroup with the other surviving workers, and return the actions that are then due."""
         assert self.recover is not None
         run = self.run
-        with self._count_seconds():
+        with self._time_training():
             self.recover(peer_failure)
-        self._refuse_standstill(peer_failure)
+        self._raise_if_stalled(peer_failure)
         # A poll that the failure cut short may have left the processes with different rounds for the next one.
         run.poll.next = math.floor(run.round) + 1 if self._saves_checkpoints else 0
         if run.net is None:
@@ -249,8 +264,11 @@ class TrainingLoop:
             return [self.evaluate, self.save]
         return [self.evaluate]
 
-    def _refuse_standstill(self, peer_failure: str) -> None:
-        """Raise if the last recoveries have lost no worker, and have gained only the rounds whose exchanges they dropped."""
+    def _raise_if_stalled(self, peer_failure: str) -> None:
+        """Raise `WorkerError` if several recoveries in a row have neither removed a worker nor completed an exchange.
+
+        A recovery skips the failed exchange, so advancing by one round does not count as progress.
+        """
         self._recoveries.append((self.run.round, self.run.alive))
         latest = self._recoveries[-MAX_STALLED_RECOVERIES:]
         stalled = all(
@@ -259,13 +277,13 @@ class TrainingLoop:
         )
         if len(latest) == MAX_STALLED_RECOVERIES and stalled:
             raise WorkerError(
-                f"Round {self.run.round} has failed {MAX_STALLED_RECOVERIES} times, and no worker was lost. One needs longer "
-                f"than the others wait. Raise launch.timeout. {peer_failure}"
+                f"Round {self.run.round} has failed {MAX_STALLED_RECOVERIES} times, and no worker was lost. A slow worker is "
+                f"making the others time out. Increase launch.timeout. {peer_failure}"
             )
 
     @contextlib.contextmanager
-    def _count_seconds(self) -> Iterator[None]:
-        """Add the time inside to the seconds of training, which leave out evaluations and saves."""
+    def _time_training(self) -> Iterator[None]:
+        """Add the duration of the `with` block to the training time, which excludes evaluations and checkpoints."""
         start = time.perf_counter()
         try:
             yield
@@ -279,8 +297,12 @@ class TrainingLoop:
         return None if net.placement.alone else net.transport
 
     def _poll_for_sigterm(self) -> bool:
-        """Whether any process has got SIGTERM, if it is time to ask. All get the same answer, so they save the same round."""
-        poll, round = self.run.poll, math.floor(self.run.round)
+        """Return whether any process has received SIGTERM, or False if no poll is due in this round.
+
+        All processes get the same answer, so they save the same round.
+        """
+        poll = self.run.poll
+        round = math.floor(self.run.round)
         if round < poll.next:
             return False
         (signalled_ranks,) = poll.count(self._transport, round, preemption.requested())
@@ -293,19 +315,22 @@ class TrainingLoop:
         # No process ends before all have written their part: a launcher may kill the rest as soon as one has ended.
         checkpoint.wait()
         if (transport := self._transport) is not None:
-            with contextlib.suppress(gossip.PeerError):  # the first to pass end at once
+            with contextlib.suppress(gossip.PeerError):  # the first processes to pass the barrier exit at once
                 transport.barrier("end on SIGTERM")
         raise preemption.Preempted
 
     def evaluate(self) -> None:
-        """Evaluate the models, emit the metrics, and note if the run has diverged. All processes come to the same verdict."""
-        run, net = self.run, self.run.net
-        stepped, counted = (None, None) if self._in_rounds is None else self._in_rounds.gather_participation()
+        """Evaluate the models, emit the metrics, and check for divergence. All processes agree on whether the run diverged."""
+        run = self.run
+        net = self.run.net
+        stepped = None
+        counted = None
+        if self._in_rounds is not None:
+            stepped, counted = self._in_rounds.gather_participation()
         average_cost = None
         if self.config["final_average"] == "timed" and (run.finished or run.round == 0):
-            average_cost = (
-                run.price_final_average()
-            )  # also at the start, so that a missing link is found before training
+            # Also computed at round 0, so that a missing link is reported before training.
+            average_cost = run.price_final_average()
         point = EvaluationPoint(
             x=run.models,
             losses=run.losses,
@@ -337,7 +362,8 @@ class TrainingLoop:
 
     def save(self) -> None:
         """Write a checkpoint into the folder of rank 0."""
-        transport, folder = self._transport, str(self.folder)
+        transport = self._transport
+        folder = str(self.folder)
         if transport is not None:
             folder = transport.gather(folder, "save: name the folder")[0]
         state_dict = self.run.capture_checkpoint() | describe_run(self.config, self.run.setup)
@@ -349,21 +375,21 @@ class TrainingLoop:
         checkpoint.save(Path(folder, CHECKPOINT), state_dict, transport, keep=2, sharded=sharded, background=background)
 
     def _count_work_of_rounds(self) -> dict[str, float]:
-        """The steps, samples and epochs that the rounds so far come to with this config."""
-        steps = taken = self.run.mean_steps
+        """Return the steps, samples and epochs so far, assuming that all rounds used the current config."""
+        steps = self.run.mean_steps
+        taken = steps
         if self._in_rounds is not None and self._in_rounds.activity is not None:
             taken = float(self._in_rounds.activity.taken.mean())
         return {"steps": steps} | metrics.count_work(self.run.setup.task, taken, self.config["n"])
 
     def _count_work(self) -> dict[str, float]:
-        """The steps, samples, epochs and private releases since the very start, also of a resumed run."""
+        """Return the total steps, samples, epochs and noisy gradient releases, including those before a resume."""
         work = {key: value + self._surplus_work.get(key, 0) for key, value in self._count_work_of_rounds().items()}
         if privacy.is_private(self.run.setup.algorithm):
             work["releases"] = self._count_releases()
         return work
 
     def _count_releases(self) -> float:
-        """The most noisy gradients that any example was part of."""
-        return self._former_releases + privacy.count_releases(
-            self.run.setup.task, self.run.step_counts, self._steps_at_resume
-        )
+        """Return the largest number of noisy gradients to which any one example has contributed."""
+        releases = privacy.count_releases(self.run.setup.task, self.run.step_counts, self._steps_at_resume)
+        return self._former_releases + releases

@@ -1,4 +1,4 @@
-"""The command's rounds with faults in real processes: one worker each, which is a `LockstepMember` as under `wrap`."""
+"""Synchronous training with faults in real processes. Each process runs one worker as a `LockstepMember`, as `wrap` does."""
 
 import contextlib
 import math
@@ -27,9 +27,9 @@ from gossip.state.optimizer import LocalOptimizer
 
 
 class MemberRun(FaultyRun):
-    """One worker's rounds, while other processes die and are restarted. It is the `Worker` of its member.
+    """The synchronous run of one worker whose peers may die and be restarted. It implements `Worker` for its `LockstepMember`.
 
-    Planned deaths and returns take place between two rounds, so the run is that of a simulation. Any other death raises a
+    Scheduled deaths and rejoins take place between two rounds, so the results match a simulation. Any other death raises a
     `PeerError`, after which the training loop calls `recover` and evaluates, in every process.
 
     Args:
@@ -38,7 +38,7 @@ class MemberRun(FaultyRun):
         resumed: the checkpoint that is about to be loaded.
 
     Attributes:
-        active: False once this worker has no part in the run any more.
+        active: False once this worker no longer takes part in the run.
     """
 
     def __init__(
@@ -49,27 +49,30 @@ class MemberRun(FaultyRun):
         supervised: SupervisedWorker,
         resumed: Mapping[str, Any] | None = None,
     ) -> None:
-        self.supervised, self.active = supervised, True
+        self.supervised = supervised
+        self.active = True
         self._initial_workers = tuple((resumed or {}).get("alive", range(config["n"])))
-        self._paused: set[int] = set()  # numbers of the pauses that have taken place
-        self._scheduler_lags: dict[str, int] = {}  # local steps minus those of each scheduler, between two rounds
+        self._paused: set[int] = set()  # the indices of the pauses that have taken place
+        self._scheduler_lags: dict[str, int] = {}  # how many steps each scheduler is behind the run, between two rounds
         self._recovery_pending = False  # whether it has regrouped with processes that are in `recover`
         super().__init__(config, setup, emit, resumed["round"] if resumed else 0)
 
     def start(self, x: Tensor, placement: gossip.Placement | None) -> None:
-        """Connect to the other workers. One that was restarted, or is dead in the checkpoint, waits for its return."""
-        own, membership = self.supervised.worker, self.supervised.membership
+        """Connect to the other workers. A worker that was restarted, or is dead in the checkpoint, waits to be readmitted."""
+        worker = self.supervised.worker
+        membership = self.supervised.membership
         self.engine = self.make_engine(x, gossip.Network(graphs.static(torch.ones(1, 1))))
-        self.member, self.losses = _LaunchedMember(self), torch.full((1,), math.nan)
+        self.member = _LaunchedMember(self)
+        self.losses = torch.full((1,), math.nan)
         self._first_round = self.resumed  # pauses before it are over
-        if self.supervised.restarts or own not in self._initial_workers:
+        if self.supervised.restarts or worker not in self._initial_workers:
             self._await_return()
             return
         membership.members = self._initial_workers
         self._enter_view(self.member.enter(membership, founds=True))
         if self.active:
             self.apply_changes()
-        self._recovery_pending = False  # all evaluate or load next, wherever a loss has found them
+        self._recovery_pending = False  # all workers evaluate or load next, wherever a failure has interrupted them
 
     def list_local_workers(self, placement: gossip.Placement | None) -> list[int]:
         return [self.supervised.worker]
@@ -81,11 +84,13 @@ class MemberRun(FaultyRun):
 
     def advance(self) -> bool:
         if not self._recovery_pending:
-            self._scheduler_lags = {name: self.steps - own.ticks for name, own in self._local_optimizers().items()}
-        evaluates = not self._recovery_pending and super().advance()
+            self._scheduler_lags = {
+                name: self.steps - optimizer.ticks for name, optimizer in self._local_optimizers().items()
+            }
+        evaluation_is_due = not self._recovery_pending and super().advance()
         if self._recovery_pending:
-            raise gossip.PeerError("A worker was lost while the members changed.")
-        return evaluates
+            raise gossip.PeerError("A worker failed during a membership change.")
+        return evaluation_is_due
 
     def run_round(self) -> None:
         self.supervised.pause_if_due(self.faults, self.round, self._paused, self._first_round)
@@ -95,7 +100,7 @@ class MemberRun(FaultyRun):
         self.member.exchange_with_backup(super().exchange)
 
     def disconnect(self) -> None:
-        """Disconnect, together with the others; a later death is no loss any more."""
+        """Disconnect together with the other workers. A process that dies afterwards no longer counts as a failed worker."""
         if self.active:
             gossip.disconnect()
             self.supervised.membership.rendezvous.finish()
@@ -116,7 +121,7 @@ class MemberRun(FaultyRun):
         return self.active and not self._recovery_pending
 
     def recover(self, reason: str) -> None:
-        """Regroup after a loss, and take the local steps that the furthest worker has taken, without exchanges."""
+        """Regroup after a worker failure, then catch up with the furthest worker by taking local steps without exchanges."""
         if not self._recovery_pending:
             self._enter_view(self.member.try_regroup(reason))
         self._recovery_pending = False
@@ -126,30 +131,40 @@ class MemberRun(FaultyRun):
         engine.resumes_at = math.ceil(engine.resumes_at / self.local_steps) * self.local_steps
         while engine.steps < engine.resumes_at:
             self.compute()
-        for name, lag in self._scheduler_lags.items():  # under AllReduce it advances in the exchange, which was dropped
+        # Under AllReduce, the scheduler advances during the exchange, which was skipped.
+        for name, lag in self._scheduler_lags.items():
             self._local_optimizers()[name].catch_up(engine.steps - lag)
         self.check_plan_again()
 
     def _local_optimizers(self) -> dict[str, LocalOptimizer]:
-        """The optimizers that the config's scheduler belongs to, without outer ones."""
+        """Return the optimizers that the config's scheduler controls, by name. Outer optimizers are excluded."""
         if self.intervals is not None:  # their learning rates are set before each step
             return {}
-        factory, found = self.algorithm.get_optimizer(), tree.optimizers(self.engine.state)
-        return {name: own for name, own in found.items() if isinstance(own, LocalOptimizer) and own.factory is factory}
+        factory = self.algorithm.get_optimizer()
+        optimizers = tree.optimizers(self.engine.state)
+        return {
+            name: optimizer
+            for name, optimizer in optimizers.items()
+            if isinstance(optimizer, LocalOptimizer) and optimizer.factory is factory
+        }
 
     def _await_return(self) -> None:
-        """Wait until the others admit this worker, if the faults let it return."""
-        own, view = self.supervised.worker, None
-        while view is None and any(kill.worker == own and kill.back is not None for kill in self.faults.kills):
+        """Wait until the other workers readmit this one, if the fault schedule lets it rejoin."""
+        worker = self.supervised.worker
+        view = None
+        while view is None and any(kill.worker == worker and kill.back is not None for kill in self.faults.kills):
             if self.supervised.await_invitation() is None:
-                self.announce(f"worker {own} came back too late", [])
+                self.announce(f"worker {worker} came back too late", [])
                 break
             view = self.member.enter(self.supervised.membership, founds=False)
         self._enter_view(view, "paused")
         self._first_round = self.round
 
     def _enter_view(self, view: View | None, expected: str | None = None) -> None:
-        """Go on in a view, or end without one. Members that were not in the `expected` phase have come from `recover`."""
+        """Continue as a member of `view`, or leave the run if it is None.
+
+        Members that are not in the `expected` phase have come from `recover`, so this worker must then recover too.
+        """
         self.active = view is not None
         self._recovery_pending = view is not None and expected is not None and not view.all_in(expected)
         if view is None:
@@ -157,8 +172,13 @@ class MemberRun(FaultyRun):
             abort_connections()
 
     def connect_view(self, view: View) -> gossip.Network:
-        """The network of a view. Rounds that the timeline has not read yet are lost with the former one."""
-        self.transport, self.watch, losses = view.transport, None, self.losses
+        """Connect to the members of `view` and return the new network.
+
+        Rounds that the timeline has not yet read from the previous network are dropped.
+        """
+        self.transport = view.transport
+        self.watch = None
+        losses = self.losses
         net = self.connect(view.workers, view.schedule)
         self.losses = losses
         return net
@@ -182,8 +202,10 @@ class MemberRun(FaultyRun):
     def load(self, handover: Handover) -> None:
         state, extra = handover
         load_optimizers(tree.optimizers(self.engine.state), state)
-        self.engine.steps, self.retired = state.steps, extra["retired"].clone()
-        self.poll.next, self.used_links = extra["poll"], extra["used_links"]
+        self.engine.steps = state.steps
+        self.retired = extra["retired"].clone()
+        self.poll.next = extra["poll"]
+        self.used_links = extra["used_links"]
         if self.activity is not None:
             self.activity.load(extra["taken"])
         self.buffers.load([self.supervised.worker], [extra["buffers"]])
@@ -192,16 +214,16 @@ class MemberRun(FaultyRun):
             self.timeline.load_state_dict(extra["timeline"])
 
     def adopt(self, view: View) -> None:
-        """Nothing to do: `connect_view` has followed it."""
+        """Do nothing, because `connect_view` has already switched to the new view."""
 
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def restore(self, state_dict: dict[str, Any]) -> int:
-        """Go on from a checkpoint; returns its round. A worker that has returned since has a neighbour's state already."""
+        """Load a checkpoint and return its round. A worker that has rejoined keeps the state that it got from a neighbour."""
         while self.active and not self.member.joined and not self._recovery_pending:
             try:
                 super().restore(state_dict)
-                # whoever passes this barrier knows that all have loaded, so no later recovery meets a worker at round 0
+                # After this barrier all workers have loaded, so no later recovery meets a worker at round 0.
                 cast("gossip.Transport", self.transport).barrier("load the checkpoint")
                 break
             except gossip.PeerError as error:
@@ -210,38 +232,42 @@ class MemberRun(FaultyRun):
         return state_dict["round"]
 
     def load_state(self, state_dict: dict[str, Any], saved: Subgraph) -> None:
-        """If others have died since the checkpoint, this worker restarts from its row of it."""
+        """Load this worker's state. If peers have died since the checkpoint, restart the algorithm from its saved model."""
         if saved.workers == self.alive:
             super().load_state(state_dict, saved)
             return
-        net, row = gossip.Network(saved.schedule), torch.tensor([saved.workers.index(self.supervised.worker)])
+        net = gossip.Network(saved.schedule)
+        row = torch.tensor([saved.workers.index(self.supervised.worker)])
         state = self.make_state(self.task.initial().expand(net.n, -1).clone(), net)
         self.engine.steps = gossip.checkpoint.restore(state_dict, state, net) * self.local_steps
         self.engine.state = state
         if self.activity is not None:
             self.activity.load(state_dict.get("steps_taken", self.step_counts))
         restore_buffers(self.buffers, state_dict, row, self.workers)
-        left = self.restrict(self.alive, self.round - 1)
-        self.engine.restart(self.connect(left.workers, left.schedule), self.algorithm.params(state)[row].clone(), row)
+        remaining = self.restrict(self.alive, self.round - 1)
+        self.engine.restart(
+            self.connect(remaining.workers, remaining.schedule), self.algorithm.params(state)[row].clone(), row
+        )
 
 
 class _LaunchedMember(LockstepMember):
-    """A member whose schedule has the run's cut links and lost messages, and whose changes go into the record."""
+    """A `LockstepMember` that applies the run's link failures and message drops, and records membership changes."""
 
     def __init__(self, run: MemberRun) -> None:
         super().__init__(run, run.supervised.worker, run.engine, run.schedule, None, run.connect_view)
         self._owner = run
 
     def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Subgraph:
-        run, known = self._owner, {worker: status for worker, status in statuses.items() if status}
-        latest = math.ceil(max(status.step for status in known.values()) / run.local_steps)
-        left = run.restrict(workers, latest)
-        if known.keys().isdisjoint(left.workers):  # the largest part of the graph has no model
-            left = run.restrict(tuple(known), latest)
+        run = self._owner
+        known = {worker: status for worker, status in statuses.items() if status}
+        latest_round = math.ceil(max(status.step for status in known.values()) / run.local_steps)
+        remaining = run.restrict(workers, latest_round)
+        if known.keys().isdisjoint(remaining.workers):  # the largest part of the graph has no model
+            remaining = run.restrict(tuple(known), latest_round)
         # All processes report, and before they connect: any of them may die next, and the rest must agree on who has returned.
         if lost := sorted(set(self.membership.members) - set(statuses)):
             completed = min(status.step - (status.phase == "interrupted") for status in known.values())
-            run.report_loss(lost, left, max(completed, 0) // run.local_steps)
-        if returned := [worker for worker in left.workers if worker not in known]:
-            run.report_return(returned, latest)
-        return left
+            run.report_loss(lost, remaining, max(completed, 0) // run.local_steps)
+        if returned := [worker for worker in remaining.workers if worker not in known]:
+            run.report_return(returned, latest_round)
+        return remaining

@@ -1,4 +1,4 @@
-"""Whether torchrun started this process, and the error of a failed worker; without torch, for a quick command line."""
+"""Detects torchrun and describes failed worker processes. It does not import torch, so that the command line starts fast."""
 
 import os
 
@@ -8,7 +8,7 @@ class WorkerError(RuntimeError):
 
 
 def under_torchrun() -> bool:
-    """Whether torchrun (or another launcher that sets RANK and WORLD_SIZE) started this process and others.
+    """Return whether torchrun, or another launcher that sets RANK and WORLD_SIZE, started this process as one of several.
 
     Containers often set RANK=0 and WORLD_SIZE=1. Then this process is alone, as without a launcher.
     """
@@ -17,9 +17,9 @@ def under_torchrun() -> bool:
 
 
 def describe_exit(code: int | None) -> str:
-    """Why a process has ended without a result."""
+    """Explain the exit code of a process that ended without a result."""
     if code is not None and code < 0:
-        reason = "A signal of this number killed it. The system sends 9 when memory is full."
+        reason = "A negative code is the signal that killed it. The system sends signal 9 when it runs out of memory."
     else:
-        reason = "Its code ended the process, such as os._exit."
-    return f"It ended without an error message, exit code {code}. {reason}"
+        reason = "The code that it ran exited directly, for example with os._exit."
+    return f"The process ended without an error message, exit code {code}. {reason}"

@@ -1,4 +1,4 @@
-"""Processes on this machine: how they start, and a pool for many independent runs, one per core with one thread each."""
+"""Starts local processes, and runs independent jobs in a pool with one single-threaded process per core."""
 
 import contextlib
 import multiprocessing
@@ -23,17 +23,17 @@ from experiments.runners.admission import PROCESS_BYTES, RESERVE_BYTES, Admissio
 from experiments.runners.outcome import WorkerError, describe_exit
 from experiments.runners.resources import cores
 
-POLL_SECONDS = 0.1  # between two looks at the memory
-SAVE_SECONDS = 330.0  # that an interrupted job has to write its checkpoint and its record
-EXIT_SECONDS = 5.0  # that it has after a second interrupt
-HANDLER_SECONDS = 60.0  # that a process has to run its exit handlers and to end
+POLL_SECONDS = 0.1  # the time between two memory checks
+SAVE_SECONDS = 330.0  # the time for an interrupted job to write its checkpoint and its record
+EXIT_SECONDS = 5.0  # the time that remains after a second interrupt
+HANDLER_SECONDS = 60.0  # the time for a process to run its exit handlers and exit
 _START_ERRORS = (OSError, EOFError)  # the latter if the fork server has died
 
 _environment_lock = threading.Lock()  # runs may start in several threads, which share one environment
 
 
 def start_context(preloaded: Sequence[str]) -> Any:
-    """The multiprocessing context that starts new processes, with these modules already imported.
+    """Return a multiprocessing context. Where possible, it uses a fork server that has imported the `preloaded` modules.
 
     A fork server with torch preloaded starts four workers in 0.2 s, spawn takes 15; Windows has only spawn.
     """
@@ -50,38 +50,38 @@ def start_context(preloaded: Sequence[str]) -> Any:
 
 @contextmanager
 def start_method(method: str | None = None) -> Iterator[None]:
-    """Restore multiprocessing's default start method afterwards, even an unset one; meanwhile it is `method`, if given.
+    """Temporarily set multiprocessing's default start method to `method`, if given. Restore it on exit, even if it was unset.
 
     A new process inherits the default, and fails on one that it does not know, such as that of a joblib worker.
     """
-    former = multiprocessing.get_start_method(allow_none=True)
-    multiprocessing.set_start_method(method or former, force=True)
+    previous = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method(method or previous, force=True)
     try:
         yield
     finally:
-        multiprocessing.set_start_method(former, force=True)
+        multiprocessing.set_start_method(previous, force=True)
 
 
 def _start_fork_server() -> None:
-    """Start the fork server, unless it runs, with this process's import path.
+    """Start the fork server with this process's import path, unless it is already running.
 
     By default it looks into the working directory first, which may hold other packages of the same names.
     """
-    path = {"PYTHONPATH": os.pathsep.join(folder or os.getcwd() for folder in sys.path), "PYTHONSAFEPATH": "1"}
+    variables = {"PYTHONPATH": os.pathsep.join(folder or os.getcwd() for folder in sys.path), "PYTHONSAFEPATH": "1"}
     with _environment_lock:
-        former = {name: os.environ.get(name) for name in path}
-        os.environ.update(path)
+        previous = {name: os.environ.get(name) for name in variables}
+        os.environ.update(variables)
         try:
             forkserver.ensure_running()
         finally:
-            for name, value in former.items():
+            for name, value in previous.items():
                 del os.environ[name]
                 if value is not None:
                     os.environ[name] = value
 
 
 def end_fork_server() -> None:
-    """End the fork server and wait for it, so that `time` counts its children. Only a command that ends may call this."""
+    """Kill the fork server and wait for it, so that `time` counts its children. Call this only when the command exits."""
     with contextlib.suppress(AttributeError, OSError):  # without these internals, it ends just after this process
         server: Any = forkserver._forkserver
         if server._forkserver_pid is not None:
@@ -95,12 +95,12 @@ def say(text: str) -> None:
 
 
 def announce_serial(reason: str) -> None:
-    """Say in one line why the pool is not used."""
+    """Print a note that the jobs run sequentially, with the reason."""
     say(f"note: the jobs run one after the other, because {reason}.")
 
 
 class Death(NamedTuple):
-    """The result of a job whose process has ended without one."""
+    """Stands in for the result of a job whose process died. `code` is the exit code."""
 
     code: int | None
 
@@ -117,10 +117,10 @@ class _Worker:
     slot: int
     inherited: int = 0  # bytes that it shares with the fork server
     job: int | None = None
-    had_company: bool = False  # whether another job has run beside its present one
+    had_company: bool = False  # whether another job has run concurrently with its current one
 
     def measure_memory(self) -> int:
-        """The bytes that it has taken since it was forked, without mapped files."""
+        """Return the bytes that the process has allocated since it was forked, excluding mapped files."""
         import psutil
 
         with contextlib.suppress(psutil.Error):  # it has ended
@@ -132,14 +132,14 @@ class _Worker:
 class Pool:
     """Processes that run one function for many jobs, as many at a time as fit into memory. Use it in a `with` block.
 
-    The first process starts at once, so that `open_pool` learns whether any can.
+    The first process starts immediately, so that `open_pool` finds out whether processes can be started.
 
-    If memory runs out all the same, the youngest job is ended, and runs again alone. So does one that the system has killed
-    beside others. Leaving the block interrupts the jobs that still run, and ends all processes.
+    If memory still runs out, the most recently started job is killed and later rerun alone. So is a job that the system killed
+    while others were running. Leaving the block interrupts the running jobs and ends all processes.
 
     Args:
-        function: is called with the arguments of a job. It is pickled, like these and its result.
-        processes: the most jobs at a time.
+        function: called with the arguments of each job. The function, its arguments and its result are pickled.
+        processes: the maximum number of concurrent jobs.
         prepare: is called in each new process.
         shared: environment variables that reach all later jobs once a job has set them.
         has_ranks: give each process its own LOCAL_RANK, so that they take different GPUs.
@@ -153,8 +153,11 @@ class Pool:
         shared: Sequence[str] = (),
         has_ranks: bool = False,
     ) -> None:
-        self._function, self._processes, self._prepare = function, processes, prepare
-        self._shared, self._has_ranks = shared, has_ranks
+        self._function = function
+        self._processes = processes
+        self._prepare = prepare
+        self._shared = shared
+        self._has_ranks = has_ranks
         self._context = start_context(["experiments.runners.trainer"])
         self._workers: list[_Worker] = []  # in the order in which their jobs began
         self._admission = Admission()
@@ -176,16 +179,18 @@ class Pool:
             self._end_workers(self._workers)
 
     def run(self, jobs: Sequence[tuple], loads: Sequence[Load] | None = None) -> Iterator[tuple[int, Any]]:
-        """The index and the result, or the `Death`, of each job as it ends.
+        """Run the jobs, and yield (index, result) as each one ends. The result is a `Death` if the job's process died.
 
-        Jobs that have `loads` call `pool_worker.report_stage`. Without them, the first jobs start at once. An exception is
-        raised when all earlier jobs have ended.
+        If `loads` is given, the jobs must call `pool_worker.report_stage`. Otherwise, the first jobs start without waiting for a
+        memory measurement. A job's exception is raised once all earlier jobs have ended.
         """
         if loads is None:
             loads = [Load("")] * len(jobs)
             self._admission.observe(Load(""), 0, Stage.TRAINING)
-        self._loads, self._pending, self._alone = loads, deque(range(len(jobs))), set()
-        wanted = int(min(self._processes, len(jobs), self._measure_room() / PROCESS_BYTES / 2))
+        self._loads = loads
+        self._pending = deque(range(len(jobs)))
+        self._alone = set()
+        wanted = int(min(self._processes, len(jobs), self._measure_memory_budget() / PROCESS_BYTES / 2))
         while len(self._workers) < min(wanted, self._processes):
             self._add_worker()
         while self._pending or self._list_busy():
@@ -203,15 +208,15 @@ class Pool:
     def _list_idle(self) -> list[_Worker]:
         return [worker for worker in self._workers if worker.job is None]
 
-    def _measure_room(self, taken: int | None = None) -> float:
-        """The bytes that all jobs together may take, including those that they have `taken` already."""
+    def _measure_memory_budget(self, taken: int | None = None) -> float:
+        """Return the bytes available to all jobs together, including the `taken` bytes that they already use."""
         if taken is None:
             taken = sum(worker.measure_memory() for worker in self._workers)
         inherited = max((worker.inherited for worker in self._workers), default=0)
         return min(resources.find_free_memory() + taken, resources.find_granted_memory() - inherited)
 
     def _add_worker(self) -> _Worker | None:
-        """A new process. If the system refuses it, None, and the pool goes on with those that it has."""
+        """Start another process. If the system refuses, limit the pool to its current size and return None."""
         try:
             return self._start_worker()
         except _START_ERRORS as error:
@@ -223,11 +228,14 @@ class Pool:
 
     def _start_worker(self) -> _Worker:
         slot = min(set(range(self._processes)) - {worker.slot for worker in self._workers})
-        environment = dict(os.environ) | ({"LOCAL_RANK": str(slot)} if self._has_ranks else {})
-        ours, theirs = self._context.Pipe()
-        arguments = theirs, self._function, self._prepare, environment, self._shared
-        worker = _Worker(self._context.Process(target=pool_worker.serve, args=arguments), ours, slot)
-        with theirs, start_method(self._context.get_start_method()):  # an open copy would hide the process's death
+        environment = dict(os.environ)
+        if self._has_ranks:
+            environment["LOCAL_RANK"] = str(slot)
+        pool_end, worker_end = self._context.Pipe()
+        arguments = worker_end, self._function, self._prepare, environment, self._shared
+        worker = _Worker(self._context.Process(target=pool_worker.serve, args=arguments), pool_end, slot)
+        # Close this process's copy of the worker's end, which would otherwise hide the worker's death.
+        with worker_end, start_method(self._context.get_start_method()):
             worker.process.start()
         self._workers.append(worker)
         worker.inherited = worker.measure_memory()
@@ -235,18 +243,21 @@ class Pool:
 
     def _start_jobs(self, jobs: Sequence[tuple]) -> None:
         while self._pending and len(busy := self._list_busy()) < self._processes:
-            job, running = self._pending[0], [job for job, _ in busy]
+            job = self._pending[0]
+            running = [index for index, _ in busy]
             loads = [self._loads[each] for each in running]
             if running and self._alone & {job, *running}:
                 return
-            if not self._admission.admits(self._loads[job], loads, self._measure_room()):
+            if not self._admission.admits(self._loads[job], loads, self._measure_memory_budget()):
                 return
-            worker = next(reversed(self._list_idle()), None) or self._add_worker()  # the last one has its caches
+            # Prefer the most recently used process, whose caches are warm.
+            worker = next(reversed(self._list_idle()), None) or self._add_worker()
             if worker is None:
                 return
             self._workers.remove(worker)
             self._workers.append(worker)
-            worker.job, worker.had_company = self._pending.popleft(), bool(busy)
+            worker.job = self._pending.popleft()
+            worker.had_company = bool(busy)
             for _, other in busy:
                 other.had_company = True
             with contextlib.suppress(OSError):  # its death is noticed next
@@ -254,12 +265,15 @@ class Pool:
 
     @staticmethod
     def _wait(workers: Sequence[_Worker], seconds: float) -> list[_Worker]:
-        """Those that have sent a message or have ended. A child of a dead process may keep its pipe open."""
+        """Wait up to `seconds`, and return the workers that have sent a message or exited.
+
+        The pipe alone does not show an exit, because a child of the dead process may keep it open.
+        """
         ready = wait([end for worker in workers for end in (worker.pipe, worker.process.sentinel)], seconds)
         return [worker for worker in workers if worker.pipe in ready or worker.process.sentinel in ready]
 
     def _read(self, worker: _Worker) -> tuple[str, Any]:
-        """The next message of a process that is ready; of the kind "exit" if there is none. A text is printed."""
+        """Return the next (kind, item) from a ready worker, or ("exit", None) if there is none. Print "text" messages."""
         try:
             if not worker.pipe.poll():
                 return "exit", None
@@ -273,17 +287,21 @@ class Pool:
         return kind, item
 
     def _print(self, text: str, worker: _Worker) -> None:
-        """Print a job's lines. A warning that a process gives only once must not come once from each."""
+        """Print a job's output, except for a warning that another process has already printed."""
         if not text.startswith("warning: ") or self._warned.setdefault(text, worker.slot) == worker.slot:
             say(text)
 
     def _receive(self, worker: _Worker) -> Iterator[tuple[int, Any]]:
-        """Handle a message, and yield the result that it has."""
-        (kind, item), job = self._read(worker), worker.job
+        """Handle one message from a worker, and yield (index, result) if it completes a job."""
+        kind, item = self._read(worker)
+        job = worker.job
         if kind in ("exit", "error"):
             self._end_workers([worker])
         if kind == "error":
-            self._errors[-1 if job is None or isinstance(item, KeyboardInterrupt) else job] = item
+            if job is None or isinstance(item, KeyboardInterrupt):
+                self._errors[-1] = item  # sorts before every job, so `run` raises it at once
+            else:
+                self._errors[job] = item
         elif job is None:
             return
         elif kind == "stage":
@@ -292,7 +310,7 @@ class Pool:
             worker.job = None
             yield job, item
         elif kind == "exit" and worker.process.exitcode == -9 and worker.had_company:
-            self._repeat_alone(job, "was killed, probably for lack of memory")
+            self._requeue_alone(job, "was killed, probably for lack of memory")
         elif kind == "exit":
             yield job, Death(worker.process.exitcode)
 
@@ -301,7 +319,7 @@ class Pool:
         for job, worker in self._list_busy():
             self._admission.observe(self._loads[job], sizes[worker])
         taken = sum(sizes.values())
-        if self._measure_room(taken) - taken > RESERVE_BYTES:
+        if self._measure_memory_budget(taken) - taken > RESERVE_BYTES:
             return
         if idle := self._list_idle():
             self._end_workers(idle)
@@ -309,15 +327,15 @@ class Pool:
             job, youngest = busy[-1]
             youngest.process.kill()
             self._end_workers([youngest])
-            self._repeat_alone(job, "was ended, as memory ran short")
+            self._requeue_alone(job, "was ended, as memory ran short")
 
-    def _repeat_alone(self, job: int, fate: str) -> None:
-        say(f"note: a job {fate}. It will run again, alone")
+    def _requeue_alone(self, job: int, reason: str) -> None:
+        say(f"note: a job {reason}. It will run again, alone")
         self._alone.add(job)
         self._pending.appendleft(job)
 
     def _interrupt_jobs(self, number: int) -> None:
-        """Send a signal to the jobs that run, and wait until they have recorded it."""
+        """Send signal `number` to the running jobs, and wait until they have recorded the interruption."""
         waiting = [worker for _, worker in self._list_busy()]
         for worker in waiting:
             if worker.process.is_alive():
@@ -335,7 +353,7 @@ class Pool:
             worker.process.kill()
 
     def _end_workers(self, workers: Sequence[_Worker]) -> None:
-        """Close their pipes, upon which they end, and kill those that do not."""
+        """Stop workers by closing their pipes, and kill those that do not exit in time."""
         self._workers = [worker for worker in self._workers if worker not in workers]
         for worker in workers:
             worker.pipe.close()
@@ -344,7 +362,7 @@ class Pool:
             for worker in workers:
                 worker.process.join(max(0.0, deadline - time.monotonic()))
                 if worker.process.is_alive():
-                    say(f"warning: a process of the pool is killed, as it has not ended in {HANDLER_SECONDS:g} s")
+                    say(f"warning: killing a process of the pool, because it has not ended in {HANDLER_SECONDS:g} s")
         finally:  # also after Ctrl-C
             for worker in workers:
                 if worker.process.is_alive():
@@ -353,7 +371,7 @@ class Pool:
 
 
 def open_pool(*arguments: Any, **options: Any) -> Pool | None:
-    """A `Pool` with these arguments. If it cannot start, None, and a note that the jobs run one after the other."""
+    """Create a `Pool`. If it cannot start, print a note that the jobs run sequentially and return None."""
     try:
         return Pool(*arguments, **options)
     except _START_ERRORS as error:
@@ -364,8 +382,13 @@ def open_pool(*arguments: Any, **options: Any) -> Pool | None:
 def parallel_map(
     function: Callable[..., Any], *arguments: Sequence[Any], unit: str, processes: int = 0
 ) -> Iterator[Any]:
-    """Like `map`, in so many processes (0: one per core), with a progress bar. If none can start, it runs in this one."""
-    jobs, results, done = list(zip(*arguments)), {}, 0
+    """Like `map`, but in `processes` processes (0: one per core) and with a progress bar.
+
+    If no process can start, the calls run in the current one.
+    """
+    jobs = list(zip(*arguments))
+    results = {}
+    next_index = 0
     pool = open_pool(function, processes or cores(), has_ranks=True)
     if pool is None:
         for job in tqdm(jobs, unit=unit):
@@ -377,6 +400,6 @@ def parallel_map(
                 raise WorkerError(f"The process of {unit} {index + 1} of {len(jobs)} has died. {result}")
             results[index] = result
             bar.update()
-            while done in results:
-                yield results.pop(done)
-                done += 1
+            while next_index in results:
+                yield results.pop(next_index)
+                next_index += 1

@@ -31,22 +31,22 @@ from tqdm import tqdm
 from experiments.runners import signals
 from experiments.runners.admission import Stage
 
-_report: Callable[[Stage], None] | None = None  # in a process of the pool
+_report: Callable[[Stage], None] | None = None  # set only in a pool process
 
 
 def report_stage(stage: Stage) -> None:
-    """Tell the pool how far this process's job has come. In other processes this does nothing."""
+    """Report the current job's stage to the pool. Outside a pool process, do nothing."""
     if _report is not None:
         _report(stage)
 
 
 def read_variables(names: Sequence[str]) -> dict[str, str]:
-    """Those of these environment variables that are set."""
+    """Return the values of the environment variables in `names` that are set."""
     return {name: os.environ[name] for name in names if name in os.environ}
 
 
 def set_environment(environment: Mapping[str, str]) -> None:
-    """Give this process the variables of the one that started it; the fork server's are those of its own start."""
+    """Replace this process's environment. The one inherited from the fork server dates from the server's start."""
     os.environ.clear()
     os.environ.update(environment)
 
@@ -58,9 +58,10 @@ def serve(
     environment: Mapping[str, str],
     shared: Sequence[str],
 ) -> None:
-    """The main function of the process: call `prepare`, and then `function` for each job, until the pipe is closed."""
+    """Run a pool process: call `prepare`, and then `function` for each job, until the pipe is closed."""
     global _report
-    lock, reported = threading.Lock(), set[Stage]()
+    lock = threading.Lock()
+    reported = set[Stage]()
 
     def send(kind: str, item: Any) -> None:
         # Plain pickle copies tensors. `pipe.send` would share their memory, which ends with this process.
@@ -80,7 +81,8 @@ def serve(
         _prepare_libraries()
         multiprocessing.set_start_method(None, force=True)  # as in a new interpreter, and not the pool's own
         sys.stdin = _NoInput()
-        _report, sys.stderr = report, _ForwardedStream(sys.stderr, lambda text: send("text", text))
+        _report = report
+        sys.stderr = _ForwardedStream(sys.stderr, lambda text: send("text", text))
         prepare()
         while True:
             try:
@@ -96,14 +98,14 @@ def serve(
             send("result", result)
     except BaseException as error:
         with contextlib.suppress(OSError, KeyboardInterrupt):  # the pool has ended, or is ending this process
-            send("error", _make_portable(error))
+            send("error", _make_picklable(error))
     finally:
         with contextlib.suppress(KeyboardInterrupt):
-            _end_like_interpreter()
+            _run_interpreter_shutdown()
 
 
-def _end_like_interpreter() -> None:
-    """Wait for threads, run the exit handlers and close files. A process of multiprocessing ends by `os._exit` without that."""
+def _run_interpreter_shutdown() -> None:
+    """Join threads, run exit handlers and flush files, which multiprocessing skips by exiting through `os._exit`."""
     for module, name in ((threading, "_shutdown"), (atexit, "_run_exitfuncs")):  # Python has no public way
         if step := getattr(module, name, None):
             step()
@@ -117,7 +119,7 @@ def _end_like_interpreter() -> None:
 
 
 def _may_have_buffered_output() -> bool:
-    """Whether a file other than the log is open for writing. This is much quicker than a search for the file objects."""
+    """Return whether a file other than the log is open for writing. This is much faster than searching for file objects."""
     import psutil
 
     logs = {getattr(handler, "baseFilename", None) for handler in logging.root.handlers}
@@ -129,7 +131,7 @@ def _may_have_buffered_output() -> bool:
 
 
 def _list_written_files() -> list[io.IOBase]:
-    """The file objects that are open for writing. The fork server has frozen its objects, so few are looked at."""
+    """Return the file objects that are open for writing. The search skips the many objects that the fork server has frozen."""
     objects = gc.get_objects()
     kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, io.IOBase)}
     files = []
@@ -153,14 +155,14 @@ def _prepare_libraries() -> None:
     import numpy as np
     import torch  # here, as the process that starts the pool may not need it
 
-    tqdm.set_lock(threading.RLock())  # its own is a named semaphore, which a killed process would leave behind
+    tqdm.set_lock(threading.RLock())  # the default lock is a named semaphore, which a killed process would leak
     torch.set_num_threads(1)
     torch.seed()  # forked processes would all draw the same numbers where a user's code sets no seed
     np.random.seed()  # noqa: NPY002
 
 
-def _make_portable(error: BaseException) -> BaseException:
-    """The error with its traceback as a note, or a RuntimeError with that text if pickle cannot restore it."""
+def _make_picklable(error: BaseException) -> BaseException:
+    """Return the error with its traceback as a note, or a RuntimeError with the traceback if it does not survive pickling."""
     text = "".join(traceback.format_exception(error))
     if isinstance(error, Exception):
         error.add_note(f"In a process of the pool:\n{text}")
@@ -171,7 +173,10 @@ def _make_portable(error: BaseException) -> BaseException:
 
 
 def _interrupt_once() -> None:
-    """End the job by KeyboardInterrupt at the first signal. One to the whole group comes again, as the pool passes it on."""
+    """Install a handler that raises KeyboardInterrupt on the first termination signal, and ignores later ones.
+
+    A signal to the whole process group arrives twice, because the pool forwards it.
+    """
     is_interrupted = False
 
     def interrupt(number: int, frame: object) -> None:
@@ -184,7 +189,7 @@ def _interrupt_once() -> None:
 
 
 class _NoInput(io.TextIOBase):
-    """Stands in for `sys.stdin`, so that a debugger fails with a reason."""
+    """Replaces `sys.stdin`, so that a debugger or `input()` fails with an explanation."""
 
     def read(self, size: int | None = -1, /) -> str:
         raise OSError(
@@ -197,10 +202,13 @@ class _NoInput(io.TextIOBase):
 
 
 class _ForwardedStream:
-    """Stands in for `sys.stderr`, so that only the pool draws on the terminal."""
+    """Replaces `sys.stderr` and forwards complete lines to the pool, so that only the pool writes to the terminal."""
 
     def __init__(self, stream: Any, send: Callable[[str], None]) -> None:
-        self._stream, self._send, self._line, self._pid = stream, send, "", os.getpid()
+        self._stream = stream
+        self._send = send
+        self._line = ""
+        self._pid = os.getpid()
 
     def write(self, text: str) -> int:
         if os.getpid() != self._pid:  # a child of the job, such as a DataLoader's
@@ -222,10 +230,10 @@ class _ForwardedStream:
 
 
 def end_with_parent() -> None:
-    """End this process when the one that asked for it has ended, even if that was killed.
+    """Make this process exit when the process that launched it ends, even if that one is killed.
 
-    Linux kills even a stopped process when the fork server has ended, which runs as long as any process holds an end of its
-    pipe. All children inherit one, so it is closed here.
+    On Linux, even a stopped process is killed when the fork server exits. The server runs as long as any process holds an end of
+    its pipe. Every child inherits such an end, so it is closed here.
     """
     threading.Thread(target=_wait_for_parent, daemon=True).start()
     if sys.platform != "linux":

@@ -1,4 +1,4 @@
-"""A run with `checkpoint_every` saves once more on SIGTERM, before it ends as it otherwise would have."""
+"""Defers SIGTERM, so that a run with `checkpoint_every` can save a last checkpoint before it exits."""
 
 import contextlib
 import os
@@ -16,27 +16,25 @@ _sigterm: Sigterm | None = None
 
 
 class Preempted(BaseException):
-    """A launched process has saved on request, and ends."""
+    """Raised to end a process after it has saved the checkpoint that SIGTERM requested."""
 
 
 def requested() -> bool:
-    """Whether this process is to save and end."""
-    return (
-        _preemption_file.exists()
-        if _preemption_file is not None
-        else _sigterm is not None and _sigterm.received is not None
-    )
+    """Return whether this process has been asked to save a checkpoint and exit."""
+    if _preemption_file is not None:
+        return _preemption_file.exists()
+    return _sigterm is not None and _sigterm.received is not None
 
 
 def extend_deadline(seconds: float) -> None:
-    """A save begins, which may take so long."""
+    """Postpone the forced exit after SIGTERM, to allow `seconds` for saving a checkpoint."""
     if _sigterm is not None:
         _sigterm.postpone(seconds)
 
 
 @contextlib.contextmanager
 def deferred(active: bool) -> Iterator[None]:
-    """Inside, SIGTERM only sets `requested`. It is delivered at the end."""
+    """If `active`, defer SIGTERM to the end of the `with` block. Until then, the signal only makes `requested()` true."""
     global _sigterm
     if not active or _preemption_file is not None or threading.current_thread() is not threading.main_thread():
         yield
@@ -57,7 +55,10 @@ def deferred(active: bool) -> Iterator[None]:
 
 
 def follow_launcher(request: Path) -> None:
-    """In a launched process: outlive SIGTERM if the launcher has got it, too. Otherwise it is a fault like any other."""
+    """Make a child process survive SIGTERM only if its launcher received it too, and has created the file `request`.
+
+    Otherwise the child kills itself, which counts as an ordinary worker failure.
+    """
     global _preemption_file
     _preemption_file = request
 

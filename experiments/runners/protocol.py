@@ -22,22 +22,23 @@ from gossip.state.optimizer import clipped
 
 
 def with_protocol(algorithm: Any, config: RunConfig, task: Task) -> gossip.Algorithm:
-    """The algorithm with the local optimizer and the compressor that the config asks for."""
+    """Return the algorithm with the config's gradient clipping, weight-decay exemptions, scheduler and per-layer compression."""
     pace = find_pace(config, task, {"algorithm": algorithm})
     if config["clip"] is not None:  # first, so that the weight decay is not clipped
         algorithm = dataclasses.replace(algorithm, optimizer=clipped(algorithm.optimizer, config["clip"]))
     if not (config["decay_norms"] and config["decay_biases"]):
-        algorithm = dataclasses.replace(
-            algorithm, optimizer=WithoutDecay(algorithm.optimizer, _find_undecayed_names(config, task))
-        )
+        optimizer = WithoutDecay(algorithm.optimizer, _find_undecayed_names(config, task))
+        algorithm = dataclasses.replace(algorithm, optimizer=optimizer)
     if (scheduler := _build_scheduler(config, task, pace)) is not None:
         algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, scheduler))
     compressor = algorithm.get_compressor()
     if config["per_layer"] and not isinstance(compressor, gossip.PerLayer | gossip.Identity | None):
-        is_built_in = type(algorithm).__module__.startswith("gossip.")  # the names of a user's options mean nothing
+        # In a custom algorithm, an option named `chunk` may mean anything.
+        is_built_in = type(algorithm).__module__.startswith("gossip.")
         if is_built_in and (chunk := config["algorithm"].get("chunk")):
             raise gossip.Incompatible(
-                f"per_layer=true with algorithm.chunk={chunk}. This algorithm compresses chunks, not layers. Use per_layer=false."
+                f"per_layer=true cannot be combined with algorithm.chunk={chunk}, because this algorithm compresses chunks, "
+                "not layers. Use per_layer=false."
             )
         algorithm = dataclasses.replace(algorithm, compressor=gossip.PerLayer(compressor))
     return algorithm
@@ -47,8 +48,8 @@ def _find_undecayed_names(config: RunConfig, task: Task) -> frozenset[str]:
     model = model_of(task)
     if model is None or layout_of(task) is None:
         raise ValueError(
-            f"decay_norms=false or decay_biases=false with the task {type(task).__name__}, which has no torch model and "
-            "so neither norms nor biases. Set both to true."
+            f"decay_norms=false and decay_biases=false need a model with named parameters, but the task {type(task).__name__} "
+            "has no torch model. Set both to true."
         )
     names = find_exempt_parameters(model, norms=not config["decay_norms"], biases=not config["decay_biases"])
     return frozenset(name for name in names if not fnmatchcase(name, config.get("decay_also") or ""))
@@ -61,15 +62,15 @@ def _build_scheduler(config: RunConfig, task: Task, pace: Pace) -> Callable[...,
         scheduler = _fit_to_interval(scheduler, config, task)
     if kind is multistep:
         per_epoch = partial(steps_per_epoch, task, "scheduler.milestones")
-        last = max(scheduler.keywords.get("milestones", ()), default=0)
-        if pace.has_idle_workers and last >= 1 and scheduler.keywords.get("unit", "epochs") == "epochs":
-            per_epoch = partial(float, pace.stretch(last * per_epoch()) / last)
+        last_milestone = max(scheduler.keywords.get("milestones", ()), default=0)
+        if pace.has_idle_workers and last_milestone >= 1 and scheduler.keywords.get("unit", "epochs") == "epochs":
+            per_epoch = partial(float, pace.stretch(last_milestone * per_epoch()) / last_milestone)
         scheduler = partial(scheduler, per_epoch=per_epoch)
     is_cosine = kind is CosineAnnealingLR
     if is_cosine and (floor := config.get("cosine_floor")):
         if "eta_min" in scheduler.keywords:
             raise ValueError(
-                f"cosine_floor={floor:g} with scheduler.eta_min. Both set the last learning rate. Leave out one of the two."
+                f"cosine_floor={floor:g} and scheduler.eta_min both set the final learning rate. Remove one of them."
             )
         scheduler = partial(cosine, T_max=scheduler.keywords["T_max"], floor=floor)
     if not (warmup := count_warmup_steps(config, task, pace.stretch)):
@@ -81,16 +82,17 @@ def _build_scheduler(config: RunConfig, task: Task, pace: Pace) -> Callable[...,
 
 
 def _fit_to_interval(scheduler: partial, config: RunConfig, task: Task) -> partial:
-    """A scheduler whose length is the run's nominal one gets the steps that the step times of this seed give."""
-    nominal, actual = count_steps(config), count_steps(config, batches_per_step(task), nominal=False)
+    """Replace a scheduler's nominal run length (step times of seed 0) by the number of steps that this run will take."""
+    nominal = count_steps(config)
+    actual = count_steps(config, batches_per_step(task), nominal=False)
     lengths = [key for key in ("T_max", "steps", "total_steps") if scheduler.keywords.get(key) == nominal]
     return partial(scheduler, **dict.fromkeys(lengths, actual))
 
 
 def adpsgd(optimizer: Any, message_dtype: str | None = None) -> gossip.Algorithm:
-    """AD-PSGD (Lian et al. 2018, arXiv 1710.06952): the updates of D-PSGD in pairs of workers, which wait for no others.
+    """Build AD-PSGD (Lian et al. 2018, arXiv 1710.06952): D-PSGD updates between pairs of workers that wait for no others.
 
-    `algorithm=adpsgd` also chooses the clock that makes it so. Stored records name this function, and their checkpoints the
-    class that it returns. In Python, use `gossip.ADPSGD`.
+    `algorithm=adpsgd` also selects the clock that pairs the workers. Stored records refer to this function, and their checkpoints
+    to the class that it returns. In Python, use `gossip.ADPSGD`.
     """
     return gossip.DPSGD(optimizer, message_dtype=message_dtype)

@@ -9,11 +9,11 @@ from multiprocessing.connection import Connection as Pipe
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
-GRACE = 10.0  # seconds between the end of a process's pipe and its own
+GRACE = 10.0  # seconds that a process may take to exit after its pipe has closed
 
 
 class Reply(NamedTuple):
-    """A message of a process. The last one has `kind` "exit" and the exit code as `item`, None if the process still runs."""
+    """A message from a child process. For the `kind` "exit", `item` is the exit code, or None if only its pipe has closed."""
 
     rank: int
     kind: str
@@ -35,11 +35,10 @@ class Replies:
         self.children = children
         self._open: dict[Pipe, tuple[int, BaseProcess]] = {}  # the children whose last reply is still to come
         self._has_reader: set[Pipe] = set()
-        self._messages: queue.Queue[tuple[Pipe, bytes | None]] = queue.Queue(
-            100
-        )  # (pipe, data); None at the pipe's end
+        # Entries are (pipe, data), where data is None once the pipe has closed.
+        self._messages: queue.Queue[tuple[Pipe, bytes | None]] = queue.Queue(100)
         self._ended: dict[Pipe, float] = {}  # pipe → deadline for its process to end
-        self._waiting: Pipe | None = None  # of the process that waits until its "record" is handled
+        self._waiting: Pipe | None = None  # the pipe of the process that waits until its "record" is handled
 
     @property
     def running(self) -> set[int]:
@@ -51,7 +50,7 @@ class Replies:
         return {rank for rank, _ in self._open.values()}
 
     def next(self, wait: float) -> Reply | None:
-        """The next reply; None if there is none within `wait` seconds."""
+        """Return the next reply, or None if none arrives within `wait` seconds."""
         if self._waiting is not None:
             with contextlib.suppress(OSError):  # it has died
                 self._waiting.send_bytes(b"handled")
@@ -73,7 +72,8 @@ class Replies:
         if data is None:
             self._ended[pipe] = time.monotonic() + GRACE
             return None
-        rank, (kind, item) = self._open[pipe][0], pickle.loads(data)
+        rank, _ = self._open[pipe]
+        kind, item = pickle.loads(data)
         if kind in ("result", "error"):
             del self._open[pipe]
         elif kind == "record":

@@ -1,4 +1,4 @@
-"""`graphs.resources` for the process of a sweep, which starts its pool without importing torch."""
+"""Re-exports `graphs.resources` without importing torch, which a sweep's main process does not need to start its pool."""
 
 from experiments.deprecated import load_from_graphs
 

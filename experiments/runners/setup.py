@@ -1,4 +1,4 @@
-"""The parts of a run, as `experiments.runners.building` makes them from a config."""
+"""The components of a run, which `experiments.runners.building` creates from a config."""
 
 from typing import Literal, NamedTuple
 
@@ -11,7 +11,7 @@ from graphs import Schedule, Topology
 
 
 class Setup(NamedTuple):
-    """The parts of a run, built from its config."""
+    """The components of a run, built from its config."""
 
     task: Task
     algorithm: gossip.Algorithm
@@ -20,16 +20,16 @@ class Setup(NamedTuple):
     cost: gossip.Cost | None
     faults: gossip.Faults | None = None
     attack: Attack | None = None
-    clock: gossip.Asynchronous | Literal["live"] | None = None  # None: rounds in lockstep
-    read: tuple[str, ...] = ()  # how the user's files were read
-    lossless: Schedule | None = None  # the schedule without the messages that the faults drop, if they drop any
-    tests_workers: bool = True  # False: only the averaged model is tested, also at the end, as in a trial
+    clock: gossip.Asynchronous | Literal["live"] | None = None  # None means synchronous rounds
+    read: tuple[str, ...] = ()  # notes on how the user's files were parsed
+    lossless: Schedule | None = None  # the schedule before message drops are applied; None if no messages are dropped
+    tests_workers: bool = True  # if False, only the averaged model is evaluated, even at the end, as in a trial run
 
 
 def make_options(
     config: RunConfig, attack: Attack | None, faults: gossip.Faults | None, cost: gossip.Cost | None = None
 ) -> RunOptions:
-    """The options of a config that the command shares with `simulate` and `wrap`."""
+    """Build the `RunOptions` of a config: the options that `gossip-sgd train` shares with `simulate` and `wrap`."""
     return RunOptions(
         local_steps=config["local_steps"],
         interval=config.get("interval"),

@@ -8,14 +8,14 @@ ENDING = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGUSR1"
 
 
 def make_interrupt(number: int) -> KeyboardInterrupt:
-    """The exception for a signal. Its text is the reason in a run's record."""
-    return (
-        KeyboardInterrupt() if number == signal.SIGINT else KeyboardInterrupt(f"ended by {signal.Signals(number).name}")
-    )
+    """Return the KeyboardInterrupt to raise for a signal. Its text is recorded as the reason why the run ended."""
+    if number == signal.SIGINT:
+        return KeyboardInterrupt()
+    return KeyboardInterrupt(f"ended by {signal.Signals(number).name}")
 
 
 def find_signal(interrupt: KeyboardInterrupt) -> int:
-    """The signal behind an interrupt. One that other code has raised counts as Ctrl-C.
+    """Return the signal that caused an interrupt, or SIGINT if the interrupt did not come from `make_interrupt`.
 
     >>> find_signal(make_interrupt(signal.SIGTERM)).name, find_signal(KeyboardInterrupt("enough")).name
     ('SIGTERM', 'SIGINT')
@@ -24,7 +24,7 @@ def find_signal(interrupt: KeyboardInterrupt) -> int:
 
 
 def install_handler(handler: Callable[[int, object], None], numbers: tuple[int, ...] = ENDING) -> None:
-    """Handle these signals, except those that the process ignores, as `nohup` does with SIGHUP."""
+    """Install `handler` for the signals `numbers`, except those that are ignored, such as SIGHUP under `nohup`."""
     for number in numbers:
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, handler)

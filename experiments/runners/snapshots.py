@@ -20,7 +20,7 @@ from gossip.state.metrics import average_metrics
 
 
 class WorkerStats(NamedTuple):
-    """What a worker has measured until a snapshot. `report` is that of its clock, in the last snapshot only."""
+    """A worker's statistics at the time of a snapshot. Only the last snapshot has `report`, the summary from its clock."""
 
     loss: float
     bits: int
@@ -32,7 +32,10 @@ class WorkerStats(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """A worker's model when it learnt that the run had reached `rounds`; several, if they all passed during one of its steps."""
+    """A worker's model, stored in `file`, for the evaluations at `rounds`.
+
+    It is taken when the worker learns that the run has reached these rounds. Several may pass during one of its steps.
+    """
 
     worker: int
     rounds: list[int]
@@ -44,18 +47,20 @@ class Spool:
     """A folder for snapshots, which takes at most half of the space on its disk. Any thread may use it."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._lock = folder, threading.Lock()
+        self._folder = folder
+        self._lock = threading.Lock()
         self._sizes: dict[Path, int] = {}
-        self._bytes = self._count = 0
-        self.clear()  # a run that was killed has left its folder
+        self._bytes = 0
+        self._count = 0
+        self.clear()  # a killed run may have left the folder behind
         folder.mkdir(parents=True)
 
     def has_room(self, size: int) -> bool:
-        """Whether a snapshot of so many bytes may be added."""
+        """Return whether the disk has room for another snapshot of `size` bytes."""
         return self._bytes + 2 * size <= shutil.disk_usage(self._folder).free
 
     def add(self, blocks: Iterable[bytearray]) -> Path:
-        """Write a new file."""
+        """Write `blocks` to a new file and return its path."""
         with self._lock:
             self._count += 1
             path = self._folder / str(self._count)
@@ -68,7 +73,7 @@ class Spool:
         return path
 
     def remove(self, path: Path) -> None:
-        """Delete a file of `add`."""
+        """Delete a file that `add` has written."""
         path.unlink()
         with self._lock:
             self._bytes -= self._sizes.pop(path)
@@ -85,11 +90,12 @@ class PendingEvaluations:
         done: the last round that is in the record already, or -1.
 
     Attributes:
-        first_rounds: each worker that is in the run → the first round for which its snapshot is awaited.
+        first_rounds: maps each participating worker to the first round for which its snapshot is expected.
     """
 
     def __init__(self, spool: Spool, n: int, done: int) -> None:
-        self.done, self.first_rounds = done, dict.fromkeys(range(n), 0)
+        self.done = done
+        self.first_rounds = dict.fromkeys(range(n), 0)
         self._spool = spool
         self._rounds: dict[int, dict[int, Snapshot]] = {}  # round → worker → its snapshot
         self._skipped: set[int] = set()
@@ -102,12 +108,12 @@ class PendingEvaluations:
         self._delete_if_unused(snapshot)
 
     def skip(self, round: int) -> None:
-        """Give up the evaluation of a round."""
+        """Skip the evaluation of a round, and discard its snapshots."""
         self._skipped.add(round)
         self._forget_round(round)
 
     def next_complete(self) -> tuple[int, list[Snapshot]] | None:
-        """The first round that can be evaluated, and its snapshots in the order of the workers."""
+        """Return the earliest round whose snapshots have all arrived, with these snapshots sorted by worker, or None."""
         for round in sorted(self._rounds):
             arrived = self._rounds[round]
             if all(worker in arrived for worker, first in self.first_rounds.items() if first <= round):
@@ -115,7 +121,7 @@ class PendingEvaluations:
         return None
 
     def mark_done(self, round: int) -> None:
-        """A round has been evaluated, and no earlier one will be."""
+        """Mark a round as evaluated, and discard the snapshots for it and for all earlier rounds."""
         self.done = round
         for earlier in [each for each in self._rounds if each <= round]:
             self._forget_round(earlier)
@@ -132,13 +138,14 @@ class PendingEvaluations:
 
 @torch.no_grad()
 def evaluate_snapshots(config: RunConfig, setup: Setup, round: int, snapshots: list[Snapshot]) -> Evaluation:
-    """The metrics and axes of a round."""
+    """Evaluate the workers' snapshots of one round, and return the metrics with the progress axes."""
 
     def load(position: int) -> tuple[Tensor, Any]:
         x, buffers = decode(memoryview(_read_bytes(snapshots[position].file)))
         return x.to(config["device"]), buffers
 
-    count, steps = len(snapshots), round * config["local_steps"]
+    count = len(snapshots)
+    steps = round * config["local_steps"]
     stats = [snapshot.stats for snapshot in snapshots]
     bits = sum(each.bits for each in stats)
     point = EvaluationPoint(
@@ -163,7 +170,7 @@ def evaluate_snapshots(config: RunConfig, setup: Setup, round: int, snapshots: l
 
 
 def _read_bytes(path: Path) -> bytearray:
-    """The bytes of a file in writable memory, which torch asks for."""
+    """Read a file into a writable buffer, which torch requires."""
     data = bytearray(path.stat().st_size)
     with path.open("rb") as file:
         file.readinto(data)
@@ -172,9 +179,13 @@ def _read_bytes(path: Path) -> bytearray:
 
 def _summarise_reports(reports: list[dict[str, Any]], skips_nonfinite: bool) -> dict[str, float]:
     names = ("exchanges", "answers", "busy", "seconds waited", "seconds per exchange")
-    names += tuple(f"staleness/{of}/{value}" for of in ("gradient", "exchange") for value in ("mean", "max"))
-    evaluation = {f"live/{name.replace(' ', '_')}": sum(r[name] for r in reports) / len(reports) for name in names}
+    names += tuple(
+        f"staleness/{kind}/{statistic}" for kind in ("gradient", "exchange") for statistic in ("mean", "max")
+    )
+    evaluation = {}
+    for name in names:
+        evaluation[f"live/{name.replace(' ', '_')}"] = sum(report[name] for report in reports) / len(reports)
     if skips_nonfinite:
         evaluation["nonfinite/left_out"] = sum(report["left out, not finite"] for report in reports)
-    share = reports[0]["share"]
-    return evaluation | {"live/share/smallest": min(share), "live/share/largest": max(share)}
+    fractions = reports[0]["share"]
+    return evaluation | {"live/share/smallest": min(fractions), "live/share/largest": max(fractions)}

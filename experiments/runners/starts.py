@@ -15,12 +15,12 @@ log = logging.getLogger(__name__)
 
 
 def is_independent(config: RunConfig) -> bool:
-    """Whether each worker has its own initial model."""
+    """Return whether each worker starts from a separately initialized model."""
     return config.get("init") == "independent"
 
 
 def make_initial_rows(task: Task, config: RunConfig, workers: Sequence[int]) -> Tensor:
-    """(m, d) the initial models of these workers. A worker's model does not depend on the process that holds it."""
+    """Return the initial parameters of `workers`, shape (m, d). They do not depend on which process holds a worker."""
     x = task.initial().expand(len(workers), -1).clone()
     if is_independent(config):
         for row, worker in zip(x, workers):
@@ -29,7 +29,7 @@ def make_initial_rows(task: Task, config: RunConfig, workers: Sequence[int]) -> 
 
 
 def refuse_independent_starts(config: RunConfig, algorithm: gossip.Algorithm) -> None:
-    """Raise `gossip.Incompatible` if the workers start apart, and the algorithm needs equal starts."""
+    """Raise `gossip.Incompatible` for `init=independent` if the algorithm needs identical initial models."""
     if not is_independent(config):
         return
     if algorithm.averages_all or algorithm.averages_gradients:
@@ -39,21 +39,21 @@ def refuse_independent_starts(config: RunConfig, algorithm: gossip.Algorithm) ->
     else:
         return
     raise gossip.Incompatible(
-        f"init=independent with {type(algorithm).__name__}, which needs equal starts. {reason}. Use init=common, or an "
-        "algorithm that averages models, such as algorithm=dpsgd."
+        f"init=independent is not supported by {type(algorithm).__name__}, which needs identical initial models. {reason}. Use "
+        "init=common, or an algorithm that averages models, such as algorithm=dpsgd."
     )
 
 
 def check_starts_differ(task: Task, config: RunConfig) -> None:
-    """Refuse a task that gives two workers the same start, and name the random parameters that they have in common."""
+    """With `init=independent`, raise if two workers get the same initial model, and warn if some non-constant tensors match."""
     if not is_independent(config):
         return
     first, second = (_draw_start(task, config["seed"], worker) for worker in range(2))
     if torch.equal(first, second):
         raise ValueError(
-            "init=independent, but the model has the same parameters for every seed: it is loaded, or it sets its own seed. "
-            "Each worker's model is drawn from a seed of its own. Give a function that initializes the model from torch's "
-            "global generator, or use init=common."
+            "init=independent, but the model has the same parameters for every seed, because it loads its weights or sets its "
+            "own seed. Pass a function that initializes the model from torch's global generator, which is seeded per worker, "
+            "or use init=common."
         )
     if (layout := layout_of(task)) is not None:
         others = layout.views(second)
@@ -69,13 +69,14 @@ def check_starts_differ(task: Task, config: RunConfig) -> None:
 
 
 def _draw_start(task: Task, seed: int, worker: int) -> Tensor:
-    own_seed = int(gossip.rng.key(seed, "init", worker)) % 2**63
+    worker_seed = int(gossip.rng.key(seed, "init", worker)) % 2**63
     if supports(task, DrawsStarts):
-        return task.draw_initial(own_seed)
-    model, layout = model_of(task), layout_of(task)
+        return task.draw_initial(worker_seed)
+    model = model_of(task)
+    layout = layout_of(task)
     if model is None or layout is None:
         raise ValueError(
-            f"init=independent with task={type(task).__name__}, which has only one initial model. Each worker needs its own. "
-            "Give the task a method draw_initial(seed) that returns a row like initial(), or use init=common."
+            f"init=independent is not supported by task={type(task).__name__}, which has only one initial model. Add a method "
+            "draw_initial(seed) to the task that returns a flat parameter vector like initial(), or use init=common."
         )
-    return draw_row(model, layout, None, own_seed)
+    return draw_row(model, layout, None, worker_seed)

@@ -1,4 +1,4 @@
-"""Processes that may die: the worker's side (`SupervisedWorker`) and the launcher's (`Supervisor`).
+"""Fault injection in real processes: the worker's side (`SupervisedWorker`) and the launcher's side (`Supervisor`).
 
 A worker writes to the launcher through its pipe. The launcher answers through files in a shared folder, which any thread of
 any worker can poll without blocking, and which a restarted worker finds too: `incidents.json` lists who has died or was
@@ -26,44 +26,47 @@ class SupervisedWorker:
     """A worker process in a run with faults: it injects its own faults, and learns of deaths from the launcher.
 
     Args:
-        folder: the launcher's, shared by all processes.
+        folder: the launcher's folder, shared by all processes.
         worker: the id of this worker.
         restarts: how often it was restarted.
         timeout: the longest wait for others, in seconds.
         request_pause: asks the launcher to stop this process, and to continue it later, which it cannot do itself.
 
     Attributes:
-        membership: finds the others and connects to them, after each loss anew.
+        membership: finds the other workers and connects to them, again after each failure.
     """
 
     def __init__(
         self, folder: str, worker: int, restarts: int, timeout: float, request_pause: Callable[[Pause], None]
     ) -> None:
-        self.folder, self.worker, self.restarts, self.timeout = folder, worker, restarts, timeout
+        self.folder = folder
+        self.worker = worker
+        self.restarts = restarts
+        self.timeout = timeout
         self._request_pause = request_pause
         self.membership = Membership(Rendezvous(str(Path(folder, "survivors")), worker, self.incidents, timeout))
 
     def die(self) -> None:
-        """End as a killed process does, without any cleanup or message."""
+        """Kill this process with SIGKILL, without any cleanup or message."""
         os.kill(os.getpid(), signal.SIGKILL)
 
     def pause_if_due(self, faults: gossip.Faults, round: float, paused: set[int], first: float = 0) -> None:
-        """Ask the launcher for this worker's pauses of the rounds from `first` to `round`.
+        """Ask the launcher to pause this process, for each of its pauses scheduled between the rounds `first` and `round`.
 
-        `paused` has the numbers of the pauses that have already taken place.
+        `paused` holds the indices of the pauses that have already taken place, and is updated.
         """
-        for number, pause in enumerate(faults.pauses):
+        for index, pause in enumerate(faults.pauses):
             is_due = pause.round is not None and first <= pause.round <= round
-            if pause.worker == self.worker and is_due and number not in paused:
-                paused.add(number)
+            if pause.worker == self.worker and is_due and index not in paused:
+                paused.add(index)
                 self._request_pause(pause)
 
     def incidents(self) -> Incidents:
-        """The workers that have died so far, and those that were restarted."""
+        """Return the workers that have died so far, and those that were restarted."""
         return _read_json(Path(self.folder, "incidents.json")) or ([], [])
 
     def await_invitation(self) -> list[int] | None:
-        """Block a restarted worker until the others invite it; returns who they are, or None if the run ends without it."""
+        """Wait until this restarted worker is invited to rejoin. Return the current members, or None if the run ends first."""
         invited = self.membership.await_invitation(Path(self.folder, "over.json").exists)
         return list(self.membership.members) if invited else None
 
@@ -74,11 +77,11 @@ class Supervisor:
     It has no thread or lock of its own. The launcher's loop calls `send_due_signals` before each wait for a message.
 
     Args:
-        faults: of the run; those given in seconds are injected here.
+        faults: the run's faults. Those scheduled in seconds are injected here.
         folder: shared with the workers.
         start: starts a process for (worker, restarts).
         on_loss: called with each worker that has died.
-        timeout: a process that has been stopped from outside for so many seconds is killed.
+        timeout: the seconds after which a process that was stopped from outside is killed.
     """
 
     def __init__(
@@ -89,7 +92,11 @@ class Supervisor:
         on_loss: Callable[[int], None],
         timeout: float,
     ) -> None:
-        self.faults, self.folder, self.start, self.on_loss, self.timeout = faults, folder, start, on_loss, timeout
+        self.faults = faults
+        self.folder = folder
+        self.start = start
+        self.on_loss = on_loss
+        self.timeout = timeout
         self.processes: dict[int, multiprocessing.process.BaseProcess] = {}
         self.dead: list[int] = []
         self.restarted: set[int] = set()
@@ -98,7 +105,7 @@ class Supervisor:
         self._faults_scheduled = False
 
     def handle_message(self, worker: int, kind: str, item: Any) -> bool:
-        """Handle a message of a process; False if it is not for the supervisor."""
+        """Handle a "started" or "pause" message from a worker. Return False for any other kind."""
         if kind == "started":
             self._schedule_faults()
         elif kind == "pause":
@@ -125,7 +132,7 @@ class Supervisor:
         self._signals += [(when, worker, signal.SIGSTOP), (when + lasting, worker, signal.SIGCONT)]
 
     def send_due_signals(self, running: Collection[int] = ()) -> float:
-        """Send the signals that are due; returns the seconds until the next one. `running` workers have not ended yet."""
+        """Send the signals that are due, and return the seconds until the next one. `running` lists the unfinished workers."""
         now = time.monotonic()
         # Restarted workers wait for an invitation. If only they are left, none will come.
         end_marker = self.folder / "over.json"
@@ -142,7 +149,7 @@ class Supervisor:
         return max(0.0, min((when - now for when, _, _ in self._signals), default=1.0))
 
     def handle_exit(self, worker: int, code: int | None) -> bool:
-        """Record the death of a process that ended without a result, and restart it if it is to return.
+        """Record the death of a process that ended without a result, and restart it if it is scheduled to rejoin.
 
         Returns False if the run has failed: the process was not killed by a signal, or no other is left.
         """
@@ -151,15 +158,15 @@ class Supervisor:
         if not was_killed or not any(process.is_alive() or process.exitcode == 0 for process in others):
             return False
         self.dead.append(worker)
-        is_to_return = any(kill.worker == worker and kill.back is not None for kill in self.faults.kills)
-        restarts = is_to_return and worker not in self.restarted
-        if restarts:
+        will_rejoin = any(kill.worker == worker and kill.back is not None for kill in self.faults.kills)
+        should_restart = will_rejoin and worker not in self.restarted
+        if should_restart:
             self.restarted.add(worker)
         # One write tells of the death and the restart, so no survivor sees one without the other. The new process starts last:
         # its messages must come after the report of its predecessor's death.
         _write_json(self.folder / "incidents.json", (self.dead, sorted(self.restarted)))
         self.on_loss(worker)
-        if restarts:
+        if should_restart:
             self.start(worker, 1)
         return True
 
@@ -178,40 +185,42 @@ class DeathReporter:
 
     Args:
         emit: receives evaluations and events.
-        rounds: of the whole run.
+        rounds: the total number of rounds of the run.
     """
 
     def __init__(self, emit: Callable[[Any], None], rounds: int) -> None:
-        self.emit, self.rounds = emit, rounds
+        self.emit = emit
+        self.rounds = rounds
         self._dead: list[int] = []
         self._reported: set[int] = set()
         self._last_round = 0.0
 
     def __call__(self, entry: dict[str, Any]) -> None:
-        """Pass on an evaluation or an event; `lost` in it are the workers whose death it reports."""
+        """Forward an evaluation or an event to `emit`, and note the workers in `entry["lost"]` as reported."""
         self._reported.update(entry.get("lost", ()))
         self._last_round = entry.get("round", self._last_round)
         self.emit(entry)
 
     def note_death(self, worker: int) -> None:
-        """A worker has died."""
+        """Remember that a worker has died, for `report_remaining`."""
         self._dead.append(worker)
 
     def report_remaining(self) -> None:
-        """Report the remaining deaths, which came after the last round; raises if rounds were left to do."""
+        """Report the deaths that no survivor has reported. Raise `WorkerError` if there are any and the run is incomplete."""
         unreported = sorted(set(self._dead) - self._reported)
         if not unreported:
             return
         if self._last_round < self.rounds:
             raise WorkerError(
-                f"Nobody is left to go on after round {self._last_round:g} of {self.rounds}: {describe_workers(unreported)} "
-                "lost. Others are cut off or lost already. Resume from a checkpoint, or take a graph that stays connected."
+                f"No worker can continue after round {self._last_round:g} of {self.rounds}: {describe_workers(unreported)} "
+                "lost, and the others were already disconnected or lost. Resume from a checkpoint, or use a graph that stays "
+                "connected."
             )
         self.emit({"event": f"{describe_workers(unreported)} lost after the last round", "lost": unreported})
 
 
 def _is_stopped(pid: int | None) -> bool:
-    """Whether a process is stopped; False where the system does not tell."""
+    """Return whether a process is stopped, as by SIGSTOP. Return False if /proc does not tell."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
     except (OSError, IndexError):

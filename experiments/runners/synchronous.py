@@ -1,4 +1,4 @@
-"""A config's run in rounds, on the rows of all workers or on this process's share of them."""
+"""A run in synchronous rounds, with all workers or a block of them in this process."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -25,15 +25,15 @@ from gossip.state.metrics import gather_metrics
 
 
 class SynchronousRun(LockstepRun):
-    """`LockstepRun` with what the command adds: its end, metrics and files. It is a `TrainingRun`.
+    """A `LockstepRun` that implements `TrainingRun`: it adds a fixed number of rounds, metrics, checkpoints and reports.
 
     Args:
-        config: resolved.
-        setup: built from it.
-        placement, transport: which rows are here, and the other processes; None if all rows are here.
+        config: the resolved config.
+        setup: the components built from the config.
+        placement, transport: the local workers, and the connection to the other processes. None if all workers are local.
 
     Attributes:
-        restored_schedule: the one that the checkpoint of `restore` must have been made on.
+        restored_schedule: the schedule on which the checkpoint passed to `restore` must have been saved.
     """
 
     def __init__(
@@ -43,14 +43,16 @@ class SynchronousRun(LockstepRun):
         placement: gossip.Placement | None = None,
         transport: gossip.Transport | None = None,
     ) -> None:
-        self.config, self.setup, self.restored_schedule = config, setup, setup.schedule
+        self.config = config
+        self.setup = setup
+        self.restored_schedule = setup.schedule
         options = make_options(config, setup.attack, setup.faults, setup.cost)
         x = make_initial_rows(setup.task, config, self.list_local_workers(placement))
         algorithm = with_all_workers_counted(setup.algorithm) if config.get("count_idle") else setup.algorithm
         super().__init__(setup.task, algorithm, setup.lossless or setup.schedule, x, options, placement, transport)
 
     def list_local_workers(self, placement: gossip.Placement | None) -> Sequence[int]:
-        """The workers that begin in this process."""
+        """Return the ids of the workers that start in this process."""
         return range(self.setup.schedule.n) if placement is None else placement.rows.tolist()
 
     @property
@@ -60,7 +62,7 @@ class SynchronousRun(LockstepRun):
 
     @cached_property
     def poll(self) -> SignalPoll:
-        """Says at which round the processes look for SIGTERM."""
+        """The schedule of rounds at which the processes check for SIGTERM."""
         return SignalPoll()
 
     def price_final_average(self) -> AverageCost:
@@ -68,7 +70,7 @@ class SynchronousRun(LockstepRun):
         return price_final_average(self, self.setup.task.initial())
 
     def advance(self) -> bool:
-        """Run rounds until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
+        """Train until an evaluation or a checkpoint is due. Return whether an evaluation is due."""
         evaluate_every = self.config["evaluate_every"]
         stops = [self.config["rounds"]]
         for period in (evaluate_every, self.config["checkpoint_every"]):
@@ -80,7 +82,7 @@ class SynchronousRun(LockstepRun):
         return self.round % evaluate_every == 0 or self.finished
 
     def collect_metrics(self) -> dict[str, float]:
-        """The algorithm's own, idle shares if seconds are simulated, and how often rows were left out as not finite."""
+        """Return the algorithm's metrics, idle fractions if time is simulated, and the count of skipped non-finite models."""
         values = gather_metrics(self.algorithm, self.engine.state, self.net)
         if self.watch is not None:
             values |= metrics.summarize_idle_time(self.watch.timeline.idle, self.watch.timeline.seconds)
@@ -90,12 +92,13 @@ class SynchronousRun(LockstepRun):
         return values
 
     def gather_participation(self) -> tuple[Tensor | None, Tensor | None]:
-        """Learn the steps that all workers have taken. Every process must call it.
+        """Gather the step counts of all workers, and return which local workers take part. Every process must call this.
 
         Returns:
-            Two masks (m,): who has taken the last step, and whose rows make up the model. Each is None for all workers.
+            Two masks (m,): the workers that took the last step, and those in the averaged model. None means all workers.
         """
-        stepped, counted = self.stepped, find_model_rows(self.algorithm, self.engine.state)
+        stepped = self.stepped
+        counted = find_model_rows(self.algorithm, self.engine.state)
         self.note_trainers()
         if self.activity is not None:
             self.activity.gather(self.net, self.workers)
@@ -106,11 +109,11 @@ class SynchronousRun(LockstepRun):
         return stepped, counted
 
     def gather_checkpoint(self) -> dict[str, Any]:
-        """A copy of the whole checkpoint; every process must call it."""
+        """Gather a copy of the complete checkpoint. Every process must call this."""
         return checkpoint.gather_table(self.capture_checkpoint(), self.net)
 
     def capture_checkpoint(self) -> dict[str, Any]:
-        """This process's part of a checkpoint; every process must call it."""
+        """Return this process's shard of the checkpoint. Every process must call this."""
         state_dict = checkpoint.capture_part(self.engine.state, self.net, self.round)
         state_dict["models"] = find_models_leaf(self.algorithm, self.engine.state)
         state_dict |= gather_buffers(self.buffers, self.net, self.workers)
@@ -128,7 +131,7 @@ class SynchronousRun(LockstepRun):
         return state_dict
 
     def restore(self, state_dict: dict[str, Any]) -> int:
-        """Go on from a checkpoint; returns its round."""
+        """Load a checkpoint and return its round."""
         if "trace" in state_dict:
             raise ValueError(
                 f"The checkpoint in {self.config['resume']} was saved under the asynchronous clock. It holds gradients in "
@@ -146,17 +149,19 @@ class SynchronousRun(LockstepRun):
         return round
 
     def disconnect(self) -> None:
-        """Nothing to do: the launcher disconnects this process."""
+        """Do nothing, because the launcher disconnects this process."""
 
     def write_reports(self, folder: Path | None) -> None:
-        """Write files on idle times and on who waited for whom, at rank 0."""
+        """On rank 0, write idle.csv (simulated idle times) and waits.csv (how long each process waited for each peer)."""
         writes = self.net.placement.rank == 0 and folder is not None
         if self.watch is not None and writes:
             Path(folder, "idle.csv").write_text(self.watch.timeline.report(), encoding="utf-8")
         if self.transport is not None:
             # Every process takes part in the gather, though only rank 0 writes.
             waits = enumerate(self.transport.gather(self.transport.waited_for))
-            lines = [f"{i},{j},{waited:.6g}" for i, each in waits for j, waited in sorted(each.items())]
+            lines = [
+                f"{rank},{peer},{seconds:.6g}" for rank, by_peer in waits for peer, seconds in sorted(by_peer.items())
+            ]
             if writes:
                 text = "\n".join(["process,for,seconds", *lines, ""])
                 Path(folder, "waits.csv").write_text(text, encoding="utf-8")

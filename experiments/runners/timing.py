@@ -1,4 +1,4 @@
-"""Measures the seconds of local steps and of exchanges in the processes of a run."""
+"""Measures how long local steps and exchanges take in the processes of a run."""
 
 import time
 from collections.abc import Callable
@@ -22,16 +22,19 @@ def steps(
     local_steps: int = 1,
     timer: Callable[[], float] = time.perf_counter,
 ) -> list[float]:
-    """The seconds of each local step of one worker: gradient, optimizer, and the algorithm's work before it sends.
+    """Time local steps of one worker, and return the seconds of each.
 
-    Those of a step that accumulates gradients are divided by the number of its batches, as a cost has the seconds of one.
+    A step includes the gradient, the optimizer, and the algorithm's work before it sends. With gradient accumulation, its time is
+    divided by the number of batches, because a cost model takes seconds per batch.
 
     With a transport all processes begin together, so that they share cores and memory as in a real run. With
-    `timer=time.process_time` the seconds are those of the processor alone, without the time that other programs take.
+    `timer=time.process_time`, only CPU time counts, which excludes the time taken by other programs.
     """
-    task, algorithm = setup.task, setup.algorithm
+    task = setup.task
+    algorithm = setup.algorithm
     net = gossip.Network(graphs.as_schedule(graphs.complete(1)))
-    workers, times = torch.tensor([worker % task.n]), []
+    workers = torch.tensor([worker % task.n])
+    times = []
 
     def oracle(x: torch.Tensor, step: int) -> torch.Tensor:
         return task.gradient(x, workers, step)[0]

@@ -1,4 +1,4 @@
-"""Runs a config in any placement: starts or restores the run, and passes it to the training loop."""
+"""Trains a config in one or several processes: creates or restores the run, and passes it to the training loop."""
 
 import json
 import logging
@@ -26,8 +26,9 @@ from gossip.checkpoint.schema import refuse_malformed
 from graphs import Schedule
 
 log = logging.getLogger(__name__)
-MODEL_WORKERS = "model_workers.json"  # with `keep`: whose rows make up the last model, if not all do
-LARGEST_TRIAL = 1 << 28  # bytes; a larger checkpoint is not tried in the launcher, and each process checks its own rows
+MODEL_WORKERS = "model_workers.json"  # written with `keep`: the workers in the final averaged model, unless all are
+# The launcher does not test-load a checkpoint of more bytes than this. Each process then checks its own shard.
+LARGEST_TRIAL = 1 << 28
 
 
 def start_run(
@@ -39,11 +40,10 @@ def start_run(
     supervised: SupervisedWorker | None = None,
     resumed: Mapping[str, Any] | None = None,
 ) -> SynchronousRun | EventRun:
-    """The run of a config at its start, with faults or without, under any clock but the live one, which needs processes."""
+    """Create the run for a config's clock and faults, at round 0. The live clock is not supported, since it needs processes."""
     if setup.clock == "live":
         raise ValueError(
-            "clock=live in a simulation. Its seconds are real, and each worker needs a process of its own. Take "
-            "clock=asynchronous here."
+            "clock=live cannot be simulated, because it runs in real time with one process per worker. Use clock=asynchronous."
         )
     if isinstance(setup.clock, gossip.Asynchronous):
         return EventRun(config, setup, placement, transport)
@@ -55,49 +55,49 @@ def start_run(
 
 
 def find_resume_round(config: RunConfig, setup: Setup, closing: bool = False) -> int:
-    """The round to resume from; refuses a file that is no checkpoint, one of another run, and one with no rounds left to do.
+    """Return the round to resume from. Raise if the checkpoint is malformed, belongs to another run, or leaves no rounds to do.
 
     With `closing`, the last round is accepted: the run was killed after its final checkpoint, and only has to end its record.
     """
     if setup.clock == "live":
-        return _refuse_finished(config, live.find_resume_round(config, setup), closing)
+        return _check_rounds_left(config, live.find_resume_round(config, setup), closing)
     state_dict = read_checkpoint(config, setup.algorithm, setup.schedule)
     refuse_malformed(state_dict)
     large = sum(leaf.nbytes for leaf in state_dict["leaves"].values()) > LARGEST_TRIAL
     if large and setup.faults is None and state_dict["n"] == config["n"]:
         checkpoint.compare_graphs(state_dict, setup.schedule, setup.algorithm)
-        return _refuse_finished(config, state_dict["round"], closing)
+        return _check_rounds_left(config, state_dict["round"], closing)
     run = start_run(config, setup, resumed=state_dict)
     done = run.restore(state_dict)
     schedule = run.restored_schedule if isinstance(run, SynchronousRun) else setup.schedule
     checkpoint.compare_graphs(state_dict, schedule, setup.algorithm)
-    return _refuse_finished(config, done, closing)
+    return _check_rounds_left(config, done, closing)
 
 
-def _refuse_finished(config: RunConfig, done: int, closing: bool = False) -> int:
+def _check_rounds_left(config: RunConfig, done: int, closing: bool = False) -> int:
     if done > config["rounds"] or (done == config["rounds"] and not closing):
         raise ValueError(
-            f"rounds={config['rounds']}, but the checkpoint in {config['resume']} is at round {done} already. Nothing is "
-            "left to do. Ask for more rounds."
+            f"rounds={config['rounds']}, but the checkpoint in {config['resume']} is at round {done} already. Increase rounds "
+            "to continue training."
         )
     return done
 
 
 def read_checkpoint(config: RunConfig, algorithm: gossip.Algorithm, schedule: Schedule) -> dict[str, Any]:
-    """The checkpoint to resume from; with `resume_average`, this run's workers at the average of the saved ones."""
+    """Read the checkpoint to resume from. With `resume_average`, reshard it so that all workers start at the saved average."""
     state_dict = checkpoint.read(get_resume_folder(config) / CHECKPOINT, lazy=True)
     state_dict.setdefault("local_steps", config["local_steps"])
     refuse_another_run(state_dict, config)
-    if ("worker_steps" in state_dict) != bool(config.get("interval")) and "trace" not in state_dict:
+    saved_with_interval = "worker_steps" in state_dict
+    if saved_with_interval != bool(config.get("interval")) and "trace" not in state_dict:
         raise ValueError(
-            f"interval={config.get('interval')}, but the checkpoint in {config['resume']} is of a run "
-            f"{'with' if 'worker_steps' in state_dict else 'without'} an interval. With one, each worker's optimizer counts its "
-            "own steps. Resume it as it was begun."
+            f"interval={config.get('interval')}, but the checkpoint in {config['resume']} is from a run "
+            f"{'with' if saved_with_interval else 'without'} an interval. An interval makes each worker's optimizer count its "
+            "steps separately, so it cannot be added or removed on resume."
         )
     if config["resume_average"]:
-        state_dict = {
-            key: value for key, value in state_dict.items() if key not in ("alive", "sent")
-        }  # all workers start again
+        # All workers start again, including those that had failed.
+        state_dict = {key: value for key, value in state_dict.items() if key not in ("alive", "sent")}
         return checkpoint.reshard(checkpoint.stack_workers(state_dict), algorithm, schedule)
     return state_dict
 
@@ -115,12 +115,12 @@ def train(
     """Run all rounds of a config.
 
     Args:
-        emit: receives the metrics and axes of each evaluation; called at rank 0 only. In a run with faults also each lost
-            worker, as {"event": sentence}.
-        placement, transport: which rows are here, and the other processes; None if all rows are here.
-        folder: for checkpoints.
-        keep: return the trajectory (evaluations, n, d) of all models, at rank 0; a number: only the last evaluations.
-        supervised: this worker, if processes may die.
+        emit: receives the metrics and axes of each evaluation, at rank 0 only. In a run with faults, it also receives {"event":
+            text} for each failed worker.
+        placement, transport: the local workers, and the connection to the other processes. None if all workers are local.
+        folder: where checkpoints are written.
+        keep: if True, rank 0 returns the trajectory (evaluations, n, d) of all models. An integer k keeps the last k evaluations.
+        supervised: this worker's link to the launcher, in a run whose processes may die.
     """
     with torch.no_grad(), watch_data_folders(config):
         # A restarted worker gets its state from a neighbour, as the checkpoint is older.
@@ -152,11 +152,11 @@ def train(
 
 
 def agree_on_run(transport: gossip.Transport, config: RunConfig, setup: Setup) -> None:
-    """Refuse to start unless all processes have the same options and training data."""
-    options = flatten_config(config) | {
-        "code": None
-    }  # a user's file may differ between hosts, as in the path of its data
-    transport.agree({**options, "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
+    """Raise unless all processes have the same options and training data."""
+    # The code is not compared, because a user's file may differ between hosts, for example in the path of its data.
+    options = flatten_config(config) | {"code": None}
+    data_digest = setup.task.digest if supports(setup.task, HasDigest) else ""
+    transport.agree({**options, "data": data_digest})
 
 
 def run_rank(
@@ -168,7 +168,7 @@ def run_rank(
     keep: bool | int,
     supervised: SupervisedWorker | None = None,
 ) -> torch.Tensor | None:
-    """Run one process's share of a run. It builds its parts from the config, so that only plain data is sent to it."""
+    """Train the workers of one rank. Each rank builds its components from the config, so that only plain data is sent to it."""
     setup = build(config)
     placement = None
     if supervised is None:

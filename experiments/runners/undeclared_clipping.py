@@ -1,4 +1,4 @@
-"""Per-example clipping for an algorithm that asks for it as in 0.3.0: by the options `batch` and `clip`, without `adds_noise`."""
+"""Deprecated per-example clipping, as in 0.3.0, for algorithms that have `batch` and `clip` but do not set `adds_noise`."""
 
 import dataclasses
 import warnings
@@ -10,9 +10,10 @@ from gossip.privacy import has_undeclared_clipping
 
 
 def clip_if_undeclared(task: Task, algorithm: Any) -> tuple[Task, Any]:
-    """The task that clips each example for such an algorithm, and the algorithm for all examples of a step.
+    """Enable per-example clipping for an algorithm that has the options `batch` and `clip` but does not set `adds_noise`.
 
-    Both stay as they are if the task cannot clip so. 0.4.0 ran that, and `prepare_run` warns of it.
+    Return the clipping task, and the algorithm with `batch` set to the number of examples in a step. Both are unchanged if the
+    task cannot clip this way: version 0.4.0 allowed that, and `prepare_run` warns about it.
     """
     if not has_undeclared_clipping(algorithm):
         return task, algorithm
@@ -30,9 +31,11 @@ def clip_if_undeclared(task: Task, algorithm: Any) -> tuple[Task, Any]:
     else:
         return task, algorithm
     warnings.warn(
-        f"{type(algorithm).__name__} gets per-example clipping for its options batch and clip alone, which is deprecated. Set "
-        "adds_noise = True in the class to keep the clipping, or adds_noise = False to end it.",
+        f"{type(algorithm).__name__} gets per-example clipping only because it has the options batch and clip, which is "
+        "deprecated. Set adds_noise = True in the class to keep the clipping, or adds_noise = False to disable it.",
         DeprecationWarning,
         stacklevel=2,
     )
-    return task, algorithm if batch == algorithm.batch else dataclasses.replace(algorithm, batch=batch)
+    if batch != algorithm.batch:
+        algorithm = dataclasses.replace(algorithm, batch=batch)
+    return task, algorithm

@@ -20,7 +20,7 @@ from gossip.network.serialization import encode
 from gossip.network.transports.watched_store import Incidents
 
 HELLO = struct.Struct("!16sII")  # the run's token, the worker, and how often it was restarted
-MAX_QUEUED_BYTES = 1 << 28  # of snapshots that wait for the network; one snapshot may wait in any case
+MAX_QUEUED_BYTES = 1 << 28  # the limit for snapshots that wait to be sent; a single snapshot may exceed it
 
 
 class Address(NamedTuple):
@@ -45,7 +45,7 @@ class Uplink:
         timeout: see `Connection`.
 
     Attributes:
-        stop_requested: whether all workers are to save and end, as some process has got SIGTERM.
+        stop_requested: whether all workers should save and exit, because some process has received SIGTERM.
     """
 
     def __init__(self, address: Address, worker: int, restarts: int, timeout: float | None) -> None:
@@ -62,22 +62,20 @@ class Uplink:
             sock.sendall(HELLO.pack(address.token, worker, restarts))
         except OSError as error:
             raise WorkerError(
-                f"Worker {worker} cannot reach rank 0 at {address.host}:{address.port} ({error}). Rank 0 records the run. See "
-                "whether it has failed, and open the ports above 1024 between the hosts."
+                f"Worker {worker} cannot reach rank 0 at {address.host}:{address.port} ({error}). Check that rank 0, which "
+                "records the run, has not failed, and that the ports above 1024 are open between the hosts."
             ) from error
         self._connection = Connection(sock, timeout, self._handle_message, self._set_error)
         self._connection.start()
 
     def await_checkpoint(self) -> tuple[dict[str, Any], list[int]] | None:
-        """This worker's checkpoint and the steps of all workers in theirs, if the run is resumed."""
+        """Wait for the coordinator's welcome. Return this worker's checkpoint and all saved step counts, or None if none came."""
         self._wait_until(lambda: self._welcome is not None)
         assert self._welcome is not None
         if self._checkpoint is None:
             return None
-        state_dict, self._checkpoint = (
-            self._checkpoint,
-            None,
-        )  # so that its memory is freed once the caller has loaded it
+        state_dict = self._checkpoint
+        self._checkpoint = None  # so that its memory is freed once the caller has loaded it
         return state_dict, self._welcome["steps"]
 
     def await_start(self) -> None:
@@ -86,13 +84,13 @@ class Uplink:
         self._wait_until(lambda: self._started)
 
     def incidents(self, n: int) -> Incidents:
-        """Those of the n workers that nobody needs to wait for: the lost ones, or all if the run has ended."""
+        """Return the (dead, restarted) workers. Once the run has ended, all n count as dead, so that nobody waits for them."""
         if self._error is not None:
             return list(range(n)), []
         return list(self._lost), []
 
     def send_event(self, text: str) -> None:
-        """Add a sentence to the record."""
+        """Send the text of an event to the run's record."""
         self._connection.send({"kind": "event", "text": text})
 
     def send_return(self, round: int, first_snapshot: int) -> None:
@@ -100,8 +98,9 @@ class Uplink:
         self._connection.send({"kind": "return", "round": round, "first_snapshot": first_snapshot})
 
     def send_snapshot(self, rounds: list[int], x: Tensor, buffers: Any, stats: WorkerStats) -> None:
-        """Queue a model for the evaluations of these rounds. They are skipped if too many wait for the network."""
-        queued, is_final = self._connection.queued_bytes, stats.report is not None
+        """Queue a model for the evaluations at `rounds`. If the send queue is full, ask the coordinator to skip them instead."""
+        queued = self._connection.queued_bytes
+        is_final = stats.report is not None
         if queued and queued + x.nbytes > MAX_QUEUED_BYTES and not is_final:
             self._connection.send({"kind": "skip", "rounds": rounds})
             return
@@ -122,11 +121,11 @@ class Uplink:
         self._connection.send({"kind": "stop"})
 
     def flush(self, patience: float | None = None) -> None:
-        """Wait until all that is queued has left. Snapshots that still wait after `patience` seconds are dropped."""
+        """Wait until all queued messages are sent. Drop snapshots that are still queued after `patience` seconds."""
         self._connection.flush(patience)
 
     def leave(self, patience: float | None = None) -> None:
-        """`flush`, and wait until all has arrived."""
+        """Flush the queue, tell the coordinator that this worker is done, and wait for its confirmation."""
         self.flush(patience)  # first, as "leave" would overtake the snapshots that still wait
         self._expect_confirmation()
         self._connection.send({"kind": "leave"})
@@ -149,16 +148,16 @@ class Uplink:
             raise self._error
 
     def close(self) -> None:
-        """Close the connection. Before `leave`, the coordinator takes this worker for lost."""
+        """Close the connection. Unless `leave` was called first, the coordinator treats this worker as failed."""
         self._connection.close()
 
     def _expect_confirmation(self) -> None:
-        """Call it before the message is sent, as the confirmation may arrive at once."""
+        """Count one more unconfirmed message. Call this before sending it, because the confirmation may arrive at once."""
         with self._changed:
             self._unconfirmed += 1
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
-        """The connection's timeout bounds this wait: without the coordinator's heartbeats, there is an error."""
+        """Wait until `condition()` holds. Raise if the run ends first, or if the coordinator's heartbeats time out."""
         with self._changed:
             self._changed.wait_for(lambda: condition() or self._error is not None)
             if not condition():  # an "end" right after the awaited message is no error of this wait
@@ -173,7 +172,9 @@ class Uplink:
             if kind == "welcome":
                 self._welcome = message
             elif kind == "state":
-                self._started, self.stop_requested, self._lost = message["started"], message["stop"], message["lost"]
+                self._started = message["started"]
+                self.stop_requested = message["stop"]
+                self._lost = message["lost"]
             elif kind == "confirm":
                 self._unconfirmed -= 1
             elif kind == "end":

@@ -464,7 +464,7 @@ def test_live_runs_stand_deaths_and_returns(tmp_path):
     [
         (
             ("faults=kill", "faults.seconds=1", "cost=wan", "launch=workers"),
-            "a death at seconds of real time cannot be used with a cost",
+            "a worker failure scheduled in wall-clock seconds cannot be used with a cost",
         ),
         (("faults=kill", "clock=asynchronous"), "clock=asynchronous cannot be used with faults"),
         (("overlap=true", "clock=asynchronous"), "clock=asynchronous cannot be used with overlap=true"),

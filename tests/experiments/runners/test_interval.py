@@ -90,7 +90,7 @@ def test_a_resume_may_change_the_interval_or_the_workers_but_not_drop_it(tmp_pat
     assert run(tmp_path / "longer", *options, "interval=0.05")[1][-1]["samples"] == 32 * (2 * 2.5 + 4 * 4)
     with pytest.warns(UserWarning, match="resumed by n=2"):
         assert run(tmp_path / "two", *options, "n=2", "resume_average=true")[1][-1]["samples"] == 32 * (2 * 2.5 + 4 * 2)
-    with pytest.raises(ValueError, match="is of a run with an interval"):
+    with pytest.raises(ValueError, match="is from a run with an interval"):
         run(tmp_path / "without", *options, "interval=null")
 
 

@@ -121,8 +121,8 @@ def _leaves(rank):
     ("fail", "told"),
     [
         (_raises, "ZeroDivisionError: the third round of worker 1"),
-        (_dies, "exit code -9. A signal of this number killed it"),
-        (_leaves, "exit code 0. Its code ended the process"),
+        (_dies, "exit code -9. A negative code is the signal that killed it"),
+        (_leaves, "exit code 0. The code that it ran exited directly"),
     ],
 )
 def test_the_culprit_is_told_before_the_timeout_and_no_process_is_left(tmp_path, fail, told):
@@ -184,7 +184,7 @@ def test_a_run_whose_last_worker_is_lost_has_failed():
     losses({"event": "the hub of a star is lost at round 5; 1 of 3 go on", "lost": [0]})
     losses({"round": 5})
     losses.note_death(1)
-    with pytest.raises(launch.WorkerError, match="Nobody is left to go on after round 5 of 6: worker 1 lost"):
+    with pytest.raises(launch.WorkerError, match="No worker can continue after round 5 of 6: worker 1 lost"):
         losses.report_remaining()
 
 
@@ -286,7 +286,7 @@ def test_what_cannot_be_sent_is_named(target):
     if target == "bound":
         target = functools.partial(_works, threading.Lock())
         target.__module__ = __name__
-    with pytest.raises(ValueError, match=r"(?s)cannot be sent to its processes \(.*(lambda|local|lock).*no lambdas"):
+    with pytest.raises(ValueError, match=r"(?s)Cannot pickle .* worker processes \(.*(lambda|local|lock).*not lambdas"):
         launch.run_processes(target, (), 2)
 
 
@@ -314,7 +314,7 @@ def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):
     try:
         results = launch.run_processes(_works, (10,), 2, items.append, logs=tmp_path)
         assert multiprocessing.get_start_method(allow_none=True) == method
-        with pytest.raises(ValueError, match="cannot be sent to its processes"):
+        with pytest.raises(ValueError, match="Cannot pickle .* worker processes"):
             launch.run_processes(lambda rank, transport, send: rank, (), 2)
     finally:
         multiprocessing.set_start_method(method, force=True)
@@ -362,7 +362,7 @@ def test_threads(monkeypatch):
     assert launch.count_threads(_config("workers", threads=5), 1) == 5
     for wrong in ("many", "0", "-1"):
         monkeypatch.setenv("OMP_NUM_THREADS", wrong)
-        with pytest.raises(ValueError, match=f"OMP_NUM_THREADS='{wrong}' is no whole number.*launch.threads"):
+        with pytest.raises(ValueError, match=f"OMP_NUM_THREADS must be an integer >= 1, got '{wrong}'.*launch.threads"):
             launch.count_threads(_config("workers"), 1)
 
 
@@ -376,16 +376,16 @@ def test_world():
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        (_config("everywhere"), "launch.kind='everywhere' is not one of here, workers, blocks"),
+        (_config("everywhere"), "launch.kind must be one of here, workers, blocks, got 'everywhere'"),
         (_config("blocks", processes=5), "5 processes for n=4.*Use 1 to 4 processes"),
-        (_config("blocks", processes=0), "processes=0.*whole number"),
-        (_config("blocks", processes=None), "processes=None.*whole number"),
-        (_config("blocks", processes="two"), "processes='two'.*whole number"),
-        (_config("workers", n=65), "would start 65 processes.*At most 64.*launch=here"),
-        (_config("workers", threads=0), "threads=0.*whole number"),
-        (_config("workers", threads="x"), "threads='x'.*whole number"),
-        (_config("workers", timeout=0), "timeout=0.*seconds"),
-        (_config("workers", timeout="long"), "timeout='long'.*seconds"),
+        (_config("blocks", processes=0), "processes must be an integer >= 1, got 0"),
+        (_config("blocks", processes=None), "processes must be an integer >= 1, got None"),
+        (_config("blocks", processes="two"), "processes must be an integer >= 1, got 'two'"),
+        (_config("workers", n=65), "would start 65 processes.*the limit is 64.*launch=here"),
+        (_config("workers", threads=0), "threads must be an integer >= 1, got 0"),
+        (_config("workers", threads="x"), "threads must be an integer >= 1, got 'x'"),
+        (_config("workers", timeout=0), "timeout must be .*seconds, got 0"),
+        (_config("workers", timeout="long"), "timeout must be .*seconds, got 'long'"),
         (_config("workers", thread=2), "launch.thread.*threads"),
     ],
 )
@@ -413,9 +413,9 @@ def test_world_under_torchrun(monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "4")
     assert launch.count_processes(_config("blocks", n=16, processes=2)) == 4
     assert launch.count_processes(_config("workers")) == 4
-    with pytest.raises(ValueError, match="launch=here under torchrun, which started 4.*launch=blocks"):
+    with pytest.raises(ValueError, match="launch=here under torchrun .* all 4 processes.*launch=blocks"):
         launch.count_processes(_config("here"))
-    with pytest.raises(ValueError, match="n=8, and torchrun started 4.*nproc-per-node 8"):
+    with pytest.raises(ValueError, match="n=8 and torchrun started 4.*nproc-per-node 8"):
         launch.count_processes(_config("workers", n=8))
     with pytest.raises(ValueError, match="4 processes for n=3"):
         launch.count_processes(_config("blocks", n=3))

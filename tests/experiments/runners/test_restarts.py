@@ -45,7 +45,7 @@ def test_a_run_that_was_killed_after_its_final_checkpoint_only_ends_its_record(t
     options = (*OPTIONS, *kind.split(), "n=3", "rounds=4", "evaluate_every=2", "checkpoint_every=2", "track=off")
     train.run(configs.config(*options), tmp_path)
     whole, again = records.read(tmp_path), configs.config(*options, f"resume={tmp_path}")
-    with pytest.raises(ValueError, match="Nothing is left to do"):
+    with pytest.raises(ValueError, match="already. Increase rounds"):
         train.run(again, tmp_path)
 
     (tmp_path / "run.json").unlink()

@@ -103,7 +103,10 @@ def test_a_resumed_run_equals_the_whole_one(tmp_path, options):
 
 @pytest.mark.parametrize("algorithm", ["allreduce", "diloco", "relay_grad"])
 def test_an_algorithm_that_needs_equal_starts_says_why(algorithm):
-    with pytest.raises(gossip.Incompatible, match=r"init=independent with \w+, which needs equal starts\. It "):
+    with pytest.raises(
+        gossip.Incompatible,
+        match=r"init=independent is not supported by \w+, which needs identical initial models\. It ",
+    ):
         build(config(f"algorithm={algorithm}", *(["topology=path"] if algorithm == "relay_grad" else [])))
 
 

@@ -247,7 +247,7 @@ def refused(overrides, tmp_path, monkeypatch):
         (["optimizer.lr=-1"], r"SGD rejects an option. Invalid learning rate: -1"),
         (
             ["objective=samples"],
-            r"objective=samples with task=Quadratic. Only tasks of a model on samples.*Leave it out",
+            r"objective=samples is not supported by task=Quadratic. Only tasks that train a model.*Use objective=workers",
         ),
         (
             [
@@ -258,7 +258,7 @@ def refused(overrides, tmp_path, monkeypatch):
                 "algorithm.sigma=1",
                 "objective=samples",
             ],
-            r"samples with clipped examples.*Use objective=workers",
+            r"samples cannot be combined with per-example clipping.*Use objective=workers",
         ),
         (["clip=0"], r"clip=0 is not above 0.*Give null for no limit"),
         (["compressor=block_topk", "compressor.block=1.5"], r"block=1.5, and gossip.BlockTopK takes a whole number"),
@@ -268,14 +268,14 @@ def refused(overrides, tmp_path, monkeypatch):
         (["cost=stragglers", "cost.work.workers=3"], r"work.workers=3, and .* takes Sequence\[int\] there"),
         (["clock=asynchronous", "clock.groups=[0,1]"], r"groups=\[0, 1\], and .* takes int \| Sequence\[Sequence"),
         (["clock=asynchronous", "clock.waiting=[a,b]"], r"waiting=\['a', 'b'\], and .* takes Sequence\[float\]"),
-        (["scheduler=step", "scheduler.step_size=0"], r"cannot start.*Look at optimizer.\* and scheduler.\*"),
+        (["scheduler=step", "scheduler.step_size=0"], r"cannot start.*Check the options optimizer.\* and scheduler.\*"),
         (["+optimizer.momentun=0.9"], r"optimizer.momentun is no option of torch.optim.SGD. Did you mean momentum\?"),
         (["optimizer._partial_=5"], r"optimizer._partial_=5 is neither true nor false"),
         (["dtype=float32", "task.sigma=1e300"], r"sigma = 1e\+300 is no standard deviation. It is from 0 to 3.4e\+38"),
         (["+topology.foo=1"], r"topology.foo is no option of graphs.ring. Choose from n, directed"),
         (["+compresor.ratio=1"], r"compresor is no key of the config. Did you mean compressor\?"),
         (["+foo=1"], r"foo is no key of the config. Choose from n, rounds, seed"),
-        (["+launch.foo=1"], r"launch.foo is no option of a launch"),
+        (["+launch.foo=1"], r"Unknown option launch.foo"),
         (["launch.processes=5"], r"5 processes for n=4 workers.*Use 1 to 4"),
         (["n=0"], r"n=0 is below 1"),
         (["seed=-1"], r"seed=-1 is below 0"),
@@ -285,7 +285,7 @@ def refused(overrides, tmp_path, monkeypatch):
         (["track=yes"], r"track='yes' is not one of off, offline, online"),
         (["dtype=float16"], r"dtype='float16' is not one of float32, float64"),
         (["device=nowhere"], r"device='nowhere' cannot be used here.*Set device=cpu"),
-        (["task.n=5"], r"n=4 and the task has 5 workers.*task.n=\$\{n\}"),
+        (["task.n=5"], r"n=4, but the task has 5 workers.*task.n=\$\{n\}"),
         (["topology.n=5"], r"n=4, but the schedule connects 5 workers"),
         (["task=digits", "n=1500"], r"1437 samples for n = 1500 workers.*at most 1437"),
         (
@@ -395,7 +395,7 @@ def test_a_run_that_only_recovers_ends(monkeypatch):
         raise gossip.PeerError("no answer from rank 1")
 
     monkeypatch.setattr(started, "advance", lose)
-    with pytest.raises(launch.WorkerError, match="Round 0 has failed 3 times.*Raise launch.timeout. no answer from"):
+    with pytest.raises(launch.WorkerError, match="Round 0 has failed 3 times.*Increase launch.timeout. no answer from"):
         TrainingLoop(started, settings, lambda row: None, recover=recovered.append).train()
 
 
