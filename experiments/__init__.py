@@ -1,4 +1,4 @@
-"""The laboratory: tasks, Hydra configs, the trainer, records and comparisons."""
+"""Tools for running experiments: tasks, Hydra configs, the trainer, run records and comparisons."""
 
 import importlib
 from typing import TYPE_CHECKING, Any
@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
 __version__ = "0.7.0"
 __all__ = ["Recorder", "compare", "load", "run"]
-# imported when first used: the commands start without
-_FROM = {
+# These names are imported on first use, because the commands do not need them to start.
+_LAZY_IMPORTS = {
     "run": "experiments.notebook",
     "load": "experiments.comparison.frame",
     "Recorder": "experiments.record.recorder",
@@ -24,10 +24,10 @@ _FROM = {
 def __getattr__(name: str) -> Any:
     if name == "compare":
         return importlib.import_module("experiments.compare")
-    if name not in _FROM:
+    if name not in _LAZY_IMPORTS:
         raise AttributeError(f"module 'experiments' has no attribute {name!r}")
     _OWN_FOLDERS.warn_if_hidden(f"experiments.{name}")
-    return getattr(importlib.import_module(_FROM[name]), name)
+    return getattr(importlib.import_module(_LAZY_IMPORTS[name]), name)
 
 
 deprecated.install()

@@ -23,7 +23,7 @@ COMMANDS = {
 
 
 def usage() -> str:
-    """The text of --help."""
+    """Return the text of `gossip-sgd --help`."""
     rows = "\n".join(f"  {name:<11}{summary}" for name, (_, summary) in COMMANDS.items())
     return (
         f"usage: gossip-sgd COMMAND [key=value ...]\n       gossip-sgd --version\n\n{rows}\n\n"
@@ -32,7 +32,7 @@ def usage() -> str:
 
 
 def main() -> int:
-    """Run the subcommand that `sys.argv` names; returns the exit code."""
+    """Run the subcommand named in `sys.argv`, and return the exit code."""
     name = sys.argv[1] if sys.argv[1:] else None
     if name in (None, "-h", "--help"):
         print(usage())

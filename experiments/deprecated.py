@@ -1,4 +1,4 @@
-"""The former modules and names of `experiments`. They keep working, with a DeprecationWarning that names the replacement."""
+"""Deprecated modules and names of `experiments`. They keep working, with a DeprecationWarning that names the replacement."""
 
 import ast
 import importlib.util
@@ -19,7 +19,7 @@ SAMPLING_CLIENTS = {"FedAvg"}
 GOSSIPING_BETWEEN_AVERAGES = {"SlowMo"}
 TRACKERS = {"AugDGM", "BEER", "DIGing", "GradientTracking", "GTHSGD", "MomentumTracking", "PushDIGing"}
 
-# A module that was moved, merged or split: the modules that now define its names. `python -m` runs the first.
+# Maps a moved, merged or split module to the modules that now define its names. `python -m` runs the first of them.
 MOVED: dict[str, list[str]] = {
     "experiments.asynchronous": [
         "experiments.runners.asynchronous",
@@ -66,7 +66,7 @@ MOVED: dict[str, list[str]] = {
 }
 # The moved modules that a release has documented. They give no warning.
 QUIET = ["experiments.data.tasks.supervised", "experiments.data.tasks.sources", "experiments.choco_authors"]
-# A function, class or constant: its present name. A `_target_` that has left a module which still exists belongs here, too.
+# Maps a function, class or constant to its current name. This includes a `_target_` that moved out of a module that still exists.
 RENAMED: dict[str, str] = {
     "experiments.config.options.config": "experiments.config.options.make_config",
     "experiments.config.schema.resolved": "experiments.config.resolving.resolve_config",
@@ -84,7 +84,9 @@ RENAMED: dict[str, str] = {
 
 @lru_cache(1024)
 def present(target: str) -> str:
-    """The present name of a `_target_`. Nothing is imported, as the name may come from somebody else's record.
+    """Return the current name of a `_target_` that may have been moved or renamed.
+
+    Nothing is imported, because the name may come from an untrusted record.
 
     >>> present("experiments.partition.iid"), present("gossip.Choco")
     ('experiments.data.partition.iid', 'gossip.Choco')
@@ -93,8 +95,8 @@ def present(target: str) -> str:
         return RENAMED[target]
     if target.startswith("graphs.") and target.count(".") > 1:  # as in the record of a run with a schedule object
         module, name = target.split(".", 2)[1:]
-        homes = _moved_in_graphs().get(f"graphs.{module}", ())
-        return f"{homes[0]}.{name}" if len(homes) == 1 else target
+        new_modules = _moved_in_graphs().get(f"graphs.{module}", ())
+        return f"{new_modules[0]}.{name}" if len(new_modules) == 1 else target
     module, _, name = target.rpartition(".")
     if module not in MOVED:
         return target
@@ -105,15 +107,16 @@ def present(target: str) -> str:
 
 @cache
 def _moved_in_graphs() -> dict[str, list[str]]:
-    """`graphs.deprecated.MOVED`, read without importing torch."""
-    body: list[Any] = ast.parse((ROOT / "graphs" / "deprecated.py").read_bytes()).body
+    """Read `graphs.deprecated.MOVED` from its source file, to avoid importing torch."""
+    body = ast.parse((ROOT / "graphs" / "deprecated.py").read_bytes()).body
     (table,) = (node.value for node in body if isinstance(node, ast.AnnAssign) and ast.unparse(node.target) == "MOVED")
     return ast.literal_eval(table or "{}")
 
 
 def supervised_arguments(state: dict[str, Any]) -> dict[str, Any]:
-    """The arguments that make a `Supervised` task again which 0.1.0 pickled with this state."""
-    partition, batch = state["partition"], state["batch_size"]
+    """Convert the state of a `Supervised` task pickled by version 0.1.0 into constructor arguments."""
+    partition = state["partition"]
+    batch = state["batch_size"]
     return {name: state[name] for name in ("n", "loss", "metrics", "scale", "about")} | {
         "model": state["oracle"].model,
         "train": (state["inputs"], state["targets"]),
@@ -129,12 +132,12 @@ def supervised_arguments(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def install() -> None:
-    """Serve the former names."""
+    """Make the deprecated modules and names importable."""
     load_from_graphs("aliases").Aliases(MOVED, RENAMED, QUIET).install()
 
 
 def load_from_graphs(name: str) -> Any:
-    """A module of `graphs`, by its path: `import graphs` would import torch, which `compare` and --help do without."""
+    """Load a module of `graphs` from its file. `import graphs` would import torch, which `compare` and --help avoid."""
     spec: Any = importlib.util.spec_from_file_location(f"graphs.{name}", ROOT / "graphs" / f"{name}.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)

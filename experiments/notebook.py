@@ -1,4 +1,4 @@
-"""A run in a notebook: own model and arrays in, a record out that prints, plots and compares like one of the command."""
+"""`experiments.run`: trains a custom model on custom data from Python, and records the run as `gossip-sgd train` does."""
 
 import dataclasses
 import logging
@@ -27,7 +27,7 @@ from experiments.data.protocols import report_of
 from experiments.data.supervised import intake
 from experiments.data.supervised.sources import Collate, Tensors
 from experiments.data.tasks import own
-from experiments.jobs.job import run as recorded
+from experiments.jobs.job import run as run_job
 from experiments.record import records, tracking
 from experiments.record.described import describe_object, hash_tensors
 from experiments.record.settings import format_override
@@ -38,19 +38,19 @@ from gossip.oracle.calls import tensors
 
 
 @contextmanager
-def _plain_errors() -> Iterator[None]:
-    """Errors of a part of the config as that part raised them, without Hydra's words around."""
+def _unwrap_hydra_errors() -> Iterator[None]:
+    """Re-raise the original error of a component in place of Hydra's `InstantiationException`."""
     try:
         yield
     except InstantiationException as error:
         raise find_cause(error) from None
 
 
-class _NotGiven(int):
-    """The default of `rounds`, of which a warm-up is no share."""
+class _DefaultRounds(int):
+    """Marks the default of `rounds`. With a budget, the warm-up is scaled relative to `rounds` only if the caller passed it."""
 
 
-@_plain_errors()
+@_unwrap_hydra_errors()
 def run(
     model: Any,
     train: Any = None,
@@ -60,7 +60,7 @@ def run(
     graph: Any = None,
     n: int | None = None,
     partition: Any = "iid",
-    rounds: int = _NotGiven(300),  # noqa: B008
+    rounds: int = _DefaultRounds(300),  # noqa: B008
     optimizer: Any = None,
     lr: float | None = None,
     folder: str | Path | None = "runs",
@@ -71,24 +71,25 @@ def run(
     """Train a model with n simulated workers in this process, and record the run.
 
     Args:
-        model: a `torch.nn.Module`, a function that makes one, or a name, see `experiments.data.own_model.maker`. Or a whole
-            task, such as ``quadratic(8)`` of the module `experiments.data.tasks.quadratic`, without train and test.
+        model: a `torch.nn.Module`, a function that returns one, or a name (see `experiments.data.own_model.maker`). It may also
+            be a complete task, such as ``quadratic(8)`` from `experiments.data.tasks.quadratic`; then omit train and test.
         train, test: (inputs, targets) as arrays or tensors, a Dataset, a list of samples or a stream. Inputs may be a tuple or
-            a dict. Integers as targets are classes, floats values.
-        algorithm: a name of the command, such as "choco", or an object: ``gossip.Choco(compressor=gossip.TopK(0.1))``. By default
-            that of the option `recipe`, or "dpsgd".
+            a dict. Integer targets are class labels, and floating-point targets are regression values.
+        algorithm: a name as on the command line, such as "choco", or an object such as
+            ``gossip.Choco(compressor=gossip.TopK(0.1))``. Defaults to the algorithm of the option `recipe`, or "dpsgd".
         graph: a name, or a topology, a mixing matrix or a schedule: ``graphs.torus(4, 4)``. By default the recipe's, or "ring".
-        n: workers; by default those of the graph or the task, else 16.
+        n: the number of workers. Defaults to that of the graph or the task, or else 16.
         partition: "iid", "dirichlet", …, or a function of (labels, n, seed).
         optimizer: a name ("momentum", "adam") or a factory, ``partial(torch.optim.SGD, lr=0.1)``.
-        lr: its learning rate. Without `optimizer`, it replaces that of the algorithm's own optimizer.
-        folder: where the record goes, into a new folder DATE/TIME; None keeps it only as long as the result.
+        lr: the learning rate. Without `optimizer`, it replaces the learning rate of the algorithm's optimizer.
+        folder: the run is recorded in a new subfolder DATE/TIME of this folder. With None, the record is deleted with the result.
         data: `loss`, `metrics`, `labels`, `columns`, `augment` and `num_workers` of
             `experiments.data.supervised.task.Supervised`.
-        collate_fn: makes a batch of a list of samples, as for a DataLoader: (inputs, targets), or a dict with `labels`.
-        options: further keys of the command: ``seed=1, epochs=5, compressor="nearest", **{"compressor.bits": 4}``.
+        collate_fn: merges a list of samples into a batch, as in a DataLoader. It returns (inputs, targets), or a dict with
+            `labels`.
+        options: further options of `gossip-sgd train`: ``seed=1, epochs=5, compressor="nearest", **{"compressor.bits": 4}``.
 
-    Raises ValueError if an argument is invalid. The message gives the rule and the remedy.
+    Raises ValueError if an argument is invalid.
 
     >>> x = torch.randn(80, 4)
     >>> result = run("logreg", (x, x[:, 0] > 0), (x, x[:, 0] > 0), n=4, rounds=20, folder=None, progress=False)
@@ -100,137 +101,164 @@ def run(
     """
     if collate_fn is not None:
         data = {**(data or {}), "collate_fn": collate_fn}
-    whole = hasattr(model, "gradient") and hasattr(model, "evaluate")
+    is_task = hasattr(model, "gradient") and hasattr(model, "evaluate")
     if algorithm is None or graph is None:
-        words = tuple(_word(key, options[key]) for key in ("recipe", "study") if key in options)
-        chosen = compose_cached(words, True).hydra.runtime.choices
-        algorithm = chosen["algorithm"] if algorithm is None else algorithm
-        graph = chosen["topology"] if graph is None else graph
-    _refuse_kinds(algorithm, optimizer, partition)
+        overrides = tuple(_format_option(key, options[key]) for key in ("recipe", "study") if key in options)
+        defaults = compose_cached(overrides, True).hydra.runtime.choices
+        if algorithm is None:
+            algorithm = defaults["algorithm"]
+        if graph is None:
+            graph = defaults["topology"]
+    _check_argument_types(algorithm, optimizer, partition)
     if not isinstance(algorithm, str) and algorithm.needs_asynchronous_clock is True:
         options = {"clock": "asynchronous", **options}
-    own_data = {
+    data_arguments = {
         name: value for name, value in {"train": train, "test": test, "data": data}.items() if value is not None
     }
-    _refuse_unused(options | own_data if whole else options, algorithm, graph, partition, optimizer, whole)
-    given: dict[str, Any] = {}
+    checked_options = options | data_arguments if is_task else options
+    _check_unused_options(checked_options, algorithm, graph, partition, optimizer, is_task)
+    objects: dict[str, Any] = {}
     if not isinstance(graph, str):
-        given |= {"topology": graph, "schedule": graphs.as_schedule(graph)}
+        objects |= {"topology": graph, "schedule": graphs.as_schedule(graph)}
     if n is None:
-        n = given["schedule"].n if given else model.n if whole else 16
-    named = {"algorithm": algorithm, "topology": graph, "partition": partition, "optimizer": optimizer}
-    choices = {group: name for group, name in named.items() if isinstance(name, str)}
-    rate = {} if lr is None else {"optimizer.lr": lr}
-    recipe = {key: value for key, value in options.items() if key == "recipe"}  # first, as later options count
-    asked = {**recipe, "n": n, "rounds": rounds, "track": "off", **choices, **rate, **options}
-    if isinstance(rounds, _NotGiven):
-        asked["rounds"] = int(rounds)
+        if objects:
+            n = objects["schedule"].n
+        elif is_task:
+            n = model.n
+        else:
+            n = 16
+    components = {"algorithm": algorithm, "topology": graph, "partition": partition, "optimizer": optimizer}
+    choices = {group: name for group, name in components.items() if isinstance(name, str)}
+    lr_option = {} if lr is None else {"optimizer.lr": lr}
+    # The recipe comes first, so that the other options override it.
+    recipe = {key: value for key, value in options.items() if key == "recipe"}
+    all_options = {**recipe, "n": n, "rounds": rounds, "track": "off", **choices, **lr_option, **options}
+    if isinstance(rounds, _DefaultRounds):
+        all_options["rounds"] = int(rounds)
         if options.get("budget") is not None:
-            del asked["rounds"]
-    needs_task = (*epochs.REPLACES, "budget")  # without it, an epoch has no length and a round no cost
-    config = _composed(asked | dict.fromkeys(needs_task), given)
-    if given and config["schedule"]["_target_"] != "graphs.as_schedule":
+            del all_options["rounds"]
+    needs_task = (*epochs.REPLACES, "budget")  # the length of an epoch and the cost of a round depend on the task
+    config = _compose_run_config(all_options | dict.fromkeys(needs_task), objects)
+    if objects and config["schedule"]["_target_"] != "graphs.as_schedule":
         raise ValueError(
-            "The recipe has a schedule of its own, which a graph that is given as an object would replace. Give the graph by its "
-            'name, such as graph="torus".'
+            "The recipe sets its own schedule, which a graph object would replace. Pass the graph by name, such as "
+            'graph="torus".'
         )
     if not isinstance(algorithm, str) or callable(optimizer):
-        made = instantiate(config["algorithm"]) if isinstance(algorithm, str) else algorithm
+        instance = instantiate(config["algorithm"]) if isinstance(algorithm, str) else algorithm
         if isinstance(optimizer, str):
-            made = dataclasses.replace(made, optimizer=instantiate(config["optimizer"]))
-        elif optimizer is not None or lr is not None:  # the learning rate alone leaves the algorithm its optimizer
-            factory = optimizer or made.optimizer
-            made = dataclasses.replace(made, optimizer=factory if lr is None else partial(factory, lr=lr))
-        if "compressor" in options and made.get_compressor() is not None:
-            made = dataclasses.replace(made, compressor=instantiate(config["compressor"]))
-        given["algorithm"], config["algorithm"] = made, describe_object(made)
-    if "topology" in given:
+            instance = dataclasses.replace(instance, optimizer=instantiate(config["optimizer"]))
+        elif optimizer is not None or lr is not None:  # `lr` alone keeps the algorithm's optimizer
+            factory = optimizer or instance.optimizer
+            if lr is not None:
+                factory = partial(factory, lr=lr)
+            instance = dataclasses.replace(instance, optimizer=factory)
+        if "compressor" in options and instance.get_compressor() is not None:
+            instance = dataclasses.replace(instance, compressor=instantiate(config["compressor"]))
+        objects["algorithm"] = instance
+        config["algorithm"] = describe_object(instance)
+    if "topology" in objects:
         config["topology"] = config["weights"] = config["schedule"] = describe_object(graph)
-    if whole:
-        given["task"], config["task"] = model, describe_object(model)
+    if is_task:
+        objects["task"] = model
+        config["task"] = describe_object(model)
     else:
-        given["task"] = _task(config, model, train, test, partition, data or {})
+        objects["task"] = _build_task(config, model, train, test, partition, data or {})
     if options.keys() & needs_task:
-        converted: Mapping[str, Any] = _composed(asked, given)
+        converted: Mapping[str, Any] = _compose_run_config(all_options, objects)
         derived = (*epochs.REPLACES.values(), "warmup_steps", "warmup_tokens", "scheduler", "faults", "fitted")
         config.update(cast("RunConfig", {key: converted[key] for key in (*needs_task, *derived)}))
-    config["code"] = options.get("code") or own_code.compute_version(config)  # now with the objects that were described
-    config = resuming.keep_former_defaults(config, [*options, *["compressor"] * ("algorithm" in given)])
-    return _recorded(config, given, folder, choices)
+    # The version is computed again, because the config now describes the user's objects.
+    config["code"] = options.get("code") or own_code.compute_version(config)
+    explicit_keys = list(options)
+    if "algorithm" in objects:
+        explicit_keys.append("compressor")
+    config = resuming.keep_former_defaults(config, explicit_keys)
+    return _train_and_record(config, objects, folder, choices)
 
 
-def _task(config: RunConfig, model: Any, train: Any, test: Any, partition: Any, data: Mapping[str, Any]) -> Any:
-    """The task of the user's model and data, which is then described in the config."""
-    split = instantiate(config["partition"]) if isinstance(partition, str) else partition
-    config["partition"] = config["partition"] if isinstance(partition, str) else describe_object(partition)
+def _build_task(config: RunConfig, model: Any, train: Any, test: Any, partition: Any, data: Mapping[str, Any]) -> Any:
+    """Build a task from the user's model and data, and write its description into `config`."""
+    if isinstance(partition, str):
+        split = instantiate(config["partition"])
+    else:
+        split = partition
+        config["partition"] = describe_object(partition)
     common = {key: config[key] for key in ("batch", "seed", "dtype", "device")}
     resumed = resuming.find_source_folder(config)
-    known = resumed is not None and (resumed / records.METRICS).exists()
-    if resumed and known and "data" in records.read(resumed).config["task"]:  # it goes on with stacked samples
-        train, test = own.samples(train, "train"), own.samples(test, "test")
+    has_record = resumed is not None and (resumed / records.METRICS).exists()
+    if resumed and has_record and "data" in records.read(resumed).config["task"]:
+        # The resumed run stacked its samples into tensors, so this one must do the same.
+        train = own.samples(train, "train")
+        test = own.samples(test, "test")
     task = own.of(model, train, test, config["n"], split, **data, **common)
     config["task"] = {
         "kind": "experiments.data.tasks.own.of",
         "model": describe_object(model),
-        **_digests(task),
+        **_hash_samples(task),
         **describe_object({key: value for key, value in data.items() if key != "num_workers"}),  # it changes no result
         **common,
     }
     return task
 
 
-def _digests(task: Any) -> dict[str, Any]:
-    """A hash of all samples in memory, or of some of those that are read batch by batch."""
+def _hash_samples(task: Any) -> dict[str, Any]:
+    """Hash the task's data: all samples if they are in memory, or a subset if they are loaded batch by batch."""
     sets = task.train, task.test
     if all(isinstance(samples, Tensors) for samples in sets):
         return {"data": hash_tensors(*tensors([(samples.inputs, samples.targets) for samples in sets]))}
     return {"samples": "".join(map(intake.fingerprint, sets))}
 
 
-def _refuse_unused(
-    options: Mapping[str, Any], algorithm: Any, graph: Any, partition: Any, optimizer: Any, whole: bool
+def _check_unused_options(
+    options: Mapping[str, Any], algorithm: Any, graph: Any, partition: Any, optimizer: Any, is_task: bool
 ) -> None:
-    """Refuse options of a part that is given as an object, as they would have no effect."""
-    parts = {"task": "the model, such as partial(experiments.data.models.mlp, hidden=[64, 32])"}
-    if whole:
-        parts = dict.fromkeys(("task", "train", "test", "data", "batch", "dtype", "device"), "the task")
+    """Raise ValueError for an option that has no effect because its component was passed as an object."""
+    remedies = {"task": "the model, such as partial(experiments.data.models.mlp, hidden=[64, 32])"}
+    if is_task:
+        remedies = dict.fromkeys(("task", "train", "test", "data", "batch", "dtype", "device"), "the task")
     if not isinstance(graph, str):
-        parts |= dict.fromkeys(("topology", "weights", "schedule"), "the graph, such as graphs.fdla(graphs.ring(8))")
+        remedies |= dict.fromkeys(("topology", "weights", "schedule"), "the graph, such as graphs.fdla(graphs.ring(8))")
     if not isinstance(algorithm, str):
-        parts |= dict.fromkeys(("algorithm", "recipe"), "the algorithm, such as gossip.Choco(gamma=0.2)")
+        remedies |= dict.fromkeys(("algorithm", "recipe"), "the algorithm, such as gossip.Choco(gamma=0.2)")
     if not isinstance(partition, str):
-        parts["partition"] = "the partition, such as partial(dirichlet, alpha=0.1)"
+        remedies["partition"] = "the partition, such as partial(dirichlet, alpha=0.1)"
     if callable(optimizer) or (optimizer is None and not isinstance(algorithm, str)):
-        parts["optimizer"] = "the optimizer, such as partial(torch.optim.SGD, momentum=0.9), or lr=0.1"
+        remedies["optimizer"] = "the optimizer, such as partial(torch.optim.SGD, momentum=0.9), or lr=0.1"
     for key in options:
-        if (part := re.split("[./]", key)[0]) in parts:
+        if (component := re.split("[./]", key)[0]) in remedies:
             raise ValueError(
-                f"{key}=… would have no effect, as this part is given as an object. Set it in {parts[part]}."
+                f"{key}=… would have no effect, because the component that it configures was passed as an object. Set it in "
+                f"{remedies[component]}."
             )
 
 
-def _refuse_kinds(algorithm: Any, optimizer: Any, partition: Any) -> None:
+def _check_argument_types(algorithm: Any, optimizer: Any, partition: Any) -> None:
     if not callable(partition) and not isinstance(partition, str):
         raise ValueError(
-            f"partition={type(partition).__name__} is neither a name nor a function. It says who has which samples. Give a "
-            "function of (labels, n, seed), such as lambda labels, n, seed: parts."
+            f"partition must be a name or a function, got {type(partition).__name__}. The function takes (labels, n, seed) and "
+            "returns each worker's sample indices, such as lambda labels, n, seed: parts."
         )
     if not isinstance(algorithm, str | gossip.Algorithm):
         raise ValueError(
-            f'algorithm={algorithm!r} is neither a name nor an algorithm. Give a name such as "choco", or an instance such as '
-            "gossip.Choco()."
+            f'algorithm must be a name such as "choco" or an instance such as gossip.Choco(), got {algorithm!r}.'
         )
     if optimizer is not None and not isinstance(optimizer, str) and not callable(optimizer):
         raise ValueError(
-            f"optimizer={type(optimizer).__name__}(…) is neither a name nor a function. Every worker makes its own from its "
-            "parameters. Give functools.partial(torch.optim.SGD, lr=0.1), say."
+            f"optimizer must be a name or a factory, got an instance of {type(optimizer).__name__}. Each worker creates its "
+            "own optimizer, so pass for example functools.partial(torch.optim.SGD, lr=0.1)."
         )
 
 
-def _recorded(config: RunConfig, given: dict[str, Any], folder: Any, choices: dict[str, str]) -> Result:
-    setup = build(config, given)
-    now = time.strftime("%Y-%m-%d/%H-%M-%S") + f"-{time.time_ns() // 1000 % 10**6:06d}"
-    place = Path(tempfile.mkdtemp(prefix="gossip-")) if folder is None else Path(folder).expanduser() / now
+def _train_and_record(
+    config: RunConfig, objects: dict[str, Any], folder: str | Path | None, choices: dict[str, str]
+) -> Result:
+    setup = build(config, objects)
+    timestamp = time.strftime("%Y-%m-%d/%H-%M-%S") + f"-{time.time_ns() // 1000 % 10**6:06d}"
+    if folder is None:
+        run_folder = Path(tempfile.mkdtemp(prefix="gossip-"))
+    else:
+        run_folder = Path(folder).expanduser() / timestamp
 
     def say(text: str) -> None:
         logged = text.startswith("warning") and not logging.getLogger().handlers  # then logging prints it itself
@@ -240,37 +268,38 @@ def _recorded(config: RunConfig, given: dict[str, Any], folder: Any, choices: di
     threads = torch.get_num_threads()
     try:
         with tracking.forget_failures():
-            models = recorded(config, place, keep=1, say=say, setup=setup, choices=choices)
+            models = run_job(config, run_folder, keep=1, say=say, setup=setup, choices=choices)
     except BaseException:
         if folder is None:
-            shutil.rmtree(place, ignore_errors=True)
+            shutil.rmtree(run_folder, ignore_errors=True)
         raise
     finally:
         torch.set_num_threads(threads)
     report = report_of(setup.task)
-    result = Result(place, None if models is None else models[-1], setup.task, report, folder is not None)
+    final_models = None if models is None else models[-1]
+    result = Result(run_folder, final_models, setup.task, report, kept=folder is not None)
     if folder is None:
-        weakref.finalize(result, shutil.rmtree, place, ignore_errors=True)
+        weakref.finalize(result, shutil.rmtree, run_folder, ignore_errors=True)
     return result
 
 
-def _composed(options: Mapping[str, Any], objects: dict[str, Any] | None = None) -> RunConfig:
-    """The command's config with these options."""
-    config = resolve_config(
-        compose_config([_word(key, value) for key, value in options.items()]), list(options), objects
-    )
+def _compose_run_config(options: Mapping[str, Any], objects: dict[str, Any] | None = None) -> RunConfig:
+    """Compose and resolve the config of `gossip-sgd train` with `options` as overrides."""
+    overrides = [_format_option(key, value) for key, value in options.items()]
+    config = resolve_config(compose_config(overrides), list(options), objects)
     if config["launch"]["kind"] != "here":
         raise ValueError(
-            "launch=… in a notebook, whose objects other processes do not have. Use the command, with task=python."
+            "experiments.run supports only launch=here, because other processes cannot access a notebook's objects. Use "
+            "gossip-sgd train with task=python."
         )
     return config
 
 
-def _word(key: str, value: Any) -> str:
+def _format_option(key: str, value: Any) -> str:
     try:
         return format_override(key, value)
     except TypeError:
         raise ValueError(
-            f"{key}={value!r} is an object, and this option takes a name or a number. Objects are taken for algorithm, graph, "
-            "partition and optimizer; a compressor belongs to its algorithm: gossip.Choco(compressor=gossip.TopK(0.1))."
+            f"{key} must be a name or a number, got {value!r}. Objects are accepted for algorithm, graph, partition and "
+            "optimizer. Pass a compressor object to its algorithm: gossip.Choco(compressor=gossip.TopK(0.1))."
         ) from None

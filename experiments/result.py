@@ -1,4 +1,4 @@
-"""What a run in a notebook has left: its record, the models, and a page that says how it went."""
+"""The result of `experiments.run`: the run's record, its models, and an HTML summary for notebooks."""
 
 import copy
 import html
@@ -27,10 +27,11 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
+# The two hooks below are pickled by name with `Result.model`, so renaming them would break saved models.
 def _scaled(
     scale: float, module: nn.Module, inputs: tuple[Tensor, ...], raw: torch.dtype = torch.uint8
 ) -> tuple[Tensor, ...]:
-    """Bytes, or other `raw` samples, as the model saw them in training."""
+    """Cast raw inputs, by default uint8, to the model's dtype and multiply them by `scale`, as in training."""
     dtype = next(module.parameters()).dtype
     return tuple(
         x.to(dtype) * scale if x.dtype == raw or (x.is_floating_point() and raw.is_floating_point) else x
@@ -46,73 +47,88 @@ class Result(os.PathLike):
     """A finished run, with its metrics and models. `experiments.compare` accepts it in place of a folder.
 
     Attributes:
-        folder: of the record, see `experiments.record.records`.
-        models: (n, d) the workers' last models, NaN for a worker that was lost; None if the run has diverged.
-        report: what the task said: who holds which samples.
+        folder: the folder of the run's record. See `experiments.record.records`.
+        models: the workers' final parameters, shape (n, d), with NaN for a failed worker. None if the run has diverged.
+        report: the task's description of which worker holds which samples.
     """
 
     def __init__(self, folder: Path, models: Tensor | None, task: Any, report: str = "", kept: bool = True) -> None:
-        self.folder, self.models, self.report = folder, models, report
-        self._task, self._kept = task, kept
+        self.folder = folder
+        self.models = models
+        self.report = report
+        self._task = task
+        self._kept = kept
         self._record = records.read(folder)
-        self._buffers = buffers_of(task).of(range(0 if models is None else len(models)))  # the task may be used again
-        self._sources = copy.copy(buffers_of(task))  # with the weights of this run
+        # The buffers and their averaging weights are captured now, because another run may reuse the task.
+        worker_count = 0 if models is None else len(models)
+        self._buffers = buffers_of(task).of(range(worker_count))
+        self._sources = copy.copy(buffers_of(task))
         file = folder / MODEL_WORKERS
-        self._selected: list[int] | None = json.loads(file.read_text(encoding="utf-8")) if file.exists() else None
+        self._selected: list[int] | None = None
+        if file.exists():
+            self._selected = json.loads(file.read_text(encoding="utf-8"))
 
     def __fspath__(self) -> str:
         return str(self.folder)
 
     @property
     def config(self) -> dict[str, Any]:
-        """What the run was made of."""
+        """The resolved config of the run."""
         return self._record.config
 
     @property
     def rows(self) -> list[dict[str, Any]]:
-        """One {metric: value} an evaluation; ``pandas.DataFrame(result.rows)`` is a table."""
+        """The metrics, as one dict per evaluation. ``pandas.DataFrame(result.rows)`` turns them into a table."""
         return self._record.rows
 
     @property
     def status(self) -> str:
-        """done, or diverged."""
+        """How the run ended: "done" or "diverged"."""
         return self._record.status["status"]
 
     def __getitem__(self, metric: str) -> float:
-        """A metric after the last round, such as ``result["eval/average/accuracy"]``."""
+        """Return the final value of a metric, such as ``result["eval/average/accuracy"]``."""
         last = self.rows[-1]
         if metric not in last:
-            raise KeyError(f"{metric} is no metric of this run. It has {', '.join(last)}.")
+            raise KeyError(f"This run has no metric {metric}. Available metrics: {', '.join(last)}.")
         return last[metric]
 
     @cached_property
     def model(self) -> nn.Module:
-        """The model of `eval/average/*`, ready to predict. It takes inputs like those for training, bytes of pixels, too.
+        """The averaged model that `eval/average/*` measures, in eval mode. It takes the same inputs as training, even uint8.
 
-        It is the average of the honest workers that are left, or of those whose rows the algorithm selects. Its BatchNorm
-        statistics are estimated on the training batches of all, or with `batchnorm="pool"` pooled from the running statistics
-        of those that have trained it. Each worker counts as much as its data do in the objective.
+        It averages the surviving honest workers, or the workers that the algorithm selects. Its BatchNorm statistics are
+        estimated on the training batches of all workers. With `batchnorm="pool"`, they are instead pooled from the running
+        statistics of the workers that trained the model. Each worker has the weight that its data have in the objective.
         """
-        trained, layout = model_of(self._task), layout_of(self._task)
+        task_model = model_of(self._task)
+        layout = layout_of(self._task)
         finite = "nonfinite/workers" not in self.rows[-1]
-        if self.models is None or not finite or trained is None or layout is None:
+        if self.models is None or not finite or task_model is None or layout is None:
             raise ValueError(
-                "this run has no model: it has diverged, or its task is none of a torch model. See `models`."
+                "This run has no model, because it has diverged or its task does not use a torch model. See `models` for the "
+                "flat parameters."
             )
         attack = self.config.get("attack")
         attackers = instantiate(attack).workers if attack else ()
-        counted = [i for i, row in enumerate(self.models) if i not in attackers and not row.isnan().all()]
-        rows, own, pool = counted, [self._buffers[i] for i in counted], self.config["batchnorm"] == "pool"
+        honest_workers = [i for i, row in enumerate(self.models) if i not in attackers and not row.isnan().all()]
+        averaged_workers = honest_workers
+        worker_buffers = [self._buffers[i] for i in honest_workers]
+        pool = self.config["batchnorm"] == "pool"
         if self._selected is not None:
-            rows = [i for i in self._selected if i not in attackers] or self._selected
-            own = [self._sources.pool(own, self._sources.weigh(counted, [i in rows for i in counted]))] * len(counted)
-        module = copied(trained, shared=()).eval()
+            averaged_workers = [i for i in self._selected if i not in attackers] or self._selected
+            is_averaged = [i in averaged_workers for i in honest_workers]
+            pooled = self._sources.pool(worker_buffers, self._sources.weigh(honest_workers, is_averaged))
+            worker_buffers = [pooled] * len(honest_workers)
+        module = copied(task_model, shared=()).eval()
         weights = self._sources.sample_weights or [1.0] * len(self.models)
-        mean = devices.widen(self.models[rows]).mean(0).to(self._task.initial())
-        assign(module, average_buffers(self._task, mean, counted, own=own, pool=pool, weights=weights))
+        mean = devices.widen(self.models[averaged_workers]).mean(0).to(self._task.initial())
+        assign(
+            module, average_buffers(self._task, mean, honest_workers, own=worker_buffers, pool=pool, weights=weights)
+        )
         average = layout.views(mean)
         with torch.no_grad():
-            for name, values in average.items():  # frozen parameters are not in it
+            for name, values in average.items():  # the layout excludes frozen parameters
                 module.get_parameter(name).copy_(values)
         if supports(self._task, NormalisesInputs) and self._task.normalise is not None:
             module.register_forward_pre_hook(partial(_normalised, self._task.normalise), prepend=True)
@@ -122,13 +138,13 @@ class Result(os.PathLike):
         return module
 
     def plot(self, x: str | Sequence[str] = "round", y: str | Sequence[str] | None = None) -> "Figure":
-        """Curves of metrics over rounds, megabytes or another axis."""
+        """Plot the metrics `y` against `x`, such as rounds or megabytes, and return the figure."""
         from experiments.compare import compare
 
         return compare([self], x=x, y=y).figure  # pyrefly: ignore
 
-    def _table(self) -> list[tuple[str, list[str]]]:
-        """Metric → the averaged model's, the workers' mean and the worst worker's."""
+    def _format_final_metrics(self) -> list[tuple[str, list[str]]]:
+        """Return each metric's name with its values for the averaged model, the mean over workers and the worst worker."""
         prefix = "eval/average/"
         names = [key.removeprefix(prefix) for key in self.rows[-1] if key.startswith(prefix)]
         last = self.rows[-1]
@@ -137,7 +153,7 @@ class Result(os.PathLike):
             for name in names
         ]
 
-    def _headline(self) -> str:
+    def _format_headline(self) -> str:
         algorithm = text_of(self.config["algorithm"])
         cost = f"round {self.rows[-1]['round']:g}, {self['megabytes']:.4g} MB sent per worker"
         reason = "" if self.status == "done" else f": {self._record.reason or self.status}"
@@ -145,18 +161,20 @@ class Result(os.PathLike):
 
     def __repr__(self) -> str:
         lines = [
-            f"  {name}: {a} averaged model, {b} mean of workers, {c} worst worker" for name, (a, b, c) in self._table()
+            f"  {name}: {average} averaged model, {mean} mean of workers, {worst} worst worker"
+            for name, (average, mean, worst) in self._format_final_metrics()
         ]
-        kept = [f"  record: {self.folder}"] * self._kept
-        return "\n".join([self._headline(), *lines, *kept])
+        if self._kept:
+            lines.append(f"  record: {self.folder}")
+        return "\n".join([self._format_headline(), *lines])
 
     def _repr_html_(self) -> str:
         head = "".join(f"<th>{title}</th>" for title in ("", "averaged model", "mean of workers", "worst worker"))
         body = "".join(
             f"<tr><th>{html.escape(name)}</th>{''.join(f'<td>{v}</td>' for v in values)}</tr>"
-            for name, values in self._table()
+            for name, values in self._format_final_metrics()
         )
         picture = io.StringIO()
         self.plot().savefig(picture, format="svg")
         svg = picture.getvalue()
-        return f"<p>{html.escape(self._headline())}</p><table><tr>{head}</tr>{body}</table>{svg[svg.index('<svg') :]}"
+        return f"<p>{html.escape(self._format_headline())}</p><table><tr>{head}</tr>{body}</table>{svg[svg.index('<svg') :]}"

@@ -3,16 +3,17 @@
 from pathlib import Path
 from typing import Any, TypedDict
 
-Node = dict[str, Any]  # a part of a run: its `_target_` or `kind`, and the options of that class or function
-# The keys for which a file in `conf/` is chosen, as by `algorithm=choco`.
+# The config of one component: its `_target_` or `kind`, and the options of that class or function.
+Node = dict[str, Any]
+# Hydra's config groups: the keys that select a file in `conf/`, as in `algorithm=choco`.
 GROUPS = ("algorithm", "compressor", "optimizer", "scheduler", "topology", "weights", "schedule", "task", "partition")
 GROUPS += ("launch", "cost", "faults", "attack", "clock", "recipe", "study")
 
 
 class RunConfig(TypedDict):
-    """Every key of `conf/train.yaml`, which has their defaults and meanings. Hydra checks overrides against these types.
+    """The keys of `conf/train.yaml`, which documents them and sets their defaults. Hydra checks overrides against these types.
 
-    A stored config may be of another release or of `experiments.Recorder`, so its readers take any mapping.
+    A stored config may come from another release or from `experiments.Recorder`, so code that reads one accepts any mapping.
     """
 
     n: int
@@ -85,7 +86,7 @@ class RunConfig(TypedDict):
 
 
 def get_resume_folder(config: RunConfig) -> Path:
-    """The folder of the run that a config resumes, where the caller knows that there is one."""
+    """Return `config["resume"]` as a path. Raise ValueError if the config does not resume a run."""
     if config["resume"] is None:
-        raise ValueError("resume=null, so there is no checkpoint to read. Give resume=FOLDER.")
+        raise ValueError("Cannot read a checkpoint with resume=null. Set resume=FOLDER.")
     return Path(config["resume"])

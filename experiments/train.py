@@ -1,10 +1,10 @@
-"""The command: one run, or a sweep with -m, from a Hydra config to a record on disk.
+"""The `gossip-sgd train` command: trains one Hydra config, or a sweep with -m, and records the results on disk.
 
 gossip-sgd train recipe=choco_block_sign topology=ring n=16 task=digits
 gossip-sgd train -m algorithm=dpsgd,choco topology=ring,torus seed=0,1,2
 torchrun --nproc-per-node 4 -m experiments.train launch=blocks n=16
 
-It exits with 0, with 1 after an error, and with 3 after a single run that has diverged.
+The exit code is 0 on success, 1 after an error, and 3 if a single run has diverged.
 """
 
 import contextlib
@@ -27,9 +27,9 @@ from experiments.runners.outcome import under_torchrun
 _ENTRY_FILES = ("gossip_sgd/__main__.py", "experiments/console.py", "experiments/train.py")
 
 
-# What imports torch is imported when a job begins: --help and misspelt words are answered at once.
+# Modules that need torch are imported only when a job starts, so that --help and errors in the overrides appear at once.
 def run(config: RunConfig, folder: Path, *more: Any, **options: Any) -> Any:
-    """One run of a resolved config, recorded in `folder`: see `experiments.jobs.job.run`."""
+    """Train a resolved config and record the run in `folder`. See `experiments.jobs.job.run`."""
     from experiments.jobs import job
 
     return job.run(config, folder, *more, **options)
@@ -42,18 +42,17 @@ def _main(cfg: DictConfig) -> float | None:
 
 
 def _is_own_process() -> bool:
-    """Whether Python was started for this command, and not for a script, a notebook or a profiler that calls it.
+    """Return whether Python was started for this command, rather than for a script, notebook or profiler that calls it.
 
     New processes would lack what such a caller has set up in this one, and may run the script again.
     """
-    first = next(
-        Path(frame.filename) for frame in traceback.extract_stack() if "runpy" not in Path(frame.filename).name
-    )
-    return first.name == "gossip-sgd" or "/".join(first.parts[-2:]) in _ENTRY_FILES
+    files = (Path(frame.filename) for frame in traceback.extract_stack())
+    entry_file = next(file for file in files if "runpy" not in file.name)
+    return entry_file.name == "gossip-sgd" or "/".join(entry_file.parts[-2:]) in _ENTRY_FILES
 
 
 def cli() -> None:
-    """`gossip-sgd train`."""
+    """Run `gossip-sgd train` with the arguments in `sys.argv`."""
     command_line.prepare_console()
     arguments = [*command_line.name_recipe_file(sys.argv[1:]), *command_line.make_config_path_absolute(sys.argv[1:])]
     sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(arguments, CONF))
@@ -69,19 +68,20 @@ def cli() -> None:
     try:
         with command_line.exit_on_hydra_error(), command_line.use_own_loader(), processes:
             hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(_main)()
-    except KeyboardInterrupt as stop:
+    except KeyboardInterrupt as interrupt:
         from experiments.config import sweep
 
-        code = command_line.find_exit_code(stop)
+        exit_code = command_line.find_exit_code(interrupt)
         if sweep.Sweep.folder is not None:
             print(f"\n{sweep.summarize_sweep(sweep.Sweep.folder)}", flush=True)
             option = shlex.quote(format_override("hydra.sweep.dir", str(sweep.Sweep.folder)))
             print(f"interrupted: the same command with {option} continues the sweep", file=sys.stderr, flush=True)
         elif rank == "0":
-            print(f"\ninterrupted{''.join(getattr(stop, '__notes__', []))}", file=sys.stderr, flush=True)
+            notes = "".join(getattr(interrupt, "__notes__", []))
+            print(f"\ninterrupted{notes}", file=sys.stderr, flush=True)
         if under_torchrun():
-            os._exit(code)
-        sys.exit(code)
+            os._exit(exit_code)
+        sys.exit(exit_code)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A running sweep in the terminal: what is done, what runs, how long it will take, and the best runs so far.
+"""Shows the progress of a sweep in the terminal: finished and running jobs, the remaining time, and the best runs so far.
 
 gossip-sgd watch runs/latest
 """
@@ -30,35 +30,39 @@ every=2     The seconds between two updates.
 once=true   Prints the progress once and exits. The command always does so if its output is not a terminal.
 """
 OWN = {"metric": "", "every": "2", "once": "false"}
-MOST = 8  # lines of each list
+MOST = 8  # the maximum number of runs shown in each section
 CLEAR = "\x1b[H\x1b[J"
 
 
 def main(
     arguments: Sequence[str], say: Callable[[str], None] = print, terminal: bool = False, wait: Callable = time.sleep
 ) -> int:
-    """The command; returns its exit status. In a `terminal` it looks again and again."""
+    """Run `gossip-sgd watch` and return its exit code. If `terminal` is true, refresh the display until the runs end."""
     with contextlib.suppress(KeyboardInterrupt):
-        return run_command(USAGE, arguments or ["runs/latest"], say, lambda: _watched(arguments, say, terminal, wait))
+        return run_command(USAGE, arguments or ["runs/latest"], say, lambda: _watch(arguments, say, terminal, wait))
     return 0
 
 
-def _watched(arguments: Sequence[str], say: Callable[[str], None], terminal: bool, wait: Callable) -> None:
-    own, rest = split_options(arguments, OWN)
-    if len(rest) > 1 or any("=" in word and not Path(word).exists() for word in rest):
-        raise ValueError(f"{' '.join(rest)}: a view is of one folder. Its options are {', '.join(OWN)}. See --help.")
-    folder, every = resolve_latest(Path(*rest or ["runs/latest"])), parse_number("every", own["every"], "2")
-    if own["once"] not in ("true", "false"):
-        raise ValueError(f"once={own['once']} is neither true nor false. It asks for one look. Give once=true.")
+def _watch(arguments: Sequence[str], say: Callable[[str], None], terminal: bool, wait: Callable) -> None:
+    options, positional = split_options(arguments, OWN)
+    if len(positional) > 1 or any("=" in argument and not Path(argument).exists() for argument in positional):
+        raise ValueError(
+            f"watch takes one folder and the options {', '.join(OWN)}, got {' '.join(positional)}. See --help."
+        )
+    folder = resolve_latest(Path(*positional or ["runs/latest"]))
+    every = parse_number("every", options["every"], "2")
+    if options["once"] not in ("true", "false"):
+        raise ValueError(f"once must be true or false, got {options['once']!r}.")
     if not 0.1 <= every <= 3600:
-        raise ValueError(f"every={every:g} is not from 0.1 to 3600. It is in seconds. Give every=2, say.")
+        raise ValueError(f"every must be between 0.1 and 3600 seconds, got {every:g}.")
     if not folder.is_dir():
-        raise ValueError(f"{folder} is no folder. A view is of a folder that holds runs. Give runs/latest, say.")
+        raise ValueError(f"{folder} is not a folder. Pass a folder that contains runs, such as runs/latest.")
     watcher = Watcher(folder)
     while True:
-        runs, size = watcher.scan(), shutil.get_terminal_size()
-        lines = picture(folder, runs, own["metric"])
-        if own["once"] == "true" or not terminal:
+        runs = watcher.scan()
+        size = shutil.get_terminal_size()
+        lines = picture(folder, runs, options["metric"])
+        if options["once"] == "true" or not terminal:
             say("\n".join(lines))
             return
         say(CLEAR + "\n".join(line[: size.columns - 1] for line in lines[: size.lines - 1]))
@@ -68,48 +72,52 @@ def _watched(arguments: Sequence[str], say: Callable[[str], None], terminal: boo
 
 
 def picture(folder: Path, runs: Sequence[Progress], metric: str = "") -> list[str]:
-    """The lines of one look."""
+    """Return the lines of the display: a progress bar, then the best, the running and the unsuccessful runs."""
     if not runs:
         return [f"{printable(folder)}: no run has begun"]
     names = dict(zip((run.folder for run in runs), distinct_overrides(runs)))
-    counts, total = Counter(run.status for run in runs), max(len(runs), read_sweep_definition(folder).get("jobs") or 0)
-    ahead = total - len(runs)
+    counts = Counter(run.status for run in runs)
+    total = max(len(runs), read_sweep_definition(folder).get("jobs") or 0)
+    not_started = total - len(runs)
     done = sum(run.status in records.RESULTS for run in runs)
-    told = [f"{count} {status}" for status, count in counts.items() if status != "done"]
-    told += [f"{ahead} to come"] if ahead else []
+    summary = [f"{count} {status}" for status, count in counts.items() if status != "done"]
+    if not_started:
+        summary.append(f"{not_started} to come")
     if not counts["running"] and not is_alive(folder):
-        again = shlex.quote(format_override("hydra.sweep.dir", printable(folder)))
-        again = f"nothing is running: to continue the sweep, repeat its command with {again}"
-        told += [again] if read_sweep_definition(folder) and (ahead or counts["killed"]) else []
-    elif (seconds := remaining_seconds(runs, ahead + counts["killed"])) is not None:
-        told += [f"about {duration(seconds)} left"]
-    part = round(20 * (done + sum(run.share for run in runs if run.running)) / total)
-    lines = [f"{'█' * part}{'░' * (20 - part)}  {done} of {total} done  {printable(folder)}"]
-    lines += [", ".join(told)] if told else []
+        override = shlex.quote(format_override("hydra.sweep.dir", printable(folder)))
+        if read_sweep_definition(folder) and (not_started or counts["killed"]):
+            summary.append(f"nothing is running: to continue the sweep, repeat its command with {override}")
+    elif (seconds := remaining_seconds(runs, not_started + counts["killed"])) is not None:
+        summary.append(f"about {duration(seconds)} left")
+    filled = round(20 * (done + sum(run.share for run in runs if run.running)) / total)
+    lines = [f"{'█' * filled}{'░' * (20 - filled)}  {done} of {total} done  {printable(folder)}"]
+    if summary:
+        lines.append(", ".join(summary))
     metric, best = rank_runs(runs, metric)
     if metric and not best and any(run.metrics for run in runs):
-        have = ", ".join(dict.fromkeys(key for run in runs for key in run.metrics))
-        raise ValueError(f"metric={metric}: no run has it. The runs have {have}. Choose one of these.")
-    lines += _list(f"best {metric}", [(f"{run.metrics[metric]:.4g}", names[run.folder]) for run in best])
+        available = ", ".join(dict.fromkeys(key for run in runs for key in run.metrics))
+        raise ValueError(f"No run has metric={metric}. Available metrics: {available}.")
+    lines += _format_section(f"best {metric}", [(f"{run.metrics[metric]:.4g}", names[run.folder]) for run in best])
     active = [run for run in runs if run.running]
-    at = [f"round {run.metrics.get('round', 0):g} of {run.planned or '?'}" for run in active]
-    lines += _list("running", [(where, names[run.folder]) for where, run in zip(at, active)])
-    wrong = [run for run in runs if not run.running and run.status != "done"]
-    words = [f"{names[run.folder]}{': ' * bool(run.reason)}{run.reason}" for run in wrong]
-    return lines + _list("not done", [(run.status, text) for run, text in zip(wrong, words)])
+    positions = [f"round {run.metrics.get('round', 0):g} of {run.planned or '?'}" for run in active]
+    lines += _format_section("running", [(position, names[run.folder]) for position, run in zip(positions, active)])
+    unsuccessful = [run for run in runs if not run.running and run.status != "done"]
+    descriptions = [f"{names[run.folder]}: {run.reason}" if run.reason else names[run.folder] for run in unsuccessful]
+    return lines + _format_section("not done", [(run.status, text) for run, text in zip(unsuccessful, descriptions)])
 
 
-def _list(title: str, pairs: Sequence[tuple[str, str]]) -> list[str]:
+def _format_section(title: str, pairs: Sequence[tuple[str, str]]) -> list[str]:
     if not pairs:
         return []
-    width = max(len(first) for first, _ in pairs[:MOST])
-    lines = [f"  {first:>{width}}  {printable(second, 300)}" for first, second in pairs[:MOST]]
-    more = [f"  and {len(pairs) - MOST} more"] if len(pairs) > MOST else []
-    return ["", title, *lines, *more]
+    width = max(len(label) for label, _ in pairs[:MOST])
+    lines = [f"  {label:>{width}}  {printable(text, 300)}" for label, text in pairs[:MOST]]
+    if len(pairs) > MOST:
+        lines.append(f"  and {len(pairs) - MOST} more")
+    return ["", title, *lines]
 
 
 def duration(seconds: float) -> str:
-    """In words.
+    """Format a duration in seconds, minutes, hours or days.
 
     >>> [duration(seconds) for seconds in (8, 200, 9000, 200000)]
     ['8 s', '3 min', '2.5 h', '2.3 days']

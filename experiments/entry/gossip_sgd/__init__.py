@@ -1,1 +1,1 @@
-"""The entry point of `gossip-sgd`, installed as a top-level package because a user's own `experiments` may hide ours."""
+"""The entry point of `gossip-sgd`. It is a top-level package, because a user's `experiments` package may shadow ours."""
