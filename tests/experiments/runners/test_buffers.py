@@ -52,7 +52,7 @@ def run(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["buffers=local", "buffers=mix", "clock=asynchronous"])
-def test_a_run_resumed_in_other_processes_ends_the_same(kind, run, tmp_path):
+def test_batchnorm_run_resumed_in_other_processes_matches_uninterrupted_run(kind, run, tmp_path):
     blocks = "launch=blocks", "launch.processes=2"
     run("first", kind, "rounds=3", "checkpoint_every=3")
     run("second", kind, "rounds=5", "checkpoint_every=5", f"resume={tmp_path}/first", *blocks)
@@ -70,7 +70,7 @@ def test_resume_average_starts_all_with_the_pooled_statistics(run, tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("launch", [slow_unless(True, "here"), slow_unless(False, "workers")])
-def test_a_returning_worker_takes_the_statistics_of_its_neighbour(launch, run, tmp_path):
+def test_rejoining_worker_copies_batchnorm_statistics_from_neighbour(launch, run, tmp_path):
     run("run", "topology=ring", "faults=rejoin", "checkpoint_every=8", f"launch={launch}")
     saved = gossip.checkpoint.read(tmp_path / "run/checkpoint.pt")["buffers"]
     assert saved[1]["1.num_batches_tracked"] == saved[0]["1.num_batches_tracked"] >= 8
@@ -89,7 +89,7 @@ def test_live_workers_are_evaluated_and_resumed_with_their_statistics(run, tmp_p
     assert float(task.evaluate(torch.cat([t["leaves"]["x"] for t in tables]))["loss"].mean()) == pytest.approx(mean)
 
 
-def test_buffers_are_mixed_in_rounds_only(run):
+def test_buffer_mixing_is_rejected_with_asynchronous_clock(run):
     with pytest.raises(gossip.Incompatible, match="Set buffers=local"):
         run("run", "buffers=mix", "clock=asynchronous")
 
@@ -120,7 +120,7 @@ def by_torch(model, task, workers):
 @pytest.mark.parametrize(
     "options", [{}, {"clock": "asynchronous"}, {"faults": "kill", "faults.worker": 2, "faults.round": 2}]
 )
-def test_the_average_model_has_statistics_of_training_batches(options):
+def test_averaged_model_batchnorm_statistics_match_update_bn(options):
     model, data = skewed()
     result = experiments.run(
         model, data, data, n=3, rounds=6, batch=8, dtype="float64", partition="iid", folder=None, **options
@@ -133,7 +133,7 @@ def test_the_average_model_has_statistics_of_training_batches(options):
 
 
 @pytest.mark.integration
-def test_pooling_is_an_option_and_neither_changes_the_training():
+def test_batchnorm_pooling_changes_evaluation_but_not_training():
     model, data = skewed()
     common = {
         "n": 3,
@@ -173,7 +173,7 @@ def test_frozen_layers_keep_their_statistics_and_their_mode():
 
 
 @pytest.mark.integration
-def test_an_export_is_the_model_that_was_tested(run, tmp_path, capsys, monkeypatch):
+def test_exported_model_reproduces_recorded_test_loss(run, tmp_path, capsys, monkeypatch):
     loss = run("run", "checkpoint_every=8")[0]
     options = "task=python", f"task.path={tmp_path}/problem.py", "partition=iid", "n=3", "batch=6", "dtype=float64"
     task = build(records.read(tmp_path / "run").config).task

@@ -13,7 +13,7 @@ def test_a_run_with_random_faults_ends_as_documented(number):
     assert chaos.tried(schedule) == [], str(schedule)
 
 
-def test_a_schedule_is_replayed_by_its_number():
+def test_chaos_schedules_are_reproducible_and_cover_all_faults():
     schedules = [chaos.drawn(0, number) for number in range(100)]
     assert schedules[17] == chaos.drawn(0, 17) != chaos.drawn(1, 17)
     kinds = {event["_target_"].rpartition(".")[2] for schedule in schedules for event in schedule.events}

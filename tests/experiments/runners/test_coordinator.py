@@ -81,7 +81,7 @@ def finish(*links):
         link.leave()
 
 
-def test_workers_save_and_finish_while_an_evaluation_takes_its_time(start, tmp_path):
+def test_slow_evaluation_does_not_block_worker_checkpoints_or_exit(start, tmp_path):
     run = start(2)
     run.recording.clear()
     fast, slow = run.join(0), run.join(1)
@@ -103,7 +103,7 @@ def test_workers_save_and_finish_while_an_evaluation_takes_its_time(start, tmp_p
     assert not list((tmp_path / coordinator.SPOOL).iterdir())
 
 
-def test_the_coordinator_holds_a_few_models_whatever_the_number_of_workers(start, monkeypatch):
+def test_coordinator_keeps_at_most_two_snapshots_in_memory(start, monkeypatch):
     models, counts, decode = [], [], snapshots.decode
 
     def watched(data):
@@ -119,7 +119,7 @@ def test_the_coordinator_holds_a_few_models_whatever_the_number_of_workers(start
     assert max(counts) == 2
 
 
-def test_closed_silent_and_absent_workers_are_lost_and_an_idle_one_is_not(start, monkeypatch, caplog):
+def test_coordinator_drops_closed_silent_and_absent_workers_but_keeps_idle_ones(start, monkeypatch, caplog):
     clock, timeouts = Clock(), []
 
     def connect(sock, timeout, *handlers):
@@ -161,7 +161,7 @@ def test_an_idle_connection_sends_heartbeats_well_within_its_timeout():
     assert (max(waits) <= NEVER / 4, errors) == (True, [])
 
 
-def test_a_worker_of_another_run_is_turned_away(start):
+def test_coordinator_rejects_worker_with_wrong_token(start):
     run = start(2)
     stranger = Uplink(run.coordinator.address._replace(token=bytes(16)), 1, 0, PATIENCE)
     with contextlib.closing(stranger), pytest.raises(WorkerError, match="connection to rank 0 is lost"):
@@ -231,7 +231,7 @@ def test_a_checkpoint_that_cannot_be_written_fails_the_run(start, tmp_path):
         run.rows()
 
 
-def test_a_checkpoint_that_is_cut_off_leaves_the_former_one(start, tmp_path):
+def test_interrupted_checkpoint_upload_keeps_previous_checkpoint(start, tmp_path):
     (tmp_path / "live-1.pt").write_text("former")
     run = start(2)
     link = run.join(1)
@@ -247,7 +247,7 @@ def test_a_checkpoint_that_is_cut_off_leaves_the_former_one(start, tmp_path):
 
 
 @pytest.mark.parametrize("bottleneck", ["network", "disk"])
-def test_evaluations_are_left_out_rather_than_piled_up(start, monkeypatch, tmp_path, bottleneck):
+def test_evaluations_are_skipped_when_network_or_disk_is_saturated(start, monkeypatch, tmp_path, bottleneck):
     run = start(2)
     one, other = run.join(0), run.join(1)
     send(other, [0, 1, 2, 3])
@@ -268,7 +268,7 @@ def test_evaluations_are_left_out_rather_than_piled_up(start, monkeypatch, tmp_p
 
 
 @pytest.mark.parametrize("case", ["between", "average only", "final average", "pooled", "not finite"])
-def test_models_in_turn_give_the_row_of_models_together(tmp_path, case):
+def test_sequential_evaluation_matches_batched_evaluation(tmp_path, case):
     (tmp_path / "problem.py").write_text(PROBLEM)
     options = ["task=python", f"task.path={tmp_path}/problem.py", "partition=iid", "n=4", "batch=4", "dtype=float64"]
     options += ["validation=0.1", "worker_tests=0.2", "final_average=true", "algorithm=choco"]

@@ -34,7 +34,7 @@ def run(folder, *options):
     [(f"{__file__}:Served", 4, "here"), ("fedavg", 5, "here"), slow_unless(False, "fedavg", 3, "workers")],
     ids=["at the cut", "during it", "before it"],
 )
-def test_a_resumed_run_does_not_feel_the_cut_of_an_unused_link(tmp_path, algorithm, stop, launch):
+def test_failure_of_unused_link_does_not_change_resumed_run(tmp_path, algorithm, stop, launch):
     chosen, half = f"algorithm={algorithm}", tmp_path / "half"
     run(half, chosen, *CUT, f"checkpoint_every={stop}", f"rounds={max(stop + 1, 5)}")
     path = next(file for file in half.glob("checkpoint*") if gossip.checkpoint.read(file)["round"] == stop)

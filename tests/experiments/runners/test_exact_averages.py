@@ -29,7 +29,7 @@ def test_powersgd_resumes_in_blocks_of_workers(tmp_path):
         assert records.read(tmp_path / name).rows[-1]["bits"] == pytest.approx(4 * 64 * numbers * messages / 5)
 
 
-def test_the_fastest_average_changes_the_seconds_and_the_bits(tmp_path):
+def test_fastest_all_reduce_changes_simulated_seconds_and_bits(tmp_path):
     last = {}
     for average in ("ring", "fastest"):
         run(config("recipe=local_sgd", "cost=wan", f"cost.average={average}"), tmp_path / average)
@@ -43,7 +43,7 @@ def test_the_fastest_average_changes_the_seconds_and_the_bits(tmp_path):
 
 
 @pytest.mark.parametrize("study", ["arpanet_1969", "geant_2012"])
-def test_the_real_networks_take_the_fastest_average(study, tmp_path):
+def test_real_network_studies_default_to_fastest_all_reduce(study, tmp_path):
     seconds = {}
     for average in ((), ("cost.average=ring",)):
         folder = tmp_path / str(len(average))

@@ -46,7 +46,7 @@ def ran(folder, *overrides):
 # -- what happens when -------------------------------------------------------------------------------------------------
 
 
-def test_faults_are_functions_of_the_round():
+def test_faults_report_alive_workers_and_cut_links_per_round():
     faults = Faults(
         [Kill(2, round=10, back=30), Kill(0, round=20), Cut((3, 1), 5, 15), Pause(1, 2.0, round=7), Drop(0.1)]
     )
@@ -62,7 +62,7 @@ def test_faults_are_functions_of_the_round():
 @pytest.mark.parametrize(
     "weights_of", [graphs.ring(7), graphs.star(5), graphs.torus(3, 3)], ids=["ring", "star", "torus"]
 )
-def test_what_remains_mixes_by_a_doubly_stochastic_matrix(weights_of):
+def test_remaining_subgraph_has_doubly_stochastic_mixing(weights_of):
     left = remaining_subgraph(weights_of, tuple(range(1, weights_of.n)), frozenset({(1, 2)}))
     assert all(getattr(left.schedule, name) for name in ("doubly_stochastic", "symmetric", "static"))
     if weights_of.n == 7:  # a ring without worker 0 and the link 1–2
@@ -75,7 +75,7 @@ def test_what_remains_mixes_by_a_doubly_stochastic_matrix(weights_of):
         assert left.workers == (1,)
 
 
-def test_of_several_parts_the_largest_goes_on_and_of_equals_that_of_the_lowest():
+def test_remaining_subgraph_keeps_largest_component_with_ties_to_lowest_id():
     left = remaining_subgraph(graphs.path(6), (0, 1, 3, 4, 5))
     assert (left.workers, left.parts) == ((3, 4, 5), ((0, 1), (3, 4, 5)))
     assert remaining_subgraph(graphs.path(5), (0, 1, 3, 4)).workers == (0, 1)
@@ -110,7 +110,7 @@ def test_of_several_parts_the_largest_goes_on_and_of_equals_that_of_the_lowest()
     ],
     ids=str,
 )
-def test_what_cannot_happen_is_refused(fault, error, told):
+def test_invalid_faults_are_rejected(fault, error, told):
     with pytest.raises(error, match=told):
         Faults(fault).check(graphs.ring(6), gossip.DPSGD(), real=False, rounds=20)
 
@@ -124,7 +124,7 @@ def test_a_worker_dies_twice_in_a_simulation_only_and_may_die_at_round_0():
     assert [row["workers"] for row in shown] == [5, 5, 5, 6, 5, 5]
 
 
-def test_directed_graphs_algorithms_that_cannot_restart_and_things_that_are_no_faults_are_refused():
+def test_faults_reject_unsupported_algorithms_and_non_fault_values():
     class Stubborn(gossip.DPSGD):
         restarts = False
 
@@ -142,7 +142,7 @@ def test_directed_graphs_algorithms_that_cannot_restart_and_things_that_are_no_f
 
 
 @pytest.mark.parametrize("name", sorted(p.stem for p in (CONF / "faults").glob("*.yaml")))
-def test_every_config_is_a_fault_with_all_its_fields(name):
+def test_every_faults_config_instantiates(name):
     made = instantiate(configured(f"faults={name}")["faults"])
     if name == "none":
         assert made == {}
@@ -150,7 +150,7 @@ def test_every_config_is_a_fault_with_all_its_fields(name):
     assert isinstance(made, Kill | Pause | Cut | Drop | Faults)
 
 
-def test_faults_without_a_time_happen_at_half_of_a_run_however_short():
+def test_untimed_faults_default_to_middle_of_run():
     times = {"kill": {"round": 15}, "pause": {"round": 15}, "rejoin": {"round": 15, "back": 22}}
     times["cut"] = {"round": 15, "until": 22}
     for name, expected in times.items():
@@ -197,7 +197,7 @@ def test_after_a_restart_the_survivors_agree_on_their_average(kind):
         assert gossip.consensus_distance(algorithm.params(state)) < least
 
 
-def test_the_optimizers_buffers_outlive_a_restart():
+def test_restart_keeps_momentum_buffers():
     algorithm = gossip.DPSGD(sgd(momentum=0.9))
     net = gossip.Network(graphs.as_schedule(graphs.ring(3)))
     state = algorithm.init(torch.zeros(3, 2), net)
@@ -241,7 +241,7 @@ def simulated(faults, topology, rounds=12, algorithm=None, every=1, cost=None):
     return [s for s in said if "event" not in s], [s["event"] for s in said if "event" in s]
 
 
-def test_a_simulated_death_is_a_run_of_all_and_then_of_the_others():
+def test_simulated_death_matches_reference_loop_on_survivors():
     shown, events = simulated(Kill(2, round=5), graphs.ring(6))
     algorithm, task = gossip.DPSGD(sgd()), Task(6)
     x, workers = task.initial().expand(6, -1).clone(), torch.arange(6)
@@ -261,7 +261,7 @@ def test_a_simulated_death_is_a_run_of_all_and_then_of_the_others():
     assert events == ["worker 2 lost at round 5; 5 of 6 go on"]
 
 
-def test_push_sum_loses_a_worker_and_a_link_of_a_directed_graph():
+def test_push_sum_reaches_consensus_after_worker_and_link_failure():
     """Once gradients are gone the survivors agree on the mean of their models at the loss, whatever weights each had."""
 
     class Still(Task):
@@ -279,14 +279,14 @@ def test_push_sum_loses_a_worker_and_a_link_of_a_directed_graph():
     assert said[-1]["eval/average/first"] == pytest.approx(float(trajectory[10][[0, 1, 3, 4, 5], 0].mean()), abs=1e-3)
 
 
-def test_a_simulated_return_starts_from_the_lowest_neighbour():
+def test_simulated_rejoin_restores_worker_count_and_stays_near_consensus():
     shown, events = simulated(Kill(3, round=4, back=8), graphs.ring(6))
     assert [row["workers"] for row in shown] == [6] * 5 + [5] * 4 + [6] * 4
     assert events[1] == "worker 3 is back at round 8"
     assert shown[-1]["consensus/distance"] < 10 * shown[4]["consensus/distance"]
 
 
-def test_a_graph_that_falls_apart_is_told_and_its_largest_part_goes_on():
+def test_disconnected_graph_is_reported_and_largest_component_continues():
     shown, events = simulated(Kill(2, round=4), graphs.path(6))
     assert events == [
         "worker 2 lost at round 4; 3 of 6 go on; the graph fell into 2 parts, and workers 0, 1 are cut off"
@@ -294,7 +294,7 @@ def test_a_graph_that_falls_apart_is_told_and_its_largest_part_goes_on():
     assert shown[-1]["workers"] == 3
 
 
-def test_while_a_bridge_is_cut_both_sides_go_on_alone():
+def test_cut_bridge_increases_consensus_distance_until_restored():
     shown, events = simulated(Cut((2, 3), 2, 10), graphs.path(6), rounds=30)
     whole, _ = simulated((), graphs.path(6), rounds=30)
     assert shown[9]["consensus/distance"] > 1.05 * whole[9]["consensus/distance"]
@@ -303,7 +303,7 @@ def test_while_a_bridge_is_cut_both_sides_go_on_alone():
 
 
 @pytest.mark.integration
-def test_faults_overlap_cost_time_and_are_saved(tmp_path):
+def test_resume_with_faults_overlap_and_cost_matches_uninterrupted_run(tmp_path):
     """A run with a death, a return and a cut that is broken off and resumed is the run in one piece, in every respect."""
     kill, cut = (
         "{_target_: gossip.faults.Kill, worker: 1, round: 8, back: 20}",
@@ -341,7 +341,7 @@ def test_faults_overlap_cost_time_and_are_saved(tmp_path):
     assert {row["workers"] for row in whole.rows} == {5, 6}
 
 
-def test_one_who_has_died_holds_up_nobody_in_simulated_time():
+def test_dead_straggler_no_longer_slows_simulated_rounds():
     """A straggler of 10 s dies at round 2: from then on a round takes 1 s."""
     cost = gossip.Cost(gossip.work.Slow(gossip.work.Constant(1.0), 10.0, (0,)))
     shown, _ = simulated(Kill(0, round=2), graphs.complete(4), rounds=6, cost=cost)
@@ -359,7 +359,7 @@ def whole(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("worker", [0, 1, 2, 3, 5])
-def test_a_killed_worker_costs_neither_the_run_nor_the_accuracy(tmp_path, whole, worker):
+def test_run_finishes_with_similar_accuracy_after_worker_is_killed(tmp_path, whole, worker):
     hurt = ran(tmp_path, "launch=workers", "faults=kill", f"faults.worker={worker}", "faults.round=75", *LONGER)
     for name in ("eval/average/accuracy", "eval/mean/accuracy"):
         assert hurt.rows[-1][name] > whole.rows[-1][name] - 0.02
@@ -370,7 +370,7 @@ def test_a_killed_worker_costs_neither_the_run_nor_the_accuracy(tmp_path, whole,
 
 
 @pytest.mark.integration
-def test_a_real_death_part_and_return(tmp_path):
+def test_processes_survive_death_graph_split_and_rejoin(tmp_path):
     """On a path the second worker's death cuts off the first; CHOCO restarts, twice."""
     faults = "faults.events=[{_target_: gossip.faults.Kill, worker: 1, round: 10, back: 40}]"
     options = ("topology=path", "algorithm=choco", "compressor=topk", "launch=workers", "faults=list", faults)
@@ -394,7 +394,7 @@ def test_a_pause_makes_the_others_wait_and_changes_nothing(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_death_at_seconds(tmp_path):
+def test_kill_scheduled_in_wall_clock_seconds_removes_worker(tmp_path):
     """The pause of worker 0 makes the run outlast that time on any machine."""
     kill = "{_target_: gossip.faults.Kill, worker: 1, seconds: 1.0}"
     pause = "{_target_: gossip.faults.Pause, worker: 0, round: 5, lasting: 1.5}"
@@ -415,7 +415,7 @@ def test_models_that_are_equal_stay_equal_after_a_return(algorithm, tmp_path):
 
 
 @pytest.mark.integration
-def test_a_process_that_returns_has_the_learning_rate_of_the_others(tmp_path):
+def test_rejoined_process_has_same_learning_rate_as_peers(tmp_path):
     """Its schedule would begin anew, and models that are to be equal part. SGD's first step knows no dampening, either."""
     options = ("task=quadratic", "partition=iid", "n=3", "topology=complete", "algorithm=allreduce", "launch=workers")
     options += ("optimizer=momentum", "+optimizer.dampening=0.5", "scheduler=step", "scheduler.step_size=2")
@@ -425,7 +425,7 @@ def test_a_process_that_returns_has_the_learning_rate_of_the_others(tmp_path):
     assert max(row["consensus/distance"] for row in record.rows) < 1e-12
 
 
-def test_a_death_while_a_run_is_resumed_is_told_at_its_round():
+def test_death_during_resume_is_reported_at_resumed_round():
     config, said = configured("n=3", "faults=kill"), []
     run = FaultyRun(config, build(config), said.append, resumed=20)
     for round in (0, 25):  # 0: nobody has loaded the checkpoint yet
@@ -434,7 +434,7 @@ def test_a_death_while_a_run_is_resumed_is_told_at_its_round():
 
 
 @pytest.mark.integration
-def test_a_death_at_round_0_and_a_return_one_round_later(tmp_path):
+def test_processes_survive_death_at_round_0_and_rejoin_after_one_round(tmp_path):
     options = ("launch=workers", "n=4", "rounds=4", "evaluate_every=1", "task=quadratic", "partition=iid")
     record = ran(tmp_path / "first", *options, "faults=kill", "faults.round=0")
     assert record.status["reason"] == "worker 1 lost at round 0; 3 of 4 go on"
@@ -446,7 +446,7 @@ def test_a_death_at_round_0_and_a_return_one_round_later(tmp_path):
 
 @pytest.mark.slow
 @live_workers_in_step()
-def test_live_runs_stand_deaths_and_returns(tmp_path):
+def test_live_run_survives_death_and_rejoin(tmp_path):
     options = ("clock=live", "clock.pace=0.02", "launch=workers", "faults=rejoin", "faults.round=15", "faults.back=25")
     record = ran(tmp_path, *options)
     last = record.rows[-1]
@@ -476,12 +476,12 @@ def test_live_runs_stand_deaths_and_returns(tmp_path):
         (("clock=live", "launch=workers", "algorithm=allreduce"), "AllReduce averages over all workers"),
     ],
 )
-def test_what_does_not_go_together_is_incompatible_before_any_process_starts(options, told):
+def test_build_rejects_incompatible_fault_and_clock_options(options, told):
     with pytest.raises(gossip.Incompatible, match=told):
         build(configured(*options))
 
 
-def test_a_wrong_pace_is_refused():
+def test_clock_pace_of_wrong_length_is_rejected():
     with pytest.raises(ValueError, match="one for each of the 6 workers"):
         build(configured("clock=live", "launch=workers", "clock.pace=[1,2]"))
 
@@ -509,7 +509,7 @@ def test_a_real_run_with_a_death_overlaps_and_resumes(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_study_of_a_killed_worker_can_be_made(tmp_path):
+def test_worker_killed_study_builds_configs_table_and_figure(tmp_path):
     for more, split in zip(worker_killed.runs(200).values(), cycle(worker_killed.DATA.values())):
         build(configured("study=worker_killed", "n=6", "rounds=200", *split, *more))
     curves = {

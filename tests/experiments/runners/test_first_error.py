@@ -19,7 +19,7 @@ OWN = "ZeroDivisionError: division by zero"
         ((LATE, LOST, OWN, OWN, LATE), 2),
     ],
 )
-def test_an_own_error_goes_before_a_timeout_and_that_before_a_lost_peer(errors, shown, monkeypatch):
+def test_launcher_prefers_local_error_over_timeout_over_lost_peer(errors, shown, monkeypatch):
     class InOrder:
         def __init__(self, children):
             self.running = [Reply(rank, "error", error) for rank, error in enumerate(errors)]

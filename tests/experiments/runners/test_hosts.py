@@ -50,7 +50,7 @@ def torchrun(hosts, port, *words, timeout=PATIENCE):
 
 
 @pytest.mark.slow
-def test_the_command_has_the_trajectory_of_one_process(hosts, tmp_path):
+def test_multi_host_run_matches_single_process_metrics(hosts, tmp_path):
     folder = tmp_path / "hosts"
     torchrun(hosts, 29621, "-m", "experiments.train", *OPTIONS, "launch=workers", f"hydra.run.dir={folder}")
     train.run(configs.config(*OPTIONS, "progress=false"), tmp_path / "here")
@@ -63,7 +63,7 @@ def test_the_command_has_the_trajectory_of_one_process(hosts, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_script_of_the_readme(hosts):
+def test_own_loop_example_trains_across_hosts(hosts):
     printed = torchrun(hosts, 29622, "-m", "experiments.examples.own_loop")
     found = re.search(r"accuracy ([\d.]+), consensus distance ([\d.e-]+), (\d+) rounds", printed[0])
     assert found, printed
@@ -77,7 +77,7 @@ def connects(interface):
 
 
 @pytest.mark.integration
-def test_an_interface_that_does_not_exist_is_told_with_the_remedy(tmp_path):
+def test_unknown_network_interface_error_suggests_gloo_socket_ifname(tmp_path):
     with pytest.raises(AssertionError) as caught:
         under_torchrun(1, tmp_path, connects, "no0")
     said = str(caught.value)

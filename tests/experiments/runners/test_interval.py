@@ -42,7 +42,7 @@ def assert_same(one, other):
 
 
 @pytest.mark.integration
-def test_the_command_gives_the_run_of_simulate_and_records_its_true_cost(tmp_path):
+def test_interval_run_matches_simulate_and_records_time_and_samples(tmp_path):
     models, rows = run(tmp_path, *SLOW)
     setup, cosine = build(config(*SLOW)), partial(CosineAnnealingLR, T_max=15)  # 6 rounds of (1 + 3 + 3 + 3) / 4 steps
     algorithm = gossip.DiLoCo(gossip.scheduled(partial(torch.optim.Adam, lr=config()["optimizer"]["lr"]), cosine))
@@ -72,7 +72,7 @@ def test_seeds_with_random_step_times_share_a_setting_and_each_schedule_ends_wit
 
 @pytest.mark.integration
 @pytest.mark.parametrize("faults", [(), ("faults=kill", "faults.round=2")])
-def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(tmp_path, faults):
+def test_resumed_interval_run_matches_uninterrupted_run(tmp_path, faults):
     options = (*RANDOM, *faults, "scheduler.T_max=25")
     models, rows = run(tmp_path / "whole", *options)
     run(tmp_path / "first", *options, "rounds=3", "checkpoint_every=3")
@@ -108,7 +108,7 @@ def test_processes_agree_with_the_simulation(tmp_path, options):
 
 
 @pytest.mark.slow
-def test_under_the_live_clock_the_seconds_are_real(tmp_path):
+def test_longer_interval_sends_fewer_bits_in_live_run(tmp_path):
     live = ("algorithm=dpsgd", "cost=none", "clock=live", "launch=workers", "rounds=30", "evaluate_every=30")
     for seconds in ("1e-9", "1e6"):
         train.run(config(*live, f"interval={seconds}"), tmp_path / seconds)
@@ -128,12 +128,12 @@ def test_under_the_live_clock_the_seconds_are_real(tmp_path):
         ("cost.work.seconds=0", "take only 0 s"),
     ],
 )
-def test_refusals_come_before_the_run(options, message):
+def test_build_rejects_invalid_interval_options(options, message):
     with pytest.raises(ValueError, match=message):
         build(config(*options.split()))
 
 
-def test_the_rounds_follow_an_edited_trace(tmp_path):
+def test_rounds_are_recomputed_after_trace_file_changes(tmp_path):
     (trace := tmp_path / "trace.txt").write_text("0.010 0.010 0.010 0.010\n" * 2)
     options = "cost/work=trace", f"cost.work.path={trace}", "epochs=3"
     before = config(*options)["rounds"]
@@ -141,7 +141,7 @@ def test_the_rounds_follow_an_edited_trace(tmp_path):
     assert config(*options)["rounds"] > 2 * before
 
 
-def test_the_rounds_follow_step_times_that_are_defined_again(monkeypatch):
+def test_rounds_are_recomputed_after_work_function_is_redefined(monkeypatch):
     rounds = []
     for seconds in (0.01, 0.03):
         monkeypatch.setattr("__main__.make_work", partial(gossip.work.Constant, seconds), raising=False)

@@ -53,7 +53,7 @@ def command(folder, address):
 
 
 @pytest.mark.integration
-def test_a_killed_run_goes_on_and_its_record_is_that_of_an_unbroken_one(tmp_path):
+def test_killed_run_resumes_to_same_record_as_uninterrupted_run(tmp_path):
     folder, metrics = tmp_path / "killed", tmp_path / "killed" / records.METRICS
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)

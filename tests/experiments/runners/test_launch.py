@@ -58,7 +58,7 @@ def _works(rank, transport, send, factor):
 
 
 @pytest.mark.integration
-def test_results_in_rank_order_items_and_one_log_per_rank(tmp_path, monkeypatch, caplog):
+def test_run_processes_returns_results_forwards_items_and_logs_per_rank(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.DEBUG)  # the processes have the same
     forkserver.ensure_running()
     monkeypatch.setenv("GOSSIP_DATA", "changed")  # as in a notebook, between two runs
@@ -76,7 +76,7 @@ def _writes_after_sending(rank, transport, send, folder):
 
 
 @pytest.mark.integration
-def test_what_is_written_after_an_item_was_sent_is_never_ahead_of_the_record(tmp_path):
+def test_send_blocks_until_launcher_has_handled_item(tmp_path):
     early = []
 
     def receive(item):
@@ -125,7 +125,7 @@ def _leaves(rank):
         (_leaves, "exit code 0. The code that it ran exited directly"),
     ],
 )
-def test_the_culprit_is_told_before_the_timeout_and_no_process_is_left(tmp_path, fail, told):
+def test_failing_rank_is_reported_without_timeout_and_all_processes_exit(tmp_path, fail, told):
     with pytest.raises(launch.WorkerError) as caught:
         launch.run_processes(_gossips, (str(tmp_path), fail), 4, timeout=NEVER)
     assert str(caught.value).startswith("rank 1 failed")
@@ -150,7 +150,7 @@ class Pipe:
         raise EOFError
 
 
-def test_a_consequence_that_arrives_first_gives_way_to_the_cause():
+def test_launcher_reports_root_cause_over_earlier_peer_error():
     class Child:
         exitcode = -9
 
@@ -162,13 +162,13 @@ def test_a_consequence_that_arrives_first_gives_way_to_the_cause():
         launch._collect_results({pipe: (rank, Child()) for rank, pipe in enumerate(pipes)}, [None, None], print)
 
 
-def test_a_process_that_stops_amid_a_message_blocks_nobody():
+def test_stalled_pipe_does_not_block_other_ranks_errors():
     pipes = [Pipe(ends=False), Pipe(("error", "of its own"), ends=False)]
     with pytest.raises(launch.WorkerError, match="rank 1 failed.*\nof its own"):
         launch._collect_results({pipe: (rank, None) for rank, pipe in enumerate(pipes)}, [None, None], print)
 
 
-def test_a_death_that_no_survivor_misses_is_told_as_well():
+def test_death_reporter_emits_deaths_that_survivors_did_not_report():
     said = []
     losses = DeathReporter(said.append, rounds=6)
     for worker in (2, 0, 11):
@@ -195,7 +195,7 @@ def _stops(rank, transport, send, supervised):
 
 
 @pytest.mark.integration
-def test_a_process_that_somebody_stops_for_good_is_lost_after_the_timeout(monkeypatch):
+def test_externally_stopped_process_is_dropped_after_timeout(monkeypatch):
     hurried = SimpleNamespace(
         monotonic=lambda: time.monotonic() * NEVER
     )  # for the supervisor alone, the timeout lasts 1 s
@@ -223,7 +223,7 @@ def test_an_error_of_the_receiver_ends_the_processes(tmp_path):
 
 
 @pytest.mark.slow  # three interpreters import torch
-def test_processes_end_when_the_one_that_started_them_is_killed_although_one_is_stopped(tmp_path):
+def test_running_and_stopped_children_exit_when_launcher_is_killed(tmp_path):
     script = (
         "import sys\nfrom tests.experiments.runners import test_launch\n"
         "from experiments.runners import launch\n"
@@ -257,7 +257,7 @@ def test_processes_end_when_the_one_that_started_them_is_killed_although_one_is_
 
 
 @pytest.mark.integration
-def test_two_runs_at_once_do_not_meet():
+def test_concurrent_launches_do_not_interfere():
     results = {}
 
     def go(factor):
@@ -277,7 +277,7 @@ def test_two_runs_at_once_do_not_meet():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("target", [lambda rank, transport, send: rank, "local", "bound"])
-def test_what_cannot_be_sent_is_named(target):
+def test_unpicklable_target_raises_value_error(target):
     if target == "local":
 
         def target(rank, transport, send):
@@ -298,14 +298,14 @@ def _stalls(rank, transport, send):
 
 
 @pytest.mark.integration
-def test_the_timeout_bounds_every_wait(monkeypatch):
+def test_barrier_times_out_on_stalled_rank(monkeypatch):
     monkeypatch.setattr(launch, "GRACE", 0.5)  # for a failure of the one that is waited for, which does not come
     with pytest.raises(launch.WorkerError, match=r"rank 0 failed[\s\S]*no answer from rank 1 within 0.5 s"):
         launch.run_processes(_stalls, (), 2, timeout=NEVER)
 
 
 @pytest.mark.integration
-def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):
+def test_run_processes_works_with_spawn_start_method(monkeypatch, tmp_path, caplog):
     """The only way on Windows, and the default on macOS."""
     caplog.set_level(logging.DEBUG)
     method = multiprocessing.get_start_method(allow_none=True)
@@ -323,7 +323,7 @@ def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):
     assert "hello from 1" in (tmp_path / "rank-1.log").read_text()
 
 
-def test_the_slurm_launcher_composes_where_its_plugin_is():
+def test_slurm_launcher_config_composes():
     pytest.importorskip("hydra_plugins.hydra_submitit_launcher", reason="pip install '.[slurm]' in the clone")
     with initialize_config_dir(str(Path(train.__file__).parent / "conf"), version_base="1.3"):
         overrides = ["hydra/launcher=slurm", "hydra.launcher.account=me", "hydra.launcher.partition=gpu", "n=4"]
@@ -337,7 +337,7 @@ def _multiplies(rank, transport, send):
 
 
 @pytest.mark.integration
-def test_matrix_products_before_and_inside():
+def test_child_matmul_does_not_hang_after_parent_used_thread_pool():
     """A fork after the parent's thread pool has run would hang here."""
     threads = torch.get_num_threads()
     torch.set_num_threads(2)
@@ -352,7 +352,7 @@ def _config(kind, n=4, **more):
     return {"n": n, "launch": {"kind": kind, "threads": None, "timeout": 300, **more}}
 
 
-def test_threads(monkeypatch):
+def test_count_threads_uses_config_then_omp_num_threads_then_cores(monkeypatch):
     cores = len(os.sched_getaffinity(0))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     assert launch.count_threads(_config("workers"), 1) == cores
@@ -366,7 +366,7 @@ def test_threads(monkeypatch):
             launch.count_threads(_config("workers"), 1)
 
 
-def test_world():
+def test_count_processes_for_each_launch_kind():
     assert launch.count_processes(_config("here")) == 1
     assert launch.count_processes(_config("workers")) == 4
     assert launch.count_processes(_config("blocks", processes=2)) == 2
@@ -389,7 +389,7 @@ def test_world():
         (_config("workers", thread=2), "launch.thread.*threads"),
     ],
 )
-def test_world_refuses(config, says):
+def test_count_processes_rejects_invalid_launch_options(config, says):
     with pytest.raises(ValueError, match=says):
         launch.count_processes(config)
 
@@ -404,7 +404,7 @@ def test_a_low_limit_of_open_files_is_refused_before_any_process_starts():
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_world_under_torchrun(monkeypatch):
+def test_count_processes_uses_and_validates_torchrun_world_size(monkeypatch):
     monkeypatch.setenv("RANK", "0")
     assert launch.count_processes(_config("here")) == 1  # somebody's leftover, without a world
     for alone in ("", "1"):
@@ -426,5 +426,5 @@ def _crowd(rank, transport, send):
 
 
 @pytest.mark.slow
-def test_sixty_four_processes():
+def test_all_reduce_works_with_64_processes():
     assert launch.run_processes(_crowd, (), 64) == [64.0] * 64

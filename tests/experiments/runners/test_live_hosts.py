@@ -78,7 +78,7 @@ def exit_codes(ranks):
 
 
 @pytest.mark.integration
-def test_all_save_at_rank_0_on_a_sigterm_to_another_rank_and_resume_from_there(tmp_path):
+def test_sigterm_to_one_rank_checkpoints_all_at_rank_0_and_run_resumes(tmp_path):
     first, second, words = tmp_path / "0/first", tmp_path / "0/second", ["checkpoint_every=1000000"]
     pace = Pace([1, 1, 10])
     with on_loopback("srun", tmp_path, *words, "rounds=1000000", "hydra.run.dir=first", pace=pace) as ranks:
@@ -106,7 +106,7 @@ def test_all_save_at_rank_0_on_a_sigterm_to_another_rank_and_resume_from_there(t
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("word", "told"), [("resume=nowhere", "no checkpoint at"), ("seed=RANK", "differ in")])
-def test_every_rank_tells_why_the_run_does_not_start(tmp_path, word, told):
+def test_every_rank_prints_startup_error(tmp_path, word, told):
     with on_loopback("srun", tmp_path, word) as ranks:
         assert exit_codes(ranks) == [1, 1, 1]
     for rank in range(3):
@@ -180,7 +180,7 @@ def test_a_slow_host_delays_nobody_and_torchrun_saves_and_resumes(hosts, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", [2, 0])
-def test_a_host_whose_cable_is_pulled(hosts, tmp_path, lost):
+def test_network_partition_ends_only_ranks_cut_off_from_rank_0(hosts, tmp_path, lost):
     """The run goes on where rank 0 is, and the ranks that cannot reach it end with an error."""
     folder = tmp_path / "disk/run"
     with on_hosts(

@@ -57,7 +57,7 @@ def no_process_is_left(tmp_path, monkeypatch):
     assert not [path for path in tmp_path.iterdir() if psutil.pid_exists(int(path.read_text()))]
 
 
-def test_jobs_meet_and_share_a_variable_and_a_warning(tmp_path, capsys):
+def test_concurrent_jobs_share_environment_variable_and_warn_once(tmp_path, capsys):
     first, second = run(tmp_path, "share warn train 1", "warn 0")
     assert first[0] != second[0]
     assert second[2] == "1"
@@ -71,7 +71,7 @@ def test_jobs_that_do_not_fit_together_run_one_after_the_other(tmp_path, monkeyp
     assert len({pid for pid, _, _ in results}) == 1
 
 
-def test_the_youngest_job_gives_way_when_memory_runs_out(tmp_path, monkeypatch, capsys):
+def test_newest_job_is_killed_and_rerun_when_memory_runs_out(tmp_path, monkeypatch, capsys):
     def find_free_memory():
         pid = (tmp_path / "1").read_text() if (tmp_path / "1").exists() else ""
         if pid and not (tmp_path / "9").exists():
@@ -85,7 +85,7 @@ def test_the_youngest_job_gives_way_when_memory_runs_out(tmp_path, monkeypatch, 
     assert "memory ran short. It will run again, alone" in capsys.readouterr().err
 
 
-def test_a_job_that_is_killed_beside_another_runs_again_and_other_deaths_are_results(tmp_path, capsys):
+def test_pool_retries_killed_concurrent_job_and_returns_death_for_other_exits(tmp_path, capsys):
     _, killed, dead, last = run(tmp_path, "train 1", "kill", "exit", "")
     assert (len(killed), dead, len(last)) == (3, pool.Death(7), 3)
     assert capsys.readouterr().err.count("It will run again") == 1
@@ -97,7 +97,7 @@ def test_an_error_is_raised_and_ends_the_later_jobs(tmp_path):
     assert not (tmp_path / "2").exists()
 
 
-def test_a_map_keeps_its_order_and_names_a_death(tmp_path):
+def test_parallel_map_keeps_order_and_raises_on_process_death(tmp_path):
     results = pool.parallel_map(act, [tmp_path] * 3, range(3), ["2", "", ""], unit="trial", processes=2)
     assert [pid for pid, _, _ in results] == [int((tmp_path / name).read_text()) for name in "012"]
     with pytest.raises(WorkerError, match="trial 1 of 1 has died.*exit code 7"):
@@ -112,7 +112,7 @@ def leave_output(folder, number):
     return multiprocessing.get_start_method()
 
 
-def test_a_job_of_a_map_starts_processes_and_ends_like_an_interpreter(tmp_path_factory):
+def test_pool_process_uses_default_start_method_and_runs_exit_handlers(tmp_path_factory):
     folder = tmp_path_factory.mktemp("output")
     methods = list(pool.parallel_map(leave_output, [folder] * 3, range(3), unit="trial", processes=2))
     assert methods == multiprocessing.get_all_start_methods()[:1] * 3
@@ -126,7 +126,7 @@ def test_the_output_of_a_job_is_on_disk_when_its_result_comes(tmp_path_factory):
         assert (folder / "job0").read_text() == "job"
 
 
-def test_a_map_runs_in_this_process_if_no_other_can_start(tmp_path, monkeypatch, capsys):
+def test_parallel_map_runs_serially_if_no_process_can_start(tmp_path, monkeypatch, capsys):
     def refuse(self):
         raise BlockingIOError("too many processes")
 
@@ -135,7 +135,7 @@ def test_a_map_runs_in_this_process_if_no_other_can_start(tmp_path, monkeypatch,
     assert "one after the other" in capsys.readouterr().err
 
 
-def test_a_pool_goes_on_with_the_processes_that_it_could_start(tmp_path, monkeypatch, capsys):
+def test_pool_continues_with_fewer_processes_if_start_fails(tmp_path, monkeypatch, capsys):
     def refuse(self):
         raise BlockingIOError("too many processes")
 

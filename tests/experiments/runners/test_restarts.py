@@ -18,7 +18,7 @@ from tests.support.elastic import running, torchrun
 OPTIONS = ("task=quadratic", "n=2", "dtype=float64", "optimizer=momentum", "optimizer.lr=0.001", "progress=false")
 
 
-def test_a_later_attempt_continues_in_the_folder_of_the_first(tmp_path, monkeypatch):
+def test_torchrun_restart_reuses_folder_of_first_attempt(tmp_path, monkeypatch):
     def attempt(number, *words):
         monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / f"attempt_{number}" / "0" / "error.json"))
         return restarts.add_restart_options(words)
@@ -41,7 +41,7 @@ def test_a_later_attempt_continues_in_the_folder_of_the_first(tmp_path, monkeypa
 @pytest.mark.parametrize(
     "kind", ["overlap=true", "clock=asynchronous", "faults=kill", "launch=workers", "launch=workers clock=live"]
 )
-def test_a_run_that_was_killed_after_its_final_checkpoint_only_ends_its_record(tmp_path, monkeypatch, kind):
+def test_resume_from_final_checkpoint_only_finalizes_record(tmp_path, monkeypatch, kind):
     options = (*OPTIONS, *kind.split(), "n=3", "rounds=4", "evaluate_every=2", "checkpoint_every=2", "track=off")
     train.run(configs.config(*options), tmp_path)
     whole, again = records.read(tmp_path), configs.config(*options, f"resume={tmp_path}")

@@ -56,14 +56,14 @@ def test_a_run_equals_a_plain_loop_from_four_different_models(tmp_path):
     assert records.read(tmp_path).rows[0]["consensus/distance"] > 0
 
 
-def test_starts_follow_the_seed_and_not_the_number_of_workers():
+def test_initial_models_depend_on_seed_but_not_on_worker_count():
     assert torch.equal(starts(), starts("n=8"))
     assert not (starts()[:, None] == starts("seed=1")).all(2).any()
     assert torch.equal(starts("init=common"), build(config()).task.initial().expand(4, -1))
 
 
 @pytest.mark.parametrize("task", ["quadratic", "karate"])
-def test_tasks_of_other_kinds_have_independent_starts(task):
+def test_quadratic_and_graph_tasks_support_independent_init(task):
     chosen = configs.config(f"task={task}", "n=4", "init=independent")
     setup = build(chosen)
     x = make_initial_rows(setup.task, chosen, range(4))
@@ -80,7 +80,7 @@ def test_tasks_of_other_kinds_have_independent_starts(task):
         ("workers", ("faults=kill", "faults.round=2")),
     ],
 )
-def test_processes_compute_the_simulated_run(tmp_path, launch, options):
+def test_independent_init_in_processes_matches_simulation(tmp_path, launch, options):
     assert_same(run(tmp_path / "real", f"launch={launch}", *options), run(tmp_path / "here", *options))
 
 
@@ -96,13 +96,13 @@ def test_live_workers_start_from_their_own_models(tmp_path):
 @pytest.mark.parametrize(
     "options", [("algorithm=choco", "compressor=topk"), ("algorithm=adpsgd",), ("algorithm=fedavg",)]
 )
-def test_a_resumed_run_equals_the_whole_one(tmp_path, options):
+def test_resumed_run_with_independent_init_matches_uninterrupted_run(tmp_path, options):
     run(tmp_path / "first", *options, "rounds=2", "checkpoint_every=2")
     assert_same(run(tmp_path / "rest", *options, f"resume={tmp_path / 'first'}"), run(tmp_path / "whole", *options))
 
 
 @pytest.mark.parametrize("algorithm", ["allreduce", "diloco", "relay_grad"])
-def test_an_algorithm_that_needs_equal_starts_says_why(algorithm):
+def test_independent_init_is_rejected_by_algorithms_needing_identical_models(algorithm):
     with pytest.raises(
         gossip.Incompatible,
         match=r"init=independent is not supported by \w+, which needs identical initial models\. It ",
@@ -117,7 +117,7 @@ def wide():
 
 
 @pytest.mark.integration
-def test_a_function_makes_each_model_with_its_own_initialization():
+def test_independent_init_uses_initialization_of_model_factory():
     weights = notebook(wide).models[:, :6]
     assert len(weights.unique(dim=0)) == 3
     assert weights.min() >= 10
@@ -135,7 +135,7 @@ def test_the_layers_of_a_model_object_are_reset_in_a_copy(caplog):
 
 
 @pytest.mark.integration
-def test_parameters_that_are_not_drawn_are_named(caplog):
+def test_independent_init_warns_about_identical_parameters(caplog):
     def loaded_body():
         model = nn.Sequential(nn.Linear(3, 3, bias=False), nn.Linear(3, 2))
         model[0].weight.data.copy_(X[:3])
@@ -154,7 +154,7 @@ def test_a_model_that_sets_its_own_seed_is_refused():
         notebook(self_seeding)
 
 
-def test_a_task_is_pickled_whatever_function_has_made_its_model():
+def test_task_pickles_with_any_model_factory_but_independent_init_needs_picklable_one():
     def locked(lock):
         with lock:
             return nn.Linear(3, 2)

@@ -68,7 +68,7 @@ def test_the_same_metrics_and_bits_in_every_placement(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_row_and_its_bits(tmp_path):
+def test_record_has_expected_metrics_bits_and_header(tmp_path):
     run(config("algorithm=dpsgd", "rounds=5"), tmp_path)
     first, *_, last = rows(tmp_path)
     assert [row["round"] for row in rows(tmp_path)] == [0, 2, 4, 5]
@@ -88,7 +88,7 @@ def test_a_row_and_its_bits(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("clock", ["lockstep", "asynchronous"])
-def test_the_compression_is_that_of_the_sent_bits(tmp_path, clock):
+def test_compression_metric_matches_sent_bits(tmp_path, clock):
     run(config(*CHOCO, f"clock={clock}", "task.d=100", "rounds=4"), tmp_path)
     first, *_, last = rows(tmp_path)
     message = gossip.TopK(0.3)(torch.randn(1, 100).double()).bits
@@ -97,7 +97,7 @@ def test_the_compression_is_that_of_the_sent_bits(tmp_path, clock):
 
 
 @pytest.mark.integration
-def test_evaluations_and_checkpoints_change_nothing(tmp_path):
+def test_evaluation_and_checkpoint_frequency_do_not_change_training(tmp_path):
     seldom = run(config(*CHOCO, "evaluate_every=8"), tmp_path / "seldom", keep=True)
     often = run(config(*CHOCO, "evaluate_every=1", "checkpoint_every=3"), tmp_path / "often", keep=True)
     assert len(often) == 9
@@ -136,7 +136,7 @@ def test_resume_in_the_same_folder_appends(tmp_path):
 
 
 @pytest.mark.integration
-def test_other_settings_than_the_resumed_run_had_are_told(tmp_path):
+def test_resume_reports_changed_settings(tmp_path):
     run(config("rounds=2", "checkpoint_every=2"), tmp_path / "run")
     said = []
     resume = f"resume={tmp_path / 'run' / trainer.CHECKPOINT}"  # the file is as good as its folder
@@ -150,7 +150,7 @@ def test_other_settings_than_the_resumed_run_had_are_told(tmp_path):
 
 
 @pytest.mark.integration
-def test_samples_are_counted_with_the_batch_and_local_steps_that_they_were_drawn_with(tmp_path):
+def test_sample_counts_stay_correct_after_resume_with_new_batch_and_local_steps(tmp_path):
     digits = ("task=digits", "partition=iid", "evaluate_every=2", "task.model=logreg")
     digits += ("scheduler=step", "scheduler.step_size=6")
     run(config(*digits, "rounds=2", "checkpoint_every=2", "batch=8"), tmp_path / "run")
@@ -171,7 +171,7 @@ def test_epochs_do_not_shrink_when_a_worker_dies(tmp_path):
 
 
 @pytest.mark.integration
-def test_another_n_starts_at_the_average_on_request(tmp_path):
+def test_resume_average_allows_different_worker_count(tmp_path):
     run(config(*CHOCO, "rounds=4", "checkpoint_every=2"), tmp_path / "four")
     fewer = ("n=2", f"resume={tmp_path / 'four'}", "resume_average=true")
     with pytest.warns(UserWarning, match=r"n=4 workers is resumed by n=2.*memory of Choco \(hat, lag\) starts anew"):
@@ -190,7 +190,7 @@ def test_another_n_starts_at_the_average_on_request(tmp_path):
 
 
 @pytest.mark.integration
-def test_the_same_n_starts_at_the_average_on_request_too_and_on_another_graph(tmp_path):
+def test_resume_average_with_same_n_averages_models_on_new_graph(tmp_path):
     run(config(*CHOCO, "checkpoint_every=2"), tmp_path)
     again = config(*CHOCO, "topology=complete", f"resume={tmp_path}", "resume_average=true")
     setup = building.build(again)
@@ -308,13 +308,13 @@ def refused(overrides, tmp_path, monkeypatch):
         (["resume=/nowhere"], r"no checkpoint at /nowhere/checkpoint.pt"),
     ],
 )
-def test_wrong_input_is_one_paragraph_before_any_process(tmp_path, monkeypatch, overrides, says):
+def test_invalid_config_gives_one_line_error_before_processes_start(tmp_path, monkeypatch, overrides, says):
     text = refused(overrides, tmp_path, monkeypatch)
     assert re.search(says, text), text
 
 
 @pytest.mark.integration
-def test_resume_refused(tmp_path, monkeypatch):
+def test_resume_rejects_mismatched_finished_or_corrupt_checkpoint(tmp_path, monkeypatch):
     run(config("rounds=4", "checkpoint_every=2"), tmp_path / "run")
     resume = f"resume={tmp_path / 'run'}"
     assert re.search(
@@ -332,7 +332,7 @@ def test_resume_refused(tmp_path, monkeypatch):
     assert "checkpoint.pt cannot be read as a checkpoint" in refused([resume], tmp_path, monkeypatch)
 
 
-def test_a_rank_that_meets_nobody_is_a_paragraph(tmp_path, monkeypatch):
+def test_missing_master_addr_raises_worker_error(tmp_path, monkeypatch):
     monkeypatch.delenv("MASTER_ADDR", raising=False)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
@@ -357,7 +357,7 @@ def failing(n):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["here", "workers"])
-def test_a_failing_worker_is_on_record(tmp_path, kind):
+def test_worker_exception_is_recorded_as_failed_status(tmp_path, kind):
     broken = config(f"launch={kind}") | {"task": {"_target_": f"{__name__}.failing", "n": 4}}
     with pytest.raises(ZeroDivisionError if kind == "here" else launch.WorkerError, match="worker 2 divides") as caught:
         run(broken, tmp_path)
@@ -369,7 +369,7 @@ def test_a_failing_worker_is_on_record(tmp_path, kind):
 
 
 @pytest.mark.parametrize("clock", ["lockstep", "asynchronous"])
-def test_a_lost_worker_ends_a_run_that_needs_all_workers(clock, monkeypatch):
+def test_peer_error_propagates_without_recover_callback(clock, monkeypatch):
     """The loop once tried to recover for ever, at full load, when a neighbour did not answer in time."""
     calls = []
 
@@ -385,7 +385,7 @@ def test_a_lost_worker_ends_a_run_that_needs_all_workers(clock, monkeypatch):
     assert calls == ["advance"]
 
 
-def test_a_run_that_only_recovers_ends(monkeypatch):
+def test_repeated_recovery_without_progress_raises(monkeypatch):
     """With a worker that was slower than the timeout, the others once repeated the same round for ever."""
     settings, recovered = config(), []
     started = trainer.start_run(settings, building.build(settings))
@@ -400,7 +400,7 @@ def test_a_run_that_only_recovers_ends(monkeypatch):
 
 
 @pytest.mark.integration
-def test_a_run_whose_models_are_not_finite_stops_and_says_so(tmp_path, monkeypatch):
+def test_nonfinite_models_stop_run_with_diverged_status(tmp_path, monkeypatch):
     said, ended = [], []
     monkeypatch.setattr(tracking.NullTracker, "finish", lambda self, failed=False: ended.append(failed))
     run(config("task=quadratic", "optimizer.lr=1e9", "rounds=100"), tmp_path / "run", say=said.append)
@@ -414,7 +414,7 @@ def test_a_run_whose_models_are_not_finite_stops_and_says_so(tmp_path, monkeypat
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["here", "workers"])
-def test_a_compressor_that_refuses_a_diverged_row_ends_the_run_with_its_record(tmp_path, kind):
+def test_nonfinite_compressor_input_is_recorded_as_divergence(tmp_path, kind):
     """Long before the next evaluation."""
     options = "algorithm=choco", "compressor=topk", "optimizer.lr=1e30", "rounds=1000", "evaluate_every=400"
     run(config("task=quadratic", f"launch={kind}", *options), tmp_path)
@@ -428,7 +428,7 @@ def test_a_compressor_that_refuses_a_diverged_row_ends_the_run_with_its_record(t
 
 
 @pytest.mark.integration
-def test_a_run_that_explodes_stops_before_its_models_are_not_finite(tmp_path):
+def test_exploding_consensus_distance_stops_run_before_overflow(tmp_path):
     said = []
     options = "algorithm=choco", "compressor=randk", "algorithm.gamma=1.5", "rounds=4000", "evaluate_every=1"
     run(config("task=quadratic", *options), tmp_path, say=said.append)
@@ -443,7 +443,7 @@ def test_a_run_that_explodes_stops_before_its_models_are_not_finite(tmp_path):
 
 
 @pytest.mark.integration
-def test_gamma_auto_is_found_before_the_run_and_on_record(tmp_path):
+def test_gamma_auto_is_resolved_in_recorded_config(tmp_path):
     run(config("task=quadratic", "algorithm=choco", "compressor=sign", "algorithm.gamma=auto"), tmp_path)
     found = records.read(tmp_path).header["config"]["algorithm"]["gamma"]
     assert 0.2 < found <= 1
@@ -464,7 +464,7 @@ def test_random_schedules_are_drawn_by_the_seed_of_the_run():
 
 
 @pytest.mark.integration
-def test_a_compressor_without_use_is_told(tmp_path):
+def test_unused_compressor_prints_note(tmp_path):
     said = []
     options = "task=quadratic", "n=4", "rounds=2", "compressor=topk"
     run(config(*options), tmp_path / "a", say=said.append)
