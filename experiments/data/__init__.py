@@ -1,1 +1,1 @@
-"""Data, models and tasks, and partitions of samples among workers; `gossip-sgd data` prints and draws one."""
+"""Data sets, models, tasks, and partitions of samples among workers. `gossip-sgd data` prints and draws a partition."""

@@ -1,5 +1,6 @@
-"""Shows a partition before a run: the samples of each worker, as a table and a picture, and the heterogeneity as a number.
-With a tokenizer it writes the files of task=tokens instead.
+"""The `gossip-sgd data` command: shows how a task's samples are split among the workers, or tokenises text for task=tokens.
+
+It prints a table of each worker's samples and a measure of gradient heterogeneity, and can save a figure of the split.
 
 gossip-sgd data task=digits n=8 partition=dirichlet partition.alpha=0.1 out=split.png save=split.json
 gossip-sgd data text=books tokenizer=openai-community/gpt2 out=data/books
@@ -31,7 +32,7 @@ initial model.
     gossip-sgd data task=csv task.path=data.csv task.target=label n=8 partition=dirichlet partition.alpha=0.1
 
 out=split.png    Saves a figure of the split: .png, .svg or .pdf.
-save=split.json  Saves the split. To train with it, give partition=file partition.path=split.json.
+save=split.json  Saves the split. To train with it, pass partition=file partition.path=split.json.
 
 gossip-sgd data text=PATH | dataset=NAME tokenizer=NAME out=FOLDER
 
@@ -57,46 +58,48 @@ TOKENISING["begin_token"] = ""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; returns its exit status."""
+    """Run the command and return its exit status."""
     if {"-h", "--help"} & set(arguments):
         print(USAGE)
         return 0
 
     def act() -> None:
-        if {"text", "dataset", "tokenizer"} & {word.partition("=")[0] for word in arguments}:
+        if {"text", "dataset", "tokenizer"} & {argument.partition("=")[0] for argument in arguments}:
             _tokenise(*split_options(arguments, TOKENISING))
             return
-        own, options = split_options(arguments, DEFAULTS)
-        _show(instantiate(OmegaConf.create(dict(make_config(options))).task), own["out"], own["save"])
+        options, overrides = split_options(arguments, DEFAULTS)
+        config = OmegaConf.create(dict(make_config(overrides)))
+        _show_partition(instantiate(config.task), options["out"], options["save"])
 
     return command_line.run_reporting_errors(act)
 
 
-def _tokenise(own: Mapping[str, str], others: Sequence[str]) -> None:
-    from experiments.data import tokenising  # here, as a report on a partition does not need it
+def _tokenise(options: Mapping[str, str], unknown: Sequence[str]) -> None:
+    from experiments.data import tokenising  # imported late, because showing a partition does not need it
 
-    if others:
+    if unknown:
         raise ValueError(
-            f"{others[0]} is no option for writing tokens. {suggest_name(others[0].partition('=')[0], own)}"
+            f"Unknown option {unknown[0]} for tokenising. {suggest_name(unknown[0].partition('=')[0], options)}"
         )
-    of_dataset = {name: own[name] for name in OF_DATASET if own[name]}
-    if bool(own["text"]) == bool(own["dataset"]) or not (own["tokenizer"] and own["out"]):
-        raise ValueError(
-            "Writing tokens takes either text=PATH or dataset=NAME, and tokenizer=NAME out=FOLDER. Give these."
-        )
-    if own["text"] and of_dataset:
-        raise ValueError(f"{next(iter(of_dataset))}=… with text=…. It is an option of dataset=…. Leave it out.")
-    limits = {name: _count(name, own[name]) for name in ("train_tokens", "val_tokens") if own[name]}
-    if (begin_token := own["begin_token"].lower()) not in ("", "true", "false"):
-        raise ValueError(f"begin_token={own['begin_token']} is neither true nor false. Give one of them.")
-    tokenising.refuse_occupied(own["out"])  # before the downloads
-    documents = (
-        tokenising.read_text(own["text"]) if own["text"] else tokenising.read_dataset(own["dataset"], **of_dataset)
+    dataset_options = {name: options[name] for name in OF_DATASET if options[name]}
+    if bool(options["text"]) == bool(options["dataset"]) or not (options["tokenizer"] and options["out"]):
+        raise ValueError("Tokenising requires tokenizer=NAME, out=FOLDER, and either text=PATH or dataset=NAME.")
+    if options["text"] and dataset_options:
+        raise ValueError(f"{next(iter(dataset_options))}=… is an option of dataset=… and cannot be used with text=….")
+    limits = {name: _parse_token_count(name, options[name]) for name in ("train_tokens", "val_tokens") if options[name]}
+    if (begin_token := options["begin_token"].lower()) not in ("", "true", "false"):
+        raise ValueError(f"begin_token must be true or false, got {options['begin_token']!r}.")
+    tokenising.refuse_occupied(options["out"])  # fail before anything is downloaded
+    if options["text"]:
+        documents = tokenising.read_text(options["text"])
+    else:
+        documents = tokenising.read_dataset(options["dataset"], **dataset_options)
+    tokenizer = tokenising.load_tokenizer(options["tokenizer"])
+    manifest = tokenising.write_tokens(
+        documents, tokenizer, options["out"], begin_token=begin_token == "true", **limits
     )
-    tokenizer = tokenising.load_tokenizer(own["tokenizer"])
-    manifest = tokenising.write_tokens(documents, tokenizer, own["out"], begin_token=begin_token == "true", **limits)
     counts = ", ".join(f"{name} has {count} tokens" for name, count in manifest["files"].items())
-    print(f"{own['out']}: {counts} ({manifest['dtype']}); a vocabulary of {manifest['vocabulary']}")
+    print(f"{options['out']}: {counts} ({manifest['dtype']}); a vocabulary of {manifest['vocabulary']}")
     if documents.note:
         print(documents.note)
     has_end = (tokenizer.eos_token_id, tokenizer.sep_token_id) != (None, None)
@@ -107,24 +110,26 @@ def _tokenise(own: Mapping[str, str], others: Sequence[str]) -> None:
         )
 
 
-def _count(name: str, text: str) -> int:
-    if (count := parse_number(name, text, "1e7")) < 2 or count % 1:
-        raise ValueError(f"{name}={text} is no whole number of at least 2. It counts tokens. Give {name}=1e7, say.")
+def _parse_token_count(name: str, text: str) -> int:
+    count = parse_number(name, text, "1e7")
+    if count < 2 or count % 1:
+        raise ValueError(f"{name} must be an integer >= 2, got {text!r}.")
     return int(count)
 
 
-def _show(task: Task, out: str, split: str) -> None:
+def _show_partition(task: Task, out: str, split: str) -> None:
     is_lazy = supports(task, HasPartition) and isinstance(task.partition, LazyPartition)
     if (out or split) and is_lazy:
-        raise ValueError("out=… or save=… with task=tokens. Its samples are never listed. Leave it out.")
-    if (out or split) and not supports(task, HasPartition):
         raise ValueError(
-            "out=… or save=…, and this task has no samples to split. Choose another task, or leave it out."
+            "out=… and save=… are not supported for task=tokens, which does not store each worker's sample indices."
         )
+    if (out or split) and not supports(task, HasPartition):
+        raise ValueError("out=… and save=… need a partition, but this task has no samples to split.")
     if out and Path(out).suffix not in (".png", ".svg", ".pdf"):
-        raise ValueError(f"out={out}: a picture ends in .png, .svg or .pdf. Rename it.")
+        raise ValueError(f"out must be a file name that ends in .png, .svg or .pdf, got {out!r}.")
     print(report_of(task) or "this task has no report")
-    print(f"{heterogeneity(task)}{', on one batch of each worker' * is_lazy}")
+    suffix = ", on one batch of each worker" if is_lazy else ""
+    print(f"{heterogeneity(task)}{suffix}")
     if not supports(task, HasPartition):
         return
     if out:

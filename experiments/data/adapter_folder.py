@@ -23,14 +23,19 @@ def refuse_base_folder(model: Any, folder: Path) -> None:
     name = name_peft_base(model)
     if name is not None and Path(name).resolve() in (folder.resolve(), (folder / BASE_FOLDER).resolve()):
         raise ValueError(
-            f"out={folder} holds the base model, which the export would replace. The run needs it. Give another folder."
+            f"out={folder} holds the base model that the run needs, and the export would overwrite it. Choose another "
+            "folder."
         )
 
 
 def merge_adapter(model: Any) -> Any:
-    """The base model with W + (α / r) B A for each adapted weight W. `model` is used up."""
+    """Merge the adapter into the base model and return that model. This modifies `model` in place.
+
+    Each adapted weight W becomes W + (α / r) B A.
+    """
     base = model.get_base_model()
-    head, embedding = base.get_output_embeddings(), _find_embedding(base)
+    head = base.get_output_embeddings()
+    embedding = _find_embedding(base)
     if head is not None and any(hasattr(layer, "base_layer") for layer in (head, embedding)):
         head = getattr(head, "base_layer", head)  # the two may share a weight, but do not share an adapter
         head.weight = nn.Parameter(head.weight.detach().clone())
@@ -39,7 +44,8 @@ def merge_adapter(model: Any) -> Any:
         return model.merge_and_unload()
     except (AttributeError, NotImplementedError, ValueError) as error:
         raise ValueError(
-            f"merge=true with a {type(model.active_peft_config).__name__}, which peft cannot merge ({error}). Leave it out."
+            f"peft cannot merge an adapter with a {type(model.active_peft_config).__name__} ({error}). Export without "
+            "merge=true."
         ) from error
 
 
@@ -48,7 +54,7 @@ def _find_embedding(base: Any) -> nn.Module | None:
 
 
 def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck, tokenizer: Any) -> list[str] | None:
-    """Write the active adapter, and also the base model unless its name loads that of the run.
+    """Write the active adapter. Also write the base model, unless loading it by name gives the one that the run used.
 
     If only the config of the base model differs, as in its class names, that config is written to `BASE_CONFIG`.
 
@@ -56,9 +62,10 @@ def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck
         unfinished: where the files are written. They are moved to `folder` afterwards.
 
     Returns:
-        Notes on how to load the base model; None if the loaded adapter has other outputs than `model`.
+        Notes on how to load the base model, or None if the reloaded adapter's outputs differ from those of `model`.
     """
-    name, trained = name_peft_base(model), model.get_base_model()
+    name = name_peft_base(model)
+    trained = model.get_base_model()
     if name is not None and (base := load_base_model(type(trained), name, trained.config)) is not None:
         _save(model, unfinished, base_model_name_or_path=name)
         loaded = _load(base, unfinished, model.active_adapter)
@@ -69,22 +76,22 @@ def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck
             return notes
         del base, loaded
     # An initialisation such as PiSSA has changed the base model, and must not do so again when the adapter is loaded.
-    once = {"init_lora_weights": True} if hasattr(model.active_peft_config, "init_lora_weights") else {}
-    _save(model, unfinished, base_model_name_or_path=str((folder / BASE_FOLDER).resolve()), **once)
-    own = trained
+    init_fields = {"init_lora_weights": True} if hasattr(model.active_peft_config, "init_lora_weights") else {}
+    _save(model, unfinished, base_model_name_or_path=str((folder / BASE_FOLDER).resolve()), **init_fields)
+    bare_base = trained
     if not model.active_peft_config.is_prompt_learning:  # the adapter is inside the base model
-        spare: Any = copied(model)
-        own = spare.unload()
-    own.save_pretrained(unfinished / BASE_FOLDER)
-    loaded = _load(type(own).from_pretrained(unfinished / BASE_FOLDER), unfinished, model.active_adapter)
+        model_copy: Any = copied(model)
+        bare_base = model_copy.unload()
+    bare_base.save_pretrained(unfinished / BASE_FOLDER)
+    loaded = _load(type(bare_base).from_pretrained(unfinished / BASE_FOLDER), unfinished, model.active_adapter)
     if not check.passes(loaded, tokenizer):
         return None
-    reason = "has no name" if name is None else f"is not the one that {name} loads"
+    reason = "has no name" if name is None else f"differs from {name}"
     return [f"the run's base model {reason}, so it was written to {folder / BASE_FOLDER}. Load the adapter onto that."]
 
 
 def loads_without_peft_model(kind: Any, folder: Path, check: OutputCheck) -> bool:
-    """Whether transformers itself loads an exported adapter with the right outputs, as a pipeline does."""
+    """Return whether transformers loads an exported adapter directly, as a pipeline does, and reproduces its outputs."""
     config = str(folder / BASE_CONFIG) if (folder / BASE_CONFIG).exists() else None
     with warnings.catch_warnings(action="ignore"):  # they would concern only this check
         try:
@@ -95,12 +102,12 @@ def loads_without_peft_model(kind: Any, folder: Path, check: OutputCheck) -> boo
 
 
 def _save(model: Any, folder: Path, **fields: Any) -> None:
-    """Write the active adapter into the folder itself, with these fields in its config."""
+    """Write the active adapter to the top level of `folder`, and override `fields` in its config."""
     adapter = model.active_adapter
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Setting `save_embedding_layers`|Could not find a config file")
         model.save_pretrained(str(folder), selected_adapters=[adapter])
-    (folder / "README.md").unlink(missing_ok=True)  # an empty form, which would displace the user's own
+    (folder / "README.md").unlink(missing_ok=True)  # peft's empty model card would replace the user's README
     if adapter != "default":
         for file in list((folder / adapter).iterdir()):
             file.replace(folder / file.name)
@@ -114,10 +121,13 @@ def _load(base: nn.Module, folder: Path, adapter: str) -> nn.Module:
 
 
 def _advise_on_loading(config: Any, name: str) -> list[str]:
-    """A note with the options in which the run's base model differs from the stored one, if there are any."""
+    """Return a note with the `from_pretrained` options that reproduce the run's base config, or [] if none are needed."""
     stored = type(config).from_pretrained(name)
-    own, usual = ({**each.to_dict(), "num_labels": each.num_labels} for each in (config, stored))
-    options = {key: value for key, value in own.items() if key not in INCIDENTAL and value != usual.get(key)}
+    run_options = {**config.to_dict(), "num_labels": config.num_labels}
+    stored_options = {**stored.to_dict(), "num_labels": stored.num_labels}
+    options = {
+        key: value for key, value in run_options.items() if key not in INCIDENTAL and value != stored_options.get(key)
+    }
     if not options:
         return []
     if options.keys() & {"num_labels", "vocab_size"}:

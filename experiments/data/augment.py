@@ -18,10 +18,10 @@ MAX_SIZE = 2048  # pixels of a resized image's side
 
 
 def shifted_and_mirrored(images: Tensor, keys: Tensor, shift: int = SHIFT, mirror: bool = True) -> Tensor:
-    """(m, b, c, h, w) images of m workers -> the same shape.
+    """Randomly shift and flip the images (m, b, c, h, w) of m workers. The result has the same shape.
 
-    Each image is shifted by up to `shift` pixels in both directions and filled up with zeros; half of them are mirrored.
-    The keys (m,) determine the random numbers, see `gossip.rng`.
+    Each image is shifted by up to `shift` pixels along both axes and padded with zeros. With `mirror`, it is flipped
+    horizontally with probability 1/2. The keys (m,) determine the random numbers, see `gossip.rng`.
 
     >>> images = torch.arange(16.0).view(1, 1, 1, 4, 4) + 1
     >>> one, again = (shifted_and_mirrored(images, gossip.rng.key(0, "doc", torch.arange(1))) for _ in range(2))
@@ -29,12 +29,12 @@ def shifted_and_mirrored(images: Tensor, keys: Tensor, shift: int = SHIFT, mirro
     (torch.Size([1, 1, 1, 4, 4]), True)
     """
     m, b, channels, height, width = images.shape
-    chance = gossip.rng.uniform(keys, 3 * b).view(m * b, 3)
-    down, right = upload((chance[:, :2] * (2 * shift + 1)).long(), images.device).T
+    draws = gossip.rng.uniform(keys, 3 * b).view(m * b, 3)
+    down, right = upload((draws[:, :2] * (2 * shift + 1)).long(), images.device).T
     rows = down[:, None] + torch.arange(height, device=images.device)
     columns = right[:, None] + torch.arange(width, device=images.device)
     if mirror:
-        columns = torch.where(upload(chance[:, 2:] < 0.5, images.device), columns.flip(1), columns)
+        columns = torch.where(upload(draws[:, 2:] < 0.5, images.device), columns.flip(1), columns)
     padded = functional.pad(images.reshape(m * b, channels, height, width), [shift] * 4)
     image = torch.arange(m * b, device=images.device)[:, None, None, None]
     channel = torch.arange(channels, device=images.device)[:, None, None]
@@ -43,7 +43,7 @@ def shifted_and_mirrored(images: Tensor, keys: Tensor, shift: int = SHIFT, mirro
 
 @dataclass(frozen=True)
 class Standardise:
-    """x -> (x − mean) / deviation in each channel of a batch of images, (b, c, h, w) or flat.
+    """Standardises each channel of a batch of images as (x − mean) / deviation. The batch is (b, c, h, w) or flat.
 
     >>> images = torch.tensor([[0.0, 10.0], [2.0, 30.0]]).view(2, 2, 1, 1)
     >>> Standardise.of(images)(images).flatten().tolist()
@@ -55,7 +55,7 @@ class Standardise:
 
     @classmethod
     def of(cls, images: Tensor, scale: float = 1.0) -> "Standardise":
-        """With the statistics of (N, c, h, w) images times `scale`. A constant channel is only centred."""
+        """Fit the transform to (N, c, h, w) images multiplied by `scale`. A constant channel is only centred."""
         sums = _sum_bytes(images) if images.dtype == torch.uint8 else _sum_values(images)
         mean, square = sums / images[:, 0].numel()
         deviation = (square - mean.square()).clamp(min=0).sqrt() * scale
@@ -63,7 +63,7 @@ class Standardise:
 
     def __call__(self, images: Tensor) -> Tensor:
         channels = images.reshape(len(images), len(self.mean), -1).unbind(1)
-        # Python's numbers, as tensors of them would be copied to the device in each step
+        # The statistics are Python floats, because tensors would be copied to the device in each step.
         scaled = [(x - mean).div_(deviation) for x, mean, deviation in zip(channels, self.mean, self.deviation)]
         if len(scaled) == 1:
             return scaled[0].reshape(images.shape)
@@ -72,7 +72,7 @@ class Standardise:
 
 @dataclass(frozen=True)
 class StandardiseAsColour(Standardise):
-    """Repeats grey images in each channel of the statistics, and standardises these.
+    """Expands grey images to one channel per entry of `mean`, and standardises each channel.
 
     >>> StandardiseAsColour((0.0, 0.5, 1.0), (1.0, 1.0, 1.0))(torch.ones(1, 1, 1, 1)).flatten().tolist()
     [1.0, 0.5, 0.0]
@@ -85,7 +85,7 @@ class StandardiseAsColour(Standardise):
 
 
 def _sum_values(images: Tensor) -> Tensor:
-    """(2, c): the sums of each channel's values and of their squares."""
+    """Return each channel's sum and sum of squares, with shape (2, c)."""
     sums = torch.zeros(2, images.shape[1], dtype=torch.float64)
     for block in images.split(max(1, 2**18 // images[0].numel())):
         pixels = block.double()
@@ -94,7 +94,10 @@ def _sum_values(images: Tensor) -> Tensor:
 
 
 def _sum_bytes(images: Tensor) -> Tensor:
-    """`_sum_values` of uint8, four times as fast. Sums of up to 256 squared bytes are below 2²⁴, and so exact in float32."""
+    """Compute `_sum_values` four times as fast for uint8 images.
+
+    Sums of up to 256 squared bytes are below 2²⁴, so they are exact in float32.
+    """
     sums = torch.zeros(2, *images.shape[1:], dtype=torch.float64)
     for block in images.split(min(256, max(1, 2**22 // images[0].numel()))):
         pixels = block.float()
@@ -129,7 +132,7 @@ class Resize:
 
 
 def resized_shape(shape: tuple[int, ...], size: int | None, flat: bool = False) -> tuple[int, ...]:
-    """The shape in which a model gets an image of the shape (c, h, w) under `task.size`.
+    """Return the shape of a (c, h, w) image after resizing it to `task.size` and, with `flat`, flattening it.
 
     >>> resized_shape((3, 32, 32), 56), resized_shape((1, 28, 28), None, flat=True)
     ((3, 56, 56), (784,))
@@ -137,7 +140,7 @@ def resized_shape(shape: tuple[int, ...], size: int | None, flat: bool = False) 
     if size is not None:
         if isinstance(size, bool) or not isinstance(size, int) or not 1 <= size <= MAX_SIZE:
             raise ValueError(
-                f"task.size={size}. It is the side of an image, a whole number of pixels from 1 to {MAX_SIZE}. Use 224, say."
+                f"task.size must be an integer from 1 to {MAX_SIZE} (the side of an image in pixels), got {size!r}."
             )
         shape = (shape[0], size, size)
     return (math.prod(shape),) if flat else shape
@@ -153,11 +156,11 @@ def preprocessing(
     size: int | None = None,
     model: Any = None,
 ) -> dict[str, Any]:
-    """The arguments `scale`, `normalise` and `augment` of `Supervised` for (N, c, h, w) training images; batches may be flat.
+    """Build the `scale`, `normalise` and `augment` arguments of `Supervised` from (N, c, h, w) training images.
 
-    Images are shifted by up to an eighth of their side: 4 pixels for CIFAR and MNIST. With a `size`, each batch is resized
-    after that, so the data set takes no more memory. `standardise="pretrained"` takes the statistics of `model`, the value of
-    `task.model`, in place of those of the images.
+    Batches may be flat. Images are shifted by up to an eighth of their side: 4 pixels for CIFAR and MNIST. With a `size`, each
+    batch is resized after that, so the data set takes no extra memory. `standardise="pretrained"` uses the pixel statistics of
+    `model`, the value of `task.model`, instead of those of the images.
     """
     if standardise == "pretrained":
         mean, deviation = find_pixel_statistics(model, images.shape[1])

@@ -49,20 +49,20 @@ FORMATS = (
 
 
 class Text(NamedTuple):
-    """A row as the model reads it, and the (start, end) of each response in characters."""
+    """The formatted text of a data set row, and the (start, end) character offsets of each response in it."""
 
     text: str
     responses: list[tuple[int, int]]
 
 
 class Encoded(NamedTuple):
-    """The rows that have a response within the context.
+    """The tokenized rows of a data set. Rows without a response token within the context length are omitted.
 
     Attributes:
         inputs: (N, T) token ids, padded on the right. A causal model needs no attention mask for them.
         targets: (N, T) the next token at each position, or −100 if that is part of a prompt or of the padding.
-        rows: (N,) the index of each in the data set.
-        truncated: how many of them were cut off at the context.
+        rows: (N,) the index of each row in the data set.
+        truncated: the number of rows that were truncated to the context length.
     """
 
     inputs: Tensor
@@ -72,7 +72,7 @@ class Encoded(NamedTuple):
 
 
 def find_format(names: Iterable[str], response: str | None = None) -> Columns | None:
-    """Return the first known format that these columns have, regardless of letter case.
+    """Return the first of `FORMATS` that matches these column names, ignoring case, or None if none does.
 
     Args:
         response: consider only formats with this response column.
@@ -91,7 +91,7 @@ def find_format(names: Iterable[str], response: str | None = None) -> Columns | 
 
 
 def is_plain(columns: Columns, row: Mapping[str, Any]) -> bool:
-    """Whether a row has the strings `prompt` and `completion`, which are joined as they are, without a chat template."""
+    """Return whether a row has the strings `prompt` and `completion`, which are concatenated without a chat template."""
     names = [*columns.prompt, columns.response]
     if [name.strip().lower() for name in names] != ["prompt", "completion"]:
         return False
@@ -99,7 +99,7 @@ def is_plain(columns: Columns, row: Mapping[str, Any]) -> bool:
 
 
 def add_plain_template(tokenizer: Any) -> None:
-    """Give a tokenizer `PLAIN_TEMPLATE` as its chat template, after the tokens with which it begins every text."""
+    """Set a tokenizer's chat template to `PLAIN_TEMPLATE`, prefixed with the special tokens that it puts before every text."""
     if tokenizer.eos_token is None:
         raise ValueError(f"The tokenizer {tokenizer.name_or_path} has no end token. Save it with an eos_token.")
     prefix = "".join(tokenizer.convert_ids_to_tokens(find_prefix(tokenizer)))
@@ -144,9 +144,9 @@ def _render(row: Mapping[str, Any], number: int, columns: Columns, tokenizer: An
             raise TypeError(f"{columns.response} must be a list of messages, got a string")
         messages = prompt_messages + _read_messages(row[columns.response], "assistant")
         return _render_chat(messages, len(prompt_messages), tokenizer)
-    except Exception as error:  # a template raises what its author chose
+    except Exception as error:  # a chat template can raise any exception
         raise ValueError(
-            f"Cannot format row {number} ({columns}) as a chat: {error}. A message has a role and a text as its content."
+            f"Cannot format row {number} ({columns}) as a chat: {error}. Each message must have a role and text content."
         ) from error
 
 
@@ -164,7 +164,7 @@ def _read_prompt(cells: Sequence[Any]) -> list[Message]:
 
 
 def _read_messages(cell: Any, role: str) -> list[Message]:
-    """Return the messages in a cell. A text is one message of this role."""
+    """Return the chat messages in a table cell. A plain string becomes one message with the given role."""
     if not isinstance(cell, list):
         return [{"role": role, "content": _as_text(cell)}]
     messages = []

@@ -1,6 +1,6 @@
 """Finds the files of a named data set on this machine, or downloads them, with a checksum and a progress bar.
 
-A download that breaks off goes on from where it was, in the same run or in a later one.
+An interrupted download resumes where it stopped, in the same run or in a later one.
 """
 
 import hashlib
@@ -26,9 +26,9 @@ from tqdm import tqdm
 from experiments.data.paths import existing
 from gossip.cache_folder import cache_folder
 
-SILENCE = 30  # seconds without an answer, after which a server is given up
-QUEUE = 600  # seconds to wait for another process that downloads the same set, since it last made progress
-CONNECTIONS = 20  # to one server for one file, if each breaks off after some progress
+SILENCE = 30  # seconds to wait for a server's response
+QUEUE = 600  # seconds to wait for another process that downloads the same data set but makes no progress
+CONNECTIONS = 20  # maximum attempts per server and file, as long as each attempt makes progress
 
 
 @dataclass(frozen=True)
@@ -36,12 +36,12 @@ class Source:
     """The files of a data set, and where they are published.
 
     Attributes:
-        title: its name; in lower case, that of its folder in $GOSSIP_DATA or the cache.
+        title: the name of the data set. In lower case, it names its folder in $GOSSIP_DATA or the cache.
         mirrors: addresses to which the name of a download is appended, tried in turn. $GOSSIP_MIRROR replaces them.
         downloads: {name: its published MD5 sum}. Archives (.tar.gz, .zip) are unpacked.
         files: the names of the files that are read.
-        suffixes: endings that these may have.
-        subfolders: in which other programs leave them; the first is the one in the archive.
+        suffixes: the extensions that these files may have.
+        subfolders: the folders in which other programs store these files. The first is the one in the archive.
     """
 
     title: str
@@ -52,16 +52,17 @@ class Source:
     subfolders: Sequence[str] = ()
 
     def get(self, path: str | Path | None = None) -> list[Path]:
-        """The `files` in the folder `path`; without one, those on this machine, which are downloaded if there are none.
+        """Return the paths of the data set's files in the folder `path`. Without a path, find them locally or download them.
 
-        Raises FileNotFoundError, which names the downloads and their place.
+        Raises:
+            FileNotFoundError: if the files are unavailable. The message says what to download and where to put it.
         """
         if path is not None:
             if found := self.inside(existing(path, "folder")):
                 return found
             raise FileNotFoundError(
-                f"{path} does not hold {self.title}. It has the files {', '.join(self.files)}. Unpack "
-                f"{', '.join(self.downloads)} from {self.mirrors[0]} there, or leave out task.path to download it."
+                f"{path} does not hold {self.title}: expected the files {', '.join(self.files)}. Unpack "
+                f"{', '.join(self.downloads)} from {self.mirrors[0]} there, or omit task.path to download it."
             )
         if found := self.find():
             return found
@@ -69,7 +70,7 @@ class Source:
         try:
             if os.environ.get("GOSSIP_OFFLINE", "0") not in ("", "0"):
                 raise OSError("GOSSIP_OFFLINE is set")
-            home = _writable([root / self.title.lower() for root in _roots()])
+            home = _first_writable([root / self.title.lower() for root in _roots()])
             with _locked(home):  # the jobs of a sweep start together
                 for name in self.downloads:
                     if not (home / name).is_file():
@@ -77,24 +78,27 @@ class Source:
         except OSError as error:
             raise FileNotFoundError(
                 f"{self.title} is not on this machine and cannot be downloaded ({error}). Put {', '.join(self.downloads)} "
-                f"from {self.mirrors[0]} into {home}, or give task.path=FOLDER."
+                f"from {self.mirrors[0]} into {home}, or set task.path=FOLDER."
             ) from error
         return self.get(home)
 
     def find(self) -> list[Path]:
-        """The `files` in $GOSSIP_DATA or the cache, without a download; empty if they are in neither."""
+        """Return the paths of the data set's files in $GOSSIP_DATA or the cache, or [] if absent. Nothing is downloaded."""
         for root in _roots():
-            # not loose files in the root itself, as MNIST and Fashion-MNIST have the same names
+            # Files directly in the root are ignored, because MNIST and Fashion-MNIST use the same file names.
             for name in (self.title.lower(), *self.subfolders):
                 if found := self.inside(root / name):
                     return found
         return []
 
     def inside(self, root: Path) -> list[Path]:
-        """The `files` in a folder, after unpacking its archive if that is needed; empty if some are missing."""
+        """Return the paths of the data set's files under `root`, or [] if any is missing. An archive is unpacked if needed."""
         for folder in (root, *(root / name for name in self.subfolders)):
-            options = ([folder / f"{name}{suffix}" for suffix in self.suffixes] for name in self.files)
-            found = [present[0] for each in options if (present := [file for file in each if file.is_file()])]
+            found = []
+            for name in self.files:
+                candidates = [folder / f"{name}{suffix}" for suffix in self.suffixes]
+                if matches := [file for file in candidates if file.is_file()]:
+                    found.append(matches[0])
             if len(found) == len(self.files):
                 return found
         for name in self.downloads:
@@ -103,8 +107,11 @@ class Source:
         return []
 
     def _download(self, file: Path) -> None:
-        own, failures = os.environ.get("GOSSIP_MIRROR"), []
-        for mirror in [f"{own.rstrip('/')}/{self.title.lower()}/"] if own else self.mirrors:
+        mirrors = self.mirrors
+        if custom_mirror := os.environ.get("GOSSIP_MIRROR"):
+            mirrors = [f"{custom_mirror.rstrip('/')}/{self.title.lower()}/"]
+        failures = []
+        for mirror in mirrors:
             try:
                 return _fetch(mirror + file.name, file, self.downloads[file.name])
             except (OSError, ValueError, http.client.HTTPException) as error:
@@ -119,8 +126,8 @@ def _roots() -> list[Path]:
     return [Path(data).expanduser(), cache_folder()] if data else [cache_folder()]
 
 
-def _writable(folders: Sequence[Path]) -> Path:
-    """The first of these folders in which files can be made, as a shared data folder may be read-only; else the last."""
+def _first_writable(folders: Sequence[Path]) -> Path:
+    """Create and return the first writable folder, falling back to the last. A shared data folder may be read-only."""
     for folder in folders[:-1]:
         with suppress(OSError):
             folder.mkdir(parents=True, exist_ok=True)
@@ -132,16 +139,17 @@ def _writable(folders: Sequence[Path]) -> Path:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Hold the folder's lock. The wait for it lasts as long as its holder's download grows."""
-    lock, former = FileLock(folder / ".lock"), None
+    """Hold the folder's lock. Keep waiting for it as long as the download of the process that holds it makes progress."""
+    lock = FileLock(folder / ".lock")
+    previous_sizes = None
     while not lock.is_locked:
         try:
             lock.acquire(timeout=QUEUE)
         except Timeout:
             sizes = {file.name: _size(file) for file in folder.iterdir()}
-            if sizes == former:
+            if sizes == previous_sizes:
                 raise
-            former = sizes
+            previous_sizes = sizes
     try:
         yield
     finally:
@@ -156,15 +164,15 @@ def _size(file: Path) -> int:
 
 
 def _fetch(url: str, file: Path, md5: str) -> None:
-    """Download a file, from the end of the part that is there. A part is kept unless its checksum proves it wrong."""
+    """Download a file, resuming a partial download if there is one. The partial file is kept unless the checksum is wrong."""
     part = file.with_name(f".{file.name}.part")
-    inherited = _size(part) > 0  # perhaps from a server that sent something else
-    for left in reversed(range(CONNECTIONS)):
+    is_resumed = _size(part) > 0  # the partial file may be from a server that sent different content
+    for retries_left in reversed(range(CONNECTIONS)):
         before = _size(part)
         try:
             _append(url, part, file.name)
         except (OSError, http.client.HTTPException):
-            if _size(part) > before and left:
+            if _size(part) > before and retries_left:
                 continue
             raise
         with part.open("rb") as data:
@@ -173,25 +181,29 @@ def _fetch(url: str, file: Path, md5: str) -> None:
             part.replace(file)
             return
         part.unlink()
-        if not (inherited and left):
+        if not (is_resumed and retries_left):
             raise OSError(f"its MD5 checksum is {found}, not {md5}")
-        inherited = False
+        is_resumed = False
 
 
 def _append(url: str, part: Path, name: str) -> None:
-    """Add the rest of a download to its part. Raises OSError if the connection ends early."""
+    """Append the remaining bytes of a download to its partial file. Raise OSError if the connection ends early."""
     start = _size(part)
-    headers = {"User-Agent": "gossip-sgd"} | ({"Range": f"bytes={start}-"} if start else {})
+    headers = {"User-Agent": "gossip-sgd"}
+    if start:
+        headers["Range"] = f"bytes={start}-"
     try:
         response = urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=SILENCE)
     except urllib.error.HTTPError as error:
-        if start and error.code == http.HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:  # there is no rest
+        if start and error.code == http.HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:  # no bytes remain
             error.close()
             return
         raise
-    start = start if response.status == http.HTTPStatus.PARTIAL_CONTENT else 0  # some servers always send all
+    if response.status != http.HTTPStatus.PARTIAL_CONTENT:  # some servers ignore the Range header
+        start = 0
     with response, part.open("ab" if start else "wb") as out:
-        total = start + int(length) if (length := response.headers.get("Content-Length")) else None
+        length = response.headers.get("Content-Length")
+        total = start + int(length) if length else None
         with tqdm(total=total, initial=start, desc=name, unit="B", unit_scale=True) as bar:
             while block := response.read1(2**16):
                 bar.update(out.write(block))
@@ -201,20 +213,20 @@ def _append(url: str, part: Path, name: str) -> None:
 
 
 def _unpack(archive: Path, members: Sequence[str]) -> list[Path]:
-    """Copy these members, and nothing else, to their places beside the archive, or into the cache if that is read-only."""
+    """Extract only `members` and return their paths: next to the archive, or in the cache if its folder is read-only."""
     status = archive.stat()
     key = hashlib.sha256(repr((archive.resolve(), status.st_size, status.st_mtime_ns)).encode()).hexdigest()[:16]
     cached = cache_folder() / "unpacked" / key
     if all((cached / name).is_file() for name in members):
         return [cached / name for name in members]
-    folder = _writable([archive.parent, cached])
+    folder = _first_writable([archive.parent, cached])
     try:
         with zipfile.ZipFile(archive) if archive.suffix == ".zip" else tarfile.open(archive) as opened:
             for name in members:
                 member = opened.open(name) if isinstance(opened, zipfile.ZipFile) else opened.extractfile(name)
                 if member is None:
-                    raise KeyError(f"{name} is no file")
-                with member, _written(folder / name) as out:
+                    raise KeyError(f"{name} is not a file")
+                with member, _atomic_write(folder / name) as out:
                     shutil.copyfileobj(member, out)
     except (KeyError, EOFError, tarfile.TarError, zipfile.BadZipFile, zlib.error) as error:
         raise ValueError(f"{archive} cannot be unpacked ({error}). Delete it, and download it again.") from error
@@ -222,8 +234,8 @@ def _unpack(archive: Path, members: Sequence[str]) -> list[Path]:
 
 
 @contextmanager
-def _written(file: Path) -> Iterator[IO[bytes]]:
-    """Write a file, of which other processes see all or nothing."""
+def _atomic_write(file: Path) -> Iterator[IO[bytes]]:
+    """Open a temporary file for writing, and rename it to `file` on success, so that no process sees a partial file."""
     file.parent.mkdir(exist_ok=True)
     part = file.with_name(f".{uuid4().hex}.part")
     try:

@@ -5,9 +5,10 @@ from torch import Tensor, nn
 
 
 class EvoNorm(nn.Module):
-    """y = γ x σ(v x) / √(s² + ε) + β for images (b, C, h, w), where s² is the variance of x in a sample's group of channels.
+    """Applies EvoNorm-S0 to images (b, C, h, w): y = γ x σ(v x) / √(s² + ε) + β.
 
-    γ (`weight`), v and β (`bias`) have a number for each channel, and start at 1, 1 and 0.
+    s² is the variance of x within one sample's group of channels. γ (`weight`), v and β (`bias`) have one element per channel,
+    and start at 1, 1 and 0.
 
     >>> EvoNorm(1, 1)(torch.tensor([[[[0.0, 20.0]]]])).detach().flatten()
     tensor([0., 2.])
@@ -16,9 +17,11 @@ class EvoNorm(nn.Module):
     def __init__(self, groups: int, channels: int, eps: float = 1e-5) -> None:
         super().__init__()
         if groups < 1 or channels % groups:
-            raise ValueError(f"groups = {groups} does not divide {channels} channels. Use groups=1, say.")
-        self.groups, self.eps = groups, eps
-        self.weight, self.v = nn.Parameter(torch.ones(channels)), nn.Parameter(torch.ones(channels))
+            raise ValueError(f"groups must be a positive divisor of the {channels} channels, got {groups}.")
+        self.groups = groups
+        self.eps = eps
+        self.weight = nn.Parameter(torch.ones(channels))
+        self.v = nn.Parameter(torch.ones(channels))
         self.bias = nn.Parameter(torch.zeros(channels))
 
     def forward(self, x: Tensor) -> Tensor:

@@ -1,14 +1,14 @@
-"""Puts an exported model into a folder that may hold a former export, or files of the user's."""
+"""Moves an exported model into a folder that may already hold a previous export or the user's files."""
 
 import contextlib
 import itertools
 import json
 from pathlib import Path
 
-MANIFEST = ".export.json"  # the size and the time of each file that an export has written
+MANIFEST = ".export.json"  # the size and modification time of each file that an export has written
 BASE_FOLDER = "base-model"  # beside an adapter whose base model cannot be loaded by its name
 BASE_CONFIG = "base_config.json"  # beside an adapter, where a config.json would be taken for a whole model
-# What `from_pretrained` would take for a part of the new model or its tokenizer.
+# Files that `from_pretrained` would mistake for a part of the new model or its tokenizer.
 READ_BY_TRANSFORMERS = (
     *(
         "config.json",
@@ -27,30 +27,33 @@ READ_BY_TRANSFORMERS = (
 
 
 def move_into(folder: Path, written: Path) -> Path | None:
-    """Move the files in `written` into the folder, in place of those of any former model.
+    """Move the files in `written` into `folder`, replacing the files of any previous model.
 
-    Those that an export has written and nobody has changed are deleted. Others go to a new subfolder, which is returned.
+    Unchanged files of a previous export are deleted. Other conflicting files are moved to a new backup subfolder.
+
+    Returns:
+        The backup folder, or None if none was needed.
     """
     new = [file.relative_to(written) for file in written.rglob("*") if file.is_file()]
-    former = {file for pattern in READ_BY_TRANSFORMERS for file in folder.glob(pattern)} | {
-        folder / name for name in new
-    }
-    listed = {}
+    replaced = {file for pattern in READ_BY_TRANSFORMERS for file in folder.glob(pattern)}
+    replaced |= {folder / name for name in new}
+    manifest = {}
     with contextlib.suppress(OSError, ValueError, TypeError):
-        listed = dict(json.loads((folder / MANIFEST).read_text(encoding="utf-8")))
-    former |= {file for file in folder.glob(f"{BASE_FOLDER}/*") if file.relative_to(folder).as_posix() in listed}
-    aside = next(path for k in itertools.count(1) if not (path := folder / f"former-{k}").exists())
-    for file in filter(Path.exists, former):
+        manifest = dict(json.loads((folder / MANIFEST).read_text(encoding="utf-8")))
+    replaced |= {file for file in folder.glob(f"{BASE_FOLDER}/*") if file.relative_to(folder).as_posix() in manifest}
+    candidates = (folder / f"former-{k}" for k in itertools.count(1))
+    backup = next(path for path in candidates if not path.exists())
+    for file in filter(Path.exists, replaced):
         name = file.relative_to(folder)
-        if listed.get(name.as_posix()) == _stamp(file):
+        if manifest.get(name.as_posix()) == _stamp(file):
             file.unlink()
         else:
-            _move(file, aside / name)
+            _move(file, backup / name)
     stamps = {name.as_posix(): _stamp(written / name) for name in new}
     (written / MANIFEST).write_text(json.dumps(stamps), encoding="utf-8")
     for name in (*new, MANIFEST):
         _move(written / name, folder / name)
-    return aside if aside.exists() else None
+    return backup if backup.exists() else None
 
 
 def _stamp(file: Path) -> list[int]:

@@ -1,4 +1,4 @@
-"""How a run turned raw texts and images into inputs, and how it named its classes. An export repeats both."""
+"""Records a run's text and image preprocessing and its class names, so that an exported model uses the same ones."""
 
 import json
 from collections.abc import Mapping
@@ -18,7 +18,10 @@ BILINEAR = 2  # PIL's number for this filter
 
 
 def describe_inputs(task: Task, node: Mapping[str, Any]) -> dict[str, Any]:
-    """A checkpoint's "inputs", for a task with a model of transformers. `node` is the task's config.
+    """Build a checkpoint's "inputs" entry: the class names and preprocessing of a task with a transformers model.
+
+    Args:
+        node: the task's config.
 
     Returns:
         "class_names", which may be empty, "images" if the task has preprocessed them itself, and "chat_template" if the
@@ -29,7 +32,7 @@ def describe_inputs(task: Task, node: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(template, str) and template.endswith(PLAIN_TEMPLATE):
         described["chat_template"] = template
     if isinstance(task, Supervised) and getattr(model_of(task), "main_input_name", None) == "pixel_values":
-        # The digits are stored as fractions. Of other floats it is not known how they came from pixels.
+        # task=digits stores pixels in [0, 1]. For other float inputs, the scaling from pixels is unknown.
         are_fractions = str(node.get("_target_")).endswith(".digits.digits")
         if images := _describe_images(task, are_fractions):
             described["images"] = images
@@ -37,7 +40,7 @@ def describe_inputs(task: Task, node: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _describe_images(task: Supervised, are_fractions: bool) -> dict[str, Any] | None:
-    """The shape in which the model gets an image, and the factor, mean and deviation of its bytes."""
+    """Return the image shape, pixel scale, mean and standard deviation of a task's preprocessing, or None if unknown."""
     if task.feeder.raw != torch.uint8 and not are_fractions:
         return None
     stored = task.test.first(1)[0]
@@ -59,12 +62,12 @@ def _describe_images(task: Supervised, are_fractions: bool) -> dict[str, Any] | 
 
 
 def is_classifier(model: Any) -> bool:
-    """Whether a model of transformers gives one class or value for a whole text or image."""
+    """Return whether a transformers model predicts one class or value for a whole text or image."""
     return any(kind in type(model).__name__ for kind in ("ForSequenceClassification", "ForImageClassification"))
 
 
 def name_classes(model: Any, names: list[str]) -> None:
-    """Give a classifier the names of its outputs. Without them it gets LABEL_0, LABEL_1 and so on.
+    """Store class names in a classifier's config. Unless there is one per output, use LABEL_0, LABEL_1 and so on.
 
     If its config has the same classes in another order, the outputs are put in that order. An adapter is then also right when
     it is loaded with the config of its base model.
@@ -85,18 +88,18 @@ def name_classes(model: Any, names: list[str]) -> None:
 
 
 def adopt_padding(tokenizer: Any, config: Any) -> None:
-    """Let a tokenizer without a pad token pad as the run did: with the token that the model skips, or the end token."""
+    """Set a missing pad token as in training: the model's `pad_token_id` if it is a special token, or else the end token."""
     if tokenizer.pad_token is not None:
         return
-    number = getattr(config, "pad_token_id", None)
-    is_special = number in tokenizer.all_special_ids
-    tokenizer.pad_token = tokenizer.convert_ids_to_tokens(number) if is_special else tokenizer.eos_token
+    pad_id = getattr(config, "pad_token_id", None)
+    is_special = pad_id in tokenizer.all_special_ids
+    tokenizer.pad_token = tokenizer.convert_ids_to_tokens(pad_id) if is_special else tokenizer.eos_token
 
 
 def write_image_processor(images: Mapping[str, Any], config: Any, folder: Path) -> list[str]:
-    """Write a processor that resizes and normalises as the run did, and return notes for the user.
+    """Write an image processor that resizes and normalises as the run did, and return notes for the user.
 
-    It is that of ViT for every model, because those of other models also crop, or keep the aspect ratio.
+    Every model gets ViT's processor, because the others also crop, or keep the aspect ratio.
     """
     channels, height, width = images["shape"]
     model_channels = getattr(config, "num_channels", 3)

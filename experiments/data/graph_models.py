@@ -1,4 +1,4 @@
-"""PyG's networks for the nodes of a graph, as functions of (inputs, classes); the models take (x, edge_index)."""
+"""PyTorch Geometric models for node classification. Each is built from (inputs, classes) and called with (x, edge_index)."""
 
 import importlib
 import warnings
@@ -8,7 +8,7 @@ from torch import nn
 
 
 def geometric(module: str) -> ModuleType:
-    """`torch_geometric.<module>`, which takes seconds to import."""
+    """Import and return `torch_geometric.<module>`. The import takes seconds, so it happens on demand."""
     with warnings.catch_warnings():
         # torch_geometric 2.8 calls torch.jit.script on import, which torch deprecates
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -17,17 +17,17 @@ def geometric(module: str) -> ModuleType:
 
 
 def gcn(inputs: int, classes: int, hidden: int = 16, layers: int = 2, dropout: float = 0.5) -> nn.Module:
-    """Graph convolutions (Kipf and Welling 2017, arXiv 1609.02907)."""
+    """Build a graph convolutional network (Kipf and Welling 2017, arXiv 1609.02907)."""
     return geometric("nn").GCN(inputs, hidden, layers, classes, dropout=dropout)
 
 
 def sage(inputs: int, classes: int, hidden: int = 16, layers: int = 2, dropout: float = 0.5) -> nn.Module:
-    """GraphSAGE with means of neighbours (Hamilton et al. 2017, arXiv 1706.02216)."""
+    """Build a GraphSAGE network with mean aggregation (Hamilton et al. 2017, arXiv 1706.02216)."""
     return geometric("nn").GraphSAGE(inputs, hidden, layers, classes, dropout=dropout)
 
 
 def gat(
     inputs: int, classes: int, hidden: int = 64, layers: int = 2, heads: int = 8, dropout: float = 0.6
 ) -> nn.Module:
-    """Graph attention (Veličković et al. 2018, arXiv 1710.10903); `hidden` is the width of all heads together."""
+    """Build a graph attention network (Veličković et al. 2018, arXiv 1710.10903). `hidden` is the total width of all heads."""
     return geometric("nn").GAT(inputs, hidden, layers, classes, heads=heads, dropout=dropout)

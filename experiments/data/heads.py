@@ -1,4 +1,4 @@
-"""Finds the output layer of a classifier, and arranges its classes."""
+"""Finds the output layer of a classifier, and reorders its classes."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -9,25 +9,25 @@ from torch import nn
 
 
 def find_output_layers(model: nn.Module, outputs: int | None) -> list[str]:
-    """The names of the layers that a classifier has built for so many outputs. A language model has none."""
+    """Return the names of a classifier's output layers, given its number of outputs. Return [] for a language model."""
     modules = {name: module for name, module in model.named_modules() if name}
     if outputs is None or any(getattr(module, "num_embeddings", None) == outputs for module in modules.values()):
         return []  # the output layer of a language model is as large as its embedding
-    of_timm: Any = getattr(model, "timm_model", model)  # transformers wraps the models of timm
-    if hasattr(of_timm, "get_classifier"):
-        found = of_timm.get_classifier()
+    unwrapped: Any = getattr(model, "timm_model", model)  # transformers wraps the models of timm
+    if hasattr(unwrapped, "get_classifier"):
+        found = unwrapped.get_classifier()
         layers = found if isinstance(found, tuple) else (found,)  # a distilled model has two heads
         return [name for name, module in modules.items() if module in layers]
-    fitting = [
+    candidates = [
         name
         for name, module in modules.items()
         if outputs in (getattr(module, "out_features", None), getattr(module, "out_channels", None))
     ]
-    return fitting[-1:]
+    return candidates[-1:]
 
 
 def find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None:
-    """The position in `names` of each wanted class, ignoring case; None unless both have the same classes.
+    """Return the index in `names` of each wanted class, ignoring case, or None if the two lists have different classes.
 
     >>> find_order(["NEGATIVE", "POSITIVE"], ["positive", "negative"]), find_order(["a", "b"], ["a", "c"])
     ([1, 0], None)
@@ -39,16 +39,16 @@ def find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None:
 
 
 def list_classes(config: Any) -> list[str]:
-    """The class names in a config of transformers, in the order of the outputs."""
+    """Return the class names in a transformers config, in the order of the outputs."""
     return [str(name) for _, name in sorted(config.id2label.items())]
 
 
 @torch.no_grad()
 def reorder_outputs(model: nn.Module, order: Sequence[int]) -> bool:
-    """Let output k of a classifier be its former output `order[k]`.
+    """Permute a classifier's outputs in place, so that output k is the previous output `order[k]`.
 
     Returns:
-        Whether that was done. It needs a trained linear output layer, as no adapter or checkpoint stores a frozen one.
+        Whether they were permuted. This needs a trainable linear output layer, as no adapter or checkpoint stores a frozen one.
     """
     layers = [layer for layer in model.modules() if type(layer) is nn.Linear and layer.weight.requires_grad]
     if not layers or layers[-1].out_features != len(order):
@@ -64,7 +64,10 @@ def reorder_outputs(model: nn.Module, order: Sequence[int]) -> bool:
 def with_class_order(
     model: nn.Module | Callable[[], nn.Module], class_names: Sequence[str]
 ) -> nn.Module | Callable[[], nn.Module]:
-    """A function that makes the model. If its pretrained head knows these classes, the outputs are put in their order."""
+    """Wrap a model factory so that a pretrained head with the same classes outputs them in the order of `class_names`.
+
+    A module is returned unchanged.
+    """
     if isinstance(model, nn.Module) or not class_names:
         return model
     return partial(_make_in_order, model, [str(name) for name in class_names])

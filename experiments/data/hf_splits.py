@@ -11,7 +11,7 @@ from experiments.data.samples import FEW
 from experiments.data.token_files import natural
 
 EXTRA = "'.[hf]'"
-FILE = "file"  # the column that numbers the file of each row
+FILE = "file"  # the column with the index of each row's file
 TEST_SPLITS = ("test", "validation", "valid")
 TEST_SHARE = 0.1
 
@@ -35,8 +35,9 @@ class Parts(NamedTuple):
 def load_splits(
     path: str, name: str | None, data_files: Any, option: str = "task.path", streaming: bool = False, **options: Any
 ) -> Any:
-    """{name of a split: its samples}. Errors name the `option` that has given the path."""
-    datasets, folder = libraries.imported("datasets", EXTRA), Path(path).expanduser()
+    """Load a Hugging Face data set as a mapping from split names to samples. `option` names the path's option in errors."""
+    datasets = libraries.imported("datasets", EXTRA)
+    folder = Path(path).expanduser()
     if _is_saved(folder):
         found = datasets.load_from_disk(str(folder))
         return found if isinstance(found, dict) else {"train": found}
@@ -53,8 +54,8 @@ def load_splits(
     except (OSError, RuntimeError, datasets.exceptions.DatasetsError) as error:
         prefix = "task." if option.startswith("task.") else ""
         raise ValueError(
-            f"{option}={path} cannot be loaded ({error.__cause__ or error}). It is a name on the Hugging Face Hub, a folder, "
-            f"or a format with {prefix}data_files. Without a network, give a folder that save_to_disk has written."
+            f"{option}={path} cannot be loaded ({error.__cause__ or error}). Expected a name on the Hugging Face Hub, a "
+            f"folder, or a format with {prefix}data_files. Without a network, use a folder written by save_to_disk."
         ) from error
 
 
@@ -63,14 +64,14 @@ def _is_saved(folder: Path) -> bool:
 
 
 def _escape(data_files: Any) -> Any:
-    """Keep the brackets in the name of a file from being read as a pattern."""
+    """Escape the path of an existing file, so that brackets in it are not read as a glob pattern."""
     if isinstance(data_files, str) and Path(data_files).is_file():
         return glob.escape(data_files)
     return data_files
 
 
 def find_files(path: str, name: str | None, data_files: Any) -> LocalFiles:
-    """Return the files of a local data set. Any other data set has none, nor has one that `load_splits` rejects."""
+    """Return the format and files of a local data set. The result is empty if it is remote, invalid or from `save_to_disk`."""
     datasets = libraries.imported("datasets", EXTRA)
     folder = Path(path).expanduser()
     if _is_saved(folder) or not (folder.is_dir() or (data_files and "/" not in path)):
@@ -88,15 +89,17 @@ def find_files(path: str, name: str | None, data_files: Any) -> LocalFiles:
 
 
 def add_file_column(split: Any, files: list[str], sizes: list[int]) -> Any:
-    """Add the column `file`, which numbers the files of a split in their natural order: client2 comes before client10."""
+    """Add the column `file` with the index of each row's file. Files are in natural order: client2 comes before client10."""
     if sum(sizes) != len(split):
-        raise ValueError("Cannot tell the file of each row in this format. Add a column that names the client.")
+        raise ValueError(
+            "Cannot determine which file each row comes from in this format. Add a column that names the client."
+        )
     numbers = {file: number for number, file in enumerate(sorted(files, key=natural))}
     return split.add_column(FILE, np.repeat([numbers[file] for file in files], sizes))
 
 
 def select_split(splits: Any, name: str) -> Any:
-    """A split by its name, which may have a slice: train[:10%]."""
+    """Select a split by its name, which may include a slice, as in train[:10%]."""
     datasets = libraries.imported("datasets", EXTRA)
     pieces = datasets.ReadInstruction.from_spec(name).to_absolute({key: len(part) for key, part in splits.items()})
     return datasets.concatenate_datasets(
@@ -105,10 +108,10 @@ def select_split(splits: Any, name: str) -> Any:
 
 
 def choose_test(splits: Any, train: str, test: str | float | None, target: str | None, order: str, seed: int) -> Parts:
-    """Return the rows of the split `train`, and those of a test split or a share that is held out.
+    """Return the training and test rows. The test rows are a separate split, or a held-out fraction of the split `train`.
 
     Args:
-        test: a split or a share; None is the first of `TEST_SPLITS` that has labels, or else a tenth.
+        test: a split's name or a fraction. None selects the first of `TEST_SPLITS` that has labels, or else a tenth.
         target: the column of labels, if there is one.
         order: which rows are held out: "random", "spread" (see `spread_rows`) or "last".
     """
@@ -125,31 +128,33 @@ def choose_test(splits: Any, train: str, test: str | float | None, target: str |
         return Parts(training, select_split(splits, test), f"the split {test}")
     size = len(training)
     if not 0 < test < 1 or not 0 < (count := round(test * size)) < size:
-        raise ValueError(f"task.test={test} of {size} samples leaves none to test or to train on. Use 0.1, say.")
+        raise ValueError(
+            f"task.test={test} of {size} samples leaves the training or test set empty. Use a fraction such as 0.1."
+        )
     if order == "random":
         rows = np.random.default_rng(seed).permutation(size)
         return Parts(training.select(rows[:-count]), training.select(rows[-count:]), f"random rows of {train}{hint}")
     if order == "spread":
-        tested = spread_rows(size, count, seed)
+        test_rows = spread_rows(size, count, seed)
         origin = f"random rows from all parts of {train}"
     else:
-        tested = np.arange(size - count, size)
+        test_rows = np.arange(size - count, size)
         origin = f"the last rows of {train}"
-    return Parts(training.select(np.delete(np.arange(size), tested)), training.select(tested), origin + hint)
+    return Parts(training.select(np.delete(np.arange(size), test_rows)), training.select(test_rows), origin + hint)
 
 
 def _has_labels(split: Any, target: str | None) -> bool:
-    """The test splits of benchmarks such as GLUE hide their labels as −1, or lack the column."""
+    """Return whether a split has labels, or needs none. Test splits such as GLUE's set all labels to −1, or lack the column."""
     if not target:
         return True
     return target in split.features and bool(set(split.unique(target)) - {-1, None})
 
 
 def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]:
-    """Return the rows that have a target, and a phrase that counts the others.
+    """Drop the rows without a label, and return the remaining rows and a phrase that says how many were dropped.
 
     Args:
-        marker: a label that stands for no label, or None. "auto" is −1 if the other labels are 0, 1, 2, … as in SNLI, and
+        marker: the value that marks a missing label, or None. "auto" is −1 if the other labels are 0, 1, 2, … as in SNLI, and
             each is at least twice as frequent. An empty cell and a negative `ClassLabel` never count as a label.
     """
     import pandas
@@ -159,7 +164,7 @@ def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]
     ]
     is_class_label = hasattr(parts.train.features[target], "names")
     if marker == "auto":
-        marker = -1 if not is_class_label and _marks_by_minus_one(pandas.concat(columns)) else None
+        marker = -1 if not is_class_label and _minus_one_means_unlabelled(pandas.concat(columns)) else None
     kept = []
     for name, part, column in zip(("training", "test"), (parts.train, parts.test), columns):
         is_missing = column.isna() | column.isin([marker, str(marker)] if marker is not None else [])
@@ -167,7 +172,8 @@ def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]
             is_missing |= column < 0
         if is_missing.all():
             raise ValueError(
-                f"some samples have no {target}, including all {name} rows. Choose other splits by task.train and task.test."
+                f"some samples have no {target}, including all {name} rows. Choose other splits with task.train and "
+                "task.test."
             )
         kept.append(part.select(np.flatnonzero(~is_missing)) if is_missing.any() else part)
     count = len(parts.train) + len(parts.test) - sum(map(len, kept))
@@ -177,7 +183,7 @@ def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]
     return Parts(kept[0], kept[1], parts.origin), phrase
 
 
-def _marks_by_minus_one(labels: Any) -> bool:
+def _minus_one_means_unlabelled(labels: Any) -> bool:
     if labels.dtype.kind not in "if":
         return False
     counts = labels.value_counts().sort_index()
@@ -192,9 +198,9 @@ def get_values(data: Any, column: str) -> np.ndarray:
 
 
 def spread_rows(size: int, count: int, seed: int) -> np.ndarray:
-    """Draw one row from each of `count` equal stretches of `size` rows.
+    """Divide `size` rows into `count` equal intervals, and draw one row index from each.
 
-    If the rows are sorted by client, every client gives its share of the test set, and keeps the rest. The choice does not
+    If the rows are sorted by client, every client contributes to the test set in proportion to its size. The choice does not
     depend on the partition, so runs with different partitions have the same test set.
 
     >>> (spread_rows(40, 4, seed=0) // 10).tolist()

@@ -14,7 +14,7 @@ from graphs.delimited.notation import is_number
 from graphs.delimited.records import QUOTE_AS_TEXT
 
 LARGE = 2**26  # bytes above which a file with commas and a plain header is not searched for stray quotes
-READ_AS_MISSING = {"None", "NA", "N/A", "n/a", "NULL", "null"}  # by `datasets`, also where they name a class
+READ_AS_MISSING = {"None", "NA", "N/A", "n/a", "NULL", "null"}  # `datasets` reads these as empty, even class names
 
 
 def read_tables(
@@ -32,7 +32,7 @@ def read_tables(
     Args:
         options: `separator`, `header` and `encoding` of `graphs.delimited.read`.
         named: the columns that the user has named.
-        usual: names that show a header.
+        usual: common column names, which identify the first row as a header.
         targets: the columns that may hold the classes.
     """
     files = [Path(file) for names in local.splits.values() for file in names]
@@ -43,7 +43,7 @@ def read_tables(
         return None
     sheets = {str(file): _read_sheet(file, options, named, usual) for file in files}
     for sheet in {tuple(sheet.notes): sheet for sheet in sheets.values()}.values():
-        sheet.report()  # of many files that were read alike, one stands for all
+        sheet.report()  # files that were parsed in the same way are reported once
     return {split: _make_datasets([sheets[str(Path(name))] for name in names]) for split, names in local.splits.items()}
 
 
@@ -60,6 +60,7 @@ def _is_plain(
     usual: Collection[str],
     targets: Collection[str],
 ) -> bool:
+    """Return whether a file can be left to the CSV reader of `datasets`."""
     if file.suffix.lower() in (".zip", ".zst", ".lz4"):  # only `datasets` unpacks these
         return True
     if len(header) > 1 and separator == "," and file.stat().st_size > LARGE:
@@ -67,7 +68,7 @@ def _is_plain(
     is_one_column = len(header) == 1 and not any(mark in header[0] for mark in ",\t;|")
     try:
         sheet = _read_sheet(file, {}, named, usual)
-    except ValueError:  # the library may manage, or else it says why not
+    except ValueError:  # `datasets` may still read it, and otherwise reports the reason
         return len(header) > 1 or is_one_column
     if not sheet.notes[0].startswith("UTF-8"):
         return False
@@ -79,7 +80,7 @@ def _is_plain(
 
 
 def _would_lose_class(cells: Sequence[str]) -> bool:
-    """Whether a column of words, such as None, Mild and Severe, has one that `datasets` takes for an empty cell."""
+    """Return whether `datasets` would read a class name as a missing value, such as None among None, Mild and Severe."""
     labels = set(cells) - {""}
     return bool(labels & READ_AS_MISSING) and not all(map(is_number, labels - READ_AS_MISSING))
 
@@ -94,13 +95,13 @@ def _read_sheet(
     has_named_columns = bool(known & set(map(delimited.fold, sheet.names))) or (
         named and set(named) <= set(sheet.names)
     )
-    if options.get("header") is None and not has_named_columns and _is_sample(sheet):
+    if options.get("header") is None and not has_named_columns and _header_is_data(sheet):
         return _read_sheet(file, {**options, "header": False}, named, usual)
     return sheet
 
 
-def _is_sample(sheet: delimited.Sheet) -> bool:
-    """Whether the supposed header is a row of data, because one of its cells recurs in its column, as a class does."""
+def _header_is_data(sheet: delimited.Sheet) -> bool:
+    """Return whether the supposed header is a row of data: one of its cells recurs in its column, as a class label does."""
     return sheet.named and any(name.strip() in sheet.column(k) for k, name in enumerate(sheet.names) if name.strip())
 
 

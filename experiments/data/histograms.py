@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from torch import Tensor
 
-FROM_TASK = "from_task"  # in a config, in the place of the histograms
+FROM_TASK = "from_task"  # the placeholder for the histograms in a config
 _load_task: ContextVar[Callable[[], Any] | None] = ContextVar("load_task", default=None)
 
 
 @contextlib.contextmanager
 def offer_histograms(load_task: Callable[[], Any]) -> Iterator[None]:
-    """Let the parts that are instantiated meanwhile count the labels of a task, which is only loaded if one of them asks."""
+    """Make a task available to `count_labels` inside this context. The task is loaded only if its labels are requested."""
     token = _load_task.set(load_task)
     try:
         yield
@@ -24,13 +24,22 @@ def offer_histograms(load_task: Callable[[], Any]) -> Iterator[None]:
 
 
 def count_labels(asker: str) -> "Tensor":
-    """(n, C) float64: the training samples of each worker and label, in the task on offer. Labels are in increasing order."""
-    from experiments.data.partition import Partition  # here, as --help does not need torch
+    """Count each worker's training samples per label, in the task that `offer_histograms` provides.
+
+    Args:
+        asker: the name of the component that needs the counts, for error messages.
+
+    Returns:
+        A float64 tensor (n, C), with the labels in increasing order.
+    """
+    from experiments.data.partition import Partition  # imported late, so that --help does not import torch
     from experiments.data.supervised.intake import labels_of
     from experiments.data.supervised.task import Supervised
 
     if (load_task := _load_task.get()) is None:
-        raise ValueError(f"{asker} takes label histograms, and there is no task here. Use it in a run of train.")
+        raise ValueError(
+            f"{asker} needs a task's label histograms, but there is no task here. Use it with gossip-sgd train."
+        )
     task = load_task()
     partition = getattr(task, "partition", None)
     if isinstance(partition, Partition) and len(partition.classes) == 1 and isinstance(task, Supervised):
@@ -38,7 +47,7 @@ def count_labels(asker: str) -> "Tensor":
         partition = None if labels is None else dataclasses.replace(partition, labels=labels)
     if not isinstance(partition, Partition):
         raise ValueError(
-            f"{asker} takes label histograms, and the task {type(task).__name__} has none. They need labelled samples that a "
-            "partition splits among the workers. Choose such a task, as task=digits."
+            f"{asker} needs label histograms, but the task {type(task).__name__} has none. Choose a task whose labelled "
+            "samples are partitioned among the workers, such as task=digits."
         )
     return partition.counts.double()

@@ -1,4 +1,4 @@
-"""Keeps arrays that take seconds to load, because the import of scikit-learn takes as long as that of torch."""
+"""Caches arrays on disk that take seconds to load. Importing scikit-learn, for example, takes as long as importing torch."""
 
 from collections.abc import Callable
 
@@ -8,7 +8,7 @@ from gossip.cache_folder import cache_folder, keep
 
 
 def kept(name: str, load: Callable[[], tuple[np.ndarray, ...]]) -> tuple[np.ndarray, ...]:
-    """The arrays that `load` returns, from the file of this name in `cache_folder()` if there is one."""
+    """Return the arrays cached under `name` in `cache_folder()`. On a cache miss, call `load` and cache its result."""
     file = cache_folder() / "arrays" / f"{name}.npz"
     try:
         with file.open("rb") as opened, np.load(opened) as found:

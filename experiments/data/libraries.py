@@ -20,24 +20,24 @@ HUB_OPTIONS = {"cache_dir", "force_download", "local_files_only", "revision", "s
 
 
 def imported(library: str, install: str = "") -> Any:
-    """An optional library, or a module of one; ValueError says how to install or to mend it."""
+    """Import and return an optional library or one of its modules. On failure, raise ValueError with installation advice."""
     try:
         return importlib.import_module(library)
     except (ImportError, RuntimeError, AttributeError, OSError) as error:  # all occur in a build for another torch
         name = library.partition(".")[0]
         raise ValueError(
-            f"{name} cannot be imported ({error}). This model or task needs it. {_advise(name, install, error)}"
+            f"{name} cannot be imported ({error}). This model or task needs it. {_suggest_import_fix(name, install, error)}"
         ) from error
 
 
 def import_transformers() -> Any:
-    """The library transformers with the code of its models, which it would import only when one is built."""
+    """Import and return transformers, including the modelling code that it otherwise imports only when a model is built."""
     imported("transformers.modeling_utils", "'.[hf]'")
     return imported("transformers")
 
 
-def _advise(library: str, install: str, error: BaseException) -> str:
-    """The remedy for a failed import, by the package in which it began."""
+def _suggest_import_fix(library: str, install: str, error: BaseException) -> str:
+    """Return advice for a failed import, depending on the package in which the error originated."""
     while error.__cause__ is not None:
         error = error.__cause__
     missing = (error.name or "").partition(".")[0] if isinstance(error, ModuleNotFoundError) else None
@@ -55,9 +55,9 @@ def _advise(library: str, install: str, error: BaseException) -> str:
 def torchvision(
     name: str, shape: Sequence[int], classes: int, pretrained: bool = False, norm: str = "batch", **options: Any
 ) -> nn.Module:
-    """`torchvision.models.get_model(name, **options)` with `classes` outputs. Grey images are repeated in three channels.
+    """Build `torchvision.models.get_model(name, **options)` with `classes` outputs. Grey images are expanded to three channels.
 
-    `pretrained` loads the default weights, except those of a head of another size. `norm` "group" is GroupNorm with 2 groups.
+    `pretrained` loads the default weights, except for a head of a different size. `norm="group"` is GroupNorm with 2 groups.
     A vision transformer is built for the size of the task's images.
     """
     library = imported("torchvision").models
@@ -66,20 +66,22 @@ def torchvision(
         make = partial(_with_norm, make, name, norm)
     model = make()
     if "image_size" not in options and getattr(model, "image_size", side := as_image_shape(shape)[-1]) != side:
-        with _suggesting(name, shape, "image_size"):
+        with _explain_size_error(name, shape, "image_size"):
             model = make(image_size=side)
         if pretrained:
             warnings.warn(
                 f"{name} was trained on images of another size, so its position embedding is random.", stacklevel=2
             )
     if pretrained:
-        own, weights = model.state_dict(), library.get_model(name, weights="DEFAULT").state_dict()
-        model.load_state_dict(own | {k: v for k, v in weights.items() if k in own and v.shape == own[k].shape})
-    return _for_images(model, shape, 3)
+        state = model.state_dict()
+        weights = library.get_model(name, weights="DEFAULT").state_dict()
+        matching = {key: value for key, value in weights.items() if key in state and value.shape == state[key].shape}
+        model.load_state_dict(state | matching)
+    return _reshape_inputs(model, shape, 3)
 
 
 def _with_norm(make: Callable[..., nn.Module], name: str, norm: str, **options: Any) -> nn.Module:
-    """A model of torchvision with another normalisation in place of BatchNorm."""
+    """Build a torchvision model with BatchNorm replaced by the normalisation `norm`."""
     layer = partial(norm_layer, groups=2, norm=norm)
     if not name.lower().startswith(("vit_", "swin_")):  # these apply `norm_layer` to tokens, whose channels come last
         try:
@@ -97,7 +99,7 @@ def _with_norm(make: Callable[..., nn.Module], name: str, norm: str, **options: 
 
 
 def timm(name: str, shape: Sequence[int], classes: int, pretrained: bool = False, **options: Any) -> nn.Module:
-    """`timm.create_model(name, **options)` with the task's channels and classes, and its image size if the model needs one."""
+    """Call `timm.create_model(name, **options)` with the task's channels and classes, and its image size if that is needed."""
     channels, *size = as_image_shape(shape)
     make = partial(
         imported("timm").create_model, name, pretrained=pretrained, num_classes=classes, in_chans=channels, **options
@@ -105,13 +107,13 @@ def timm(name: str, shape: Sequence[int], classes: int, pretrained: bool = False
     model = make()
     fixed = getattr(model, "pretrained_cfg", {}).get("fixed_input_size") or hasattr(model, "patch_embed")
     if fixed and "img_size" not in options and not _accepts(model, as_image_shape(shape)):
-        with _suggesting(name, shape, "img_size"):
+        with _explain_size_error(name, shape, "img_size"):
             model = make(img_size=size[0] if size[0] == size[1] else tuple(size))
-    return _for_images(model, shape, channels)
+    return _reshape_inputs(model, shape, channels)
 
 
 def _accepts(model: nn.Module, shape: Sequence[int]) -> bool:
-    """Whether a model runs on an image of this shape."""
+    """Return whether a model runs on an image of this shape."""
     training = model.training
     try:
         with torch.no_grad():
@@ -124,14 +126,14 @@ def _accepts(model: nn.Module, shape: Sequence[int]) -> bool:
 
 
 @contextmanager
-def _suggesting(name: str, shape: Sequence[int], option: str) -> Iterator[None]:
-    """Explain a library's refusal to build a model for the task's image size."""
+def _explain_size_error(name: str, shape: Sequence[int], option: str) -> Iterator[None]:
+    """Turn a library's failure to build a model for the task's image size into a ValueError with advice."""
     try:
         yield
     except (AssertionError, RuntimeError, TypeError, ValueError) as error:
         raise ValueError(
-            f"{name} cannot be built with {option} for images of the shape {as_image_shape(shape)} ({error}). "
-            "Choose a model with smaller patches, or larger images by task.size if the task has this option."
+            f"{name} cannot be built with {option} for images of the shape {as_image_shape(shape)} ({error}). Choose a "
+            "model with smaller patches, or enlarge the images with task.size if the task has this option."
         ) from error
 
 
@@ -146,47 +148,53 @@ def transformers(
     gradient_checkpointing: bool = False,
     **options: Any,
 ) -> nn.Module:
-    """A model of the Hugging Face Hub or of a folder, with the head that the task needs.
+    """Load a transformers model from the Hugging Face Hub or a folder, with the head that the task needs.
 
     Args:
-        name: of the model. Without `pretrained` it may also be an architecture, such as "llama".
-        vocabulary: given by tasks of text. The model predicts the next token; without it, the class of an image.
-        padding: the token that pads texts, given by tasks that classify them.
-        pretrained: load the weights; else they are random.
-        gradient_checkpointing: compute the activations again in the backward pass, to save memory.
-        options: of the model's config, such as `num_hidden_layers`.
+        name: the model's name or folder. Without `pretrained` it may also be an architecture, such as "llama".
+        vocabulary: the vocabulary size, which text tasks pass. Without it, the model classifies images.
+        padding: the pad token's id, which text classification tasks pass. Without it, a text model predicts the next token.
+        pretrained: load the weights. Otherwise they are random.
+        gradient_checkpointing: recompute the activations in the backward pass, to save memory.
+        options: overrides of the model's config, such as `num_hidden_layers`.
     """
     library = import_transformers()
     if vocabulary is None:
-        kind, needed = library.AutoModelForImageClassification, {"num_labels": classes}
+        auto_class = library.AutoModelForImageClassification
+        task_options = {"num_labels": classes}
     elif padding is None:
-        kind, needed = library.AutoModelForCausalLM, {"use_cache": False}
+        auto_class = library.AutoModelForCausalLM
+        task_options = {"use_cache": False}
     else:
-        kind, needed = library.AutoModelForSequenceClassification, {"num_labels": classes, "pad_token_id": padding}
+        auto_class = library.AutoModelForSequenceClassification
+        task_options = {"num_labels": classes, "pad_token_id": padding}
     if not pretrained:
-        needed |= {"image_size": as_image_shape(shape)[-1]} if vocabulary is None else {"vocab_size": vocabulary}
-    architecture = not pretrained and name in library.CONFIG_MAPPING
-    if architecture:
-        config = library.AutoConfig.for_model(name, **needed | options)
+        task_options |= {"image_size": as_image_shape(shape)[-1]} if vocabulary is None else {"vocab_size": vocabulary}
+    is_architecture = not pretrained and name in library.CONFIG_MAPPING
+    if is_architecture:
+        config = library.AutoConfig.for_model(name, **task_options | options)
     else:
-        config, unused = library.AutoConfig.from_pretrained(name, return_unused_kwargs=True, **needed | options)
+        config, unused = library.AutoConfig.from_pretrained(name, return_unused_kwargs=True, **task_options | options)
         if ignored := sorted(unused.keys() & options.keys() - HUB_OPTIONS):
-            warnings.warn(f"These options are ignored, as {name} has none such: {', '.join(ignored)}.", stacklevel=2)
+            warnings.warn(
+                f"These options are ignored, because the config of {name} does not have them: {', '.join(ignored)}.",
+                stacklevel=2,
+            )
     if pretrained:
-        model, loading = kind.from_pretrained(
+        model, loading = auto_class.from_pretrained(
             name, config=config, ignore_mismatched_sizes=True, output_loading_info=True
         )
         # BERT's pooler belongs to the head, and checkpoints of masked language models lack it.
         model.has_new_pooler = any(".pooler." in key for key in loading["missing_keys"])
-        if "num_labels" in needed and not loading["missing_keys"] and not loading["mismatched_keys"]:
+        if "num_labels" in task_options and not loading["missing_keys"] and not loading["mismatched_keys"]:
             model.pretrained_classes = list_classes(config)
     else:
-        model = kind.from_config(config)
+        model = auto_class.from_config(config)
     model.train()
     if gradient_checkpointing:
         _checkpoint_activations(model)
     if vocabulary is None:
-        return _for_images(model, shape, getattr(config, "num_channels", 3))
+        return _reshape_inputs(model, shape, getattr(config, "num_channels", 3))
     if vocabulary > model.get_input_embeddings().num_embeddings:
         model.resize_token_embeddings(vocabulary)
     return model
@@ -207,12 +215,12 @@ BY_NAME = {make.__name__: make for make in (torchvision, timm, transformers)}
 
 
 def as_image_shape(shape: Sequence[int]) -> tuple[int, ...]:
-    """(channels, height, width) of samples, which may be flat or lack the first axis."""
+    """Return (channels, height, width) for a sample shape that may be flat or lack the channel axis."""
     return image_shape(math.prod(shape)) if len(shape) == 1 else (1, *shape)[-3:]
 
 
-def _for_images(model: nn.Module, shape: Sequence[int], channels: int) -> nn.Module:
-    """Let a model of images take samples of this shape; by a hook, so that its class and `state_dict` stay the library's."""
+def _reshape_inputs(model: nn.Module, shape: Sequence[int], channels: int) -> nn.Module:
+    """Make an image model accept samples of this shape. A hook reshapes them, so its class and `state_dict` are unchanged."""
     if tuple(shape) != (channels, *as_image_shape(shape)[1:]):
         model.register_forward_pre_hook(partial(_as_images, as_image_shape(shape), channels))
     return model

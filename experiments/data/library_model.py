@@ -1,4 +1,4 @@
-"""What a checkpoint keeps of a model and its tokenizer, so that an export needs neither the corpus nor a base model."""
+"""Describes a model and its tokenizer in a checkpoint and rebuilds it, so that an export needs no corpus or base model."""
 
 import contextlib
 import copy
@@ -20,7 +20,7 @@ from gossip.oracle.buffers import portable
 
 
 def name_base_model(task: Mapping[str, Any]) -> str | None:
-    """The pretrained model of transformers that a task begins with, by its node of the config."""
+    """Return the name of the pretrained transformers model in a task's config, or None if there is none."""
     model = task.get("model")
     if isinstance(model, str):
         return model.partition("transformers:")[2] or None
@@ -28,16 +28,17 @@ def name_base_model(task: Mapping[str, Any]) -> str | None:
 
 
 def name_tokenizer(task: Mapping[str, Any]) -> str | None:
-    """The tokenizer that has made the tokens of a task, by its node of the config; None if that is not known."""
-    kind, name = str(task.get("_target_")).rpartition(".")[2], task.get("tokenizer")
+    """Return the name of the tokenizer that produced a task's tokens, given the task's config, or None if it is unknown."""
+    kind = str(task.get("_target_")).rpartition(".")[2]
+    name = task.get("tokenizer")
     if kind == "Tokens":
         with contextlib.suppress(OSError, ValueError):  # the corpus is no longer there
             name = find_tokenizer(task["path"])
-    if not name and kind in ("Tokens", "hf"):  # the others count characters or words themselves
+    if not name and kind in ("Tokens", "hf"):  # other tasks build a vocabulary of characters or words
         name = name_base_model(task)
     if not name and kind == "hf":  # a model with random weights may still be named by a folder or on the Hub
         name = _name_untrained_model(task.get("model"))
-    return _from_anywhere(name) if isinstance(name, str) else None
+    return _absolute_if_folder(name) if isinstance(name, str) else None
 
 
 def _name_untrained_model(model: Any) -> str | None:
@@ -47,42 +48,45 @@ def _name_untrained_model(model: Any) -> str | None:
 
 
 def describe_library_model(model: nn.Module | None, task: Mapping[str, Any]) -> dict[str, Any]:
-    """A checkpoint's "tokenizer", and its "transformers" or "peft" if the model is of a class of that library.
+    """Return the checkpoint entries from which a model and its tokenizer can be rebuilt.
 
-    "frozen_factors" holds the factors of adapters that are random but not trained, as nothing else could supply them.
+    They are "tokenizer", and "transformers" or "peft" if the model's class is from that library. "frozen_factors" holds the
+    adapter factors that are random but not trained, as nothing else could supply them.
     """
-    fields: dict[str, Any] = {"tokenizer": name} if (name := name_tokenizer(task)) else {}
-    own: Any = model
-    if _is_of_transformers(own):
-        fields["transformers"] = _describe_class(own, name_base_model(task))
-    elif is_peft_model(own) and _is_of_transformers(own.get_base_model()):
-        fields["peft"] = _describe_class(own.get_base_model(), name_peft_base(own)) | {
-            "adapters": {key: json.dumps(each.to_dict(), default=_as_json) for key, each in own.peft_config.items()},
-            "active": own.active_adapter,
-            "frozen": sum_frozen_weights(own),
+    fields: dict[str, Any] = {}
+    if tokenizer := name_tokenizer(task):
+        fields["tokenizer"] = tokenizer
+    module: Any = model
+    if _is_transformers_model(module):
+        fields["transformers"] = _describe_class(module, name_base_model(task))
+    elif is_peft_model(module) and _is_transformers_model(module.get_base_model()):
+        fields["peft"] = _describe_class(module.get_base_model(), name_peft_base(module)) | {
+            "adapters": {key: json.dumps(each.to_dict(), default=_as_json) for key, each in module.peft_config.items()},
+            "active": module.active_adapter,
+            "frozen": sum_frozen_weights(module),
         }
-    if is_peft_model(own) and (factors := find_frozen_factors(own)):
+    if is_peft_model(module) and (factors := find_frozen_factors(module)):
         fields["frozen_factors"] = portable({name: factor.detach() for name, factor in factors.items()})
     return fields
 
 
 def is_peft_model(model: Any) -> bool:
-    """Whether a model is a `peft.PeftModel`. peft is not imported for this."""
+    """Return whether a model is a `peft.PeftModel`, without importing peft."""
     return isinstance(model, getattr(sys.modules.get("peft"), "PeftModel", ()))
 
 
 def unwrap_adapters(model: Any) -> Any:
-    """The base of a peft model, with the adapters inside it; any other model as it is."""
+    """Return the base model of a peft model, with the adapters still inside it. Return any other model unchanged."""
     return model.get_base_model() if is_peft_model(model) else model
 
 
 def name_peft_base(model: Any) -> str | None:
-    """The name or the folder from which the base of a peft model was loaded."""
+    """Return the name or folder from which a peft model's base model was loaded, or None if it has none."""
     name = getattr(model.get_base_model(), "name_or_path", None)
-    return _from_anywhere(name) if name else None
+    return _absolute_if_folder(name) if name else None
 
 
-def _is_of_transformers(model: Any) -> bool:
+def _is_transformers_model(model: Any) -> bool:
     if "transformers" not in sys.modules or not type(model).__module__.startswith("transformers.models."):
         return False
     return isinstance(model, sys.modules["transformers"].PreTrainedModel)
@@ -94,7 +98,7 @@ def _describe_class(model: Any, base: str | None) -> dict[str, Any]:
         "class": type(model).__name__,
         "config": model.config.to_json_string(use_diff=False),
         "generation": None if generation is None else generation.to_json_string(),
-        "base": base and _from_anywhere(base),
+        "base": base and _absolute_if_folder(base),
     }
 
 
@@ -103,7 +107,7 @@ def _as_json(value: Any) -> Any:
 
 
 def sum_frozen_weights(model: nn.Module) -> dict[str, float]:
-    """The sum of each frozen weight of a peft model. A checkpoint lacks these weights, and recognises them by their sums.
+    """Return the sum of each frozen weight of a peft model. Checkpoints store these sums as fingerprints, not the weights.
 
     Weights that peft has replaced by a trained copy are left out: they are not used, and those of a new head are random.
     """
@@ -116,7 +120,7 @@ def sum_frozen_weights(model: nn.Module) -> dict[str, float]:
 
 
 def find_changed_weight(model: nn.Module, sums: Mapping[str, float]) -> str | None:
-    """The name of a weight that the model lacks, or whose sum differs from that in `sums` by more than rounding explains."""
+    """Return the name of the first weight that is missing or whose sum differs from `sums` beyond rounding, or None."""
     weights = dict(model.named_parameters(remove_duplicate=False))
     for name, expected in sums.items():
         if name not in weights:
@@ -128,7 +132,7 @@ def find_changed_weight(model: nn.Module, sums: Mapping[str, float]) -> str | No
 
 
 def load_base_model(kind: Any, name: str, config: Any) -> Any:
-    """The pretrained model of this name with a run's config; None if it is not at hand."""
+    """Load the pretrained model `name` as the class `kind` with a run's config. Return None if it cannot be loaded."""
     logging = libraries.import_transformers().logging
     verbosity = logging.get_verbosity()
     logging.set_verbosity_error()  # it would advise to train the new head, which the adapter replaces
@@ -145,12 +149,16 @@ def load_base_model(kind: Any, name: str, config: Any) -> Any:
 def rebuild_peft_model(
     described: Mapping[str, Any], dtype: torch.dtype, frozen_factors: Mapping[str, torch.Tensor] | None = None
 ) -> nn.Module | None:
-    """A model with new adapters from a checkpoint's "peft"; None unless its base model loads with the run's weights."""
+    """Rebuild a peft model with untrained adapters from a checkpoint's "peft" entry.
+
+    Return None if the base model cannot be loaded, or if its weights differ from those that the run used.
+    """
     kind, config = _find_class(described)
     base = load_base_model(kind, described["base"], config) if described["base"] else None
     if base is None:
         return None
-    peft, model = import_peft(), None
+    peft = import_peft()
+    model = None
     with warnings.catch_warnings(action="ignore"):  # the run has shown them
         for name, text in described["adapters"].items():
             fields = {key: value for key, value in json.loads(text).items() if key not in IMPORTING}
@@ -168,7 +176,7 @@ def rebuild_peft_model(
 
 
 def rebuild_library_model(described: Mapping[str, Any]) -> nn.Module:
-    """A model with random weights from a checkpoint's "transformers". Only the library's own code runs."""
+    """Build a model with random weights from a checkpoint's "transformers" entry, without running code from the Hub."""
     kind, config = _find_class(described)
     model = kind(config)
     if described["generation"] is not None:
@@ -178,7 +186,7 @@ def rebuild_library_model(described: Mapping[str, Any]) -> nn.Module:
 
 
 def _find_class(described: Mapping[str, Any]) -> tuple[Any, Any]:
-    """The class of a described model, and its config."""
+    """Return the transformers class and the config that a checkpoint entry describes."""
     library = libraries.import_transformers()
     kind: Any = getattr(library, str(described["class"]), None)
     if not isinstance(kind, type) or not issubclass(kind, library.PreTrainedModel):
@@ -190,7 +198,7 @@ def _find_class(described: Mapping[str, Any]) -> tuple[Any, Any]:
 
 
 def _without_code(options: dict[str, Any]) -> dict[str, Any]:
-    """The options of a config without those that may name code on the Hub."""
+    """Return a config's options without those that could load code from the Hub."""
     return {
         key: value
         for key, value in options.items()
@@ -198,7 +206,7 @@ def _without_code(options: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _from_anywhere(name: str) -> str:
-    """A name on the Hub as it is, and a folder by its absolute path."""
+def _absolute_if_folder(name: str) -> str:
+    """Return the absolute path if `name` is a folder. Return a name on the Hub unchanged."""
     folder = os.path.expanduser(name)
     return os.path.abspath(folder) if os.path.isdir(folder) else name

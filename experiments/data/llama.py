@@ -18,7 +18,7 @@ def llama(
     ffn_width: int | None = None,
     tied: bool = True,
 ) -> nn.Module:
-    """A `transformers.LlamaForCausalLM`: (b, t) tokens -> an output whose `logits` are (b, t, vocabulary).
+    """Build a `transformers.LlamaForCausalLM` with random weights. It maps (b, t) tokens to `logits` (b, t, vocabulary).
 
     With as many `kv_heads` as `heads` and tied embeddings it has V d + L (4 d² + 3 d f + 2 d) + d parameters. Weights are normal
     with the deviation 0.02, divided by √(2 L) for the layers that write to the residual stream, as in GPT-2.
@@ -33,8 +33,8 @@ def llama(
     ffn_width = 64 * math.ceil(width / 24) if ffn_width is None else ffn_width
     if min(layers, width, heads, kv_heads, ffn_width) < 1 or width % (2 * heads) or heads % kv_heads:
         raise ValueError(
-            f"layers = {layers}, width = {width}, heads = {heads}, kv_heads = {kv_heads}, ffn_width = {ffn_width}. All are at "
-            "least 1, each head gets an even share of the width, and kv_heads divides heads. Use width=128 heads=4."
+            f"Llama sizes must be >= 1, width must be divisible by 2 * heads, and heads by kv_heads, got layers = {layers}, "
+            f"width = {width}, heads = {heads}, kv_heads = {kv_heads}, ffn_width = {ffn_width}."
         )
     library = import_transformers()
     config = library.LlamaConfig(

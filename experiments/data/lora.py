@@ -21,7 +21,7 @@ Lora = int | Mapping[str, Any] | None  # a rank, or fields of `peft.LoraConfig`
 # With these fields peft imports any module that they name, and a stored config must not run code.
 IMPORTING = ("megatron_config", "megatron_core")
 FREEZE_A = "freeze_a"  # the one field that peft does not have
-# The factor that begins at random. For an embedding, peft swaps the two.
+# The randomly initialised factor. For an embedding, peft swaps A and B.
 RANDOM_FACTORS = (".lora_A.", ".lora_embedding_B.")
 
 
@@ -30,7 +30,7 @@ def import_peft() -> Any:
 
 
 def with_lora(model: nn.Module | Callable[[], nn.Module], lora: Lora) -> nn.Module | Callable[[], nn.Module]:
-    """A function that makes the model with adapters, or the model as it is if `lora` is None.
+    """Return a factory that builds the model with LoRA adapters, or `model` unchanged if `lora` is None.
 
     A weight W (k, m) is frozen and acts as W + (α / r) B A, with trainable A (r, m) and B (k, r). B begins at zero.
     With the field `freeze_a`, A keeps its random values (FFA-LoRA: Sun et al. 2024, arXiv 2403.12313). The average of the
@@ -45,13 +45,16 @@ def with_lora(model: nn.Module | Callable[[], nn.Module], lora: Lora) -> nn.Modu
 
 
 def find_frozen_factors(model: nn.Module) -> dict[str, Tensor]:
-    """The random factors of a model's adapters that are not trained, by name."""
+    """Return the randomly initialised LoRA factors of a model that are frozen, by parameter name."""
     return {name: p for name, p in _find_random_factors(model).items() if not p.requires_grad}
 
 
 @torch.no_grad()
 def load_frozen_factors(model: nn.Module, saved: Mapping[str, Tensor]) -> None:
-    """Copy saved factors into a model. Those that do not fit are left to the check of the trained parameters."""
+    """Copy saved frozen LoRA factors into a model.
+
+    Factors of a different shape are skipped, because the check of the trained parameters reports the mismatch.
+    """
     for name, factor in _find_random_factors(model).items():
         if name in saved and saved[name].shape == factor.shape:
             factor.copy_(saved[name])
@@ -62,7 +65,7 @@ def _find_random_factors(model: nn.Module) -> dict[str, Tensor]:
 
 
 def _read_fields(lora: Any) -> dict[str, Any]:
-    """The fields of `LoraConfig` that a rank or a mapping gives. Null stands for a field's default."""
+    """Validate `task.lora`, a rank or a mapping, and return it as fields of `LoraConfig`. Null selects a field's default."""
     if isinstance(lora, DictConfig):
         lora = OmegaConf.to_container(lora, resolve=True)
     fields: dict[Any, Any] = {"r": lora}
@@ -71,8 +74,8 @@ def _read_fields(lora: Any) -> dict[str, Any]:
     rank = fields.get("r", 1)
     if isinstance(rank, bool) or not isinstance(rank, int) or rank < 1:
         raise ValueError(
-            f"task.lora has the rank {rank}. A rank is a whole number of at least 1. Give task.lora=8, a mapping such as "
-            "'task.lora={r:8,lora_alpha:16}', or task.lora=null to train all parameters."
+            f"The rank in task.lora must be an integer of at least 1, got {rank!r}. Use task.lora=8, a mapping such as "
+            f"'task.lora={{r:8,lora_alpha:16}}', or task.lora=null to train all parameters."
         )
     known = [field.name for field in dataclasses.fields(import_peft().LoraConfig) if field.name not in IMPORTING]
     if not isinstance(fields.get(FREEZE_A, False), bool):
@@ -89,9 +92,12 @@ def _read_fields(lora: Any) -> dict[str, Any]:
 
 
 def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any], trains_head: bool = True) -> nn.Module:
-    peft, model = import_peft(), make()
+    peft = import_peft()
+    model = make()
     if hasattr(model, "peft_config"):
-        raise ValueError("task.lora with a model that has adapters already. One set is trained. Leave task.lora out.")
+        raise ValueError(
+            "task.lora cannot be applied to a model that has adapters already. Remove task.lora to train those."
+        )
     names_layers = bool({"target_modules", "target_parameters"} & fields.keys())
     if isinstance(model, libraries.import_transformers().PreTrainedModel):
         defaults = _describe_head(model)
@@ -103,8 +109,8 @@ def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any], trains_head
         head = find_output_layers(model, find_outputs(make)) if trains_head else []
     else:
         raise ValueError(
-            f"task.lora with the model {type(model).__name__}. Only of a model of transformers is it known which layers get "
-            "adapters. Give task.model=transformers:NAME, or name the layers: 'task.lora={r:8,target_modules:[NAME]}'."
+            f"task.lora cannot choose the layers to adapt in {type(model).__name__}, which is not a transformers model. Use "
+            f"task.model=transformers:NAME, or name the layers: 'task.lora={{r:8,target_modules:[NAME]}}'."
         )
     options = {**defaults, **fields}
     freezes_a = options.pop(FREEZE_A, False)
@@ -116,7 +122,7 @@ def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any], trains_head
     except (ValueError, TypeError, NotImplementedError, re.error) as error:
         reason = " ".join(str(error).split())
         raise ValueError(
-            f"peft cannot apply task.lora={dict(fields)} to a {type(model).__name__} ({reason:.500}). Correct these fields."
+            f"peft cannot apply task.lora={dict(fields)} to a {type(model).__name__} ({reason:.500})."
         ) from error
     for parameter in trained_in_place:
         parameter.requires_grad_(True)
@@ -154,7 +160,10 @@ def _request_head(model: nn.Module, head: list[str], options: dict[str, Any]) ->
 
 
 def _describe_head(model: Any) -> dict[str, Any]:
-    """The kind of a model for peft. The head of a classifier is new, so it is trained whole and saved with the adapters."""
+    """Return peft's `task_type` and `modules_to_save` for a transformers model.
+
+    The head of a classifier is new, so it is trained in full and saved with the adapters.
+    """
     if model.can_generate():
         return {"task_type": "SEQ_2_SEQ_LM" if model.config.is_encoder_decoder else "CAUSAL_LM"}
     if model.base_model is model:
@@ -165,7 +174,7 @@ def _describe_head(model: Any) -> dict[str, Any]:
 
 
 def _complete_head(model: Any, beside_base: list[str] | None) -> list[str]:
-    """The layers of a classifier's head: those beside its base model, and the new ones inside it."""
+    """Return the names of all layers of a classifier's head: those outside its base model, and newly initialised ones inside."""
     if beside_base is None:
         return []
     if not beside_base:
@@ -176,13 +185,18 @@ def _complete_head(model: Any, beside_base: list[str] | None) -> list[str]:
 
 
 def _choose_layers(model: Any, head: list[str]) -> list[str]:
-    """peft's choice for the architecture. Without one, all linear layers below the head, or else all convolutions."""
-    usual = import_peft().utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, [])
+    """Choose the layers that get adapters: peft's default for the architecture, if it has one.
+
+    Otherwise choose all linear layers outside the head, or all ungrouped convolutions if there is no linear layer.
+    """
+    default_targets = import_peft().utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(
+        model.config.model_type, []
+    )
     body = set(model.base_model.modules())
     for name in head:
         body -= set(model.get_submodule(name).modules())
     layers = {name: layer for name, layer in model.named_modules() if layer in body}
-    if any(name.rpartition(".")[2] in usual for name in layers):
-        return list(usual)
+    if any(name.rpartition(".")[2] in default_targets for name in layers):
+        return list(default_targets)
     linear = [name for name, layer in layers.items() if isinstance(layer, nn.Linear)]
     return linear or [name for name, layer in layers.items() if isinstance(layer, nn.Conv2d) and layer.groups == 1]

@@ -10,11 +10,11 @@ from gossip.oracle.calls import logits
 
 
 class OutputCheck:
-    """The outputs of a model for one random input. The model may be changed afterwards.
+    """Records a trained model's outputs for one random input, to compare exports with. The model may be changed afterwards.
 
     Args:
         like: a model of transformers that takes the same inputs.
-        tolerance: the largest difference that passes, as a share of the largest output, or of 1 if that is more.
+        tolerance: the largest allowed difference, relative to the largest absolute output, or to 1 if that is larger.
         image_size: the height and width of the run's images, if they are known.
     """
 
@@ -31,16 +31,19 @@ class OutputCheck:
         self._tolerance = tolerance * max(1.0, float(self._expected.nan_to_num(0.0, 0.0, 0.0).abs().max()))
 
     def passes(self, loaded: Any, tokenizer: Any = None) -> bool:
-        """Whether a model has the same outputs. One that generates text gets all that its tokenizer returns."""
-        further = {}
+        """Return whether `loaded` reproduces the recorded outputs.
+
+        A text generation model also gets the attention mask and token type ids, if its tokenizer returns them.
+        """
+        extra_inputs = {}
         if tokenizer is not None and not self._inputs.is_floating_point() and loaded.can_generate():
             constants = {"attention_mask": 1, "token_type_ids": 0}  # for a single text without padding
             returned = constants.keys() & tokenizer("a").keys()
-            further = {key: torch.full_like(self._inputs, constants[key]) for key in returned}
-        found = self._run(loaded, **further)
-        if found.shape != self._expected.shape:
+            extra_inputs = {key: torch.full_like(self._inputs, constants[key]) for key in returned}
+        outputs = self._run(loaded, **extra_inputs)
+        if outputs.shape != self._expected.shape:
             return False
-        return torch.allclose(found, self._expected, 0.0, self._tolerance, equal_nan=True)
+        return torch.allclose(outputs, self._expected, 0.0, self._tolerance, equal_nan=True)
 
     @torch.no_grad()
     def _run(self, model: nn.Module, **keywords: Any) -> Tensor:
@@ -57,17 +60,21 @@ class OutputCheck:
 
 
 def _draw_inputs(model: Any, image_size: Sequence[int] | None) -> Tensor:
-    generator, config = torch.Generator().manual_seed(0), model.config
+    generator = torch.Generator().manual_seed(0)
+    config = model.config
     if model.main_input_name == "pixel_values":
         size = image_size or getattr(config, "image_size", 64)
-        shape = (1, getattr(config, "num_channels", 3), *([size, size] if isinstance(size, int) else size))
+        if isinstance(size, int):
+            size = (size, size)
+        shape = (1, getattr(config, "num_channels", 3), *size)
         return torch.randn(shape, generator=generator)
     if model.main_input_name == "input_values":  # a waveform
         return torch.randn(1, 4000, generator=generator)
     if model.main_input_name == "input_features" and hasattr(config, "num_mel_bins"):  # Whisper takes one length only
         return torch.randn(1, config.num_mel_bins, 2 * config.max_source_positions, generator=generator)
     length = min(8, getattr(config, "max_position_embeddings", None) or 8)
-    length = length if length > 0 else 8
+    if length <= 0:
+        length = 8
     vocabulary = len(model.get_input_embeddings().weight)
     tokens = torch.randint(vocabulary, (1, length), generator=generator)
     end = getattr(config, "eos_token_id", None)

@@ -1,4 +1,4 @@
-"""Finds a user's own model by name, for `task.model=`, which also takes the models of `experiments.data.models`."""
+"""Resolves `task.model=` to a model factory, for custom models and for those of `experiments.data.models`."""
 
 import copy
 import hashlib
@@ -18,17 +18,17 @@ from torch import nn
 from experiments.data import libraries, models
 from experiments.data.paths import existing
 
-OUTPUTS = ("classes", "outputs", "out_features", "num_classes")  # the names by which a model may ask for their number
+OUTPUTS = ("classes", "outputs", "out_features", "num_classes")  # parameter names that receive the number of outputs
 
 
 def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callable[[], nn.Module]:
-    """A function without arguments that makes the model for samples of this shape.
+    """Return a function without arguments that builds the model for samples of this shape.
 
     Args:
         model: a module, a function or class that makes one, or its name: one of `experiments.data.models`, a dotted name, or
-            `file.py:function`. It is called with those of the following arguments that it has: `inputs` (or `in_features`), how
-            many numbers a sample has; `shape`, such as (3, 32, 32); and `classes` (or `outputs`, `out_features`, `num_classes`),
-            1 for regression.
+            `file.py:function`. It is called with those of the following arguments that it accepts: `inputs` (or `in_features`),
+            the number of elements in a sample; `shape`, such as (3, 32, 32); and `classes` (or `outputs`, `out_features`,
+            `num_classes`), which is 1 for regression.
         more: further arguments of the task's models, such as the size of the vocabulary.
 
     >>> make = maker("torch.nn.Linear", (4,), 3)
@@ -37,7 +37,7 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     """
     make = _resolve(model) if isinstance(model, str) else model
     if isinstance(make, nn.Module):
-        return partial(copy.deepcopy, make)  # the user's own stays as it is, also its dtype
+        return partial(copy.deepcopy, make)  # leaves the user's module unchanged, including its dtype
     arguments: dict[str, Any] = dict.fromkeys(("inputs", "in_features"), math.prod(shape)) | {"shape": tuple(shape)}
     arguments |= dict.fromkeys(OUTPUTS, classes) | more
     parameters = inspect.signature(make).parameters
@@ -45,16 +45,15 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     required = [p.name for p in parameters.values() if p.default is p.empty and p.kind not in variadic]
     if missing := [name for name in required if name not in arguments]:
         raise ValueError(
-            f"the model {_name(model)} asks for {', '.join(missing)}. A model of this task is told "
-            f"{', '.join(('inputs', 'shape', 'classes', *more))}, as far as it has such parameters. Give the others defaults."
+            f"the model {_name(model)} requires the arguments {', '.join(missing)}, but this task can pass only "
+            f"{', '.join(('inputs', 'shape', 'classes', *more))}. Add default values for the other parameters."
         )
-    return partial(
-        _module, make, _name(model), {name: value for name, value in arguments.items() if name in parameters}
-    )
+    accepted = {name: value for name, value in arguments.items() if name in parameters}
+    return partial(_module, make, _name(model), accepted)
 
 
 def find_outputs(make: Any) -> int | None:
-    """The number of classes or values for which a function of `maker` builds its model; None if it is not told any."""
+    """Return the number of outputs that a factory from `maker` passes to its model, or None if it passes none."""
     if getattr(make, "func", None) is not _module:
         return None
     _, _, arguments = make.args
@@ -64,9 +63,7 @@ def find_outputs(make: Any) -> int | None:
 def _module(make: Callable[..., Any], name: str, arguments: dict[str, Any]) -> nn.Module:
     module = make(**arguments)
     if not isinstance(module, nn.Module):
-        raise ValueError(
-            f"the model {name} returned {type(module).__name__}. A model is a torch.nn.Module. Return one."
-        )
+        raise ValueError(f"the model {name} must return a torch.nn.Module, but returned {type(module).__name__}.")
     return module
 
 
@@ -76,12 +73,12 @@ def _name(model: Any) -> str:
 
 
 def _resolve(name: str) -> Any:
-    """The object with a name such as `mlp`, `timm:resnet18`, `package.module.Net` or `file.py:function`."""
-    ours = {
+    """Return the model or factory for a name such as `mlp`, `timm:resnet18`, `package.module.Net` or `file.py:function`."""
+    built_in = {
         n: f for n, f in vars(models).items() if inspect.isfunction(f) and "classes" in inspect.signature(f).parameters
     }
-    if name in ours:
-        return ours[name]
+    if name in built_in:
+        return built_in[name]
     library, _, inner = name.partition(":")
     if inner and library in libraries.BY_NAME:
         return partial(libraries.BY_NAME[library], name=inner)
@@ -92,8 +89,8 @@ def _resolve(name: str) -> Any:
         return pkgutil.resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
         raise ValueError(
-            f"there is no model {name} ({error}). A model is one of {', '.join(ours)}, a dotted name such as "
-            "package.module.Net, or file.py:function. Those of libraries are torchvision:NAME, timm:NAME and transformers:NAME."
+            f"there is no model {name} ({error}). Expected one of {', '.join(built_in)}, a dotted name such as "
+            "package.module.Net, file.py:function, torchvision:NAME, timm:NAME or transformers:NAME."
         ) from None
 
 
@@ -121,10 +118,8 @@ def source(path: str | Path) -> ModuleType:
 
 
 def attribute(module: ModuleType, name: str, path: str | Path) -> Any:
-    """The attribute `name` of a user's file; ValueError if there is none."""
+    """Return the attribute `name` of a user's imported file. Raise ValueError if it is missing."""
     if not hasattr(module, name):
         names = [n for n, v in vars(module).items() if callable(v) and getattr(v, "__module__", "") == module.__name__]
-        raise ValueError(
-            f"{path} has no {name}. It defines {', '.join(names) or 'no function'}. Define it, or take another."
-        )
+        raise ValueError(f"{path} has no {name}. It defines {', '.join(names) or 'no function'}.")
     return getattr(module, name)

@@ -19,7 +19,7 @@ from graphs.numbers import number, whole
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Partition(Sequence):
-    """The samples of n workers: `parts[i]` are the sorted int64 indices of worker i's samples, into `labels` (N,).
+    """An assignment of samples to n workers: `parts[i]` holds worker i's sorted int64 indices into `labels` (N,).
 
     Raises ValueError for a worker without samples, a sample used twice, and an index outside of `labels`.
 
@@ -34,10 +34,12 @@ class Partition(Sequence):
     reshuffle: bool = False  # batches are drawn from all parts, see `reshuffled`
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "labels", _integers(self.labels))
+        object.__setattr__(self, "labels", _as_int_labels(self.labels))
         dtypes = {torch.as_tensor(p).dtype for p in self.parts if len(p)}
         if wrong := [dtype for dtype in dtypes if dtype == torch.bool or dtype.is_floating_point]:
-            raise ValueError(f"A part holds {wrong[0]}. Parts are sample numbers. Of a mask take mask.nonzero()[:, 0].")
+            raise ValueError(
+                f"A part must hold integer sample indices, got {wrong[0]}. Convert a mask with mask.nonzero()[:, 0]."
+            )
         parts = tuple(torch.as_tensor(p, dtype=torch.int64).sort().values for p in self.parts)
         object.__setattr__(self, "parts", parts)
         empty = [i for i, p in enumerate(parts) if not len(p)]
@@ -48,18 +50,16 @@ class Partition(Sequence):
                 "min_size=1."
             )
         if not parts:
-            raise ValueError("a partition among no workers: give one part of samples for each of them.")
+            raise ValueError("A partition needs at least one worker, got no parts.")
         samples = torch.cat(parts)
         if int(samples.min()) < 0 or int(samples.max()) >= len(self.labels):
-            raise ValueError(
-                f"sample {int(samples.max() if samples.min() >= 0 else samples.min())} is outside of the {len(self.labels)} "
-                "samples. A partition indexes the labels that it was made from. Give such numbers."
-            )
+            index = int(samples.max() if samples.min() >= 0 else samples.min())
+            raise ValueError(f"The partition's sample index {index} is out of range for {len(self.labels)} samples.")
         used = torch.bincount(samples, minlength=len(self.labels))
         if int(used.max()) > 1:
             raise ValueError(
-                f"sample {int(used.argmax())} is given out {int(used.max())} times. A sample belongs to at most one worker. "
-                "Remove it from the others."
+                f"sample {int(used.argmax())} is assigned {int(used.max())} times, but may occur at most once in a "
+                "partition."
             )
 
     def __len__(self) -> int:
@@ -73,31 +73,31 @@ class Partition(Sequence):
 
     @cached_property
     def classes(self) -> Tensor:
-        """(C,) the labels that occur, in increasing order."""
+        """The distinct labels in increasing order, with shape (C,)."""
         return self.labels.unique()
 
     @cached_property
     def sizes(self) -> Tensor:
-        """(n,) samples of each worker."""
+        """The number of samples of each worker, with shape (n,)."""
         return torch.tensor([len(p) for p in self.parts])
 
     @cached_property
     def counts(self) -> Tensor:
-        """(n, C) samples of each worker and label."""
+        """The number of samples per worker and label, with shape (n, C)."""
         column = torch.searchsorted(self.classes, self.labels)
         return torch.stack([torch.bincount(column[p], minlength=len(self.classes)) for p in self.parts])
 
     @cached_property
     def distance(self) -> Tensor:
-        """(n,) total variation ½ Σ_c |p_i(c) − p(c)| of each worker's label histogram from that of all samples."""
+        """The total variation distance ½ Σ_c |p_i(c) − p(c)| of each worker's label histogram from the global one, as (n,)."""
         shares = self.counts / self.counts.sum(1, keepdim=True)
         overall = torch.bincount(torch.searchsorted(self.classes, self.labels)) / len(self.labels)
         return (shares - overall).abs().sum(1) / 2
 
     def matching(self, labels: Tensor) -> tuple[Tensor, ...]:
-        """Split another set, such as a test set, in the same way: the samples of each label in proportion to `counts`.
+        """Split another data set, such as a test set, so that each worker gets the same fraction of each label as here.
 
-        A worker gets only labels that it trains on, and of a small set perhaps no samples. The samples of a label are assigned in
+        A worker gets only labels that it trains on, and may get no samples of a small set. The samples of a label are assigned in
         the order in which they are stored. Raises ValueError for a label that is not in this partition.
 
         >>> p = by_label(torch.arange(10).repeat(20), n=5, classes_per_worker=2, seed=0)
@@ -105,30 +105,34 @@ class Partition(Sequence):
         >>> [sorted(set(test[i].tolist())) == p.classes[c > 0].tolist() for i, c in zip(p.matching(test), p.counts)]
         [True, True, True, True, True]
         """
-        labels, known = _integers(labels), self.classes[self.counts.sum(0) > 0].tolist()
+        labels = _as_int_labels(labels)
+        known = self.classes[self.counts.sum(0) > 0].tolist()
         unknown = sorted(set(labels.unique().tolist()) - set(known))
         if unknown:
             raise ValueError(
-                f"label {unknown[0]} is not one of the partition's labels {known}, so no worker could own it. Split both sets "
-                "of one dataset with the same label names."
+                f"label {unknown[0]} is not one of the partition's labels {known}, so it cannot be assigned to a worker. "
+                "Use the same labels in both data sets."
             )
         parts: list[list[Tensor]] = [[] for _ in self.parts]
         for c, label in enumerate(self.classes):
             share = self.counts[:, c].double()
             if not share.any():
                 continue
-            for i, piece in enumerate(
-                _cut(torch.nonzero(labels == label)[:, 0].numpy(), (share / share.sum()).numpy())
-            ):
+            indices = torch.nonzero(labels == label)[:, 0].numpy()
+            fractions = (share / share.sum()).numpy()
+            for i, piece in enumerate(_split_by_fractions(indices, fractions)):
                 parts[i].append(torch.as_tensor(piece))
         return tuple(torch.cat(p).sort().values for p in parts)
 
     def report(self, rows: int = 32) -> str:
-        """A table of samples and labels per worker, with the distance of each worker's histogram from the global one.
+        """Format a table of each worker's label counts and the distance of its label histogram from the global one.
 
-        Of more than `rows` workers it shows only the extreme ones, of more than 20 labels only their number.
+        With more than `rows` workers, it shows only those with extreme sizes or distances. With more than 20 labels, it shows
+        only how many labels each worker has.
         """
-        n, sizes, distance = len(self), self.sizes, self.distance
+        n = len(self)
+        sizes = self.sizes
+        distance = self.distance
         lines = [
             f"{n} workers hold {int(sizes.sum())} of {len(self.labels)} samples, {int(sizes.min())} to "
             f"{int(sizes.max())} each; label histograms differ from the global one by {float(distance.mean()):.3f} on "
@@ -141,50 +145,57 @@ class Partition(Sequence):
         if n > rows:
             shown = sorted({int(t) for t in (sizes.argmin(), sizes.argmax(), distance.argmin(), distance.argmax())})
             lines.append(f"(the {len(shown)} extreme workers of {n})")
-        full = len(self.classes) <= 20
+        shows_labels = len(self.classes) <= 20
         width = max(4, len(str(int(self.counts.max()))) + 1, *(len(str(c)) + 1 for c in self.classes.tolist()))
-        names = "".join(f"{c:>{width}}" for c in self.classes.tolist()) if full else f"  labels of {len(self.classes)}"
+        if shows_labels:
+            names = "".join(f"{c:>{width}}" for c in self.classes.tolist())
+        else:
+            names = f"  labels of {len(self.classes)}"
         lines.append(f"worker samples distance{names}")
         for i in shown:
             row = self.counts[i].tolist()
-            cells = "".join(f"{v or '·':>{width}}" for v in row) if full else f"  {sum(v > 0 for v in row)}"
+            if shows_labels:
+                cells = "".join(f"{count or '·':>{width}}" for count in row)
+            else:
+                cells = f"  {sum(count > 0 for count in row)}"
             lines.append(f"{i:>6} {int(sizes[i]):>7} {float(distance[i]):>8.3f}{cells}")
         return "\n".join(lines)
 
 
-def _cut(indices: np.ndarray, share: np.ndarray) -> list[np.ndarray]:
-    """Cut `indices` at the rounded cumulative shares, so that the pieces are disjoint and cover all."""
-    ends = np.rint(np.cumsum(share)[:-1] * len(indices)).astype(np.int64).clip(0, len(indices))
+def _split_by_fractions(indices: np.ndarray, fractions: np.ndarray) -> list[np.ndarray]:
+    """Split `indices` at the rounded cumulative fractions, so that each index is in exactly one piece."""
+    ends = np.rint(np.cumsum(fractions)[:-1] * len(indices)).astype(np.int64).clip(0, len(indices))
     return np.split(indices, ends)
 
 
-def _integers(labels: Any) -> Tensor:
-    """Labels as (N,) int64; ValueError for one-hot rows, floats and text."""
-    kept = labels if isinstance(labels, Tensor) else np.asarray(labels)
-    if isinstance(kept, np.ndarray):
-        if kept.dtype.kind not in "biu":
+def _as_int_labels(labels: Any) -> Tensor:
+    """Convert labels to an int64 tensor (N,). Raise ValueError for one-hot rows, floats and text."""
+    values = labels if isinstance(labels, Tensor) else np.asarray(labels)
+    if isinstance(values, np.ndarray):
+        if values.dtype.kind not in "biu":
             raise ValueError(
-                f"The labels have type {kept.dtype}. A partition needs one integer a sample. Of names or numbers of any kind "
-                "take np.unique(labels, return_inverse=True)[1]."
+                f"A partition needs one integer label per sample, got type {values.dtype}. Convert the labels with "
+                "np.unique(labels, return_inverse=True)[1]."
             )
-        kept = torch.tensor(kept)  # of pandas it may be read-only
-    if kept.ndim != 1 or kept.is_floating_point():
+        values = torch.tensor(values)  # a copy, because an array from pandas may be read-only
+    if values.ndim != 1 or values.is_floating_point():
         raise ValueError(
-            f"The labels have shape {tuple(kept.shape)} and type {kept.dtype}. A partition needs one integer a sample. "
-            "Give such labels."
+            f"A partition needs one integer label per sample, got shape {tuple(values.shape)} and type {values.dtype}."
         )
-    return kept.to(torch.int64).contiguous()
+    return values.to(torch.int64).contiguous()
 
 
 def checked(labels: Tensor, n: int, seed: int) -> tuple[np.ndarray, np.random.Generator]:
-    """Check the arguments of a partition; returns the labels (N,) as int64 and a generator for the seed.
+    """Validate the arguments of a partition, and return the labels (N,) as int64 and a seeded random generator.
 
     Raises ValueError for fewer samples than workers.
     """
-    labels, n, seed = _integers(labels), whole("n", n, 1), whole("seed", seed, 0)
+    labels = _as_int_labels(labels)
+    n = whole("n", n, 1)
+    seed = whole("seed", seed, 0)
     if len(labels) < n:
         raise ValueError(
-            f"{len(labels)} samples for n = {n} workers leave some without any. Use at most {len(labels)} workers."
+            f"Every worker needs a sample, got {len(labels)} samples for n = {n} workers. Use at most {len(labels)} workers."
         )
     return labels.numpy(), np.random.Generator(np.random.PCG64(seed))
 
@@ -193,14 +204,15 @@ def get_column(columns: Mapping[str, Any], column: str | int, count: int) -> np.
     """Return the values (count,) of the column that `partition.column` names."""
     column = str(column)
     if column not in columns:
-        names = f"It has {', '.join(map(str, columns))}" if columns else "It has none; those of task=csv are its file's"
-        raise ValueError(
-            f"partition.column={column} is no column of this task. {names}. Choose one, or another partition."
-        )
+        if columns:
+            advice = f"It has {', '.join(map(str, columns))}. Choose one of them"
+        else:
+            advice = "It has none. Choose a task with columns, such as task=csv"
+        raise ValueError(f"partition.column={column} is not a column of this task. {advice}, or another partition.")
     values = np.asarray(columns[column])
     if len(values) != count:
         raise ValueError(
-            f"column {column} has {len(values)} values for {count} samples. Give one for each training sample."
+            f"column {column} has {len(values)} values for {count} samples. It must have one value per training sample."
         )
     if values.dtype == object:  # text with missing values
         values = np.array([str(v) for v in values], dtype=object)
@@ -208,7 +220,7 @@ def get_column(columns: Mapping[str, Any], column: str | int, count: int) -> np.
 
 
 def number_groups(columns: Mapping[str, Any], column: str | int, count: int) -> Tensor:
-    """Return labels (count,) that number the different values of a column in their sorted order.
+    """Encode a column as integer labels (count,): the index of each value among the sorted distinct values.
 
     >>> number_groups({"topic": ["maths", "law", "maths"]}, "topic", 3).tolist()
     [1, 0, 1]
@@ -217,7 +229,7 @@ def number_groups(columns: Mapping[str, Any], column: str | int, count: int) -> 
 
 
 def iid(labels: Tensor, n: int, seed: int = 0) -> Partition:
-    """All samples shuffled with the seed, then cut into n parts whose sizes differ by at most one.
+    """Shuffle all samples and split them into n parts whose sizes differ by at most one.
 
     >>> p = iid(torch.arange(10).repeat_interleave(100), n=10, seed=0)          # sorted by label: shuffled all the same
     >>> p.sizes.tolist() == [100] * 10, float(p.distance.max()) < 0.25
@@ -228,12 +240,12 @@ def iid(labels: Tensor, n: int, seed: int = 0) -> Partition:
 
 
 def reshuffled(labels: Tensor, n: int, seed: int = 0) -> Partition:
-    """Like `iid`, but all samples are dealt anew in each epoch, as by torch's `DistributedSampler` with `set_epoch`.
+    """Partition like `iid`, but redistribute all samples in each epoch, as torch's `DistributedSampler` does with `set_epoch`.
 
     >>> reshuffled(torch.arange(10), n=2).sizes.tolist()
     [5, 5]
     """
-    return replace(iid(labels, n, seed), note="all samples are dealt anew in each epoch", reshuffle=True)
+    return replace(iid(labels, n, seed), note="all samples are redistributed in each epoch", reshuffle=True)
 
 
 def dirichlet(
@@ -246,14 +258,18 @@ def dirichlet(
     column: str | int | None = None,
     columns: Mapping[str, Any] | None = None,
 ) -> Partition:
-    """Worker i gets the share p_ci of the samples with label c, p_c ~ Dirichlet(α, …, α): a small α concentrates them, a large
-    one equalises (Hsu et al. 2019, arXiv 1909.06335).
+    """Partition the samples with Dirichlet label skew (Hsu et al. 2019, arXiv 1909.06335).
 
-    Sizes differ, too. A worker with fewer than `min_size` samples takes random ones from the largest worker. Drawing all shares
-    again might never end for a small α. The report has the number of moved samples.
-    Raises ValueError unless 10⁻²⁰⁰ ≤ α < ∞ and n · min_size ≤ the number of samples. Beyond 10¹⁰⁰ all shares are equal.
+    Worker i gets the fraction p_ci of the samples with label c, where p_c ~ Dirichlet(α, …, α). A small α concentrates each
+    label on few workers, and a large one spreads it evenly. From α = 10¹⁰⁰ on, all fractions are equal.
 
-    With `column`, the values of that one of the task's `columns`, such as a category, take the place of the labels.
+    The parts also differ in size. A worker with fewer than `min_size` samples takes random ones from the largest worker, because
+    redrawing the fractions might never succeed for a small α. The report states how many samples were moved.
+
+    With `column`, the values of that entry of `columns`, such as a category, are used instead of the labels.
+
+    Raises:
+        ValueError: unless 10⁻²⁰⁰ ≤ α < ∞ and n · min_size ≤ the number of samples.
 
     >>> y = torch.arange(10).repeat(100)
     >>> [round(float(dirichlet(y, 8, alpha, seed=0).distance.mean()), 2) for alpha in (0.1, 1, 1000)]
@@ -262,23 +278,24 @@ def dirichlet(
     if column is not None:
         labels = number_groups(columns or {}, column, len(labels))
     y, rng = checked(labels, n, seed)
-    min_size, alpha = whole("min_size", min_size, 0), float(number("alpha", alpha))
+    min_size = whole("min_size", min_size, 0)
+    alpha = float(number("alpha", alpha))
     if not 1e-200 <= alpha < np.inf:
         raise ValueError(
-            f"alpha = {alpha} is no positive number from 1e-200. It is the concentration of the Dirichlet distribution. "
-            "For equal histograms use partition=iid, for one worker a label alpha=0.001."
+            f"The Dirichlet concentration alpha must be finite and >= 1e-200, got {alpha}. Use partition=iid for equal "
+            "label histograms, or alpha=0.001 to put each label on one worker."
         )
     parts: list[list[int]] = [[] for _ in range(n)]
     for label in np.unique(y):
         shuffled = rng.permutation(np.flatnonzero(y == label))
         shares = rng.dirichlet(np.full(n, alpha)) if alpha < 1e100 else np.full(n, 1 / n)
-        for part, piece in zip(parts, _cut(shuffled, shares)):
+        for part, piece in zip(parts, _split_by_fractions(shuffled, shares)):
             part.extend(piece.tolist())
     smallest = min(len(p) for p in parts)
     if n * min_size > len(y):
         raise ValueError(
-            f"min_size = {min_size} for n = {n} workers needs {n * min_size} samples, there are {len(y)} (with alpha "
-            f"= {alpha} the smallest worker got {smallest}). Use min_size ≤ {len(y) // n}, or fewer workers."
+            f"min_size = {min_size} for n = {n} workers needs {n * min_size} samples, but there are {len(y)} (with alpha = "
+            f"{alpha} the smallest worker got {smallest}). Use min_size ≤ {len(y) // n}, or fewer workers."
         )
     moved = 0
     for part in parts:
@@ -286,19 +303,17 @@ def dirichlet(
             largest = max(parts, key=len)
             part.append(largest.pop(int(rng.integers(len(largest)))))
             moved += 1
-    note = (
-        f"{moved} samples moved so that each worker has at least {min_size} (the smallest had {smallest})"
-        if moved
-        else ""
-    )
+    note = ""
+    if moved:
+        note = f"{moved} samples moved so that each worker has at least {min_size} (the smallest had {smallest})"
     return Partition(tuple(torch.tensor(p, dtype=torch.int64) for p in parts), torch.from_numpy(y), note)
 
 
 def by_label(labels: Tensor, n: int, classes_per_worker: int, seed: int = 0) -> Partition:
-    """Each worker has `classes_per_worker` labels. All workers with a label share its samples evenly.
+    """Partition the samples so that each worker has `classes_per_worker` labels. Workers with the same label split it evenly.
 
-    A worker takes the labels that are least used so far, and draws among equal ones. Every sample is used, so
-    n · classes_per_worker must be at least the number of labels, else ValueError.
+    A worker takes the labels that are least used so far, with ties broken at random. Every sample is used, so ValueError is
+    raised if n · classes_per_worker is less than the number of labels.
 
     >>> p = by_label(torch.arange(10).repeat(30), n=10, classes_per_worker=2, seed=0)
     >>> (p.counts > 0).sum(1).tolist(), (p.counts > 0).sum(0).tolist()
@@ -308,13 +323,12 @@ def by_label(labels: Tensor, n: int, classes_per_worker: int, seed: int = 0) -> 
     classes = np.unique(y)
     if not 1 <= whole("classes_per_worker", classes_per_worker) <= len(classes):
         raise ValueError(
-            f"classes_per_worker = {classes_per_worker}, and the data have {len(classes)} labels. Use 1 to {len(classes)}."
+            f"classes_per_worker must be from 1 to {len(classes)}, the number of labels, got {classes_per_worker}."
         )
     if n * classes_per_worker < len(classes):
         raise ValueError(
-            f"n = {n} workers with classes_per_worker = {classes_per_worker} hold {n * classes_per_worker} labels, and "
-            f"there are {len(classes)}. Samples of the others would be lost. Use classes_per_worker ≥ "
-            f"{-(-len(classes) // n)} or more workers."
+            f"n = {n} workers with classes_per_worker = {classes_per_worker} cover only {n * classes_per_worker} of the "
+            f"{len(classes)} labels. Use classes_per_worker ≥ {-(-len(classes) // n)} or more workers."
         )
     used = np.zeros(len(classes), dtype=np.int64)
     holders: list[list[int]] = [[] for _ in classes]

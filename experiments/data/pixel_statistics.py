@@ -1,4 +1,4 @@
-"""The mean and deviation with which a library's model was pretrained, for `task.standardise=pretrained`."""
+"""Finds the pixel mean and standard deviation with which a model was pretrained, for `task.standardise=pretrained`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -10,21 +10,23 @@ Statistics = tuple[tuple[float, ...], tuple[float, ...]]  # the mean and the dev
 
 
 def find_pixel_statistics(model: Any, channels: int) -> Statistics:
-    """The statistics that a model expects of pixels in [0, 1].
+    """Return the per-channel mean and standard deviation with which a pretrained model standardises pixels in [0, 1].
 
     Args:
         model: the value of `task.model`, such as "transformers:microsoft/resnet-50".
-        channels: of the task's images. Grey images get three statistics if the model takes them in three channels.
+        channels: the channels of the task's images. Grey images get three statistics if the model takes three channels.
     """
     library, name = _split_name(model)
     if library == "transformers":
         mean, deviation = _probe_image_processor(name)
     elif library == "torchvision":
         transforms = libraries.imported("torchvision").models.get_model_weights(name).DEFAULT.transforms()
-        mean, deviation = tuple(transforms.mean), tuple(transforms.std)
+        mean = tuple(transforms.mean)
+        deviation = tuple(transforms.std)
     elif library == "timm":
         config = seeded(0, libraries.imported("timm").create_model, name).pretrained_cfg
-        mean, deviation = tuple(config["mean"]), tuple(config["std"])
+        mean = tuple(config["mean"])
+        deviation = tuple(config["std"])
         if channels == 1:  # timm builds the model for one channel
             return (sum(mean) / len(mean),), (sum(deviation) / len(deviation),)
     else:
@@ -41,7 +43,7 @@ def find_pixel_statistics(model: Any, channels: int) -> Statistics:
 
 
 def _split_name(model: Any) -> tuple[str | None, str]:
-    """The library of a model and its name there."""
+    """Split the value of `task.model` into the library and the model's name in that library."""
     if isinstance(model, str):
         library, _, name = model.partition(":")
         return library, name
@@ -52,7 +54,10 @@ def _split_name(model: Any) -> tuple[str | None, str]:
 
 
 def _probe_image_processor(name: str) -> Statistics:
-    """The statistics from what the model's processor makes of black and white, as each kind has other options for them."""
+    """Infer the pixel mean and standard deviation by running a model's image processor on a black and a white image.
+
+    They cannot simply be read, because each kind of processor stores them in different options.
+    """
     from PIL import Image
 
     library = libraries.import_transformers()
@@ -75,7 +80,7 @@ def _probe_image_processor(name: str) -> Statistics:
 
 
 def advise_on_standardising(task: Mapping[str, Any], module: Any) -> list[str]:
-    """A note if a pretrained image model does not get its own statistics. `task` is that node of the config."""
+    """Return a note if a pretrained image model's inputs are not standardised as in pretraining. `task` is the task's config."""
     if task.get("standardise", "pretrained") == "pretrained":
         return []
     model = task.get("model")

@@ -28,7 +28,7 @@ from experiments.data.tokenising import load_tokenizer
 from experiments.data.transformer import GPT
 from gossip.checkpoint.lazy import load_tensors
 
-# What the config in a checkpoint may call. A file from elsewhere must not run other code.
+# The only targets that a checkpoint's config may call, so that an untrusted file cannot run other code.
 TASKS = {f"experiments.data.tasks.{name}" for name in ("tokens.Tokens", "text.text", "hf.hf")}
 TASKS |= {"experiments.data.tasks.shakespeare.shakespeare", "experiments.data.tasks.wikitext.wikitext2"}
 MODELS = {
@@ -37,7 +37,10 @@ MODELS = {
 
 
 def rebuild_model(table: Mapping[str, Any], stored: Mapping[str, Any]) -> nn.Module | None:
-    """The model of a checkpoint and its node `task`, without the data if that is possible; None unless it is built in."""
+    """Rebuild the model of the checkpoint `table` from its task config `stored`, if possible without loading the data.
+
+    Return None if that would need a task or model that is not built in.
+    """
     layout = table.get("layout") or {}
     saved = {key for entry in layout.get("parameters", ()) for key in entry["keys"]}
     saved |= {key for name in (table.get("buffers") or [{}])[0] for key in layout.get("buffers", {}).get(name, ())}
@@ -47,17 +50,19 @@ def rebuild_model(table: Mapping[str, Any], stored: Mapping[str, Any]) -> nn.Mod
         factors = load_tensors(table.get("frozen_factors", {}))
         if (adapted := rebuild_peft_model(table["peft"], layout["parameters"][0]["dtype"], factors)) is not None:
             return adapted
-    make, matrices = _find_maker(stored), [entry for entry in layout.get("parameters", ()) if len(entry["shape"]) == 2]
+    make = _find_maker(stored)
+    matrices = [entry for entry in layout.get("parameters", ()) if len(entry["shape"]) == 2]
     if make is None:
         return None
     if stored["_target_"].endswith(".hf") or not matrices or not saved >= set(layout["keys"]):
         return model_of(fit_to_checkpoint(rebuild_task(stored), table))
-    vocabulary, context = matrices[0]["shape"][0], stored["context"]  # the embedding comes first
+    vocabulary = matrices[0]["shape"][0]  # the embedding comes first
+    context = stored["context"]
     return maker(make, (context,), vocabulary, context=context, vocabulary=vocabulary)().to(matrices[0]["dtype"])
 
 
 def rebuild_task(stored: Mapping[str, Any]) -> Any:
-    """A task with the model of a run, from the node `task` of the config in its checkpoint; None unless both are built in."""
+    """Rebuild a run's task from the task config in its checkpoint. Return None unless the task and its model are built in."""
     if (make := _find_maker(stored)) is None:
         return None
     return get_object(stored["_target_"])(**_options_of(stored) | {"model": make, "n": 1, "device": "cpu"})
@@ -88,29 +93,35 @@ def write_folder(
     inputs: Mapping[str, Any] | None = None,
     tokenizer: Any = None,
 ) -> tuple[str, list[str]]:
-    """Write the weights, config and tokenizer of a model, which may be changed, and check that they load with its outputs.
+    """Export a model's weights, config and tokenizer to a folder, and check that the reloaded model has the same outputs.
+
+    This may modify `model`.
 
     Args:
         base: the pretrained model with which the training began.
-        merge: of a peft model, write the whole model with its adapter merged in, and not the adapter.
-        inputs: see `describe_inputs`. Its "context" is the number of tokens to which a classifier's texts were cut.
-        tokenizer: is written if there is no `tokenizer_name`.
+        merge: for a peft model, write the whole model with its adapter merged in, instead of only the adapter.
+        inputs: see `describe_inputs`. Its "context" is the number of tokens to which a classifier's texts were truncated.
+        tokenizer: the tokenizer to write if `tokenizer_name` is None.
 
     Returns:
         What was written, such as "a GPT2LMHeadModel", and notes for the user.
     """
-    folder, is_adapted = Path(out).expanduser(), is_peft_model(model)
-    converted = _find_counterpart(model)
+    folder = Path(out).expanduser()
+    is_adapted = is_peft_model(model)
+    converted = _as_transformers_model(model)
     inputs = inputs or {}
     images = inputs.get("images")
     if "class_names" in inputs:
         export_inputs.name_classes(converted, inputs["class_names"])
-    check = OutputCheck(model, converted, 1e-4 if is_adapted else 1e-3, images and images["shape"][1:])
+    tolerance = 1e-4 if is_adapted else 1e-3
+    image_size = images["shape"][1:] if images else None
+    check = OutputCheck(model, converted, tolerance, image_size)
     if is_adapted:
         adapter_folder.refuse_base_folder(model, folder)
         base = name_peft_base(model)
         if merge:
-            converted, is_adapted = adapter_folder.merge_adapter(model), False
+            converted = adapter_folder.merge_adapter(model)
+            is_adapted = False
     if tokenizer_name is not None:
         tokenizer = load_tokenizer(tokenizer_name)
     if tokenizer is not None:
@@ -126,11 +137,12 @@ def write_folder(
                 _adopt_special_tokens(converted, tokenizer, base)
             # The model was trained on the ids alone. GPT-2 would add the embedding of token_type_ids to them.
             tokenizer.model_input_names = tokenizer.init_kwargs["model_input_names"] = ["input_ids", "attention_mask"]
-    written = f"{'an adapter for ' * is_adapted}a {type(converted).__name__}"
+    written = f"a {type(converted).__name__}"
+    if is_adapted:
+        written = f"an adapter for {written}"
     folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(
-        prefix=".unfinished-", dir=folder
-    ) as unfinished:  # a failure leaves a former export
+    # Write to a temporary folder first, so that a failure leaves a previous export intact.
+    with tempfile.TemporaryDirectory(prefix=".unfinished-", dir=folder) as unfinished:
         if tokenizer is not None:
             tokenizer.save_pretrained(unfinished)
             tokenizer = load_tokenizer(unfinished)
@@ -142,11 +154,11 @@ def write_folder(
             notes = [] if check.passes(type(converted).from_pretrained(unfinished), tokenizer) else None
         if notes is None:
             raise ValueError(
-                f"Loaded as {written}, the export has other outputs than the trained model, so it was not written. Leave "
-                "the format out for a state dict."
+                f"The export was not written: reloaded as {written}, its outputs differ from the trained model's. Omit "
+                "format=transformers to export a state dict."
             )
-        if (aside := move_into(folder, Path(unfinished))) is not None:
-            notes.append(f"the files of another model were in the way, and are now in {aside}.")
+        if (backup := move_into(folder, Path(unfinished))) is not None:
+            notes.append(f"the files of another model were in the way, and are now in {backup}.")
     notes += image_notes
     if is_adapted and not adapter_folder.loads_without_peft_model(type(converted), folder, check):
         notes.append(
@@ -163,7 +175,7 @@ def write_folder(
 
 
 def _format_pipeline_call(model: Any, folder: Path, is_adapter: bool) -> str | None:
-    """The call of `transformers.pipeline` that repeats the run; None if no pipeline is known for the model."""
+    """Return the source of a `transformers.pipeline` call that loads the export, or None if no pipeline is known for it."""
     takes_images = model.main_input_name == "pixel_values"
     if export_inputs.is_classifier(model):
         task = "image-classification" if takes_images else "text-classification"
@@ -185,54 +197,57 @@ def _format_pipeline_call(model: Any, folder: Path, is_adapter: bool) -> str | N
     return f"transformers.pipeline({task!r}, {', '.join(arguments)})"
 
 
-def _find_counterpart(model: Any) -> Any:
-    """The model of transformers that a model is, contains or can be converted to."""
+def _as_transformers_model(model: Any) -> Any:
+    """Return the model as a transformers model, by converting the built-in GPT or unwrapping a peft model if needed."""
     if type(model) is GPT:
         return as_gpt2(model)
     inner = unwrap_adapters(model)
     if not isinstance(inner, libraries.import_transformers().PreTrainedModel):
+        suffix = "" if inner is model else " under adapters"
         raise ValueError(
-            f"format=transformers with the model {type(inner).__name__}{' under adapters' * (inner is not model)}, which has "
-            "no counterpart in transformers. Those of task.model=gpt, llama and transformers have. Leave the format out for a "
-            "state dict."
+            f"format=transformers cannot export the model {type(inner).__name__}{suffix}, which has no counterpart in "
+            "transformers. It supports task.model=gpt, llama and transformers. Omit the format to export a state dict."
         )
     return inner
 
 
 def _adopt_special_tokens(model: Any, tokenizer: Any, base: str | None) -> None:
-    """Let generation begin and end with the tokens that separated the documents, and with those of a pretrained model."""
-    rows = model.get_input_embeddings().num_embeddings
-    if len(tokenizer) > rows:
+    """Set a model's begin and end token ids to the tokenizer's document separators, and keep a pretrained model's stop tokens."""
+    vocabulary = model.get_input_embeddings().num_embeddings
+    if len(tokenizer) > vocabulary:
         warnings.warn(
-            f"The tokenizer has {len(tokenizer)} tokens, and the model knows only {rows}. Give tokenizer=… the one that has "
-            "made the training tokens, or train with task.vocabulary.",
+            f"The tokenizer has {len(tokenizer)} tokens, but the model's vocabulary has only {vocabulary}. Set tokenizer=… "
+            "to the one that produced the training tokens, or train with task.vocabulary.",
             stacklevel=2,
         )
     end = tokenizer.sep_token_id if tokenizer.eos_token_id is None else tokenizer.eos_token_id
-    is_own = base is not None and Path(base).resolve() == Path(tokenizer.name_or_path).resolve()
+    is_base_tokenizer = base is not None and Path(base).resolve() == Path(tokenizer.name_or_path).resolve()
     for config in (model.config, model.generation_config):
-        former = None if base is None else getattr(config, "eos_token_id", None)
-        if isinstance(former, list):
-            stops = list(former)
-        else:  # to another tokenizer, that number may be an ordinary word
-            stops = [former] if former is not None and (is_own or former in tokenizer.added_tokens_decoder) else []
+        base_eos = None if base is None else getattr(config, "eos_token_id", None)
+        if isinstance(base_eos, list):
+            stops = list(base_eos)
+        elif base_eos is not None and (is_base_tokenizer or base_eos in tokenizer.added_tokens_decoder):
+            stops = [base_eos]
+        else:  # in a different tokenizer, the base model's id may be an ordinary word
+            stops = []
         if end is not None and end not in stops:
             stops.append(end)
         config.eos_token_id = stops if len(stops) > 1 else next(iter(stops), None)
-        if tokenizer.bos_token_id is not None or not is_own:
+        if tokenizer.bos_token_id is not None or not is_base_tokenizer:
             config.bos_token_id = tokenizer.bos_token_id
 
 
 @torch.no_grad()
 def as_gpt2(model: GPT) -> nn.Module:
-    """A `transformers.GPT2LMHeadModel` with the same logits, up to rounding.
+    """Convert the built-in GPT to a `transformers.GPT2LMHeadModel` with the same logits, up to rounding.
 
     Its output layer has no bias. So the last norm gives z + 1 in place of γ z + β, where z sums to 0, and W (γ z + β) + b becomes
     W′ (z + 1): each row of W′ is that of W γ, shifted so that its sum is the entry of W β + b.
     """
     library = libraries.imported("transformers", "'.[hf]'")
     blocks: Any = model.blocks
-    (vocabulary, width), context = model.token.weight.shape, len(model.place.weight)
+    (vocabulary, width) = model.token.weight.shape
+    context = len(model.place.weight)
     config = library.GPT2Config(
         vocab_size=vocabulary,
         n_positions=context,

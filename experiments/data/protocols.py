@@ -1,4 +1,4 @@
-"""What the command needs of a task, and the members that a task may have besides. Importing this does not import torch."""
+"""Protocols for the required and optional members of a task. Importing this module does not import torch."""
 
 import inspect
 from collections.abc import Callable, Sequence
@@ -18,136 +18,140 @@ P = TypeVar("P")
 
 
 class Task(Protocol):
-    """A problem to train on: a `gossip.Task` that can be tested. See `experiments.data.tasks`."""
+    """A problem to train on: a `gossip.Task` that can also be evaluated. See `experiments.data.tasks`."""
 
     n: int
 
     def initial(self) -> "Tensor":
-        """The row (d,) from which all workers start."""
+        """Return the flat parameter vector (d,) from which all workers start."""
         ...
 
     def gradient(self, x: "Tensor", workers: "Tensor", step: int) -> tuple["Tensor", "Tensor"]:
-        """Rows (m, d) of the given workers to their stochastic gradients (m, d) and losses (m,) at a local step."""
+        """Return the stochastic gradients (m, d) and losses (m,) of the given workers at parameters x (m, d) and a local step."""
         ...
 
     def evaluate(self, x: "Tensor") -> dict[str, "Tensor"]:
-        """Metrics (k,) of each row of x (k, d) on the common test set."""
+        """Evaluate k parameter vectors x (k, d) on the common test set, and return a tensor (k,) for each metric."""
         ...
 
 
 class DrawsStarts(Task, Protocol):
-    """It draws a row (d,) like `initial()` from a seed, for `init=independent`."""
+    """A task that can draw new initial parameters (d,) from a seed, for `init=independent`."""
 
     def draw_initial(self, seed: int) -> "Tensor": ...
 
 
 class HasLayout(Task, Protocol):
-    """Its row consists of named parameters."""
+    """A task whose flat parameter vector consists of named parameters."""
 
     layout: "Layout"
 
 
 class HasModel(Task, Protocol):
-    """It trains a torch module without an oracle."""
+    """A task that trains a torch module without an oracle."""
 
     model: "nn.Module"
 
 
 class HasOracle(Task, Protocol):
-    """An oracle computes its gradients, which can therefore be clipped, compiled and autocast."""
+    """A task whose gradients come from an `Oracle`, which supports clipping, compilation and autocast."""
 
     oracle: "Oracle"
 
 
 class HasBatchSize(Task, Protocol):
-    """The samples of a local step give the axis `samples`; None if there are none."""
+    """A task that states its samples per local step, or None if it has no samples. The metrics' `samples` axis needs this."""
 
     batch_size: int | None
 
 
 class HasSize(Task, Protocol):
-    """The samples of all workers give the axis `epoch`; None if they cannot be counted."""
+    """A task that states the total number of samples of all workers, or None if unknown. The `epoch` axis needs this."""
 
     size: int | None
 
 
 class HasTokens(Task, Protocol):
-    """The tokens that it predicts in each sample give the axis `tokens`; None if it is no language model."""
+    """A task that states its predicted tokens per sample, or None if it is not a language model. The `tokens` axis needs this."""
 
     tokens_per_sample: int | None
 
 
 class HasPartition(Task, Protocol):
-    """Its numbered samples are split among the workers."""
+    """A task whose samples are split among the workers by index."""
 
     partition: "Partition"
 
 
 class HasBatches(Task, Protocol):
-    """It draws its batches by the numbers of their samples."""
+    """A task that draws its batches as sample indices."""
 
     batches: "Batches"
 
 
 class HasDigest(Task, Protocol):
-    """Processes compare a digest of its data before they start."""
+    """A task with a hash of its data, which the processes compare before they start."""
 
     @property
     def digest(self) -> str: ...
 
 
 class HasAbout(Task, Protocol):
-    """It says how its file was read."""
+    """A task with a description of how its data file was read."""
 
     about: str
 
 
 class HasClassNames(Task, Protocol):
-    """It names its classes, in the order of the model's outputs. The tuple is empty if it has none, or does not know them."""
+    """A task with class names, in the order of the model's outputs. The tuple is empty if there are none or they are unknown."""
 
     class_names: tuple[str, ...]
 
 
 class Reports(Task, Protocol):
-    """It describes itself before a run."""
+    """A task that can describe itself before a run."""
 
     def report(self) -> str: ...
 
 
 class NormalisesInputs(Task, Protocol):
-    """Its model expects inputs that this function has normalised, unless that is None."""
+    """A task whose inputs pass through `normalise` before they reach the model, unless it is None."""
 
     normalise: Callable[["Tensor"], "Tensor"] | None
 
 
 class ScalesInputs(Task, Protocol):
-    """Its model expects raw inputs, such as bytes of pixels, times a factor."""
+    """A task whose raw inputs, such as uint8 pixels, are multiplied by `scale` before they reach the model."""
 
     scale: float
 
 
 class ClipsExamples(Task, Protocol):
-    """It can clip the gradient of each example, for differential privacy."""
+    """A task that can clip per-example gradients, for differential privacy."""
 
     def with_clipped_examples(self, clip: float, batch: int) -> Task: ...
 
 
 class WeighsWorkers(HasOracle, Protocol):
-    """It can weigh each worker's gradient by its number of samples."""
+    """A task that can weight each worker's gradient by the worker's number of samples."""
 
     def weigh_by_samples(self) -> None: ...
 
 
 class FlipsLabels(Task, Protocol):
-    """It can give attackers wrong labels."""
+    """A task that can flip the labels of some workers, to simulate attackers."""
 
     def flip_labels(self, workers: Sequence[int]) -> None: ...
 
 
 class HeldOut(NamedTuple):
-    """`whole` is the partition with the held-out samples; `tests` has those of each worker, or is empty.
+    """The samples that a task holds out from training.
 
-    `validations` has each worker's part of the validation set, None for a worker with too few samples, or is empty.
+    Attributes:
+        whole: the partition including the held-out samples.
+        validation: the validation set, or None.
+        tests: each worker's local test set, or an empty tuple.
+        validations: each worker's part of the validation set (None if it has too few samples), or an empty tuple.
     """
 
     whole: "Partition"
@@ -157,7 +161,7 @@ class HeldOut(NamedTuple):
 
 
 class CanHoldOut(HasPartition, Protocol):
-    """It can train on some of its samples only."""
+    """A task that can restrict training to a subset of its samples."""
 
     train: "Source"
 
@@ -165,7 +169,7 @@ class CanHoldOut(HasPartition, Protocol):
 
 
 class HoldsOut(CanHoldOut, Protocol):
-    """It may have samples that it does not train on, and evaluates on those if they are given."""
+    """A task that may have held-out samples, and can evaluate on given samples instead of its test set."""
 
     held_out: HeldOut | None
 
@@ -173,15 +177,15 @@ class HoldsOut(CanHoldOut, Protocol):
 
 
 class HoldsOutByCount(Task, Protocol):
-    """It chooses the samples that it holds out, as they are too many to list."""
+    """A task that is told only how many samples to hold out and chooses them itself, as it has too many to list by index."""
 
     def hold_out_counts(self, counts: Sequence[tuple[int, int]], note: str) -> None: ...
 
 
 def supports(task: object, protocol: type[P]) -> TypeGuard[P]:
-    """Whether a task has the members that a protocol adds to `Task`.
+    """Return whether a task has the members that a protocol adds to `Task`.
 
-    From Python 3.12 on, `isinstance` would miss those of a task that forwards attributes to another.
+    From Python 3.12 on, `isinstance` would miss the members of a task that forwards attributes to another object.
 
     >>> from types import SimpleNamespace
     >>> supports(SimpleNamespace(size=10), HasSize), supports(SimpleNamespace(size=10), Reports)
@@ -201,12 +205,12 @@ def _members(protocol: type) -> frozenset[str]:
 
 
 def layout_of(task: Task) -> "Layout | None":
-    """The named parameters of a task's row, if it has any."""
+    """Return the layout of a task's flat parameter vector, or None if it has no named parameters."""
     return task.layout if supports(task, HasLayout) else None
 
 
 def model_of(task: Task) -> "nn.Module | None":
-    """The torch module of a task or of its oracle, if there is one."""
+    """Return the torch module of a task or of its oracle, or None if there is none."""
     from torch import nn
 
     owner: Any = task.oracle if supports(task, HasOracle) else task
@@ -214,20 +218,20 @@ def model_of(task: Task) -> "nn.Module | None":
 
 
 def batch_and_size(task: Task) -> tuple[int | None, int | None]:
-    """The samples of a local step and those of all workers, as far as a task counts them."""
-    return task.batch_size if supports(task, HasBatchSize) else None, task.size if supports(task, HasSize) else None
+    """Return a task's batch size per worker and its total number of samples. Each is None if the task does not state it."""
+    batch = task.batch_size if supports(task, HasBatchSize) else None
+    size = task.size if supports(task, HasSize) else None
+    return batch, size
 
 
 def tokens_per_step(task: Task) -> float | None:
-    """The tokens that all workers together predict in a local step; None if a task does not count them."""
+    """Return how many tokens all workers together predict in a local step, or None if the task does not count them."""
     batch, _ = batch_and_size(task)
-    return (
-        task.n * batch * task.tokens_per_sample
-        if batch and supports(task, HasTokens) and task.tokens_per_sample
-        else None
-    )
+    if batch and supports(task, HasTokens) and task.tokens_per_sample:
+        return task.n * batch * task.tokens_per_sample
+    return None
 
 
 def report_of(task: Task) -> str:
-    """A task's description of itself, or an empty string."""
+    """Return a task's description of itself, or an empty string."""
     return task.report() if supports(task, Reports) else ""

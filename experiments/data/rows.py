@@ -7,7 +7,7 @@ from torch import Tensor
 
 
 class Dense:
-    """A (N, d) as a dense tensor.
+    """A data matrix A (N, d), stored as a dense tensor.
 
     >>> a = Dense(torch.tensor([[1.0, 2.0], [0.0, 3.0]]))
     >>> x, index = torch.tensor([[1.0, 1.0]]), torch.tensor([[1, 0]])
@@ -19,20 +19,20 @@ class Dense:
         self.a = a
 
     def products(self, x: Tensor, index: Tensor) -> Tensor:
-        """(m, b) products aᵀx of m models x (m, d), each with its own rows `index` (m, b)."""
+        """Return the dot products (m, b) of each of m models x (m, d) with its batch of data rows, given by `index` (m, b)."""
         return torch.bmm(self.a[index], x[:, :, None]).squeeze(-1)
 
     def weighted_sum(self, weight: Tensor, index: Tensor) -> Tensor:
-        """(m, d) sums of the rows `index` (m, b), weighted by `weight` (m, b)."""
+        """Return the sums (m, d) of the data rows `index` (m, b), weighted by `weight` (m, b)."""
         return torch.bmm(weight[:, None], self.a[index]).squeeze(1)
 
     def all_products(self, x: Tensor) -> Tensor:
-        """(k, N) products of all rows with k models."""
+        """Return the dot products (k, N) of k models with all data rows."""
         return x @ self.a.T
 
 
 class Sparse:
-    """A from a SciPy CSR matrix, without its zeros.
+    """A sparse data matrix A with the methods of `Dense`, built from a SciPy CSR matrix.
 
     >>> from scipy.sparse import csr_array
     >>> a = Sparse(csr_array([[1.0, 2.0], [0.0, 3.0]]))
@@ -43,12 +43,17 @@ class Sparse:
 
     def __init__(self, a: Any, dtype: torch.dtype = torch.float64, device: torch.device | str = "cpu") -> None:
         self.d = a.shape[1]
-        self.begin, self.column = (torch.as_tensor(part).to(device, torch.int64) for part in (a.indptr, a.indices))
+        self.begin = torch.as_tensor(a.indptr).to(device, torch.int64)
+        self.column = torch.as_tensor(a.indices).to(device, torch.int64)
         self.value = torch.as_tensor(a.data).to(device, dtype)
         self.row = torch.repeat_interleave(self.begin.diff())
 
     def _entries(self, index: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """For each entry of these rows: its position in `index`, its column in the flat stack of models, its value."""
+        """Gather the stored entries of the data rows `index`.
+
+        Returns:
+            For each entry: its row's position in the flattened `index`, its index in the flattened models, and its value.
+        """
         rows = index.flatten()
         length = self.begin[rows + 1] - self.begin[rows]
         position = torch.repeat_interleave(length)  # 0 0 1 1 1 for rows of 2 and 3 entries

@@ -1,4 +1,4 @@
-"""Makes a task from a user's samples, of any source: classes or values as targets, training and test samples."""
+"""Builds a classification or regression task from a user's samples, and splits them into training and test sets."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -16,12 +16,15 @@ from experiments.data.supervised import losses
 from experiments.data.supervised.task import Supervised
 
 KINDS = ("auto", "classification", "regression")
-FEW = 20  # up to so many different whole numbers are classes
+FEW = 20  # integer targets with at most this many distinct values are treated as classes
 MAX_CLASSES = 2**16
 
 
 class Targets(NamedTuple):
-    """The targets of all samples: classes 0 … C − 1 with their names, or values without names; and a sentence for the report."""
+    """The targets of all samples, with a description for the report.
+
+    For classification, `values` are the classes 0 … C − 1 and `names` their names. For regression, `names` is empty.
+    """
 
     values: np.ndarray
     names: tuple[str, ...]
@@ -33,7 +36,7 @@ class Targets(NamedTuple):
 
 
 class Samples(NamedTuple):
-    """Training and test samples, each (inputs, targets); `outputs` of the model, C or 1."""
+    """Training and test sets, each as (inputs, targets). `outputs` is the number of classes, or 1 for regression."""
 
     train: tuple[Tensor, Tensor]
     test: tuple[Tensor, Tensor]
@@ -57,26 +60,38 @@ class Samples(NamedTuple):
         augment: bool = False,
         lora: Lora = None,
     ) -> Supervised:
-        """The task of these samples, with the options that all such tasks have."""
+        """Build a supervised task that trains a model on these samples with n workers."""
         make = maker(model, self.train[0].shape[1:], self.outputs)
         metrics = losses.default(self.train[1], self.test[1], self.unit)[1]
-        more: dict[str, Any] = {"columns": self.columns, "about": self.about, "scale": self.scale, "lora": lora}
-        more["class_names"] = self.class_names
+        options: dict[str, Any] = {"columns": self.columns, "about": self.about, "scale": self.scale, "lora": lora}
+        options["class_names"] = self.class_names
         if standardise or augment:
             images = self.train[0][:, None] if self.train[0].ndim == 3 else self.train[0]
             if images.ndim != 4:
                 raise ValueError(
-                    f"task.standardise or task.augment with samples of the shape {tuple(images.shape[1:])}. Both are for "
-                    "images, (channels, height, width) or (height, width). Leave them out."
+                    "task.standardise and task.augment need images of shape (channels, height, width) or (height, width), "
+                    f"got samples of shape {tuple(images.shape[1:])}."
                 )
-            more |= preprocessing(images, standardise, augment, self.scale, model=model)
+            options |= preprocessing(images, standardise, augment, self.scale, model=model)
         return Supervised(
-            make, self.train, self.test, partition, n, batch, seed, metrics=metrics, dtype=dtype, device=device, **more
+            make,
+            self.train,
+            self.test,
+            partition,
+            n,
+            batch,
+            seed,
+            metrics=metrics,
+            dtype=dtype,
+            device=device,
+            **options,
         )
 
 
 def targets(values: Any, name: str = "the target", kind: str = "auto") -> Targets:
-    """Decide whether values are classes: text, booleans, and up to 20 different whole numbers are, unless `kind` says otherwise.
+    """Validate target values, and encode them for classification or regression.
+
+    With `kind="auto"`, text, booleans and integers with at most 20 distinct values are classes.
 
     >>> targets(["b", "a"] * 2).values.tolist(), targets([0.5, 1.5]).names, targets([1.0, 2.0] * 2).names
     ([1, 0, 1, 0], (), ('1', '2'))
@@ -84,56 +99,58 @@ def targets(values: Any, name: str = "the target", kind: str = "auto") -> Target
     if kind not in KINDS:
         raise ValueError(f"task.kind={kind} is not one of {', '.join(KINDS)}.")
     y = np.asarray(values)
-    y = y[:, 0] if y.shape[1:] == (1,) else y
+    if y.shape[1:] == (1,):
+        y = y[:, 0]
     if y.ndim != 1:
         raise ValueError(
-            f"{name} has the shape {y.shape}. A target is one class or number a sample. Of one-hot rows: argmax(1)."
+            f"{name} must have one class or number per sample, got shape {y.shape}. Convert one-hot rows with argmax(1)."
         )
     numeric = y.dtype.kind in "iuf"
     if numeric and not np.isfinite(y).all():
         raise ValueError(f"{name} of sample {int(np.isfinite(y).argmin())} is NaN or infinite. Leave such samples out.")
-    different = np.unique(y)
-    whole = numeric and bool((different == np.rint(different)).all())
-    if kind == "regression" or (kind == "auto" and numeric and not (whole and len(different) <= FEW)):
+    distinct = np.unique(y)
+    are_integers = numeric and bool((distinct == np.rint(distinct)).all())
+    if kind == "regression" or (kind == "auto" and numeric and not (are_integers and len(distinct) <= FEW)):
         if not numeric:
             raise ValueError(
-                f"task.kind=regression, and {name} is text, such as {different[0]}. Give numbers, or leave out task.kind."
+                f"task.kind=regression needs numeric targets, but {name} is text, such as {distinct[0]}. Omit task.kind to "
+                "treat it as classes."
             )
-        if len(different) == 1:
+        if len(distinct) == 1:
             raise ValueError(
-                f"{name} is {different[0]} everywhere. A model needs targets that differ. Take another one."
+                f"{name} is {distinct[0]} everywhere, but regression needs targets that vary. Choose another target."
             )
-        description = f"{name}: {len(different)} different numbers, so regression"
-        if whole and kind == "auto":
+        description = f"{name}: {len(distinct)} different numbers, so regression"
+        if are_integers and kind == "auto":
             description += " (if they are classes, set task.kind=classification)"
         return Targets(y.astype(np.float64), (), description)
-    if len(different) == 1:
+    if len(distinct) == 1:
         raise ValueError(
-            f"{name} is {different[0]} everywhere. Classification needs two classes or more. Take another one."
+            f"{name} is {distinct[0]} everywhere, but classification needs at least two classes. Choose another target."
         )
-    if len(different) > MAX_CLASSES:
+    if len(distinct) > MAX_CLASSES:
         raise ValueError(
-            f"{name} has {len(different):,} classes. The limit is {MAX_CLASSES:,}. Choose another target if this one is an id, "
+            f"{name} has {len(distinct):,} classes. The limit is {MAX_CLASSES:,}. Choose another target if this one is an id, "
             "or set task.kind=regression if these are values."
         )
-    names = tuple(str(int(v)) if whole else str(v) for v in different.tolist())
+    names = tuple(str(int(v)) if are_integers else str(v) for v in distinct.tolist())
     counts = np.unique(y, return_counts=True)[1]
     if counts.min() < 2:
         raise ValueError(
             f"class {names[int(counts.argmin())]:.60} of {name} has one sample. A class needs one to train on and one to test. "
             "Leave the sample out, merge classes, or set task.kind=regression if these are values."
         )
-    return Targets(np.searchsorted(different, y), names, f"{name}: {describe_classes(names)}")
+    return Targets(np.searchsorted(distinct, y), names, f"{name}: {describe_classes(names)}")
 
 
 def describe_classes(names: Sequence[str]) -> str:
-    """Count the classes, and name the first few."""
+    """Return a phrase with the number of classes and the names of the first few."""
     shown = ", ".join(name[:60] for name in (names if len(names) <= 10 else (*names[:9], "…")))
     return f"{len(names)} classes ({shown})"
 
 
 def describe_split(y: Targets, tested: np.ndarray, origin: str | None = None) -> str:
-    """State the kind of task and where its test samples come from, which by default is `held_out`.
+    """Describe the kind of task, the sizes of both sets, and the origin of the test samples (by default, `held_out`).
 
     >>> y = targets([0, 0, 0, 1, 1, 1])
     >>> describe_split(y, held_out(y, 0.3))
@@ -146,43 +163,51 @@ def describe_split(y: Targets, tested: np.ndarray, origin: str | None = None) ->
 
 
 def scale(train: Any, test: Any) -> float:
-    """The factor of the inputs: 1/255 for bytes, which are pixels; ValueError if only one of the sets has bytes."""
-    bytes_in = ["uint8" in str(inputs.dtype) for inputs in (train, test)]
-    if len({*bytes_in}) > 1:
+    """Return the factor that scales the inputs: 1/255 for uint8 pixels, or else 1. Raise ValueError if only one set is uint8."""
+    is_uint8 = ["uint8" in str(inputs.dtype) for inputs in (train, test)]
+    if len({*is_uint8}) > 1:
         raise ValueError(
-            f"the inputs for training are {train.dtype}, those for tests {test.dtype}. Bytes are pixels and divided by 255, "
-            "other numbers are not, so the two would differ in scale. Give both the same type."
+            f"Training and test inputs must both be uint8 if one is, got {train.dtype} and {test.dtype}. Only uint8 inputs "
+            "are treated as pixels and divided by 255, so the two sets would differ in scale."
         )
-    return 1 / 255 if all(bytes_in) else 1.0
+    return 1 / 255 if all(is_uint8) else 1.0
 
 
 def held_out(y: Targets, share: float, seed: int = 0) -> np.ndarray:
-    """(N,) True for the test samples: the same share of each class, and at least one sample.
+    """Draw a stratified test set as a boolean mask (N,), with the fraction `share` of each class and at least one sample.
 
     >>> int(held_out(targets([0, 0, 0, 0, 1, 1]), 0.25).sum())
     2
     """
     if not 0 < share < 1:
-        raise ValueError(f"task.test={share} is no share of the samples between 0 and 1. Use 0.2.")
+        raise ValueError(f"task.test must be a fraction strictly between 0 and 1, got {share}.")
     rng = np.random.Generator(np.random.PCG64(seed))
-    tested = np.zeros(len(y.values), dtype=bool)
-    if len(tested) < 2:
-        raise ValueError(f"{len(tested)} samples are too few: one to train on and one to test are the least.")
-    for group in [np.flatnonzero(y.values == c) for c in range(len(y.names))] or [np.arange(len(tested))]:
+    is_test = np.zeros(len(y.values), dtype=bool)
+    if len(is_test) < 2:
+        raise ValueError(f"At least 2 samples are needed, one for training and one for testing, got {len(is_test)}.")
+    if y.names:
+        groups = [np.flatnonzero(y.values == c) for c in range(len(y.names))]
+    else:
+        groups = [np.arange(len(is_test))]
+    for group in groups:
         count = min(max(1, round(share * len(group))), len(group) - 1)
-        tested[rng.permutation(group)[:count]] = True
-    return tested
+        is_test[rng.permutation(group)[:count]] = True
+    return is_test
 
 
 def split(inputs: Any, y: Targets, tested: np.ndarray, **more: Any) -> Samples:
-    """Training and test samples from arrays. Values are standardised by the training samples; `unit` is their deviation."""
-    x, values, unit = torch.as_tensor(inputs), y.values, 1.0
+    """Split arrays into training and test sets by the mask `tested`.
+
+    Regression targets are standardised with the training set's statistics. The result's `unit` is their standard deviation.
+    """
+    x = torch.as_tensor(inputs)
+    values = y.values
+    unit = 1.0
     if not y.names:
         training = values[~tested]
         unit = float(training.std()) or 1.0
         values = (values - training.mean()) / unit
-    t, mask = (
-        torch.as_tensor(np.array(values)),
-        torch.as_tensor(np.array(tested)),
-    )  # copies, as pandas' may be read-only
+    # Copy both arrays, because those from pandas may be read-only.
+    t = torch.as_tensor(np.array(values))
+    mask = torch.as_tensor(np.array(tested))
     return Samples((x[~mask], t[~mask]), (x[mask], t[mask]), y.outputs, unit=unit, class_names=y.names, **more)

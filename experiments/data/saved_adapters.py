@@ -1,4 +1,4 @@
-"""Makes a task's model with adapters fit the checkpoint from which a run is resumed or exported."""
+"""Adjusts a task's LoRA model to match the checkpoint from which a run is resumed or exported."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -10,15 +10,15 @@ from gossip.checkpoint.lazy import load_tensors
 
 
 def fit_to_checkpoint(task: Task, table: Mapping[str, Any]) -> Task:
-    """Return the task with the frozen factors of the checkpoint, as another seed may have drawn other ones.
+    """Load a checkpoint's frozen LoRA factors into the task and return it. A different seed would have drawn different ones.
 
     If the checkpoint was trained with a frozen head, as in 0.6.0, the task gets such a head.
     """
     saved = [entry["name"] for entry in (table.get("layout") or {}).get("parameters", ())]
     if saved and isinstance(task, Supervised) and _list_trained(task) != saved:
-        former = task.with_former_head()
-        if _list_trained(former) == saved:
-            task = former
+        with_frozen_head = task.with_former_head()
+        if _list_trained(with_frozen_head) == saved:
+            task = with_frozen_head
     model = model_of(task)
     if model is not None:
         lora.load_frozen_factors(model, load_tensors(table.get("frozen_factors", {})))

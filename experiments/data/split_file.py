@@ -16,16 +16,16 @@ from graphs.delimited import decode
 
 
 def save(partition: Partition, path: str | Path) -> None:
-    """Write the sample numbers of each worker, and a digest of the labels, by which `load` recognises the data."""
+    """Write each worker's sample indices as JSON, with a hash of the labels by which `load` recognises the data."""
     workers = [part.tolist() for part in partition]
     data = {"samples": len(partition.labels), "labels": _digest(partition.labels), "workers": workers}
     Path(path).write_text(json.dumps(data) + "\n", encoding="utf-8")
 
 
 def load(labels: Tensor, n: int, seed: int = 0, *, path: str) -> Partition:
-    """The partition in a file, for partition=file; `seed` has no effect. A file written by hand needs no digest.
+    """Load a partition from a file, for partition=file. `seed` has no effect, and the hash of the labels is optional.
 
-    The file may also map each client to its sample numbers, in JSON or as a Python dict: {"0": [0, 4], "1": [1, 5]}. Worker i is
+    The file may also map each client to its sample indices, in JSON or as a Python dict: {"0": [0, 4], "1": [1, 5]}. Worker i is
     the i-th client in numeric order.
 
     >>> import tempfile; from experiments.data.partition import dirichlet
@@ -39,23 +39,24 @@ def load(labels: Tensor, n: int, seed: int = 0, *, path: str) -> Partition:
         data = _parse(decode(existing(path))[0])
         parts = tuple(torch.tensor(part) for part in data["workers"])
         if not parts or any(part.ndim != 1 for part in parts):
-            raise ValueError("a worker has a list of sample numbers")
-        count, digest = data.get("samples", len(y)), data.get("labels", _digest(y))
+            raise ValueError("each worker must have a list of sample indices")
+        count = data.get("samples", len(y))
+        digest = data.get("labels", _digest(y))
     except (ValueError, TypeError, KeyError, AttributeError, RuntimeError, OverflowError, MemoryError) as error:
         raise ValueError(
-            f'{path} is no partition ({type(error).__name__}: {error}). It is JSON, {{"workers": [[0, 4], [1]]}} or '
-            '{"0": [0, 4], "1": [1]}. Write it anew.'
+            f"{path} is not a valid partition ({type(error).__name__}: {error}). "
+            'Expected JSON such as {"workers": [[0, 4], [1]]} or {"0": [0, 4], "1": [1]}.'
         ) from None
     if count != len(y) or digest != _digest(y):
         raise ValueError(
-            f"{path} splits other data: {count} samples, and here are {len(y)}, or other labels. Sample numbers are of one set. "
-            "Use the same data and split_seed, or write the partition anew."
+            f"{path} was saved for different data: the labels or the number of samples differ ({count} in the file, "
+            f"{len(y)} here). Use the same data and split_seed, or save the partition again."
         )
     return Partition(parts, y, f"from {path}")
 
 
 def _parse(text: str) -> dict[str, Any]:
-    """Return the contents of a file in the form that `save` writes."""
+    """Parse the text of a partition file, and convert it to the form that `save` writes."""
     try:
         data = json.loads(text)
     except json.JSONDecodeError as error:

@@ -13,7 +13,7 @@ from gossip.state.layout import Layout
 
 
 class ModelFactory:
-    """The function that has made a task's model. The task can be pickled even if the function cannot."""
+    """Wraps the function that builds a task's model, so that the task can be pickled even if the function cannot."""
 
     def __init__(self, make: Callable[[], nn.Module]) -> None:
         self._make: Callable[[], nn.Module] | None = make
@@ -27,24 +27,24 @@ class ModelFactory:
         return {"_make": None, "_pickled": pickled}
 
     def draw(self, seed: int) -> nn.Module:
-        """A new model, initialized by this seed."""
+        """Build a new model, initialized from this seed."""
         return seeded(seed, self._load())
 
     def with_options(self, **options: Any) -> "ModelFactory":
-        """A factory that passes these keywords to the function."""
+        """Return a factory that also passes these keyword arguments to the function."""
         return ModelFactory(partial(self._load(), **options))
 
     def _load(self) -> Callable[..., nn.Module]:
         if self._make is None and self._pickled is None:
             raise ValueError(
-                "init=independent with a copy of a task whose model comes from a function that cannot be pickled. Each "
-                "worker's model is made by that function. Define it at the top level of a file."
+                "init=independent cannot build each worker's model, because the task was copied and its model function "
+                "cannot be pickled. Define that function at the top level of a file."
             )
         return self._make or cloudpickle.loads(self._pickled or b"")
 
 
 def draw_row(model: nn.Module, layout: Layout, factory: ModelFactory | None, seed: int) -> Tensor:
-    """(d,) new initial parameters: those of a new model from the factory, or else of a copy whose layers are reset.
+    """Draw new initial parameters (d,) by building a model with `factory`, or without one by resetting a copy of `model`.
 
     >>> model = nn.Linear(2, 1)
     >>> first, again, other = (draw_row(model, Layout.of(model), None, seed) for seed in (0, 0, 1))
@@ -57,7 +57,10 @@ def draw_row(model: nn.Module, layout: Layout, factory: ModelFactory | None, see
 
 
 def _reset_copy(model: nn.Module) -> nn.Module:
-    """A copy on the CPU, where `seeded` sets the generator. As in construction, a module is reset after its children."""
+    """Return a copy of a model with reinitialised parameters.
+
+    The copy is on the CPU, whose generator `seeded` sets. As in construction, a module is reset after its children.
+    """
     drawn = copied(model, shared=()).cpu().float()
     for module in reversed(list(drawn.modules())):
         # torch's attention and transformer modules have the second name

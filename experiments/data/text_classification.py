@@ -1,4 +1,4 @@
-"""Classification of padded texts, whose training batches an accelerator computes for all workers in one pass."""
+"""Text classification with fixed-length padding, so that an accelerator computes all workers' batches in one pass."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -17,8 +17,9 @@ MASKED_SCORE = -1e4  # softmax gives it the weight 0, and float16 can hold it
 
 
 class Padding(NamedTuple):
-    """Gives all batches one length, and replaces the 2-D mask. Transformers branches on its values, which vmap cannot do.
+    """Pads all batches to one length and replaces their 2-D attention mask, so that a transformers model runs under vmap.
 
+    Transformers branches on the values of a 2-D mask, which vmap cannot do.
     A causal model needs no mask, because no token attends to the padding on its right. Other models get a 4-D mask.
     The length is the same in every step, so that a worker's dropout masks do not depend on which workers share its process.
 
@@ -32,7 +33,7 @@ class Padding(NamedTuple):
     is_causal: bool
 
     def apply(self, inputs: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Convert what a tokenizer has returned for a batch. The labels stay as they are."""
+        """Pad a tokenized batch to `length`, and drop its attention mask or make it 4-D. The labels are unchanged."""
         padded = dict(inputs)
         mask = inputs["attention_mask"]
         tokens_first = mask.argsort(dim=1, descending=True, stable=True)
@@ -48,7 +49,7 @@ class Padding(NamedTuple):
 
 
 class TextClassification(Supervised):
-    """A task whose batches come from a tokenizer. With `padding`, those of the training are converted by it."""
+    """A task whose batches come from a tokenizer. If `padding` is set, it is applied to the training batches."""
 
     padding: Padding | None = None
 
@@ -60,7 +61,7 @@ class TextClassification(Supervised):
 
 
 def choose_padding(model: nn.Module, tokenizer: Any, data: Any, columns: Sequence[str], context: int) -> Padding | None:
-    """The padding for a model and its training set. None if the model needs its 2-D mask."""
+    """Return the `Padding` for a model and its training set, or None if the model needs its 2-D attention mask."""
     base: Any = model
     if is_peft_model(base) and not base.active_peft_config.is_prompt_learning:
         base = base.get_base_model()
@@ -83,7 +84,7 @@ def _is_causal(model: nn.Module, config: Any) -> bool:
 
 
 def _find_longest(tokenizer: Any, data: Any, columns: Sequence[str], context: int) -> int:
-    """The number of tokens of the longest sample, at most `context`."""
+    """Return the number of tokens in the longest sample, capped at `context`."""
     longest = 0
     for block in data.iter(1000):
         texts = ([text or "" for text in block[column]] for column in columns)

@@ -1,4 +1,4 @@
-"""Judges the width of the tokens in a file without a header, by its content."""
+"""Infers the dtype of a token file without a header from its content."""
 
 import codecs
 import math
@@ -9,7 +9,7 @@ import numpy as np
 
 
 def judge_dtype(path: Path) -> str | None:
-    """The type of the tokens, by 64 pieces of the file; None if they leave doubt."""
+    """Infer the dtype of a token file from about 64 chunks of it. Return None if they are inconclusive."""
     size = path.stat().st_size
     with path.open("rb") as file:
         pieces = []
@@ -22,8 +22,8 @@ def judge_dtype(path: Path) -> str | None:
         return "uint8"
     if single is None:
         warnings.warn(
-            f"{path} is read as uint16, but its bytes are all alike, so each may be a token. Give task.token_dtype=uint8 or "
-            "task.token_dtype=uint16.",
+            f"{path} is read as uint16, but its bytes are uniformly distributed, so it may also hold uint8 tokens. Set "
+            "task.token_dtype=uint8 or task.token_dtype=uint16.",
             stacklevel=2,
         )
     for name, dtype in (("uint16", np.dtype("<u2")), ("uint32", np.dtype("<u4"))):
@@ -34,7 +34,7 @@ def judge_dtype(path: Path) -> str | None:
 
 
 def _is_utf8(head: bytes) -> bool:
-    """Whether a file begins like text, as wider tokens would only by a great chance."""
+    """Return whether a file's first bytes look like UTF-8 text, which is very unlikely for multi-byte tokens."""
     try:
         codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
@@ -43,7 +43,7 @@ def _is_utf8(head: bytes) -> bool:
 
 
 def are_single_bytes(data: np.ndarray) -> bool | None:
-    """Whether each of these bytes is a token; None if they are as even as noise, which tokens of any width could give.
+    """Return whether these bytes look like one-byte tokens, or None if they look like uniform noise, which fits any width.
 
     The low and high bytes of wider tokens have different distributions. 0 and 255 do not count, as padding has them in both.
 
@@ -53,11 +53,12 @@ def are_single_bytes(data: np.ndarray) -> bool | None:
     """
     places = data[: len(data) // 8 * 8].reshape(-1, 8).T
     counts = np.stack([np.bincount(place, minlength=256)[1:255] for place in places])  # (8, 254)
-    totals, total = counts.sum(1), int(counts.sum())
+    totals = counts.sum(1)
+    total = int(counts.sum())
     if total < 32 or totals.min() < totals.max() / 2:
         return False
     even, odd = (each.cumsum() / each.sum() for each in (counts[::2].sum(0), counts[1::2].sum(0)))
-    if np.abs(even - odd).max() > max(0.1, 3.5 / math.sqrt(total)):  # the distance of Kolmogorov and Smirnov
+    if np.abs(even - odd).max() > max(0.1, 3.5 / math.sqrt(total)):  # the Kolmogorov-Smirnov statistic
         return False
     # How much more often two bytes are equal than in noise, where this excess has the deviation √508 / total.
     pooled = counts.sum(0).astype(float)
@@ -68,9 +69,9 @@ def are_single_bytes(data: np.ndarray) -> bool | None:
 
 
 def are_halves(numbers: np.ndarray) -> bool | None:
-    """Whether these numbers are the low and high halves of wider tokens, rather than tokens; None if that is unclear.
+    """Return whether these integers look like the low and high halves of wider tokens, or None if that is unclear.
 
-    Tokens at even and odd places are alike, whereas high halves are far smaller than low ones, and often 0.
+    Tokens at even and odd positions have similar distributions, whereas high halves are far smaller than low ones, and often 0.
 
     >>> tokens = np.arange(0, 100_000, 99)
     >>> [are_halves(x.view("<u2")) for x in (tokens.astype("<u4"), (tokens // 2).astype("<u2")[1:], 0 * tokens)]

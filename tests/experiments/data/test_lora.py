@@ -267,8 +267,8 @@ def test_a_wrong_export_is_not_written(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(adapter_folder, "_load", lambda base, *_: base)
     monkeypatch.setattr(adapter_folder, "merge_adapter", lambda model: model.unload())
     for folder, words, said in [
-        (out, [], "other outputs"),
-        (out, ["merge=true"], "other outputs"),
+        (out, [], "outputs differ"),
+        (out, ["merge=true"], "outputs differ"),
         (out, ["task.model=transformers:other"], "fits only the base model"),
         (out, ["task.lora={r:2,lora_alpha:64}"], "which had task.lora=2"),
         (out, ["merge=yes"], "neither true nor false"),

@@ -21,9 +21,9 @@ def test_shapes_sizes_and_seeds(make, inputs, parameters):
 
 
 def test_the_cnn_refuses_what_it_cannot_see():
-    with pytest.raises(ValueError, match="inputs = 30.*no square"):
+    with pytest.raises(ValueError, match="needs square images.*30 elements"):
         models.cnn(30, 10)
-    with pytest.raises(ValueError, match="groups = 4 does not divide 6"):
+    with pytest.raises(ValueError, match="divisor of the 6 channels.*got 4"):
         models.cnn(784, 10, channels=(6,))
 
 
@@ -41,7 +41,7 @@ def test_a_residual_network_begins_near_the_identity_and_has_either_norm():
     assert sum(isinstance(part, torch.nn.BatchNorm2d) for part in grey.modules()) == 19
     assert grey(torch.rand(3, 784)).shape == (3, 10)
     for options in ({"depth": 18}, {"groups": 3}):
-        with pytest.raises(ValueError, match=r"is not 6 k|does not divide 16"):
+        with pytest.raises(ValueError, match=r"depth must be 6k|does not divide 16"):
             models.resnet(784, 10, **options)
 
 

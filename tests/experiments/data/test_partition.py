@@ -77,7 +77,7 @@ def test_min_size_is_reached_by_moving_or_refused_with_the_numbers():
     assert int(dirichlet(SORTED, 20, 0.05, seed=1, min_size=20).sizes.min()) >= 20
     with pytest.raises(
         ValueError,
-        match=r"min_size = 40 for n = 20 workers needs 800 samples, there are 600 .*alpha = 0.05 .*min_size ≤ 30",
+        match=r"min_size = 40 for n = 20 workers needs 800 samples, but there are 600 .*alpha = 0.05 .*min_size ≤ 30",
     ):
         dirichlet(SORTED, 20, 0.05, seed=1, min_size=40)
 
@@ -111,27 +111,27 @@ def test_by_label_property(seed, n, classes):
         (lambda: dirichlet(SORTED, 4, 0.1, min_size=-1), "min_size is -1"),
         (lambda: iid(["cat", "dog"], 2), r"type <U3.*np.unique\(labels, return_inverse=True\)"),
         (lambda: iid(torch.nn.functional.one_hot(SORTED), 2), r"shape \(600, 10\)"),
-        (lambda: Partition((SORTED > 4, SORTED <= 4), SORTED), r"A part holds torch.bool.*mask.nonzero"),
-        (lambda: Partition((torch.tensor([0.7]),), SORTED), "holds torch.float32"),
-        (lambda: Partition((), SORTED), "among no workers"),
+        (lambda: Partition((SORTED > 4, SORTED <= 4), SORTED), r"sample indices, got torch.bool.*mask.nonzero"),
+        (lambda: Partition((torch.tensor([0.7]),), SORTED), "sample indices, got torch.float32"),
+        (lambda: Partition((), SORTED), "at least one worker, got no parts"),
         (lambda: Partition((torch.arange(60),), SORTED).matching(SORTED), "label 1 is not one of the partition's"),
-        (lambda: iid(SORTED.double(), 4), "float64. A partition needs one integer"),
-        (lambda: dirichlet(SORTED, 4, 0), "alpha = 0.*positive"),
-        (lambda: by_label(SORTED, 4, 2), r"hold 8 labels, and there are 10.*classes_per_worker ≥ 3"),
-        (lambda: by_label(SORTED, 4, 11), "Use 1 to 10"),
+        (lambda: iid(SORTED.double(), 4), "A partition needs one integer.*float64"),
+        (lambda: dirichlet(SORTED, 4, 0), "alpha must be finite and >= 1e-200, got 0"),
+        (lambda: by_label(SORTED, 4, 2), r"cover only 8 of the 10 labels.*classes_per_worker ≥ 3"),
+        (lambda: by_label(SORTED, 4, 11), "must be from 1 to 10"),
         (
             lambda: Partition((torch.tensor([0]), torch.tensor([], dtype=torch.int64)), SORTED),
             r"worker 1 of 2 has no samples.*fewer workers",
         ),
-        (lambda: Partition((torch.tensor([0, 1]), torch.tensor([1])), SORTED), "sample 1 is given out 2 times"),
-        (lambda: Partition((torch.tensor([0, 600]),), SORTED), "sample 600 is outside of the 600"),
-        (lambda: by_column(SORTED, 4, columns=USER, column="role"), "role is no column.*It has user, few"),
+        (lambda: Partition((torch.tensor([0, 1]), torch.tensor([1])), SORTED), "sample 1 is assigned 2 times"),
+        (lambda: Partition((torch.tensor([0, 600]),), SORTED), "index 600 is out of range for 600"),
+        (lambda: by_column(SORTED, 4, columns=USER, column="role"), "role is not a column.*It has user, few"),
         (lambda: by_column(SORTED, 4, columns=USER, column="few"), "few has 2 groups.*n = 4 workers.*Use n=2 or fewer"),
         (lambda: by_column(SORTED, 4, columns={"c": [1, 2]}, column="c"), "has 2 values for 600 samples"),
         (lambda: by_cluster(SORTED, 4, inputs=torch.ones(600, 2)), "k-means has 1 groups"),
-        (lambda: by_cluster(SORTED, 4, inputs=torch.ones(600, 2), clusters=3), "clusters = 3 for n = 4"),
-        (lambda: lognormal(SORTED, 4, sigma=-1), "sigma = -1"),
-        (lambda: power_law(SORTED, 4, exponent=float("nan")), "exponent = nan"),
+        (lambda: by_cluster(SORTED, 4, inputs=torch.ones(600, 2), clusters=3), r"clusters .*workers \(4\).*got 3"),
+        (lambda: lognormal(SORTED, 4, sigma=-1), "sigma .*got -1"),
+        (lambda: power_law(SORTED, 4, exponent=float("nan")), "exponent .*got nan"),
         (lambda: power_law(SORTED, 4, exponent="1"), "exponent is '1'.*without quotes"),
         (lambda: dirichlet(SORTED, 4, alpha="0.1"), "alpha is '0.1'.*without quotes"),
     ],
@@ -180,7 +180,7 @@ def test_extreme_concentrations_have_a_limit_or_are_refused():
     assert dirichlet(y, 10, 1e6).sizes.tolist() == pytest.approx([100] * 10, abs=3)
     assert (dirichlet(y, 10, 1e-200).counts > 5).sum(0).tolist() == [1] * 10  # each label has one owner
     for alpha in (1e-308, 0.0, -1.0, float("inf"), float("nan")):
-        with pytest.raises(ValueError, match="is no positive number from 1e-200"):
+        with pytest.raises(ValueError, match="must be finite and >= 1e-200"):
             dirichlet(y, 10, alpha)
 
 
@@ -201,7 +201,7 @@ def test_time_goes_on_from_worker_to_worker():
     parts = by_time(SORTED, 7, columns={"day": day}, column="day")
     assert all(int(day[a].max()) < int(day[b].min()) for a, b in zip(parts, parts[1:]))
     assert [len(part) for part in by_time(SORTED, 7, columns={})] == [86] * 5 + [85] * 2
-    with pytest.raises(ValueError, match="column day holds '2.1.2026'.*has no place in the order"):
+    with pytest.raises(ValueError, match="column day holds '2.1.2026'.*cannot be sorted by time"):
         by_time(SORTED[:2], 2, columns={"day": ["2.1.2026", "10.1.2026"]}, column="day")
     with pytest.raises(ValueError, match="column day holds '2026-01-02 10:30 AM'"):
         by_time(SORTED[:2], 2, columns={"day": ["2026-01-02 10:30 AM", "2026-01-02 09:30 PM"]}, column="day")

@@ -49,5 +49,5 @@ def test_batches_are_those_of_the_own_size_scaled_by_pil(name, size):
 
 @pytest.mark.parametrize("size", ["0", "1.5", "true", "100000"])
 def test_a_size_is_a_number_of_pixels(size):
-    with pytest.raises((ValueError, InstantiationException), match="task.size=.* whole number"):
+    with pytest.raises((ValueError, InstantiationException), match="task.size must be an integer"):
         task_of(make_config([f"task.size={size}"]))

@@ -52,20 +52,20 @@ def test_a_split_that_is_written_is_the_one_that_is_read(tmp_path, capsys):
     again = capsys.readouterr().out
     assert said.splitlines()[2:7] == again.splitlines()[3:8]  # the counts, below a line that names the file
     assert main(["task=digits", "n=4", "partition=file", f"partition.path={path}", "task.split_seed=1"]) == 2
-    assert "splits other data" in capsys.readouterr().err
+    assert "saved for different data" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("[1", "is no partition .JSONDecodeError"),
-        ("[]", "is no partition"),
-        ('{"workers": [["a"]]}', "is no partition"),
-        ('{"workers": [0, 1]}', "is no partition"),
-        ('{"workers": [{"a": 1}, [1]]}', "is no partition"),
-        ('{"workers": [[0.5], [1]]}', "Parts are sample numbers"),
-        ('{"workers": [[0], [0]]}', "sample 0 is given out 2 times"),
-        ('{"workers": [[0], [1]], "samples": 7}', "splits other data: 7 samples, and here are 300"),
+        ("[1", "is not a valid partition .JSONDecodeError"),
+        ("[]", "is not a valid partition"),
+        ('{"workers": [["a"]]}', "is not a valid partition"),
+        ('{"workers": [0, 1]}', "is not a valid partition"),
+        ('{"workers": [{"a": 1}, [1]]}', "is not a valid partition"),
+        ('{"workers": [[0.5], [1]]}', "must hold integer sample indices"),
+        ('{"workers": [[0], [0]]}', "sample 0 is assigned 2 times"),
+        ('{"workers": [[0], [1]], "samples": 7}', "saved for different data: .*7 in the file, 300 here"),
     ],
 )
 def test_a_file_that_is_no_split_is_refused(tmp_path, text, words):

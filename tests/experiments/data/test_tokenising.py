@@ -89,7 +89,7 @@ def test_data_sets_in_a_file_in_a_folder_and_saved(tmp_path, tokenizer, command,
         (["dataset=set"], "Choose from body, year"),
         (["dataset=set", "column=year"], "has int in row 0"),
         (["dataset=cut.jsonl"], "cannot be read"),
-        (["text=set"], "Give dataset=set"),
+        (["text=set"], "Use dataset=set"),
     ):
         assert command(*words, "out=wrong") == 2
         assert message in capsys.readouterr().err
@@ -143,7 +143,7 @@ def test_tables_of_any_name_are_data_sets_and_no_text(tmp_path, tokenizer, comma
         lines = [f"id{mark}text", *(f'{k}{mark}"{text}"' for k, text in enumerate(texts))]
     (tmp_path / name).write_text("\n".join(lines), "utf-8")
     assert command(f"text={name}") == 2
-    assert f"Give dataset={name}" in capsys.readouterr().err
+    assert f"Use dataset={name}" in capsys.readouterr().err
     assert command(f"dataset={name}") == 0
     assert sum(written(), []) == encoded(tokenizer, texts)
 
@@ -216,10 +216,10 @@ def test_an_interruption_leaves_nothing_and_no_file_is_overwritten(tmp_path, tok
         ([], "either text=PATH or dataset=NAME"),
         (["text=a.txt", "column=x"], "an option of dataset"),
         (["text=a.txt", "val_token=5"], "Did you mean val_tokens?"),
-        (["text=a.txt", "val_tokens=0.1"], "no whole number"),
+        (["text=a.txt", "val_tokens=0.1"], "must be an integer"),
         (["text=a.txt", "val_tokens=1e6"], "0 tokens to train on"),
         (["text=a.txt", "tokenizer=."], "tokenizer=. cannot be loaded"),
-        (["text=latin.txt"], "latin.txt is no text in UTF-8"),
+        (["text=latin.txt"], "latin.txt is not UTF-8 text"),
         (["text=missing.txt"], "there is no file missing.txt"),
     ],
 )
