@@ -14,11 +14,11 @@ import graphs
 
 
 def main() -> None:
-    """One worker. Under torchrun, each process of a host is one."""
+    """Run one worker. Under torchrun, each process of a host is a worker."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--store", required=True)
-    parser.add_argument("--workers", type=int, required=True, help="the graph's n")
-    parser.add_argument("--host", type=int, required=True, help="the number of this host, from 0")
+    parser.add_argument("--workers", type=int, required=True, help="the number of workers in the graph")
+    parser.add_argument("--host", type=int, required=True, help="the index of this host, starting at 0")
     parser.add_argument("--steps", type=int, default=20_000)
     parser.add_argument("--checkpoint", help="a file on a shared disk, in case all workers are lost")
     args = parser.parse_args()
@@ -26,7 +26,7 @@ def main() -> None:
 
     x, y = (torch.as_tensor(a) for a in load_digits(return_X_y=True))
     x, y = (x / 16).float(), y.long()
-    own = torch.arange(worker, 1500, args.workers)
+    local_indices = torch.arange(worker, 1500, args.workers)
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     sgd = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 
@@ -46,7 +46,7 @@ def main() -> None:
     print(f"worker {worker} (process {os.getpid()}) starts at step {optimizer.steps}", flush=True)
 
     for step in range(optimizer.steps, args.steps):
-        batch = own[torch.randint(len(own), (32,), generator=torch.Generator().manual_seed(step))]
+        batch = local_indices[torch.randint(len(local_indices), (32,), generator=torch.Generator().manual_seed(step))]
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
         optimizer.step()

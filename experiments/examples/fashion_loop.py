@@ -1,4 +1,4 @@
-"""Fashion-MNIST in an ordinary loop that survives being killed: start it again, and it goes on where it was.
+"""Fashion-MNIST in an ordinary loop that survives being killed: start it again, and it resumes from its checkpoint.
 
 torchrun --nproc-per-node 4 -m experiments.examples.fashion_loop --out runs/fashion --epochs 4 --samples 6000
 """
@@ -16,12 +16,13 @@ import graphs
 from experiments.data import models
 from experiments.data.tasks.fashion import load
 
-CHECKPOINT, CURVE = "checkpoint.pt", "curve.jsonl"
+CHECKPOINT = "checkpoint.pt"
+CURVE = "curve.jsonl"
 
 
 def main() -> None:
-    """Every worker trains a CNN on its share of the images; rank 0 keeps the curve of the averaged model."""
-    options = _options()
+    """Train a CNN on this worker's part of the images. Rank 0 logs the learning curve of the averaged model."""
+    options = _parse_options()
     transport = gossip.connect()
     rank, size = transport.rank, transport.size
     torch.manual_seed(0)
@@ -46,25 +47,26 @@ def main() -> None:
     if saved["schedule"]:
         schedule.load_state_dict(saved["schedule"])
     if rank == 0:
-        _forget_after(options.out / CURVE, optimizer.steps)
+        _truncate_curve(options.out / CURVE, optimizer.steps)
         print(f"begins at step {optimizer.steps} of {options.epochs * batches}", flush=True)
-    seconds, began = saved["seconds"], time.perf_counter()
+    seconds = saved["seconds"]
+    began = time.perf_counter()
 
     while optimizer.steps < options.epochs * batches:
         epoch, batch = divmod(optimizer.steps, batches)
         generator = torch.Generator().manual_seed(int(gossip.rng.key(0, "order", epoch, rank)))
-        order = torch.randperm(
-            len(x), generator=generator
-        )  # a function of the epoch, so there is nothing to save of it
-        pick = order.split(options.batch)[batch]
+        # The order is determined by the epoch, so the checkpoint does not need to store it.
+        order = torch.randperm(len(x), generator=generator)
+        indices = order.split(options.batch)[batch]
         optimizer.zero_grad()
-        loss = cross_entropy(model(x[pick] / 255), y[pick])
+        loss = cross_entropy(model(x[indices] / 255), y[indices])
         loss.backward()
         optimizer.step()
         schedule.step()
 
         if optimizer.steps % options.every == 0 or optimizer.steps == options.epochs * batches:
-            seconds, began = seconds + time.perf_counter() - began, time.perf_counter()
+            seconds = seconds + time.perf_counter() - began
+            began = time.perf_counter()
             distance = optimizer.consensus_distance()
             mean_loss = float(transport.sum_(loss.detach().clone())) / size
             with optimizer.average_model(), torch.no_grad():  # on every rank; one evaluates
@@ -80,24 +82,24 @@ def main() -> None:
     gossip.disconnect()
 
 
-def _options() -> argparse.Namespace:
+def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, default=Path("runs/fashion"), help="folder of checkpoint and curve")
     parser.add_argument("--epochs", type=int, default=4)
-    parser.add_argument("--samples", type=int, default=60_000, help="training images, shared out among the workers")
+    parser.add_argument("--samples", type=int, default=60_000, help="training images of all workers together")
     parser.add_argument("--test-samples", type=int, default=10_000)
-    parser.add_argument("--batch", type=int, default=32, help="per worker")
+    parser.add_argument("--batch", type=int, default=32, help="batch size per worker")
     parser.add_argument("--every", type=int, default=25, help="steps between evaluations and checkpoints")
     parser.add_argument("--lr", type=float, default=0.05)
-    parser.add_argument("--ratio", type=float, default=0.1, help="share of the coordinates that travel")
+    parser.add_argument("--ratio", type=float, default=0.1, help="fraction of the coordinates that top-k sends")
     parser.add_argument("--gamma", type=float, default=0.2, help="consensus step size")
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
     return options
 
 
-def _forget_after(path: Path, step: int) -> None:
-    """Cut off what a killed run wrote of the curve after its last checkpoint."""
+def _truncate_curve(path: Path, step: int) -> None:
+    """Remove the lines that a killed run appended to the learning curve after its last checkpoint."""
     lines = path.read_text().splitlines(keepends=True) if path.exists() else []
     kept = [line for line in lines if line.endswith("\n") and json.loads(line)["step"] <= step]
     path.write_text("".join(kept))

@@ -9,11 +9,11 @@ from torch.utils.data import DataLoader, TensorDataset
 import gossip
 import graphs
 
-STEPS = 300  # of a worker, on average
+STEPS = 300  # per worker, on average
 
 
 def main() -> None:
-    """Workers on a ring that never wait for each other. Worker 0 is about five times slower than the others."""
+    """Train on a ring of workers that never wait for each other. Worker 0 is about five times slower than the others."""
     transport = gossip.connect()
     rank, size = transport.rank, transport.size
 

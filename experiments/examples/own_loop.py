@@ -9,7 +9,7 @@ import graphs
 
 
 def main() -> None:
-    """Four workers on a ring, each with a quarter of the digits, sending about one bit per parameter and step."""
+    """Train on a ring of workers that each have a part of the digits, and send about one bit per parameter and step."""
     transport = gossip.connect()
     rank, size = transport.rank, transport.size
 

@@ -1,4 +1,4 @@
-"""distilgpt2 with LoRA on Shakespeare, where each worker has other roles: DDP against three gossip methods, by the Trainer.
+"""Compares DDP with three gossip methods in the Trainer, on distilgpt2 with LoRA and Shakespeare's plays split by role.
 
     torchrun --nproc-per-node 4 -m experiments.examples.shakespeare_lora runs/lora --steps 48
 
@@ -27,7 +27,10 @@ from experiments.data.tasks import shakespeare
 from experiments.record import metrics, writing
 from gossip.integrations.transformers import GossipTrainer
 
-MODEL, LENGTH, HELD_OUT, EVERY = "distilbert/distilgpt2", 64, 32, 12
+MODEL = "distilbert/distilgpt2"
+LENGTH = 64
+HELD_OUT = 32
+EVERY = 12
 METHODS: dict[str, Any] = {
     "DDP": transformers.Trainer,
     "one-peer D-PSGD": partial(GossipTrainer, algorithm=gossip.DPSGD(), graph=graphs.one_peer_exponential),
@@ -40,26 +43,30 @@ Samples = list[dict[str, list[int]]]
 
 
 def passages(workers: int, steps: int) -> tuple[Samples, Samples]:
-    """Training and held-out passages of the longest roles, two for each worker. The Trainer deals them out in turn."""
+    """Return training and held-out passages of the longest roles, with two roles per worker.
+
+    The training passages are interleaved, because the Trainer distributes them to the workers in turn.
+    """
     speeches = defaultdict(list)
     for file in sorted(shakespeare.folder().rglob("*.md")):
         for role, speech in shakespeare.speeches(file.read_text(encoding="utf-8")):
             speeches[file, role].append(speech)
     roles = sorted(("\n\n".join(parts) for parts in speeches.values()), key=lambda text: -len(text))[: 2 * workers]
     tokenizer: Any = transformers.AutoTokenizer.from_pretrained(MODEL)
-    held, shares = -(-HELD_OUT // workers), []
+    held = -(-HELD_OUT // workers)
+    shards = []
     for worker in range(workers):
         tokens = tokenizer("\n\n".join(roles[worker::workers]), verbose=False).input_ids
-        own = [tokens[start : start + LENGTH] for start in range(0, len(tokens) - LENGTH, LENGTH)]
-        random.Random(worker).shuffle(own)
+        chunks = [tokens[start : start + LENGTH] for start in range(0, len(tokens) - LENGTH, LENGTH)]
+        random.Random(worker).shuffle(chunks)
         # The first token is never predicted. With a label there, the Trainer would divide GPT-2's loss by one token too many.
-        shares.append([{"input_ids": ids, "labels": [-100, *ids[1:]]} for ids in own])
-    train = [own[held + step % (len(own) - held)] for step in range(steps) for own in shares]
-    return train, [sample for own in shares for sample in own[:held]]
+        shards.append([{"input_ids": ids, "labels": [-100, *ids[1:]]} for ids in chunks])
+    train = [shard[held + step % (len(shard) - held)] for step in range(steps) for shard in shards]
+    return train, [sample for shard in shards for sample in shard[:held]]
 
 
 class Curve(transformers.TrainerCallback):
-    """The held-out loss with the payload and the seconds of the steps so far. DDP's payload is that of a ring all-reduce."""
+    """Records the held-out loss against the payload sent and the training time. DDP's payload is that of a ring all-reduce."""
 
     def __init__(self) -> None:
         self.rows: list[dict[str, float]] = []
@@ -72,7 +79,8 @@ class Curve(transformers.TrainerCallback):
         self.seconds += time.perf_counter() - self.begun
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        logs, n = kwargs["logs"], args.world_size
+        logs = kwargs["logs"]
+        n = args.world_size
         if "loss" in logs:
             size = sum(p.nbytes for p in kwargs["model"].parameters() if p.requires_grad)
             self.sent = logs.get("gossip/bytes", state.global_step * size * 2 * (n - 1) / n)
@@ -82,7 +90,7 @@ class Curve(transformers.TrainerCallback):
 
 
 def train(method: str, folder: Path, steps: int) -> None:
-    """Train by one method; rank 0 records it."""
+    """Train with one of `METHODS`. Rank 0 writes the run's record."""
     args = transformers.TrainingArguments(
         str(folder),
         use_cpu=not torch.accelerator.is_available(),
