@@ -112,7 +112,7 @@ def test_truncated_and_dropped_rows_are_counted(tmp_path):
         load(tmp_path, rows, context=2)
 
 
-def test_tasks_that_ran_before_keep_running_with_a_note(tmp_path):
+def test_text_and_class_tasks_keep_their_kind_and_suggest_completion(tmp_path):
     alpaca = [{"instruction": f"Say {k}", "input": "", "output": str(k), "text": f"Say {k}: {k}"} for k in range(20)]
     about = load(tmp_path, alpaca, context=4).about
     assert "language model, text" in about
@@ -141,7 +141,7 @@ def test_other_columns_are_completions_only_if_the_answers_are_not_classes(tmp_p
 
 
 @pytest.mark.parametrize("column", [None, "category", "topic"])
-def test_dirichlet_shares_are_of_the_category(tmp_path, column):
+def test_dirichlet_partitions_completions_by_a_category_column(tmp_path, column):
     rows = [row | {"topic": k % 2} for k, row in enumerate(dolly(60))]
     rows = [row | {"response": str(row[column or "category"])} for row in rows]
     task = load(tmp_path, rows, partition=partial(dirichlet, alpha=1e-3, column=column, min_size=0), seed=1)

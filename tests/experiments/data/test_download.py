@@ -87,7 +87,7 @@ def test_images_are_downloaded_once_and_standardised(server, capsys, name, sourc
     assert task.gradient(task.initial().repeat(2, 1), torch.arange(2), 0)[0].isfinite().all()
 
 
-def test_wikitext_is_words_and_articles(server):
+def test_wikitext_is_tokenized_by_word_and_partitioned_by_article(server):
     server.offer(wikitext.SOURCE, datasets.wikitext())
     task = task_of(
         make_config(["task=wikitext2", "n=4", "task.model.width=4", "partition=by_column", "partition.column=article"])
@@ -117,7 +117,7 @@ def test_jobs_that_start_together_download_once(server):
     assert len(server.asked) == 1
 
 
-def test_offline_the_remedy_of_the_error_works(server, tmp_path, monkeypatch):
+def test_offline_error_names_a_folder_from_which_the_archive_loads(server, tmp_path, monkeypatch):
     monkeypatch.setenv("GOSSIP_OFFLINE", "1")
     with pytest.raises(FileNotFoundError, match=f"Put cifar-100-python.tar.gz from .* into {tmp_path / 'cifar-100'},"):
         cifar.load(None, 100)
@@ -129,7 +129,7 @@ def test_offline_the_remedy_of_the_error_works(server, tmp_path, monkeypatch):
     assert not server.asked
 
 
-def test_binary_cifar100_has_the_fine_class_second(tmp_path):
+def test_binary_cifar100_reads_the_fine_label_from_the_second_byte(tmp_path):
     rows = np.c_[np.tile(np.uint8([19, 99]), (datasets.COUNT, 1)), datasets.pixels(3072)].tobytes()
     (images, classes), _ = cifar.load(datasets.put({"train.bin": rows, "test.bin": rows}, tmp_path), 100)
     assert np.array_equal(images, datasets.pixels(3, 32, 32))
@@ -142,7 +142,7 @@ def archive(server):
     return server.files["/wikitext-2/wikitext-2-v1.zip"]
 
 
-def test_a_broken_download_goes_on_where_it_was(server, archive):
+def test_interrupted_download_resumes_without_refetching_bytes(server, archive):
     server.cuts = [100, 50, 0, 70]
     with pytest.raises(FileNotFoundError, match="ended after 150 of"):
         wikitext.SOURCE.get()
@@ -151,14 +151,14 @@ def test_a_broken_download_goes_on_where_it_was(server, archive):
 
 
 @pytest.mark.parametrize(("ranges", "size"), [(False, 100), (True, 100), (True, 10**5)])
-def test_a_part_that_cannot_be_continued_is_replaced(server, archive, tmp_path, ranges, size):
+def test_unusable_partial_download_is_restarted(server, archive, tmp_path, ranges, size):
     server.ranges = ranges
     datasets.put({".wikitext-2-v1.zip.part": b"x" * size}, tmp_path / "wikitext-2")
     wikitext.SOURCE.get()
     assert (tmp_path / "wikitext-2/wikitext-2-v1.zip").read_bytes() == archive
 
 
-def test_a_job_waits_for_another_as_long_as_its_download_grows(tmp_path, monkeypatch):
+def test_download_lock_times_out_only_when_its_holder_stops_progressing(tmp_path, monkeypatch):
     waits = []
 
     def acquire(lock, timeout):
@@ -187,7 +187,7 @@ def test_an_archive_in_a_read_only_folder_is_unpacked_into_the_cache(server, tmp
     assert len(cifar.load(shared)[0][1]) == 100
 
 
-def test_loose_files_are_not_taken_for_fashion_mnist_in_silence(server, tmp_path):
+def test_fashion_loader_reports_unknown_labels_and_rejects_mnist_files(server, tmp_path):
     files = datasets.mnist()
     datasets.put(files, tmp_path)
     with delimited.reports() as reports:

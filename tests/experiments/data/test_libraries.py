@@ -19,7 +19,7 @@ LAZY = "try:\n import torchvision\nexcept RuntimeError as error:\n raise ModuleN
         ("import not_installed", "", "It is installed, but .* pip install -U timm"),
     ],
 )
-def test_an_installed_library_is_not_said_to_be_missing(tmp_path, monkeypatch, timm, torchvision, advice):
+def test_import_error_of_a_broken_library_suggests_the_matching_fix(tmp_path, monkeypatch, timm, torchvision, advice):
     for name, code in {"timm": timm, "torchvision": torchvision}.items():
         (tmp_path / f"{name}.py").write_text(code)
         monkeypatch.delitem(sys.modules, name, raising=False)

@@ -85,7 +85,7 @@ def assert_same_logits(found, expected, inputs=PROMPT):
 
 
 @LAUNCHES
-def test_the_command_agrees_with_a_plain_loop(tmp_path, launch):
+def test_lora_training_matches_a_plain_peft_loop(tmp_path, launch):
     task, average = fine_tune(
         tmp_path, f"{GPT2} task.lora={{r:2,lora_alpha:6,bias:none,use_dora:null}} launch={launch}"
     )
@@ -139,7 +139,7 @@ def test_a_resnet_on_resized_images_agrees_with_a_plain_loop(tmp_path, launch):
         torch.testing.assert_close(found[name], expected.detach(), atol=1e-8, rtol=0)
 
 
-def test_a_resumed_run_ends_as_an_unbroken_one(tmp_path):
+def test_resumed_lora_run_matches_an_uninterrupted_run(tmp_path):
     words = f"{GPT2} task.lora={{r:2,lora_dropout:0.3}} optimizer=adamw"
     _, unbroken = fine_tune(tmp_path / "whole", f"{words} rounds=6")
     fine_tune(tmp_path / "half", words)
@@ -147,7 +147,7 @@ def test_a_resumed_run_ends_as_an_unbroken_one(tmp_path):
     torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict())
 
 
-def test_the_tutorial_goes_from_instructions_to_an_answer(files, tmp_path, monkeypatch, capsys):
+def test_instruction_tuning_tutorial_trains_exports_and_generates(files, tmp_path, monkeypatch, capsys):
     pytest.importorskip("datasets")
     monkeypatch.chdir(tmp_path)
     text = page("tutorials/pretrained.md").replace("HuggingFaceTB/SmolLM2-135M-Instruct", str(files / "base"))
@@ -217,7 +217,7 @@ def test_an_adapter_of_a_tied_output_layer_is_not_merged_into_the_embedding(tmp_
     assert_same_logits(transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out"), average)
 
 
-def test_new_tokens_are_in_the_export(tmp_path):
+def test_adapter_export_includes_resized_token_embeddings(tmp_path):
     _, average = fine_tune(tmp_path / "run", f"{TOKENS} task.model=transformers:small task.lora=2")
     assert exported(tmp_path / "run", tmp_path / "out") == 0
     assert_same_logits(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "out"), average, PROMPT + 2)
@@ -234,7 +234,7 @@ def test_the_new_head_of_a_classifier_is_trained_and_exported(tmp_path, capsys):
     assert_same_logits(peft.PeftModel.from_pretrained(base, tmp_path / "out"), average)
 
 
-def test_a_resnet_on_resized_images_is_exported_with_its_new_statistics(tmp_path, capsys):
+def test_resnet_adapter_export_writes_its_base_model_and_keeps_the_test_loss(tmp_path, capsys):
     fine_tune(tmp_path / "run", "task=digits task.size=12 task.model=transformers:resnet task.lora=2")
     assert exported(tmp_path / "run", tmp_path / "out", "device=cpu") == 0
     said = capsys.readouterr().out
@@ -243,7 +243,7 @@ def test_a_resnet_on_resized_images_is_exported_with_its_new_statistics(tmp_path
 
 
 @pytest.mark.parametrize("base", ["named", "changed", "nameless"])
-def test_a_peft_model_that_was_trained_in_python(tmp_path, capsys, base):
+def test_peft_model_from_python_exports_only_with_a_reloadable_base(tmp_path, capsys, base):
     torch.manual_seed(0)
     model = gpt2() if base == "nameless" else transformers.AutoModelForCausalLM.from_pretrained("base")
     if base == "changed":
@@ -261,7 +261,7 @@ def test_a_peft_model_that_was_trained_in_python(tmp_path, capsys, base):
         assert "model.save_pretrained" in capsys.readouterr().err
 
 
-def test_a_wrong_export_is_not_written(tmp_path, monkeypatch, capsys):
+def test_export_writes_nothing_on_output_mismatch_or_invalid_options(tmp_path, monkeypatch, capsys):
     run, out = tmp_path / "run", tmp_path / "out"
     fine_tune(run, f"{GPT2} task.lora=2")
     monkeypatch.setattr(adapter_folder, "_load", lambda base, *_: base)
@@ -290,6 +290,6 @@ def test_a_wrong_export_is_not_written(tmp_path, monkeypatch, capsys):
         ("task=digits task.lora=2", "name the layers"),
     ],
 )
-def test_what_does_not_fit_is_refused(words, said):
+def test_invalid_lora_options_raise(words, said):
     with pytest.raises((ValueError, InstantiationException), match=said):
         task_of(make_config([*words.split(), "n=2"]))

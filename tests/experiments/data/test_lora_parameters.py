@@ -52,13 +52,13 @@ def list_trained(model):
         "target_modules:all-linear",
     ],
 )
-def test_new_head_is_trained_whatever_the_fields(fields):
+def test_new_head_is_trainable_for_any_target_modules(fields):
     model = task_of(configure(fields)).oracle.model
     trained = [p for name, p in model.named_parameters() if p.requires_grad and "lora_" not in name]
     assert [tuple(p.shape) for p in trained] == [(10, 8), (10,)]
 
 
-def test_head_whose_name_ends_other_names_is_trained_alone():
+def test_unfreezing_the_head_skips_layers_with_the_same_name_suffix():
     def net(classes):
         return nn.Sequential(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)), nn.Linear(4, classes))
 

@@ -9,7 +9,7 @@ from experiments.data import models
 @pytest.mark.parametrize(
     ("make", "inputs", "parameters"), [(models.logreg, 64, 650), (models.mlp, 64, 9610), (models.cnn, 784, 20586)]
 )
-def test_shapes_sizes_and_seeds(make, inputs, parameters):
+def test_seeded_models_are_reproducible_and_have_the_expected_sizes(make, inputs, parameters):
     before = torch.random.get_rng_state()
     a, b, c = (models.seeded(seed, make, inputs, 10) for seed in (0, 0, 1))
     assert torch.equal(before, torch.random.get_rng_state())
@@ -20,7 +20,7 @@ def test_shapes_sizes_and_seeds(make, inputs, parameters):
     assert a(torch.rand(3, inputs)).shape == (3, 10)
 
 
-def test_the_cnn_refuses_what_it_cannot_see():
+def test_cnn_rejects_non_square_inputs_and_indivisible_groups():
     with pytest.raises(ValueError, match="needs square images.*30 elements"):
         models.cnn(30, 10)
     with pytest.raises(ValueError, match="divisor of the 6 channels.*got 4"):
@@ -31,7 +31,7 @@ def test_an_mlp_without_hidden_layers_is_logistic_regression():
     assert sum(p.numel() for p in models.mlp(5, 3, hidden=()).parameters()) == 18
 
 
-def test_a_residual_network_begins_near_the_identity_and_has_either_norm():
+def test_resnet_pads_shortcuts_supports_batch_norm_and_validates_options():
     block = models.Residual(4, 8, groups=2).requires_grad_(False)
     block.f[-1].weight.zero_()
     x = torch.rand(2, 4, 6, 6)
@@ -45,7 +45,7 @@ def test_a_residual_network_begins_near_the_identity_and_has_either_norm():
             models.resnet(784, 10, **options)
 
 
-def test_evonorm_is_its_formula():
+def test_evonorm_matches_its_formula():
     layer, x = models.norm_layer(6, 2, "evo").double(), torch.linspace(-3, 5, 48).double().sin().view(2, 6, 2, 2)
     weight, v, bias = torch.linspace(-1, 2, 18).double().view(3, 6)
     layer.load_state_dict({"weight": weight, "v": v, "bias": bias})
@@ -64,7 +64,7 @@ def test_evonorm_is_its_formula():
         ("vgg11", {"width": 16}, 579_786, 688),
     ],
 )
-def test_evonorm_takes_the_place_of_every_norm_and_relu(name, options, count, channels):
+def test_evonorm_replaces_every_norm_and_relu(name, options, count, channels):
     plain, evo = (getattr(models, name)(3 * 32 * 32, 10, norm=norm, **options) for norm in ("batch", "evo"))
     assert [sum(p.numel() for p in model.parameters()) for model in (plain, evo)] == [count, count + channels]
     assert not any(isinstance(module, torch.nn.ReLU | torch.nn.BatchNorm2d) for module in evo.modules())

@@ -58,14 +58,14 @@ def test_large_alpha_is_close_to_the_global_histogram():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_small_alpha_ends_and_leaves_nobody_empty(seed):
+def test_dirichlet_with_small_alpha_leaves_no_worker_empty(seed):
     p = dirichlet(torch.arange(100) % 10, 16, alpha=0.05, seed=seed)
     assert int(p.sizes.min()) >= 1
     assert everything(p) == list(range(100))
     assert ("moved so that each worker has at least 1" in p.report()) == bool(p.note)
 
 
-def test_a_class_that_runs_out_gives_no_nan():
+def test_dirichlet_with_a_single_sample_class_has_no_nan_distance():
     labels = torch.tensor([0] * 10 + [1] * 10 + [2])
     for alpha in (1e-4, 100):
         p = dirichlet(labels, 2, alpha=alpha, seed=0)
@@ -73,7 +73,7 @@ def test_a_class_that_runs_out_gives_no_nan():
         assert not p.distance.isnan().any()
 
 
-def test_min_size_is_reached_by_moving_or_refused_with_the_numbers():
+def test_dirichlet_enforces_min_size_or_raises_if_infeasible():
     assert int(dirichlet(SORTED, 20, 0.05, seed=1, min_size=20).sizes.min()) >= 20
     with pytest.raises(
         ValueError,
@@ -84,7 +84,7 @@ def test_min_size_is_reached_by_moving_or_refused_with_the_numbers():
 
 @given(seed=st.integers(0, 99), n=st.integers(1, 30), alpha=st.floats(1e-3, 1e3), size=st.integers(30, 80))
 @settings(max_examples=40, deadline=None)
-def test_dirichlet_property(seed, n, alpha, size):
+def test_dirichlet_uses_each_sample_once_and_leaves_no_worker_empty(seed, n, alpha, size):
     p = dirichlet(torch.arange(size) % 7, n, alpha, seed)
     assert everything(p) == list(range(size))
     assert int(p.sizes.min()) >= 1
@@ -92,7 +92,7 @@ def test_dirichlet_property(seed, n, alpha, size):
 
 @given(seed=st.integers(0, 99), n=st.integers(4, 30), classes=st.integers(3, 10))
 @settings(max_examples=40, deadline=None)
-def test_by_label_property(seed, n, classes):
+def test_by_label_uses_each_sample_once_and_balances_classes_over_workers(seed, n, classes):
     p = by_label(SORTED, n, classes, seed)
     assert (p.counts > 0).sum(1).tolist() == [classes] * n
     assert everything(p) == list(range(600))
@@ -136,7 +136,7 @@ def test_by_label_property(seed, n, classes):
         (lambda: dirichlet(SORTED, 4, alpha="0.1"), "alpha is '0.1'.*without quotes"),
     ],
 )
-def test_errors_name_value_rule_and_remedy(call, words):
+def test_invalid_partition_arguments_raise_descriptive_errors(call, words):
     with pytest.raises(ValueError, match=words):
         call()
 
@@ -153,7 +153,7 @@ def test_labels_of_any_integer_type_give_the_same_partition(kind):
     assert iid(SORTED > 4, 2).counts.sum(0).tolist() == [300, 300]
 
 
-def test_the_test_set_follows_the_labels_of_the_training_set():
+def test_matching_gives_workers_test_samples_of_their_training_labels():
     train = by_label(SORTED, 5, 2, seed=0)
     test = torch.arange(9, -1, -1).repeat_interleave(10)  # another order of first appearance
     parts = train.matching(test)
@@ -174,7 +174,7 @@ def test_report_counts_samples_and_labels():
     assert len(iid(SORTED, 100).report().splitlines()) <= 7
 
 
-def test_extreme_concentrations_have_a_limit_or_are_refused():
+def test_dirichlet_handles_extreme_alpha_and_rejects_invalid_alpha():
     y = torch.arange(10).repeat(100)
     assert float(dirichlet(y, 10, 1e308).distance.max()) == 0
     assert dirichlet(y, 10, 1e6).sizes.tolist() == pytest.approx([100] * 10, abs=3)
@@ -184,7 +184,7 @@ def test_extreme_concentrations_have_a_limit_or_are_refused():
             dirichlet(y, 10, alpha)
 
 
-def test_groups_stay_whole_and_workers_get_about_equally_many():
+def test_group_partitions_keep_groups_intact_and_balance_sizes():
     p = by_column(SORTED, 8, columns=USER, column="user")
     owners = [{i for i, part in enumerate(p) if user in USER["user"][part]} for user in range(37)]
     assert all(len(o) == 1 for o in owners)
@@ -196,7 +196,7 @@ def test_groups_stay_whole_and_workers_get_about_equally_many():
     assert (clusters.counts > 0).sum(1).tolist() == [1] * 10
 
 
-def test_time_goes_on_from_worker_to_worker():
+def test_by_time_splits_chronologically_and_rejects_unsortable_times():
     day = torch.randperm(600)
     parts = by_time(SORTED, 7, columns={"day": day}, column="day")
     assert all(int(day[a].max()) < int(day[b].min()) for a, b in zip(parts, parts[1:]))
@@ -209,7 +209,7 @@ def test_time_goes_on_from_worker_to_worker():
         by_time(SORTED[:2], 2, columns={"day": [1.0, float("nan")]}, column="day")
 
 
-def test_sizes_follow_their_law():
+def test_power_law_and_lognormal_sizes_match_their_distributions():
     sizes = power_law(torch.zeros(100_000, dtype=torch.int64), 5, exponent=2).sizes.double()
     torch.testing.assert_close(sizes / sizes[0], torch.arange(1, 6).double() ** -2, rtol=1e-3, atol=0)
     spread = lognormal(torch.zeros(10**6, dtype=torch.int64), 2000, sigma=0.5).sizes.log()

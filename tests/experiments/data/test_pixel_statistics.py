@@ -28,7 +28,7 @@ def base(tmp_path_factory):
 
 
 @pytest.mark.parametrize("shape", [(3, 8, 8), (1, 8, 8), (8, 8)])
-def test_the_model_gets_what_its_processor_makes(base, tmp_path, shape):
+def test_pretrained_standardisation_matches_the_image_processor(base, tmp_path, shape):
     pixels = np.random.default_rng(0).integers(0, 256, (8, *shape), dtype=np.uint8)
     labels = np.arange(8) % 2
     np.savez(tmp_path / "x.npz", x_train=pixels, y_train=labels, x_test=pixels, y_test=labels)
@@ -50,12 +50,12 @@ def test_flat_grey_images_are_resized_and_trained_on(base):
 
 
 @pytest.mark.parametrize(("value", "is_noted"), [("false", True), ("true", True), ("pretrained", False)])
-def test_other_statistics_get_a_note(base, value, is_noted):
+def test_note_suggests_pretrained_standardisation_unless_it_is_set(base, value, is_noted):
     setup = build(make_config([f"task.model=transformers:{base}", f"task.standardise={value}", "n=2"]))
     assert any("task.standardise=pretrained" in line for line in setup.read) == is_noted
 
 
-def test_timm_and_torchvision_have_their_own_statistics(monkeypatch):
+def test_pixel_statistics_are_read_from_timm_and_torchvision(monkeypatch):
     timm = SimpleNamespace(create_model=lambda name: SimpleNamespace(pretrained_cfg={"mean": MEAN, "std": DEVIATION}))
     weights = SimpleNamespace(DEFAULT=SimpleNamespace(transforms=lambda: SimpleNamespace(mean=MEAN, std=DEVIATION)))
     models = SimpleNamespace(get_model_weights=lambda name: weights)
@@ -71,6 +71,6 @@ def test_timm_and_torchvision_have_their_own_statistics(monkeypatch):
 @pytest.mark.parametrize(
     ("value", "said"), [("pretrained", "needs a model of transformers"), ("imagenet", "true, false or pretrained")]
 )
-def test_what_does_not_fit_is_refused(value, said):
+def test_standardise_rejects_unknown_values_and_non_library_models(value, said):
     with pytest.raises((ValueError, InstantiationException), match=said):
         task_of(make_config([f"task.standardise={value}", "n=2"]))

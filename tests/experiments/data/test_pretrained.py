@@ -49,7 +49,7 @@ def pretrain(folder, model):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", MODELS)
-def test_the_folder_has_the_logits_of_the_average_and_its_tokenizer(corpus, tmp_path, monkeypatch, name):
+def test_export_matches_the_averaged_model_and_includes_the_tokenizer(corpus, tmp_path, monkeypatch, name):
     monkeypatch.chdir(corpus)
     chosen, rows = pretrain(tmp_path / "run", MODELS[name])
     assert export.main([str(tmp_path / "run"), "format=transformers", f"out={tmp_path}/model"]) == 0
@@ -66,7 +66,7 @@ def test_the_folder_has_the_logits_of_the_average_and_its_tokenizer(corpus, tmp_
 
 
 @pytest.mark.integration
-def test_a_model_without_a_counterpart_is_refused(corpus, tmp_path, monkeypatch, capsys):
+def test_transformers_export_rejects_an_unconvertible_model(corpus, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(corpus)
     pretrain(tmp_path / "run", "task/model=lstm task.model.width=4")
     assert export.main([str(tmp_path / "run"), "format=transformers", f"out={tmp_path}/model"]) == 2
@@ -85,7 +85,7 @@ def exported(run, out, *words):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["gpt", "llama", "pretrained"])
-def test_the_folder_of_a_run_is_enough_and_options_only_change_its_own(corpus, tmp_path, monkeypatch, capsys, name):
+def test_export_needs_only_the_run_folder_and_rejects_model_changes(corpus, tmp_path, monkeypatch, capsys, name):
     monkeypatch.chdir(corpus)
     pretrain(tmp_path / "run", MODELS[name])
     assert exported(tmp_path / "run", tmp_path / "here", "task=tokens", "task.path=tokens") == 0
@@ -101,7 +101,7 @@ def test_the_folder_of_a_run_is_enough_and_options_only_change_its_own(corpus, t
 
 
 @pytest.mark.integration
-def test_a_second_export_leaves_nothing_of_the_first_and_destroys_nothing_else(corpus, tmp_path, monkeypatch):
+def test_second_export_replaces_the_first_and_preserves_user_files(corpus, tmp_path, monkeypatch):
     monkeypatch.chdir(corpus)
     pretrain(tmp_path / "run", MODELS["gpt"])
     (tmp_path / "vocab.txt").write_text("[PAD]\n[UNK]\n[CLS]\n[SEP]\n[MASK]\nto\n")

@@ -72,7 +72,7 @@ def run(tmp_path):
         ("partition=reshuffled", f"{MORE_WORKERS} batch=4"),
     ],
 )
-def test_the_second_half_of_an_epoch_has_the_other_samples(run, drawn, both, changes):
+def test_resume_with_changed_batches_uses_each_sample_once_per_epoch(run, drawn, both, changes):
     run(f"{both} tokens=256")
     last = run(f"{both} {changes} tokens=512")
     assert (last["tokens"], last["epoch"]) == (512, 1)
@@ -80,7 +80,7 @@ def test_the_second_half_of_an_epoch_has_the_other_samples(run, drawn, both, cha
 
 
 @pytest.mark.integration
-def test_a_chain_of_resumes_keeps_its_place(run, drawn):
+def test_repeated_resumes_keep_the_position_in_the_data(run, drawn):
     run("tokens=128")
     run("batch=4 tokens=192")
     run(f"{MORE_WORKERS} batch=2 epochs=0.5")
@@ -90,7 +90,7 @@ def test_a_chain_of_resumes_keeps_its_place(run, drawn):
 
 
 @pytest.mark.integration
-def test_workers_of_the_asynchronous_clock_go_on_in_their_own_orders(run, drawn):
+def test_asynchronous_workers_resume_at_their_unused_samples(run, drawn):
     clock = "clock=asynchronous cost=stragglers"
     run(f"{clock} batch=2 tokens=64")
     before = len(set(drawn))
@@ -100,7 +100,7 @@ def test_workers_of_the_asynchronous_clock_go_on_in_their_own_orders(run, drawn)
 
 @pytest.mark.slow
 @live_workers_in_step()
-def test_real_workers_under_the_live_clock_end_at_the_asked_tokens(run):
+def test_resumed_live_run_stops_at_the_token_budget(run):
     live = "clock=live launch=workers"
     run(f"{live} batch=2 tokens=128")
     assert 512 <= run(f"{live} batch=8 tokens=512")["tokens"] < 512 + 64  # the tokens of one round
@@ -108,7 +108,7 @@ def test_real_workers_under_the_live_clock_end_at_the_asked_tokens(run):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("missing", [(), ("tokens",), ("worked", "run")])
-def test_the_checkpoints_of_releases_need_no_further_fields(run, drawn, tmp_path, missing):
+def test_older_checkpoints_resume_with_a_new_batch_size(run, drawn, tmp_path, missing):
     run("tokens=256")
     table = checkpoint.read(tmp_path / "0/checkpoint.pt")
     assert "stages" not in table
@@ -123,7 +123,7 @@ def test_the_checkpoints_of_releases_need_no_further_fields(run, drawn, tmp_path
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["tensors", "reshuffled", "stream"])
 @pytest.mark.parametrize("changes", [{"batch": 6}, {"n": 3, "batch": 4, "resume_average": True}])
-def test_own_data_in_python(drawn, tmp_path, kind, changes):
+def test_python_run_on_custom_data_resumes_without_repeating_samples(drawn, tmp_path, kind, changes):
     x, y = torch.arange(48.0)[:, None], torch.arange(48) % 2
     samples = (lambda: zip(x, y)) if kind == "stream" else (x, y)
     options = {"graph": "complete", "n": 2, "batch": 2, "checkpoint_every": 100, "progress": False, "lr": 1e-4}
@@ -138,7 +138,7 @@ def test_own_data_in_python(drawn, tmp_path, kind, changes):
 
 
 @pytest.mark.parametrize("split", [iid, reshuffled, lambda y, n, seed: dirichlet(y, n, 1.0, seed)])
-def test_orders_go_on_over_epochs_and_bound_the_uses_of_a_sample(split):
+def test_continued_batches_keep_the_sample_order_and_bound_sample_uses(split):
     partition, workers = split(torch.arange(23) % 2, 3, seed=5), torch.arange(3)
     single, plain = batches_of(partition, 1, 5), batches_of(partition, 4, 5)
     continued = ContinuedBatches(plain, partition, [Stage(3, 1, [0], [10]), Stage(3, 4, [10], [])])

@@ -15,7 +15,7 @@ from tests.support.files import rewrite
 
 
 @pytest.mark.parametrize("shape", [(1000, 3, 2, 2), (3, 1, 1100, 1100)])
-def test_the_statistics_of_bytes_are_exact(shape):
+def test_uint8_pixel_statistics_equal_those_in_float64(shape):
     images = torch.randint(250, 256, shape, dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     assert Standardise.of(images, 1 / 255) == Standardise.of(images.double(), 1 / 255)
 
@@ -35,7 +35,7 @@ def test_a_play_is_parsed_once_until_it_changes(tmp_path, monkeypatch):
     assert load().inputs[0].tolist() == [1, 0, 1, 0]
 
 
-def test_images_follow_their_file_and_not_an_earlier_job(tmp_path, monkeypatch):
+def test_image_cache_ignores_tensor_mutation_and_detects_file_changes(tmp_path, monkeypatch):
     monkeypatch.setattr(fashion, "LARGE", 0)
     monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
     old, new = (gzip.compress(struct.pack(">II", 0x801, 3) + values, 0) for values in (b"\1\2\3", b"\4\5\6"))

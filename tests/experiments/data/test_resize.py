@@ -31,7 +31,7 @@ def by_pil(images, shape, size):
 
 @pytest.mark.parametrize("size", [6, 40])
 @pytest.mark.parametrize("name", SHAPES)
-def test_batches_are_those_of_the_own_size_scaled_by_pil(name, size):
+def test_resized_batches_match_pil_bilinear_resizing(name, size):
     words = f"task={name} task/model=logreg task.augment=true task.standardise=true n=2 batch=3".split()
     own, task = (task_of(make_config([*words, f"task.size={each}"])) for each in ("null", size))
     workers = torch.arange(2)
@@ -48,6 +48,6 @@ def test_batches_are_those_of_the_own_size_scaled_by_pil(name, size):
 
 
 @pytest.mark.parametrize("size", ["0", "1.5", "true", "100000"])
-def test_a_size_is_a_number_of_pixels(size):
+def test_invalid_image_size_raises(size):
     with pytest.raises((ValueError, InstantiationException), match="task.size must be an integer"):
         task_of(make_config([f"task.size={size}"]))

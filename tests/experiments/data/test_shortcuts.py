@@ -15,7 +15,7 @@ from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import fashion
 
 
-def test_a_kept_array_follows_its_file_and_belongs_to_its_reader(tmp_path, monkeypatch):
+def test_array_cache_is_keyed_by_content_and_returns_independent_copies(tmp_path, monkeypatch):
     monkeypatch.setattr(fashion, "LARGE", 0)
     monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
     file = tmp_path / "labels.gz"
@@ -30,7 +30,7 @@ def test_a_kept_array_follows_its_file_and_belongs_to_its_reader(tmp_path, monke
 
 
 @pytest.mark.parametrize("blank", [False, True])
-def test_models_are_evaluated_together_as_each_alone(blank):
+def test_batched_evaluation_matches_evaluating_each_model(blank):
     inputs, targets = torch.randn(50, 4), torch.arange(50) % 3
     tested = targets.masked_fill(blank & (torch.arange(50) == 49), -100)
     task = Supervised(lambda: torch.nn.Linear(4, 3), (inputs, targets), (inputs, tested), iid, n=5, batch=4)
@@ -45,7 +45,7 @@ def test_models_are_evaluated_together_as_each_alone(blank):
     assert found["accuracy"].tolist() == [count / (50 - blank) for count in right]
 
 
-def test_momentum_in_blocks_of_rows_has_the_bits_of_torch():
+def test_blockwise_momentum_is_bitwise_equal_to_torch_sgd():
     make = partial(torch.optim.SGD, lr=0.03, momentum=0.9)
     x = torch.randn(3, 100_003)
     y = x.clone()

@@ -16,7 +16,7 @@ from experiments.data.tasks.linear import logistic
 Y = torch.arange(10).repeat_interleave(30)
 
 
-def test_gradients_of_equal_data_do_not_differ_and_those_of_single_labels_do():
+def test_heterogeneity_matches_autograd_and_grows_with_label_skew():
     task = logistic(n=5, partition=lambda y, n, seed: dirichlet(y, n, 0.1, seed))
     found = heterogeneity(task)
     x = task.initial().requires_grad_()
@@ -32,7 +32,7 @@ def test_gradients_of_equal_data_do_not_differ_and_those_of_single_labels_do():
     assert even < 0.1 * odd
 
 
-def test_the_picture_shows_every_count():
+def test_partition_figure_shows_label_counts_and_sizes():
     left, right = draw(dirichlet(Y, 6, 0.1)).axes
     counts = dirichlet(Y, 6, 0.1).counts
     assert sorted(int(t.get_text()) for t in left.texts) == sorted(counts[counts > 0].tolist())
@@ -40,7 +40,7 @@ def test_the_picture_shows_every_count():
     assert not draw(iid(torch.arange(5000) % 100, 200)).axes[0].texts  # too many to be read
 
 
-def test_a_split_that_is_written_is_the_one_that_is_read(tmp_path, capsys):
+def test_saved_partition_round_trips_and_rejects_different_data(tmp_path, capsys):
     path, picture = tmp_path / "split.json", tmp_path / "split.png"
     words = ["task=digits", "task.model=logreg", "n=4", "partition=dirichlet", "seed=3"]
     assert main([*words, f"save={path}", f"out={picture}"]) == 0
@@ -68,13 +68,13 @@ def test_a_split_that_is_written_is_the_one_that_is_read(tmp_path, capsys):
         ('{"workers": [[0], [1]], "samples": 7}', "saved for different data: .*7 in the file, 300 here"),
     ],
 )
-def test_a_file_that_is_no_split_is_refused(tmp_path, text, words):
+def test_invalid_partition_file_raises(tmp_path, text, words):
     (tmp_path / "s.json").write_text(text)
     with pytest.raises(ValueError, match=words):
         split_file.load(Y, 2, path=str(tmp_path / "s.json"))
 
 
-def test_a_split_by_hand_needs_no_digest(tmp_path):
+def test_partition_file_loads_without_a_label_digest(tmp_path):
     (tmp_path / "s.json").write_text(json.dumps({"workers": [[0, 5], [7]]}))
     assert split_file.load(Y, 2, path=str(tmp_path / "s.json")).sizes.tolist() == [2, 1]
 
@@ -86,7 +86,7 @@ def test_a_split_by_hand_needs_no_digest(tmp_path):
         (["out=a.gif"], "ends in .png, .svg or .pdf"),
     ],
 )
-def test_the_command_says_what_is_wrong(capsys, words, says):
+def test_data_command_rejects_out_without_a_partition_or_image_suffix(capsys, words, says):
     assert main([*words, "n=3"]) == 2
     assert says in capsys.readouterr().err
 

@@ -47,7 +47,7 @@ def everything(files):
     ("form", "suffix"),
     [(form, ".bin") for form in ("<u2", "<u4", "<i8", "gpt-2", "llama-3")] + [("<u2", ".npy"), (">i4", ".npy")],
 )
-def test_every_form_gives_the_tokens_and_their_vocabulary(tmp_path, form, suffix, vocabulary):
+def test_all_token_formats_load_with_the_right_tokens_and_vocabulary(tmp_path, form, suffix, vocabulary):
     vocabulary = min(vocabulary, 2**16) if form in ("<u2", "gpt-2") else vocabulary
     tokens = words(4001, vocabulary)
     corpus = open_corpus(folder(tmp_path, tokens, form, suffix))
@@ -56,7 +56,7 @@ def test_every_form_gives_the_tokens_and_their_vocabulary(tmp_path, form, suffix
 
 
 @pytest.mark.parametrize("dtype", ["uint16", "uint32"])
-def test_a_width_is_right_or_asked_for(tmp_path, dtype):
+def test_token_dtype_is_inferred_correctly_or_raises_if_ambiguous(tmp_path, dtype):
     packed = words(4096, 256)
     packed[::64] = 60_000  # a special token at even places only
     regular = [np.arange(4000) % period for period in (2, 3, 10, 16, 1000)]
@@ -71,7 +71,7 @@ def test_a_width_is_right_or_asked_for(tmp_path, dtype):
         assert everything(open_corpus(path, token_dtype=dtype).train) == tokens.tolist()
 
 
-def test_each_file_has_its_own_width_and_a_short_one_that_of_the_others(tmp_path):
+def test_token_dtype_is_inferred_per_file_and_inherited_by_short_files(tmp_path):
     save(tmp_path / "train.bin", words(), "<u4")
     save(tmp_path / "val.bin", words(10), "<u4")
     assert everything(open_corpus(str(tmp_path)).val) == words(10).tolist()
@@ -99,7 +99,7 @@ def test_wider_tokens_are_not_taken_for_bytes(vocabulary, count):
         assert not are_single_bytes(each.astype(form).view("u1"))
 
 
-def test_bytes_that_could_be_either_get_a_warning(tmp_path):
+def test_ambiguous_uint8_or_uint16_file_warns(tmp_path):
     with pytest.warns(UserWarning, match="task.token_dtype=uint8"):
         open_corpus(folder(tmp_path, np.random.default_rng(0).integers(256, size=4000), "u1"))
 
@@ -115,7 +115,7 @@ def test_bytes_that_could_be_either_get_a_warning(tmp_path):
         ("{}_starts.npy", np.arange(0, 10**6, 999)),
     ],
 )
-def test_files_beside_the_tokens_are_left_out_and_named(tmp_path, name, other):
+def test_mask_label_and_offset_files_are_skipped_with_a_warning(tmp_path, name, other):
     for split in ("train", "val"):
         save(tmp_path / ("ids/{}.npy" if "/" in name else "{}_ids.npy").format(split), words(), "<u2")
         save(tmp_path / name.format(split), other, other.dtype)
@@ -124,13 +124,13 @@ def test_files_beside_the_tokens_are_left_out_and_named(tmp_path, name, other):
     assert (everything(corpus.train), everything(corpus.val), corpus.vocabulary) == (*[words().tolist()] * 2, 50257)
 
 
-def test_training_files_of_several_types_are_named(tmp_path):
+def test_training_files_with_mixed_dtypes_warn(tmp_path):
     save(tmp_path / "train_counts.npy", words(40, 500), "<i8")
     with pytest.warns(UserWarning, match=r"train_counts\.npy holds int64"):
         open_corpus(folder(tmp_path, words(), suffix=".npy"))
 
 
-def test_shards_sources_and_other_files(tmp_path):
+def test_corpus_groups_shards_by_source_and_ignores_unrelated_files(tmp_path):
     names = ["fineweb_train_000001.bin", "fineweb_train_000002.bin", "site9_train.bin", "site10_train.bin"]
     names += ["train-00000-of-00002.bin", "train_code_3.bin"]
     for name in (*names, "fineweb_val_000000.bin", "test.bin", "pretrained.bin", "eval.bin", "._train.bin"):
@@ -171,14 +171,14 @@ def test_the_vocabulary_of_meta_pkl_is_read_without_unpickling(tmp_path, protoco
     [(form, ".bin", left) for form, left in [("<u2", -1), ("<u4", -2), ("<u4", 0), ("gpt-2", -2), ("llama-3", 100)]]
     + [("<u2", ".npy", left) for left in (-2, 20)],
 )
-def test_a_truncated_file_is_named(tmp_path, form, suffix, left):
+def test_truncated_token_file_raises_on_open(tmp_path, form, suffix, left):
     path, file = folder(tmp_path, words(), form, suffix), tmp_path / f"train{suffix}"
     file.write_bytes(file.read_bytes()[:left])
     with pytest.raises(ValueError, match=rf"train\{suffix} .*truncated"):
         open_corpus(path)
 
 
-def test_a_file_that_is_truncated_later_is_named(tmp_path):
+def test_token_file_truncated_after_opening_raises_on_read(tmp_path):
     corpus = open_corpus(folder(tmp_path, words()))
     (tmp_path / "train.bin").write_bytes(b"..")
     with pytest.raises(ValueError, match=r"train\.bin was truncated during the run"):
@@ -186,7 +186,7 @@ def test_a_file_that_is_truncated_later_is_named(tmp_path):
 
 
 @pytest.mark.parametrize(("form", "token"), [("<u2", 100), ("<u4", 2**32 - 1), ("<i8", -100)])
-def test_a_token_beyond_the_vocabulary_is_named_before_the_run_or_when_it_is_read(tmp_path, monkeypatch, form, token):
+def test_out_of_vocabulary_token_raises_on_open_or_read(tmp_path, monkeypatch, form, token):
     tokens = words(vocabulary=100)
     tokens[1234] = token
     path, message = folder(tmp_path, tokens, form), rf"train\.bin has the token {token} at position 1234.*0 to 99\."
@@ -216,7 +216,7 @@ def test_a_token_beyond_the_vocabulary_is_named_before_the_run_or_when_it_is_rea
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_other_files_are_refused(tmp_path, name, content, message):
+def test_invalid_token_files_and_manifests_raise(tmp_path, name, content, message):
     path = folder(tmp_path, words())
     if isinstance(content, bytes):
         (tmp_path / name).write_bytes(content)

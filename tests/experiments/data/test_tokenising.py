@@ -53,7 +53,9 @@ def written(folder="out", dtype="<u2"):
 
 
 @pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
-def test_texts_in_pieces_have_the_tokens_of_the_whole(tmp_path, tokenizer, command, monkeypatch, encoding, newline):
+def test_chunked_tokenising_matches_tokenising_the_whole_text(
+    tmp_path, tokenizer, command, monkeypatch, encoding, newline
+):
     monkeypatch.setattr(tokenising, "PIECE", 41)
     monkeypatch.setattr(tokenising, "BATCH", 200)
     (tmp_path / "books").mkdir()
@@ -69,7 +71,7 @@ def test_texts_in_pieces_have_the_tokens_of_the_whole(tmp_path, tokenizer, comma
         open_corpus("out")
 
 
-def test_data_sets_in_a_file_in_a_folder_and_saved(tmp_path, tokenizer, command, datasets, capsys):
+def test_datasets_are_tokenised_from_files_folders_and_save_to_disk(tmp_path, tokenizer, command, datasets, capsys):
     rows = [{"body": text, "year": 1600} for text in (*TEXTS, None, "")]
     (tmp_path / "set").mkdir()
     for name, part in (("train", rows), ("validation", rows[:5])):
@@ -124,7 +126,7 @@ def test_a_title_with_the_word_test_is_trained_on_with_a_warning(tmp_path, token
 
 
 @pytest.mark.parametrize(("suffix", "library"), [("gz", gzip), ("bz2", bz2), ("xz", lzma)])
-def test_compressed_texts(tmp_path, tokenizer, command, capsys, suffix, library):
+def test_compressed_text_is_tokenised_and_truncation_is_reported(tmp_path, tokenizer, command, capsys, suffix, library):
     packed = library.compress("".join(TEXTS).encode())
     (tmp_path / f"a.txt.{suffix}").write_bytes(packed)
     assert command(f"text=a.txt.{suffix}") == 0
@@ -135,7 +137,7 @@ def test_compressed_texts(tmp_path, tokenizer, command, capsys, suffix, library)
 
 
 @pytest.mark.parametrize("name", ["a.ndjson", "a [2024].jsonl", "a.jl", "a.txt", "a.csv", "a.tsv", "semicolons.csv"])
-def test_tables_of_any_name_are_data_sets_and_no_text(tmp_path, tokenizer, command, datasets, capsys, name):
+def test_tables_are_rejected_as_text_and_accepted_as_dataset(tmp_path, tokenizer, command, datasets, capsys, name):
     texts = ["to be", "NA", "or not to be, Étude"] * 4
     lines = [json.dumps({"id": k, "text": text}) for k, text in enumerate(texts)]
     if name.endswith("sv"):
@@ -157,7 +159,9 @@ def test_tables_of_any_name_are_data_sets_and_no_text(tmp_path, tokenizer, comma
         ({}, [], [3, 4]),
     ],
 )
-def test_documents_begin_and_end_as_asked(tmp_path, command, monkeypatch, capsys, special, options, document):
+def test_document_separators_follow_the_tokenizer_and_begin_token_option(
+    tmp_path, command, monkeypatch, capsys, special, options, document
+):
     import tokenizers
     import transformers
 
@@ -223,7 +227,7 @@ def test_an_interruption_leaves_nothing_and_no_file_is_overwritten(tmp_path, tok
         (["text=missing.txt"], "there is no file missing.txt"),
     ],
 )
-def test_mistakes_get_one_line_and_leave_no_folder(tmp_path, command, capsys, words, message):
+def test_invalid_tokenising_options_fail_without_leaving_a_folder(tmp_path, command, capsys, words, message):
     (tmp_path / "a.txt").write_text(TEXTS[0], "utf-8")
     (tmp_path / "latin.txt").write_text(TEXTS[0], "latin-1")
     assert command(*words) == 2
