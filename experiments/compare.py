@@ -17,7 +17,7 @@ import types
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from experiments.comparison import workspace
 from experiments.comparison.comparison import Comparison, compare, compare_runs, list_values
@@ -32,6 +32,9 @@ from experiments.record.files import printable, say, write_atomically
 from experiments.record.keys import AXES
 from experiments.record.records import Run
 from experiments.record.settings import dump, flatten_config
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 __all__ = ["Comparison", "Stat", "compare", "find", "main"]
 
@@ -91,69 +94,78 @@ def main(arguments: Sequence[str], say: Callable[[str], None] = print, cores: bo
         say(USAGE)
         return 0 if arguments else 2
     try:
-        _compared(arguments, say, cores)
+        _run_comparison(arguments, say, cores)
     except (ValueError, OSError, ImportError) as error:
         print(f"error: {printable(error, 4000)}", file=sys.stderr)
         return 2
     return 0
 
 
-def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool) -> None:
+def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores: bool) -> None:
     rest = [a for a in arguments if a not in ("--list", "list=true")]
     folders, options, where = _parse(rest)
     if not folders:
-        raise ValueError("No folder is given. The first words say where the runs are. Give runs/latest, say.")
-    if strange := [f for f in folders if f.startswith("-")]:
-        raise ValueError(f"{strange[0]} is no option. Options are written key=value. See --help.")
+        raise ValueError("Expected at least one folder of runs, for example: gossip-sgd compare runs/latest")
+    if flags := [folder for folder in folders if folder.startswith("-")]:
+        raise ValueError(f"Unknown option {flags[0]}. Options have the form key=value, see --help.")
     if len(rest) < len(arguments):
         say(listing(find(folders)[0]))
         return
-    form, out, page, view = (options.pop(key, None) for key in ("format", "out", "html", "workspace"))
+    form = options.pop("format", None) or "text"
+    out = options.pop("out", None)
+    page = options.pop("html", None)
+    view = options.pop("workspace", None)
     home = Path() if folders[0].startswith(PREFIX) else Path(folders[0])
-    form, drawn = form or "text", out != "null"
+    drawn = out != "null"
     path = Path(out) if out and drawn else home / "compare.png"
     if form not in FORMATS:
         raise ValueError(f"format={form} is not one of {', '.join(FORMATS)}")
     if path.suffix not in (".png", ".svg", ".pdf"):
-        raise ValueError(f"out={out} ends in {path.suffix or 'nothing'}. Use .png, .svg or .pdf.")
+        raise ValueError(f"out must end in .png, .svg or .pdf, got {out!r}")
     if view is not None:
-        workspace.build(folders[0], view, ())  # what is wrong is said before anything is read
+        workspace.build(folders[0], view, ())  # fail early, before any run is downloaded
     if options.get("names", "").startswith("{") and len(folders) > 1:
-        read_names(options["names"])  # without quotes, the shell has made folders of its words
+        read_names(options["names"])  # report an unquoted names=, whose pieces would be mistaken for folders
     if cores:
         cache.write_caches(folders)
     runs, unusable = find(folders)
-    for key in ("columns", "names", "percent", "last"):  # the runs of a user's own loop may have these as config keys
+    for key in ("columns", "names", "percent", "last"):  # a custom training loop may record these as config keys
         if key in options and _is_selection(key, options[key], runs):
             where[key] = options.pop(key)
-    result = compare_runs(runs, unusable, Options(**_typed(options), where=where, figure=drawn))
+    result = compare_runs(runs, unusable, Options(**_convert_options(options), where=where, figure=drawn))
 
     def comment(text: str) -> None:
         text = printable(text)
-        text = {"markdown": markdown(text), "latex": f"% {text}"}.get(form, text)
-        print(text, file=sys.stderr) if form == "csv" else say(text)  # so that the table alone can be redirected
+        if form == "csv":
+            print(text, file=sys.stderr)  # so that the table alone can be redirected
+        elif form == "markdown":
+            say(markdown(text))
+        elif form == "latex":
+            say(f"% {text}")
+        else:
+            say(text)
 
     if form == "parquet":
         from experiments.comparison.frame import parquet
 
         table = path.with_suffix(".parquet")
-        _written(table, "table", lambda: parquet(list_values(result), table))
+        _write_output(table, "table", lambda: parquet(list_values(result), table))
         comment(f"table: {table}")
     else:
         say(result.table(form))
     for note in result.notes:
         comment(f"note: {note}")
-    if result.figure is not None:
-        _written(path, "figure", lambda: _save(result.figure, path))
+    if (figure := result.figure) is not None:
+        _write_output(path, "figure", lambda: _save_figure(figure, path))
         comment(f"figure: {path}")
     if page not in (None, "null"):
-        from experiments.comparison.page import page as made
+        from experiments.comparison.page import page as render_page
 
         command = shlex.join(["gossip-sgd", "compare", *arguments])
-        _written(
+        _write_output(
             Path(page),
             "page",
-            lambda: write_atomically(Path(page), lambda file: file.write(made(result, command).encode())),
+            lambda: write_atomically(Path(page), lambda file: file.write(render_page(result, command).encode())),
         )
         comment(f"page: {page}")
     if view is not None:
@@ -162,7 +174,7 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
 
 
 def _is_selection(key: str, value: str, runs: list[Run]) -> bool:
-    """Whether some run has this value of a config key."""
+    """Return whether `key=value` is a filter on a config key that matches at least one run."""
     try:
         selected(runs, {key: value}, {})
     except ValueError:
@@ -170,96 +182,107 @@ def _is_selection(key: str, value: str, runs: list[Run]) -> bool:
     return True
 
 
-def _typed(options: dict[str, str]) -> dict[str, Any]:
-    """The options of `compare` as it takes them."""
-    found: dict[str, Any] = dict(options)
-    found |= {key: _number(key, options[key]) for key in ("target", "width") if key in options}
-    for key, meaning in (("best", "It adds a column"), ("percent", "It prints accuracies in percent")):
+def _convert_options(options: dict[str, str]) -> dict[str, Any]:
+    """Convert the command-line options from strings to the types that `compare` expects."""
+    converted: dict[str, Any] = dict(options)
+    converted |= {key: _parse_number(key, options[key]) for key in ("target", "width") if key in options}
+    for key in ("best", "percent"):
         if key in options:
             if options[key] not in ("true", "false"):
-                raise ValueError(f"{key}={options[key]} is neither true nor false. {meaning}. Give {key}=true.")
-            found[key] = options[key] == "true"
+                raise ValueError(f"{key} must be true or false, got {options[key]!r}")
+            converted[key] = options[key] == "true"
     if options.get("last", "").isdecimal():
-        found["last"] = int(options["last"])
-    if "at" in options:
+        converted["last"] = int(options["last"])
+    if options.get("at") == "null":
+        converted["at"] = None
+    elif "at" in options:
         axis, _, budget = options["at"].rpartition(":")
-        found["at"] = None if options["at"] == "null" else (axis or "round", _number("at", budget))
-    return found
+        converted["at"] = (axis or "round", _parse_number("at", budget))
+    return converted
 
 
-def _written(path: Path, what: str, write: Callable[[], None]) -> None:
+def _write_output(path: Path, what: str, write: Callable[[], None]) -> None:
     option = "html" if what == "page" else "out"
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         write()
     except OSError as error:
         raise ValueError(
-            f"The {what} cannot be written ({error}). Say where by {option}=FILE, or {option}=null."
+            f"The {what} cannot be written ({error}). Choose another path with {option}=FILE, or set {option}=null."
         ) from None
 
 
-def _save(figure: Any, path: Path) -> None:
+def _save_figure(figure: "Figure", path: Path) -> None:
     from matplotlib import rc_context
 
-    with warnings.catch_warnings(), rc_context({"pdf.fonttype": 42}):  # what journals ask for: no bitmaps
-        warnings.filterwarnings("ignore", "Glyph")  # a letter that the font does not have
-        write_atomically(
-            path,
-            lambda file: figure.savefig(file, dpi=300 if figure.get_figwidth() < 5 else 150, format=path.suffix[1:]),
-        )
+    dpi = 300 if figure.get_figwidth() < 5 else 150
+    with warnings.catch_warnings(), rc_context({"pdf.fonttype": 42}):  # journals ask for TrueType, not Type 3 fonts
+        warnings.filterwarnings("ignore", "Glyph")  # a character that the font does not have
+        write_atomically(path, lambda file: figure.savefig(file, dpi=dpi, format=path.suffix[1:]))
 
 
 def _parse(arguments: Sequence[str]) -> tuple[list[str], dict[str, str], dict[str, str]]:
-    folders, options, where = [], {}, {}
+    """Split the command-line arguments into folders, options of the command, and filters on config keys."""
+    folders = []
+    options = {}
+    where = {}
     for argument in arguments:
         key, equals, value = argument.partition("=")
         if not equals or os.path.exists(argument):  # Path.exists raises for a long list of values
             folders.append(argument)
             continue
-        known = key.lstrip("-") in OPTIONS
-        into, key = (options, key.lstrip("-")) if known else (where, key)
+        if key.lstrip("-") in OPTIONS:
+            key = key.lstrip("-")
+            into = options
+        else:
+            into = where
         if key in into and key == "names":
             raise ValueError(
-                "names= is given twice. Without quotes, a shell splits it at its commas. Give names='{…}'."
+                "names= is given twice, perhaps because the shell split it at its commas. Quote it: names='{…}'."
             )
         if key in into:
-            raise ValueError(f"{key}= is given twice. Separate several values by commas, {key}={into[key]},{value}")
+            raise ValueError(f"{key}= is given twice. Separate several values by commas: {key}={into[key]},{value}")
         if not value.strip(", "):
-            raise ValueError(f"{key}={value} is empty. Give it a value, or leave it out.")
+            raise ValueError(f"{key}={value} is empty. Set a value, or remove the argument.")
         into[key] = value
     return folders, options, where
 
 
 def listing(runs: list[Run]) -> str:
-    """The keys that the runs offer for x, y and by, and how many values each config key takes."""
-    have = available(runs)
-    options = [flatten_config(r.config) for r in runs]
-    values = {k: len({dump(f.get(k)) for f in options}) for k in dict.fromkeys(k for f in options for k in f)}
-    vary = [f"{k} ({v} values)" for k, v in values.items() if v > 1]
+    """Return the output of `--list`: the axes, the metrics, and the config keys that differ, with their numbers of values."""
+    recorded = available(runs)
+    configs = [flatten_config(run.config) for run in runs]
+    varying = []
+    for key in dict.fromkeys(key for config in configs for key in config):
+        count = len({dump(config.get(key)) for config in configs})
+        if count > 1:
+            varying.append(f"{key} ({count} values)")
     return "\n".join(
         [
             f"{len(runs)} runs",
-            f"axes:    {', '.join(k for k in have if k in AXES)}",
-            f"metrics: {', '.join(k for k in have if k not in AXES)}",
-            f"config keys that differ: {', '.join(vary) or 'none'}",
+            f"axes:    {', '.join(key for key in recorded if key in AXES)}",
+            f"metrics: {', '.join(key for key in recorded if key not in AXES)}",
+            f"config keys that differ: {', '.join(varying) or 'none'}",
         ]
     )
 
 
-def _number(key: str, text: str) -> float | None:
+def _parse_number(key: str, text: str) -> float | None:
+    if text == "null":
+        return None
     with contextlib.suppress(ValueError):
-        if text == "null" or math.isfinite(float(text)):
-            return None if text == "null" else float(text)
-    means = {
-        "target": "It is the value of the first y to be reached. Give 0.9, say.",
-        "at": "It is a budget of an axis. Give at=megabytes:10, say.",
-        "width": "It is in inches. Give 3.3, say.",
+        if math.isfinite(float(text)):
+            return float(text)
+    hints = {
+        "target": "It is the value that the first metric in y should reach, for example target=0.9.",
+        "at": "It is a budget on an axis, for example at=megabytes:10.",
+        "width": "It is the figure's width in inches, for example width=3.3.",
     }
-    raise ValueError(f"{key}={text} is no number. {means[key]}")
+    raise ValueError(f"{key} must be a finite number, got {text!r}. {hints[key]}")
 
 
 class _Callable(types.ModuleType):
-    """So that `experiments.compare(…)` works though this module has the same name: `python -m` needs it."""
+    """Makes this module callable, so that both `experiments.compare(…)` and `python -m experiments.compare` work."""
 
     def __call__(self, *args: Any, **options: Any) -> Comparison:
         return compare(*args, **options)
@@ -268,7 +291,7 @@ class _Callable(types.ModuleType):
 sys.modules[__name__].__class__ = _Callable
 
 if __name__ == "__main__":
-    gc.disable()  # which would look again and again at the million objects of a large sweep: a fifth of the time
+    gc.disable()  # repeated scans of the million objects of a large sweep would take a fifth of the time
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a console without ± and ─ gets question marks
     sys.exit(main(sys.argv[1:], say, cores=True))

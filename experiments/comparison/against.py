@@ -30,13 +30,14 @@ def add_columns(
     judged: bool = True,
     title: str = "",
 ) -> list[str]:
-    """Add the difference and the speed-ups to the rows; returns notes with their meaning and with the verdicts.
+    """Add each row's difference from the baseline and its speed-ups in place, and return notes with their meaning and
+    verdicts.
 
     Args:
         column: the column with the values of the metric.
         costs: axis → the column with its cost to reach the target.
-        judged: whether the notes give verdicts.
-        title: what the notes call the metric, if not by its key.
+        judged: whether the notes say which rows are better or worse than the baseline.
+        title: the metric's name in the notes. The default is its key.
 
     Raises ValueError unless the baseline identifies one row, see `match`.
     """
@@ -68,7 +69,7 @@ def add_columns(
 
 
 def match_renamed(name: str, renamed: Mapping[str, str]) -> str:
-    """The new label of the row that a name identifies by its old or its new label; `renamed` is old → new."""
+    """Find the row that `name` identifies by its old or new label, and return its new label. `renamed` maps old to new."""
     new_labels = list(renamed.values())
     if name.casefold() in map(str.casefold, new_labels):
         return match(name, new_labels)
@@ -81,32 +82,38 @@ def match_renamed(name: str, renamed: Mapping[str, str]) -> str:
 
 
 def match(name: str, labels: list[str]) -> str:
-    """The label with this name, else the only one that begins with it, else the only one that has its words.
+    """Return the one label that `name` identifies. Raises ValueError if none or several match.
 
-    A whole word counts before a part between underscores.
+    It tries an exact match, then a prefix, then labels that contain every word of `name`. A whole word takes precedence over a
+    part between underscores.
 
     >>> labels = ["DPSGD ring", "DPSGD random_regular", "Choco ring_of_cliques"]
     >>> [match(name, labels) for name in ("choco", "random_regular", "ring", "cliques", "regular dpsgd")]
     ['Choco ring_of_cliques', 'DPSGD random_regular', 'DPSGD ring', 'Choco ring_of_cliques', 'DPSGD random_regular']
     """
     wanted = name.casefold()
-    matches = [v for v in labels if v.casefold() == wanted] or [v for v in labels if v.casefold().startswith(wanted)]
-    if not matches:  # with a graph that it does not use
-        matches = [v for v in labels if wanted.startswith(f"{v.casefold()} ")]
+    matches = [label for label in labels if label.casefold() == wanted]
+    if not matches:
+        matches = [label for label in labels if label.casefold().startswith(wanted)]
+    if not matches:  # the name may include a graph that the method does not use, and that its label therefore omits
+        matches = [label for label in labels if wanted.startswith(f"{label.casefold()} ")]
     if len(matches) != 1:
         matches = _find_words(wanted, labels, r"[\w-]") or _find_words(wanted, labels, r"[^\W_]") or matches
     if not matches:
-        raise ValueError(f"baseline={name}: no row has this name or word. The rows are: {', '.join(labels)}.")
+        raise ValueError(f"baseline={name} matches no row of the table. The rows are: {', '.join(labels)}.")
     if len(matches) > 1:
         raise ValueError(
-            f"baseline={name} fits {len(matches)} rows: {', '.join(matches)}. It must identify one. "
-            f"Give more words, such as baseline={shlex.quote(matches[0])}."
+            f"baseline={name} matches {len(matches)} rows: {', '.join(matches)}. "
+            f"Use a more specific name, such as baseline={shlex.quote(matches[0])}."
         )
     return matches[0]
 
 
 def _find_words(text: str, labels: list[str], letter: str) -> list[str]:
-    """The labels that have every word of a text, neither next to a `letter` (a pattern) nor as a part of a decimal number."""
+    """Return the labels that contain every word of `text` as a whole word.
+
+    A match must not touch a character of the regex class `letter`, or be part of a decimal number.
+    """
     words = text.replace(",", " ").split()
     patterns = [rf"(?<!{letter})(?<!\d\.){re.escape(word)}(?!{letter})(?!\.\d)" for word in words]
     return [label for label in labels if all(re.search(pattern, label.casefold()) for pattern in patterns)]

@@ -1,7 +1,7 @@
-"""Compares runs in groups of equal settings: mean ± standard error over their seeds, as rows of a table and as curves.
+"""Groups runs by setting, and computes the mean ± standard error over their seeds as table rows and as curves.
 
 Runs whose configs differ only in the seed are repetitions of one setting. Nothing else is averaged silently: notes name
-the runs that are incomplete, were done twice, or differ in a key that is not in `by`.
+the runs that are incomplete, are duplicates, or differ in a key that is not in `by`.
 """
 
 import html
@@ -67,10 +67,10 @@ class Comparison:
     def _repr_html_(self) -> str:
         tables, explanations = self._format_html()
         notes = "".join(f"<p>{html.escape(sentence)}</p>" for sentence in [*explanations, *self.notes])
-        return "".join(f"<table>{content}</table>" for content in tables) + notes + self._picture()
+        return "".join(f"<table>{content}</table>" for content in tables) + notes + self._embed_figure()
 
     def _format_html(self) -> tuple[list[str], list[str]]:
-        """The content of each HTML table, and the sentences that explain them."""
+        """Return the inner HTML of each table, and the sentences of the legend."""
         head, body = cells(self.rows, self.by, self.look.names)
         lines = ["".join(f"<th>{html.escape(c)}</th>" for c in name_header(head, self.look.names, str))]
         bold = [best_rows(self.rows, column) if k > 1 else set() for k, column in enumerate(head)]
@@ -79,7 +79,7 @@ class Comparison:
             lines.append("".join(f"<td>{text}</td>" for text in texts))
         return ["".join(f"<tr>{line}</tr>" for line in lines)], legend(self.rows, self.interval, bold=True)
 
-    def _picture(self) -> str:
+    def _embed_figure(self) -> str:
         if self.figure is None:
             return ""
         import base64
@@ -104,7 +104,7 @@ class GridComparison(Comparison):
         return sheet.format_sheet(self.make_sheet(), format)
 
     def make_sheet(self) -> sheet.Sheet:
-        """Return the texts of the table, from which each format is written."""
+        """Return the table's headings, cells and legend as text that is independent of the output format."""
         grid = self.grid
         return sheet.make_sheet(grid.cells, grid.methods, self.by, grid.baseline, self.interval, self.look.names)
 
@@ -114,7 +114,7 @@ class GridComparison(Comparison):
 
 
 def list_values(result: Comparison) -> list[list[Any]]:
-    """The header and the lines of a comparison's table as plain values, for CSV and Parquet."""
+    """Return the header and the rows of a comparison's table as plain values, for CSV and Parquet."""
     if isinstance(result, GridComparison):
         return sheet.list_values(result.grid.cells, result.grid.methods, result.interval, result.look.names)
     return plain(result.rows, result.interval, result.look.names)
@@ -145,7 +145,7 @@ def compare(
     """Compare all runs under some folders, and return a table and a figure.
 
     Runs that differ only in their seed form one row. The table shows the final value of every metric in `y`, and of every axis
-    in `x`, which is the cost of the run. Where an argument takes several keys, give a list or a text with commas.
+    in `x`, which is the cost of the run. Where an argument takes several keys, pass a list or a comma-separated string.
 
     Args:
         runs: folders, results of `experiments.run`, or "wandb:ENTITY/PROJECT".
@@ -180,64 +180,73 @@ def compare(
 
     Raises ValueError if there are no runs, or if no run has one of the keys. The message then suggests similar keys.
     """
-    shown = {"plot": plot, "figure": figure, "width": width, "xscale": xscale, "yscale": yscale, "best": best}
     options = Options(
-        x,
-        y,
-        by,
-        target,
-        at,
-        baseline,
-        interval,
-        where,
+        x=x,
+        y=y,
+        by=by,
+        target=target,
+        at=at,
+        baseline=baseline,
+        interval=interval,
+        where=where,
+        plot=plot,
+        figure=figure,
+        width=width,
+        xscale=xscale,
+        yscale=yscale,
+        best=best,
         columns=columns,
         names=names,
         percent=percent,
         last=last,
-        **shown,
     )
     return compare_runs(*find(runs), options)
 
 
 def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options) -> Comparison:
-    """`compare` for the runs and the notes that `find` has returned."""
-    given = read_names(options.names)
+    """Compare runs that are already loaded, like `compare`. `all_runs` and `unusable` are the runs and notes from `find`."""
+    user_names = read_names(options.names)
     all_runs, options = accept_hydra_keys(all_runs, options)
-    all_runs, refuted = selection.with_used_graphs(all_runs)
+    all_runs, graph_notes = selection.with_used_graphs(all_runs)
     chosen = labels.choices(all_runs)
-    of_interest, missing = selection.selected(all_runs, options.where or {}, chosen)
-    unique, more = selection.without_duplicates(of_interest)
-    first_notes = [*notes.merge_unusable(unusable), *refuted, *missing, *more, *versions.describe_versions(unique)]
-    shares = percent.find_shares(unique) if options.percent else []
-    if shares:
-        unique = [percent.convert(run, shares) for run in unique]
+    selected, selection_notes = selection.selected(all_runs, options.where or {}, chosen)
+    unique, duplicate_notes = selection.without_duplicates(selected)
+    first_notes = [*notes.merge_unusable(unusable), *graph_notes, *selection_notes, *duplicate_notes]
+    first_notes += versions.describe_versions(unique)
+    percent_metrics = percent.find_shares(unique) if options.percent else []
+    if percent_metrics:
+        unique = [percent.convert(run, percent_metrics) for run in unique]
 
     is_gap_named = any(gaps.KEY in keys_of(keys or []) for keys in (options.x, options.by, options.columns))
     if is_gap_named and not gaps.is_taken(all_runs):
-        unique, more = gaps.add_to_configs(unique)
-        first_notes += more
-        of_interest = unique
+        unique, gap_notes = gaps.add_to_configs(unique)
+        first_notes += gap_notes
+        selected = unique
         all_runs = [*all_runs, *unique]
 
-    xs, x_key = split_x(options, of_interest)
+    xs, x_key = split_x(options, selected)
     by = None if options.by is None else keys_of(options.by)
     keys = [key for key in dict.fromkeys(keys_of(options.columns or [])) if key != x_key]
     if x_key is not None:
         keys.append(x_key)
     for key in [*(by or []), *keys]:
         selection.check_config_key(key, all_runs)
-    layout = arrange(unique, by, keys, chosen, Names(given))
+    layout = arrange(unique, by, keys, chosen, Names(user_names))
     if mixed := versions.find_mixed_keys(layout.list_groups()):
-        layout = arrange(unique, [*layout.by, *mixed], keys, chosen, Names(given))
-    finished = complete([run for members in layout.list_groups() for run in complete(members)])  # others lack axes
-    measures = choose_measures(options, xs, finished, unique, shares)
-    names = Names(given, [*shares, "difference"] if measures.ys and measures.ys[0] in shares else shares)
-    if options.percent and set(shares).isdisjoint([*measures.ys, *measures.plotted]):
+        layout = arrange(unique, [*layout.by, *mixed], keys, chosen, Names(user_names))
+    # Unfinished runs may lack some axes.
+    finished = complete([run for members in layout.list_groups() for run in complete(members)])
+    measures = choose_measures(options, xs, finished, unique, percent_metrics)
+    if measures.ys and measures.ys[0] in percent_metrics:
+        names = Names(user_names, [*percent_metrics, "difference"])
+    else:
+        names = Names(user_names, percent_metrics)
+    if options.percent and set(percent_metrics).isdisjoint([*measures.ys, *measures.plotted]):
         first_notes.append("percent=true changes nothing, as no metric of the table is an accuracy between 0 and 1")
 
     methods = names.rename_all(labels.joined(row) for row in layout.rows)
     baseline = options.baseline
-    if baseline is not None and (keys or given):
+    if baseline is not None and (keys or user_names):
         baseline = against.match_renamed(baseline, methods)
     parts = {}
     for column, cell in layout.cells.items():
@@ -251,17 +260,17 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     look = Look(
         target, options.xscale, options.yscale, style_keys, options.width, options.plot == "pareto", names=names
     )
-    title = _title(parts, unique, options.interval)
+    title = _make_title(parts, unique, options.interval)
     if keys:
         grid = make_grid(
             layout, parts, list(methods.values()), keys, x_key is not None, baseline, measures, options.interval, names
         )
-        result = _finish_grid(grid, layout, look, title, measures, options)
+        result = _build_grid_comparison(grid, layout, look, title, measures, options)
     else:
-        result = _finish_list(parts[()], layout, look, title, measures, options)
+        result = _build_plain_comparison(parts[()], layout, look, title, measures, options)
     result.notes[:0] = first_notes
-    if given:
-        result.table()  # it looks up the remaining names
+    if user_names:
+        result.table()  # formatting looks up the remaining names, which marks them as used
         words = [word for row in [*layout.rows, *layout.cells] for word in row if word]
         result.notes += names.describe_unused(
             list(dict.fromkeys([*layout.by, *keys, *measures.ys, *measures.config_keys, *words]))
@@ -279,7 +288,7 @@ def _compare_groups(
     chosen: labels.Choices,
     is_column: bool,
 ) -> Rows:
-    """The rows of a plain table, or of one column. `keys` are the config keys in which the groups may differ."""
+    """Build and compare the rows of a plain table, or of one grid column. The groups may differ in the config keys `keys`."""
     part = summarize(groups, measures, options, names, chosen)
     counted = {label: complete(members) for label, members in groups.items()}
     part.notes[:0] = notes.describe_incomplete(groups) + notes.describe_mixed(counted, keys, chosen)
@@ -294,27 +303,29 @@ def _compare_groups(
     return part
 
 
-def _finish_list(
+def _build_plain_comparison(
     part: Rows, layout: Layout, look: Look, title: str, measures: Measures, options: Options
 ) -> Comparison:
-    """The comparison of a plain table, with its figure."""
+    """Build the result for a table without `columns`, and draw its figure."""
     style_keys = {row["label"]: look.style_keys[label] for label, row in part.by_group.items()}
-    scale = _numeric(part.members, layout.by)
+    scale = _find_numeric_key(part.members, layout.by)
     look = look._replace(style_keys=style_keys, scale=scale, fronts=part.fronts, failures=part.failures)
     by = ",".join(layout.by)
     result = Comparison(part.rows, part.curves, part.notes, None, by, part.members, look, options.interval, part.pareto)
     if options.figure and measures.plotted:
-        result.figure, more = draw(part.curves, measures.xs, measures.plotted, title, look)
-        result.notes += more
+        result.figure, figure_notes = draw(part.curves, measures.xs, measures.plotted, title, look)
+        result.notes += figure_notes
     return result
 
 
-def _finish_grid(
+def _build_grid_comparison(
     grid: Grid, layout: Layout, look: Look, title: str, measures: Measures, options: Options
 ) -> Comparison:
-    """The comparison of a table with columns, with its figure."""
-    look, flat = look._replace(failures=grid.describe_failures()), grid.flatten()
-    by, all_notes = ",".join(layout.by), layout.notes + flat.notes
+    """Build the result for a table with a column per setting, and draw its figure."""
+    look = look._replace(failures=grid.describe_failures())
+    flat = grid.flatten()
+    by = ",".join(layout.by)
+    all_notes = layout.notes + flat.notes
     result = GridComparison(
         flat.rows, flat.curves, all_notes, None, by, flat.members, look, options.interval, flat.pareto, grid=grid
     )
@@ -324,7 +335,9 @@ def _finish_grid(
     if grid.axis is not None:
         xs = [grid.axis.key]
         if options.plot is None and measures.target is not None:
-            costs = {column: _title_cost(axis, measures, look.names) for axis, column in measures.name_costs().items()}
+            costs = {
+                column: _format_cost_label(axis, measures, look.names) for axis, column in measures.name_costs().items()
+            }
             ys = list(costs)
             title = f"target: {look.names.title(measures.ys[0])} = {measures.target:g}; {title}"
         elif options.plot is None:
@@ -332,18 +345,20 @@ def _finish_grid(
         if measures.last > 1 and not costs:
             title += f"; mean of the last {measures.last} evaluations"
     if options.figure and ys:
-        result.figure, more = draw_panels(grid.make_panels(ys), grid.methods, xs, ys, title, look, grid.axis, costs)
-        result.notes += more
+        result.figure, figure_notes = draw_panels(
+            grid.make_panels(ys), grid.methods, xs, ys, title, look, grid.axis, costs
+        )
+        result.notes += figure_notes
     return result
 
 
-def _title_cost(axis: str, measures: Measures, names: Names) -> str:
+def _format_cost_label(axis: str, measures: Measures, names: Names) -> str:
     """Return the label of a y-axis that shows the cost to reach the target."""
     title = names.heading(measures.name_costs()[axis])
     return title or f"{'rounds' if axis == 'round' else names.title(axis)} to the target"
 
 
-def _title(parts: Mapping[Any, Rows], runs: Sequence[Run], interval: str) -> str:
+def _make_title(parts: Mapping[Any, Rows], runs: Sequence[Run], interval: str) -> str:
     incomplete = sum(not run.complete for run in runs)
     counts = sorted({row["runs"] for part in parts.values() for row in part.rows})
     count = "–".join(map(str, dict.fromkeys((counts[0], counts[-1]))))
@@ -353,12 +368,20 @@ def _title(parts: Mapping[Any, Rows], runs: Sequence[Run], interval: str) -> str
         "t": "mean, 95 % interval (t)",
         "bootstrap": "mean, 95 % interval (bootstrap)",
     }
-    title = "one run each" if counts == [1] else f"{names.get(interval, 'median, 95 % interval')} over {count} runs"
-    return title + (f"; {incomplete} incomplete" if incomplete else "")
+    if counts == [1]:
+        title = "one run each"
+    else:
+        title = f"{names.get(interval, 'median, 95 % interval')} over {count} runs"
+    if incomplete:
+        title += f"; {incomplete} incomplete"
+    return title
 
 
-def _numeric(members: Mapping[str, list[Run]], by: Sequence[str]) -> tuple[str, dict[str, float]] | None:
-    """The first key of `by` with at least four values, all finite numbers, and the value of each label; None if there is none."""
+def _find_numeric_key(members: Mapping[str, list[Run]], by: Sequence[str]) -> tuple[str, dict[str, float]] | None:
+    """Find the first key of `by` that has at least four distinct values, all of them finite numbers.
+
+    Returns the key and each label's value, or None if there is no such key.
+    """
     for key in by:
         values = {label: labels.get(runs[0].effective, key) for label, runs in members.items()}
         if all(map(is_number, values.values())) and len(set(values.values())) > 3:

@@ -16,11 +16,11 @@ from experiments.comparison.statistics import Stat, spread
 from experiments.record.keys import higher_is_better
 from experiments.record.records import Run
 
-_FRONT_POINTS = 500  # most points of a curve that compete for the Pareto front
+_MAX_FRONT_POINTS = 500  # a longer curve is downsampled before the Pareto front is computed
 
 
 class Curve(NamedTuple):
-    """The centre over a group's runs: x and y at each round that all runs have evaluated, and the ends of y's interval."""
+    """The mean or median curve of a group of runs, with the bounds of y's interval, at the rounds that all runs evaluated."""
 
     x: list[float]
     y: list[float]
@@ -29,12 +29,12 @@ class Curve(NamedTuple):
 
     @property
     def error(self) -> list[float]:
-        """Half of the interval: for interval="se" the standard error."""
+        """The half-width of the interval at each point. For interval="se" it is the standard error."""
         return [(high - low) / 2 for low, high in zip(self.low, self.high)]
 
 
 def curve(members: Sequence[Run], x: str, y: str, interval: str = "se") -> Curve:
-    """The mean curve of some runs; x is a mean, too, if runs differ in it."""
+    """Average `y` over the runs at each round that all of them evaluated. The x values are averaged too."""
     xs, ys = stack_evaluations(members, x, y)
     if not xs.size:
         return Curve([], [], [], [])
@@ -43,7 +43,7 @@ def curve(members: Sequence[Run], x: str, y: str, interval: str = "se") -> Curve
 
 
 def stack_evaluations(members: Sequence[Run], x: str, y: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """x and y of m runs at the r rounds that all of them have evaluated, each of shape (m, r)."""
+    """Return the x and y values of m runs at the r rounds that all of them evaluated, as two arrays of shape (m, r)."""
     tables = [(r.columns, np.flatnonzero(r.columns.present("round", x, y))) for r in members]
     if not all(len(rows) for _, rows in tables):
         return np.empty((len(members), 0)), np.empty((len(members), 0))
@@ -58,28 +58,32 @@ def stack_evaluations(members: Sequence[Run], x: str, y: str) -> tuple[NDArray[n
 
 
 def end(run: Run, budget: tuple[str, float] | None = None) -> int | None:
-    """The index of a run's last evaluation, or of the last one within a budget of some axis; None if there is none."""
+    """Return the index of the run's last evaluation within the optional `budget` (axis, amount), or None if there is none."""
     if budget is None:
         return run.columns.count - 1
-    within = np.flatnonzero(run.columns.present(budget[0]) & (_filled(run, budget[0]) <= budget[1]))
+    within = np.flatnonzero(run.columns.present(budget[0]) & (_column_or_zeros(run, budget[0]) <= budget[1]))
     return int(within[-1]) if len(within) else None
 
 
 def describe_early_ends(members: Mapping[str, Sequence[Run]], budget: tuple[str, float] | None) -> list[str]:
-    """A note on the rows with runs that did not use up the budget, so that another evaluation would have been within it."""
+    """Return a note on the rows whose runs ended so early that one more evaluation would have fitted into the budget."""
     if budget is None:
         return []
     axis, amount = budget
     facts = []
     for label, runs in members.items():
-        used = [_filled(run, axis)[run.columns.present(axis)] for run in runs]
-        if ends := [u[-1] for u in used if len(u) > 1 and 2 * u[-1] - u[-2] <= amount]:
+        ends = []
+        for run in runs:
+            costs = _column_or_zeros(run, axis)[run.columns.present(axis)]
+            if len(costs) > 1 and 2 * costs[-1] - costs[-2] <= amount:  # extrapolated to the next evaluation
+                ends.append(costs[-1])
+        if ends:
             facts.append(f"{label} ended at {min(ends):.4g} {axis}")
     return [f"{join_labels(facts)}, short of the budget of {amount:g}"] if facts else []
 
 
 def describe_cut(members: Mapping[str, Sequence[Run]], budget: tuple[str, float] | None) -> list[str]:
-    """A note on the rows that the budget cuts off before their last evaluation."""
+    """Return a note on the rows whose runs exceed the `at=` budget, and are therefore read before their last evaluation."""
     if budget is None:
         return []
     axis, amount = budget
@@ -104,8 +108,10 @@ def describe_cut(members: Mapping[str, Sequence[Run]], budget: tuple[str, float]
 
 
 def value(run: Run, key: str, at: int | None) -> float | None:
-    """A metric at the evaluation with this index, or None."""
-    return run.columns[key][at].item() if at is not None and run.columns.present(key)[at] else None
+    """Return the metric `key` at the evaluation with index `at`, or None if it was not recorded there."""
+    if at is None or not run.columns.present(key)[at]:
+        return None
+    return run.columns[key][at].item()
 
 
 def final_value(run: Run, key: str, at: int | None, last: int = 1) -> float | None:
@@ -135,31 +141,35 @@ def describe_last(
 
 
 def _list_values(run: Run, key: str, until: int) -> NDArray[np.float64]:
-    return _filled(run, key)[: until + 1][run.columns.present(key)[: until + 1]]
+    return _column_or_zeros(run, key)[: until + 1][run.columns.present(key)[: until + 1]]
 
 
 def best(run: Run, key: str, until: int | None) -> float | None:
-    """The best value up to the evaluation with this index, or None."""
+    """Return the metric's best value up to and including the evaluation with index `until`, or None if it has no value."""
     if until is None:
         return None
     values = _list_values(run, key, until)
     values = values[~np.isnan(values)]
-    return (values.max() if higher_is_better(key) else values.min()).item() if len(values) else None
+    if not len(values):
+        return None
+    return (values.max() if higher_is_better(key) else values.min()).item()
 
 
 def reached(run: Run, key: str, target: float, budget: tuple[str, float] | None = None) -> int | None:
-    """The index of the first evaluation at which a metric reaches the target, without interpolation; None if it never does
-    within the budget."""
-    values = _filled(run, key)
+    """Return the index of the first evaluation at which the metric reaches the target, or None if none does within the budget."""
+    values = _column_or_zeros(run, key)
     good = values >= target if higher_is_better(key) else values <= target
-    rows, last = np.flatnonzero(run.columns.present(key) & good), end(run, budget)
-    return int(rows[0]) if len(rows) and last is not None and rows[0] <= last else None
+    hits = np.flatnonzero(run.columns.present(key) & good)
+    last = end(run, budget)
+    if len(hits) and last is not None and hits[0] <= last:
+        return int(hits[0])
+    return None
 
 
 def cost_to_target(
     run: Run, axis: str, key: str, target: float, budget: tuple[str, float] | None = None
 ) -> float | None:
-    """The value of an axis when a metric first reaches the target; None if it never does within the budget.
+    """Return the value of `axis` when the metric first reaches the target, or None if it never does within the budget.
 
     It is interpolated linearly between the last evaluation that falls short and the first that does not.
     """
@@ -171,7 +181,8 @@ def cost_to_target(
     cost_before = value(run, axis, before)
     if before is None or cost_before is None:
         return cost_after
-    metric_before, metric_after = float(run.columns[key][before]), float(run.columns[key][after])
+    metric_before = float(run.columns[key][before])
+    metric_after = float(run.columns[key][after])
     if not math.isfinite(metric_after - metric_before):
         return cost_after
     overshoot = (metric_after - target) / (metric_after - metric_before)
@@ -181,7 +192,10 @@ def cost_to_target(
 def describe_resolution(
     members: Mapping[str, Sequence[Run]], key: str, target: float, budget: tuple[str, float] | None
 ) -> list[str]:
-    """A note on the rows whose evaluations around the target are further apart than a fifth of the rounds that it took."""
+    """Return a note on the rows that were evaluated too rarely for a precise cost to reach the target.
+
+    That is the case if the two evaluations around the target are further apart than a fifth of the rounds needed to reach it.
+    """
     coarse: dict[str, tuple[float, float]] = {}  # label → the gap between those evaluations, and the rounds
     for label, runs in members.items():
         crossings = []
@@ -214,13 +228,14 @@ def _previous_evaluation(run: Run, key: str, index: int) -> int | None:
     return int(earlier[-1]) if len(earlier) else None
 
 
-def _filled(run: Run, key: str) -> NDArray[np.float64]:
+def _column_or_zeros(run: Run, key: str) -> NDArray[np.float64]:
     return run.columns[key].astype(float) if key in run.columns else np.zeros(run.columns.count)
 
 
 def front(curves: Mapping[str, Curve], grows: bool) -> list[tuple[float, float, str]]:
-    """The Pareto front of all curves' points, as (x, y, label) in the order of x: no other point has a better y at the same or a
-    smaller x.
+    """Return the Pareto front of the points of all curves, as (x, y, label) sorted by x.
+
+    A point is on the front if no other point has a better y at the same or a smaller x. With `grows`, a higher y is better.
 
     >>> slow, fast = Curve([1, 9], [0.2, 0.9], [], []), Curve([2, 4], [0.5, 0.6], [], [])
     >>> front({"slow": slow, "fast": fast}, grows=True)
@@ -232,7 +247,7 @@ def front(curves: Mapping[str, Curve], grows: bool) -> list[tuple[float, float, 
 
 
 class FrontPoint(NamedTuple):
-    """A point of the Pareto front of the mean curves, and the other labels that the seeds do not separate from it."""
+    """A point on the Pareto front of the mean curves. `level` lists the other labels that are not significantly worse there."""
 
     x: float
     y: float
@@ -243,17 +258,22 @@ class FrontPoint(NamedTuple):
 def trace_front(
     members: Mapping[str, Sequence[Run]], seeds: Mapping[str, Sequence[str]], x: str, y: str
 ) -> list[FrontPoint]:
-    """The `front` of some groups of runs. Each point is tested against the best point of every other group that costs no more."""
+    """Compute the Pareto front of the groups' mean curves, and find the groups that are statistically tied at each point.
+
+    Each point is tested against the best point of every other group that costs no more.
+    """
     grows = higher_is_better(y)
-    means, values, own_fronts = {}, {}, {}
+    means = {}
+    values = {}
+    group_fronts = {}
     for label, runs in members.items():
         xs, ys = stack_evaluations(runs, x, y)
-        step = max(1, -(-xs.shape[1] // _FRONT_POINTS))
-        kept = np.arange(xs.shape[1])[::-step][::-1]  # with the last one
+        step = max(1, -(-xs.shape[1] // _MAX_FRONT_POINTS))
+        kept = np.arange(xs.shape[1])[::-step][::-1]  # counted from the end, to keep the last evaluation
         with np.errstate(all="ignore"):
             means[label] = Curve(xs[:, kept].mean(0).tolist(), spread(ys[:, kept])[0].tolist(), [], [])
         values[label] = dict(zip(zip(means[label].x, means[label].y), ys[:, kept].T.tolist()))
-        own_fronts[label] = [point[:2] for point in front({label: means[label]}, grows)]
+        group_fronts[label] = [point[:2] for point in front({label: means[label]}, grows)]
 
     @cache
     def summarize(label: str, point: tuple[float, float]) -> Stat:
@@ -261,12 +281,13 @@ def trace_front(
 
     points = []
     for cost, quality, label in front(means, grows):
-        ours, level = summarize(label, (cost, quality)), []
-        for rival, rival_front in own_fronts.items():
+        ours = summarize(label, (cost, quality))
+        tied = []
+        for rival, rival_front in group_fronts.items():
             affordable = bisect_right(rival_front, (cost + 1e-9 * abs(cost), math.inf))
             if rival == label or not affordable:
                 continue
             if not least_gain(ours, summarize(rival, rival_front[affordable - 1]), grows) > 0:
-                level.append(rival)
-        points.append(FrontPoint(cost, quality, label, level))
+                tied.append(rival)
+        points.append(FrontPoint(cost, quality, label, tied))
     return points

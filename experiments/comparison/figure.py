@@ -17,13 +17,16 @@ from experiments.record.files import printable
 from experiments.record.keys import higher_is_better
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 LARGEST = 1e100  # larger values have diverged, and are gaps in the curve
 GREY = ("0.8", "-")
-MANY = 12  # most curves with a style of their own
-_MARKS = 5  # markers on a curve
-_BEST, _WORST = 6, 3  # of more curves only these have one
+MANY = 12  # the largest number of curves that all get a distinct style
+_MARKERS_PER_CURVE = 5
+# With more than MANY curves, only the best and the worst few are coloured.
+_BEST = 6
+_WORST = 3
 
 
 class Look(NamedTuple):
@@ -37,7 +40,7 @@ class Look(NamedTuple):
         pareto: draw the Pareto front.
         scale: a numeric key that colours the curves, with the value of each label.
         fronts: (x, y) → the Pareto front to draw.
-        failures: for the labels with runs that diverged or failed, the words that the legend adds.
+        failures: label → the suffix of its legend entry, if some of its runs diverged or failed.
         names: the user's names for metrics and keys.
     """
 
@@ -60,39 +63,46 @@ def draw(
     title: str = "",
     look: Look = Look(),  # noqa: B008
 ) -> "tuple[Figure, list[str]]":
-    """A panel for each y (rows) and x (columns): centres as lines, intervals as bands, the target as a dotted line.
+    """Draw a grid of panels with a row for each y and a column for each x.
+
+    Means or medians are lines, intervals are bands, and the target is a dotted line.
 
     An axis is logarithmic if y spans more than two decades, or if the last x of the curves differ by a factor of 8. Then zeros of
     y are at the lower edge, points at x = 0 are left out, and the label of the axis says so. Of more than `MANY` curves only
     the best and the worst few get colours. A numeric key has a colour scale and an additional panel.
 
     Returns the figure and notes: what the figure omits, and the Pareto front in words.
-    Raises ValueError for another scale than auto, linear and log, or a width that no page has.
+    Raises ValueError if a scale is not auto, linear or log, or if the width is not between 1 and 100 inches.
     """
     with print_style(look.width):
-        return _drawn(curves, xs, ys, title, look)
+        return _draw_figure(curves, xs, ys, title, look)
 
 
 def print_style(width: float | None) -> AbstractContextManager[None]:
-    """A context in which matplotlib uses small print and thin lines, if the figure has a given width."""
+    """Return a context in which matplotlib uses small fonts and thin lines for print. With `width=None` it changes nothing."""
     from matplotlib import rc_context
 
     if width is None:
         return rc_context({})
     if not 1 <= width <= 100:
-        raise ValueError(f"width={width:g}: a figure is from 1 to 100 inches wide. Give width=3.3, say.")
+        raise ValueError(f"width must be from 1 to 100 inches, got {width:g}")
     sizes = {"font.size": 8.0, "legend.fontsize": 7.0, "axes.titlesize": 8.0, "axes.titlepad": 4.0}
     return rc_context(sizes | {"axes.linewidth": 0.6, "lines.linewidth": 1.2, "axes.labelpad": 2.5})
 
 
-def _drawn(
+def _draw_figure(
     curves: Mapping[str, Mapping[tuple[str, str], Curve]], xs: Sequence[str], ys: Sequence[str], title: str, look: Look
 ) -> "tuple[Figure, list[str]]":
     names = dict.fromkeys(curves, "")
     if look.scale is None:
-        names = merge_equal({label: [own[x, y] for x in xs for y in ys] for label, own in curves.items()})
+        names = merge_equal(
+            {label: [label_curves[x, y] for x in xs for y in ys] for label, label_curves in curves.items()}
+        )
     curves = {label: curves[label] for label in names}
-    named, notes = few(curves, xs[0], ys[0]) if look.scale is None else ([], [])
+    named: list[str] = []
+    notes: list[str] = []
+    if look.scale is None:
+        named, notes = few(curves, xs[0], ys[0])
     styles = styles_of(named, look)
     width = len(xs) + (look.scale is not None)
     figure = make_figure(look.width or min(1.2 + 5.2 * width, 100.0), 0.8 + 3.2 * len(ys) + 0.2 * len(named))
@@ -132,25 +142,25 @@ def _drawn(
 
 
 def merge_equal(curves: Mapping[str, Sequence[Curve | None]]) -> dict[str, str]:
-    """The labels whose curves differ, each with a text for the legend, which also names the labels with the same curves.
+    """Merge labels with identical curves into one legend entry, because one curve would hide the others.
 
-    Otherwise one curve would hide the other.
+    Returns the first label of each such group → its legend text, such as "a = b".
     """
     equal: dict[bytes, list[str]] = {}
-    for label, own in curves.items():
-        values = b"|".join(np.array(curve or ()).tobytes() for curve in own)
+    for label, label_curves in curves.items():
+        values = b"|".join(np.array(curve or ()).tobytes() for curve in label_curves)
         equal.setdefault(values if values.strip(b"|") else label.encode(), []).append(label)
     return {labels[0]: " = ".join(labels) for labels in equal.values()}
 
 
-def _thinned(curve: Curve) -> Curve:
-    """The curve with at most 500 points."""
+def _downsample(curve: Curve) -> Curve:
+    """Reduce a long curve to about 500 evenly spaced points, including the last one."""
     step = -(-len(curve.x) // 500)
     return curve if step < 2 else Curve(*([*part[:-1][::step], part[-1]] for part in curve))
 
 
 def make_figure(width: float, height: float) -> "Figure":
-    """An empty figure of this size in inches, which needs no display."""
+    """Create an empty figure of this size in inches, on a canvas that needs no display."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -159,8 +169,8 @@ def make_figure(width: float, height: float) -> "Figure":
     return figure
 
 
-def finish_panel(panel: Any, title: str, remarks: Sequence[str]) -> None:
-    """Give a panel the label of its x-axis, and a grid."""
+def finish_panel(panel: "Axes", title: str, remarks: Sequence[str]) -> None:
+    """Label a panel's x-axis with the title and the remarks, add a grid, and hide the top and right borders."""
     panel.set_xlabel(as_text(title) + (f"   ({'; '.join(remarks)})" if remarks else ""))
     panel.grid(True, color="0.9", linewidth=0.6)
     panel.set_axisbelow(True)
@@ -168,7 +178,7 @@ def finish_panel(panel: Any, title: str, remarks: Sequence[str]) -> None:
 
 
 def few(curves: Mapping[str, Mapping[tuple[str, str], Curve]], x: str, y: str) -> tuple[list[str], list[str]]:
-    """The labels of the curves that get colours, and a note on the others."""
+    """Choose the curves to colour: all, or the best and worst few if there are more than `MANY`. Returns labels and notes."""
     if len(curves) <= MANY:
         return list(curves), []
     last = {label: c[x, y].y[-1] for label, c in curves.items() if c[x, y].y and math.isfinite(c[x, y].y[-1])}
@@ -181,12 +191,13 @@ def few(curves: Mapping[str, Mapping[tuple[str, str], Curve]], x: str, y: str) -
 
 
 def draw_front(
-    panel: Any, points: Sequence[FrontPoint], styles: Mapping[str, tuple[str, Any]], axes: tuple[str, str]
+    panel: "Axes", points: Sequence[FrontPoint], styles: Mapping[str, tuple[str, Any]], axes: tuple[str, str]
 ) -> str:
-    """Draw the Pareto front over the curves, with hollow points where the seeds show no lead; returns it in words."""
+    """Draw the Pareto front, and return a note that describes it. A point is hollow if its lead is not significant."""
     if not points:
         return f"there is no Pareto front of {axes[1]} over {axes[0]}"
-    xs, ys = [point.x for point in points], [point.y for point in points]
+    xs = [point.x for point in points]
+    ys = [point.y for point in points]
     edges = [styles.get(point.label, GREY)[0] for point in points]
     faces = ["white" if point.level else edge for point, edge in zip(points, edges)]
     panel.plot(xs, ys, color="0.25", linewidth=0.8, drawstyle="steps-post", zorder=3)
@@ -200,7 +211,7 @@ def draw_front(
 
 
 def plot_curves(
-    panels: Mapping[Any, Mapping[str, Curve]],
+    panels: Mapping["Axes", Mapping[str, Curve]],
     styles: Mapping[str, tuple[Any, Any]],
     metric: str,
     look: Look,
@@ -209,43 +220,61 @@ def plot_curves(
     """Draw the curves of some panels that share their y-axis, all on the same scales. Returns remarks for the x-label."""
     from matplotlib.ticker import LogLocator
 
-    panels = {panel: {label: _thinned(curve) for label, curve in own.items()} for panel, own in panels.items()}
-    curves = [curve for own in panels.values() for curve in own.values()]
+    panels = {
+        panel: {label: _downsample(curve) for label, curve in by_label.items()} for panel, by_label in panels.items()
+    }
+    curves = [curve for by_label in panels.values() for curve in by_label.values()]
     ends = [c.x[-1] for c in curves if c.x]
-    all_x, all_y = (_drawable(v for c in curves for v in getattr(c, axis)) for axis in "xy")
-    left = find_floor(all_x, look.xscale, min(ends, default=0) > 0 and max(ends) > 8 * min(ends))
-    low = find_y_floor(all_y, metric, look.yscale)
+    all_x = _drawable(value for curve in curves for value in curve.x)
+    all_y = _drawable(value for curve in curves for value in curve.y)
+    ends_differ_widely = min(ends, default=0) > 0 and max(ends) > 8 * min(ends)
+    x_floor = find_floor(all_x, look.xscale, ends_differ_widely)
+    y_floor = find_y_floor(all_y, metric, look.yscale)
     markers = assign_markers(styles) if len(styles) > 1 and not (look.scale or look.pareto) else {}
-    for panel, own in panels.items():
-        for label, curve in own.items():
+    for panel, by_label in panels.items():
+        for label, curve in by_label.items():
             color, dash = styles.get(label, GREY)
-            x = [v if abs(v) < LARGEST and (left is None or v > 0) else math.nan for v in curve.x]
-            thin, alpha = label not in styles, 0.45 if look.pareto else 1.0
-            width = 0.7 if thin else 1.2 if look.width or look.scale else 1.8
-            y = lift(curve.y, low)
-            style = {"color": color, "linestyle": dash, "linewidth": width, "alpha": alpha, "zorder": 1 if thin else 2}
+            x = [v if abs(v) < LARGEST and (x_floor is None or v > 0) else math.nan for v in curve.x]
+            thin = label not in styles
+            alpha = 0.45 if look.pareto else 1.0
+            if thin:
+                width = 0.7
+            elif look.width or look.scale:
+                width = 1.2
+            else:
+                width = 1.8
+            y = lift(curve.y, y_floor)
+            style: dict[str, Any] = {
+                "color": color,
+                "linestyle": dash,
+                "linewidth": width,
+                "alpha": alpha,
+                "zorder": 1 if thin else 2,
+            }
             if label in markers:
                 shift = list(markers).index(label) / len(markers)
-                style |= {"marker": markers[label], "markevery": _place_markers(x, shift, left is not None)}
+                style |= {"marker": markers[label], "markevery": _place_markers(x, shift, x_floor is not None)}
                 style |= MARKER_STYLE
             panel.plot(x, y, **style)
             if any(map(math.isfinite, curve.low)) and not (thin or look.scale or look.pareto):
-                band = lift(curve.low, low), lift(curve.high, low)
+                band = lift(curve.low, y_floor), lift(curve.high, y_floor)
                 panel.fill_between(x, *band, color=color, alpha=0.18, linewidth=0)
-    if low is None and all_y and (height := max(all_y) - min(all_y)):  # wide intervals must not flatten the curves
+    # Limit the y-axis, so that wide intervals do not flatten the curves.
+    if y_floor is None and all_y and (height := max(all_y) - min(all_y)):
         first = next(iter(panels))
         bottom, top = first.get_ylim()
         first.set_ylim(max(bottom, min(all_y) - height / 2), min(top, max(all_y) + height / 2))
     remarks = []
-    if left is not None:
+    if x_floor is not None:
         for panel in panels:
             panel.set_xscale("log")
-            if _decades(all_x) < 2.5:  # else matplotlib's labels 2 × 10⁻¹, 3 × 10⁻¹, … overlap
+            if _count_decades(all_x) < 2.5:  # else matplotlib's labels 2 × 10⁻¹, 3 × 10⁻¹, … overlap
                 panel.xaxis.set_minor_locator(LogLocator(subs=(2.0, 5.0)))
                 panel.xaxis.set_minor_formatter("{x:g}")
                 panel.xaxis.set_major_formatter("{x:g}")
-        remarks += ["without 0"] if min(all_x) < left else []
-    return remarks + finish_y_axis(list(panels), all_y, low, target)
+        if min(all_x) < x_floor:
+            remarks.append("without 0")
+    return remarks + finish_y_axis(list(panels), all_y, y_floor, target)
 
 
 def _place_markers(x: Sequence[float], shift: float, logarithmic: bool) -> list[int]:
@@ -256,18 +285,21 @@ def _place_markers(x: Sequence[float], shift: float, logarithmic: bool) -> list[
     positions = np.asarray(x)[indices]
     if logarithmic:
         positions = np.log(positions)
-    wanted = positions.min() + np.ptp(positions) * (np.arange(_MARKS) + 0.1 + 0.9 * shift) / _MARKS
+    wanted = (
+        positions.min() + np.ptp(positions) * (np.arange(_MARKERS_PER_CURVE) + 0.1 + 0.9 * shift) / _MARKERS_PER_CURVE
+    )
     return sorted({int(indices[np.abs(positions - position).argmin()]) for position in wanted})
 
 
 def finish_y_axis(
-    panels: Sequence[Any], values: Sequence[float], floor: float | None, target: float | None
+    panels: Sequence["Axes"], values: Sequence[float], floor: float | None, target: float | None
 ) -> list[str]:
-    """Make a shared y-axis logarithmic if it has a floor, and draw the target. Returns remarks for the label of the x-axis."""
+    """Make a shared y-axis logarithmic unless `floor` is None, and draw the target line. Returns remarks for the x-label."""
     remarks = []
     if floor is not None:
         panels[0].set_yscale("log")
-        remarks += ["zeros at the lower edge"] if min(values) < floor else []
+        if min(values) < floor:
+            remarks.append("zeros at the lower edge")
     if target is not None and abs(target) < LARGEST:
         if floor is None:  # fixed limits would hide a target that no curve reaches
             bottom, top = panels[0].get_ylim()
@@ -279,12 +311,15 @@ def finish_y_axis(
 
 
 def find_y_floor(values: Sequence[float], metric: str, scale: str) -> float | None:
-    """The `find_floor` of a y-axis, which is logarithmic for a loss or a distance that spans more than two decades."""
-    return find_floor(values, scale, not higher_is_better(metric) and _decades(values) > 2)
+    """Return the value at which a logarithmic y-axis draws zeros, or None if the axis should be linear.
+
+    With scale="auto", the axis is logarithmic for a loss or a distance that spans more than two decades.
+    """
+    return find_floor(values, scale, not higher_is_better(metric) and _count_decades(values) > 2)
 
 
 def styles_of(labels: Sequence[str], look: Look) -> dict[str, tuple[Any, Any]]:
-    """A colour and a dash for each label."""
+    """Return a colour and a line style for each label."""
     if look.scale is None:
         return assign_styles(labels, look.style_keys)
     return sensitivity.colours(look.scale, look.style_keys)
@@ -295,7 +330,10 @@ def _drawable(values: Iterable[float]) -> list[float]:
 
 
 def find_floor(values: Sequence[float], scale: str, wanted: bool) -> float | None:
-    """The position of zeros on a logarithmic axis, half of the least positive value; None for a linear axis."""
+    """Return the value at which a logarithmic axis draws zeros, or None if the axis should be linear.
+
+    The value is half of the smallest positive one. With scale="auto", the axis is logarithmic only if `wanted` is true.
+    """
     if scale not in ("auto", "linear", "log"):
         raise ValueError(f"scale {scale!r} is not one of auto, linear, log")
     positive = [v for v in values if v > 0]
@@ -305,16 +343,18 @@ def find_floor(values: Sequence[float], scale: str, wanted: bool) -> float | Non
 
 
 def lift(values: Sequence[float], floor: float | None) -> list[float]:
-    """The values with gaps (NaN) for diverged ones, and raised to the floor where they are below it."""
+    """Prepare values for plotting: replace diverged ones by NaN, and raise those below `floor` to it."""
     finite = [v if abs(v) < LARGEST else math.nan for v in values]
-    return finite if floor is None else [v if math.isnan(v) else max(v, floor) for v in finite]
+    if floor is None:
+        return finite
+    return [v if math.isnan(v) else max(v, floor) for v in finite]
 
 
-def _decades(values: Sequence[float]) -> float:
+def _count_decades(values: Sequence[float]) -> float:
     positive = [v for v in values if v > 0]
     return math.log10(max(positive) / min(positive)) if positive else 0.0
 
 
 def as_text(text: str) -> str:
-    """Text that matplotlib does not read as mathematics, or as the label of an unnamed line."""
+    """Make text printable, shorten it, and escape its dollar signs so that matplotlib does not parse it as mathematics."""
     return printable(text, 120).replace("$", r"\$")

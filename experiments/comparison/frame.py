@@ -1,4 +1,4 @@
-"""Records as pandas tables, for further analysis; pandas is an extra."""
+"""Loads run records as pandas DataFrames for further analysis. pandas is an optional dependency."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def load(runs: str | Path | Sequence[str | Path]) -> "pandas.DataFrame":
-    """One tidy table of all evaluations of all runs under some folders.
+    """Load all runs under some folders into one DataFrame, with a row for each evaluation.
 
     The columns are `run` (the folder) and `status`; the choices of the config's groups (algorithm, topology, …), `n` and `seed`,
     and every other option in which the runs differ, by its dotted key; `gamma`, `spectral_gap` and `git_commit` if any run has
@@ -26,56 +26,55 @@ def load(runs: str | Path | Sequence[str | Path]) -> "pandas.DataFrame":
 
     Raises ImportError without pandas, ValueError if there are no runs.
     """
-    pd = _pandas()
+    pd = _import_pandas()
     all_runs, _ = find(runs)
     counts = [run.columns.count for run in all_runs]
     table: dict[str, Any] = {"run": [str(run.folder) for run in all_runs]}
     table["status"] = [run.status["status"] for run in all_runs]
-    table = {key: pd.Categorical(values) for key, values in (table | _options(all_runs)).items()}
-    frame = {key: _repeated(pd, column, counts) for key, column in table.items()}
-    return pd.DataFrame(frame | {key: _joined(all_runs, key) for key in available(all_runs)}, copy=False)
+    table = {key: pd.Categorical(values) for key, values in (table | _collect_config_columns(all_runs)).items()}
+    frame = {key: _repeat_per_evaluation(pd, column, counts) for key, column in table.items()}
+    return pd.DataFrame(frame | {key: _concatenate_column(all_runs, key) for key in available(all_runs)}, copy=False)
 
 
-def _pandas() -> Any:
+def _import_pandas() -> Any:
     try:
         import pandas
     except ImportError:
         raise ImportError(
-            "pandas is not installed. These tables are made with it. Install it: pip install '.[lab]' in the clone."
+            "pandas is not installed. DataFrames and Parquet files need it. Run pip install '.[lab]' in the clone."
         ) from None
     return pandas
 
 
-def _repeated(pd: Any, column: Any, counts: list[int]) -> Any:
-    """A column with a value for each run -> with one for each evaluation; numbers stay numbers."""
+def _repeat_per_evaluation(pd: Any, column: Any, counts: list[int]) -> Any:
+    """Expand a column from one value per run to one per evaluation. Numbers stay numeric, other values categorical."""
     if pd.api.types.is_numeric_dtype(column.categories.dtype):
         return np.repeat(np.asarray(column), counts)
     return pd.Categorical.from_codes(np.repeat(column.codes, counts), column.categories)
 
 
-def _options(runs: list[Run]) -> dict[str, list[Any]]:
-    """The config's groups, and the options in which runs differ: {key: value of each run}."""
-    chosen, configs = labels.choices(runs), [extract_setting(run.effective, seeds=True) for run in runs]
+def _collect_config_columns(runs: list[Run]) -> dict[str, list[Any]]:
+    """Return key → each run's value, for the config groups, `n`, `seed`, the options that differ, and the header fields."""
+    chosen = labels.choices(runs)
+    configs = [extract_setting(run.effective, seeds=True) for run in runs]
     groups = dict.fromkeys(key for run in runs for key, value in run.config.items() if isinstance(value, dict))
     names = {
         key: [labels.name_of(key, extract_setting(config.get(key)), chosen) for config in configs] for key in groups
     }
-    options = [flatten_config(config) for config in configs]
-    keys = (k for f in options for k in f if not k.endswith("_target_") and k not in groups)
-    differ = {
-        key: values
-        for key in dict.fromkeys(["n", "seed", *keys])
-        if len(set(map(repr, values := [f.get(key) for f in options]))) > 1 or key in ("n", "seed")
-    }
-    plain = {
-        key: values if all(isinstance(v, int | float | None) for v in values) else [labels.text_of(v) for v in values]
-        for key, values in differ.items()
-    }
+    flat_configs = [flatten_config(config) for config in configs]
+    keys = (key for config in flat_configs for key in config if not key.endswith("_target_") and key not in groups)
+    options: dict[str, list[Any]] = {}
+    for key in dict.fromkeys(["n", "seed", *keys]):
+        values = [config.get(key) for config in flat_configs]
+        if len(set(map(repr, values))) > 1 or key in ("n", "seed"):
+            is_numeric = all(isinstance(value, int | float | None) for value in values)
+            options[key] = values if is_numeric else [labels.text_of(value) for value in values]
     fields = {key: [run.fields[key] for run in runs] for key in runs[0].fields}
-    return names | plain | {key: values for key, values in fields.items() if key not in plain and set(values) != {None}}
+    recorded = {key: values for key, values in fields.items() if key not in options and set(values) != {None}}
+    return names | options | recorded
 
 
-def _joined(runs: list[Run], key: str) -> np.ndarray:
+def _concatenate_column(runs: list[Run], key: str) -> np.ndarray:
     parts = []
     for run in runs:
         present = run.columns.present(key)
@@ -89,7 +88,7 @@ def _joined(runs: list[Run], key: str) -> np.ndarray:
 
 
 def parquet(lines: Sequence[Sequence[Any]], path: Path) -> None:
-    """Write the header and the lines of a table as a Parquet file."""
+    """Write a table as a Parquet file. The first element of `lines` is the header."""
     header, *body = lines
-    frame = _pandas().DataFrame(body, columns=header)
+    frame = _import_pandas().DataFrame(body, columns=header)
     write_atomically(path, lambda file: frame.to_parquet(file, index=False))

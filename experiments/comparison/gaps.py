@@ -13,14 +13,17 @@ KEY = "spectral_gap"
 
 
 def is_taken(runs: list[Run]) -> bool:
-    """Return whether a user's own loop has recorded a config key or a metric of this name, which then keeps its meaning."""
+    """Return whether a run already has a config key or a metric named `spectral_gap`, as a custom training loop may.
+
+    The name then keeps that meaning.
+    """
     return any(labels.has(run.config, KEY) or KEY in run.columns for run in runs)
 
 
 def add_to_configs(runs: list[Run]) -> tuple[list[Run], list[str]]:
     """Return the runs with their spectral gap in the config, and notes.
 
-    A random graph has another gap for each seed. All seeds of one setting get the mean, so that they stay in one cell.
+    A random graph has a different gap for each seed. All seeds of one setting get the mean, so that they stay in one cell.
     The gap of a run without a graph is None. A run whose record lacks the gap of its graph is left out.
     """
     gaps: dict[str, list[float]] = defaultdict(list)

@@ -1,4 +1,4 @@
-"""Joins the columns of a table of methods by settings: their headings, their notes, and the panels of their figure."""
+"""Assembles a table with methods in rows and settings in columns: its headings, its notes, and the panels of its figure."""
 
 import copy
 import math
@@ -19,7 +19,7 @@ from experiments.record.records import Run
 
 @dataclass(frozen=True)
 class Grid:
-    """The content of a table of methods by settings.
+    """The content of a table with a row for each method and a column for each setting.
 
     Attributes:
         methods: the names of the rows, in their order.
@@ -41,18 +41,18 @@ class Grid:
 
     @property
     def cells(self) -> dict[Words, dict[str, Row]]:
-        """Column → method → its row in that column."""
+        """The results of every cell, as column headings → method → `Row`."""
         return {headings: column.by_group for headings, column in self.columns.items()}
 
     def list_members(self) -> dict[Words, dict[str, list[Run]]]:
-        """Column → method → its runs."""
+        """Return the runs of every cell, as column headings → method → runs."""
         return {
             headings: {method: column.members[row["label"]] for method, row in column.by_group.items()}
             for headings, column in self.columns.items()
         }
 
     def flatten(self) -> Rows:
-        """All cells as one list of rows, labelled "method, column". A note that holds for every column is given once."""
+        """Return all cells as one list of rows, labelled "method, column". A note that all columns share appears once."""
         flat = Rows()
         for method in self.methods:
             for headings, column in self.columns.items():
@@ -60,7 +60,8 @@ class Grid:
                     label = ", ".join([row["label"], *headings])
                     flat.by_group[label] = copy.copy(row)
                     flat.by_group[label]["label"] = label
-                    flat.curves[label], flat.members[label] = column.curves[row["label"]], column.members[row["label"]]
+                    flat.curves[label] = column.curves[row["label"]]
+                    flat.members[label] = column.members[row["label"]]
         counts = Counter(note for column in self.columns.values() for note in set(column.notes))
         common = {note for note, count in counts.items() if count == len(self.columns)}
         flat.notes = [note for note in next(iter(self.columns.values())).notes if note in common]
@@ -71,7 +72,7 @@ class Grid:
         return flat
 
     def describe_failures(self) -> dict[str, str]:
-        """For the methods with runs that diverged or failed, the words that the legend adds."""
+        """Return a legend suffix for each method with diverged or failed runs, which names the affected columns."""
         failed: dict[str, list[str]] = defaultdict(list)
         for headings, column in self.cells.items():
             for method, row in column.items():
@@ -80,9 +81,9 @@ class Grid:
         return {method: f" (runs diverged or failed at {'; '.join(where)})" for method, where in failed.items()}
 
     def make_panels(self, metrics: Sequence[str]) -> list[Panel]:
-        """A panel for each column. With a key on the x-axis, its columns become the points of one panel.
+        """Return a figure panel for each column. With a config key on the x-axis, its columns become the points of one panel.
 
-        There, `metrics` may also name columns of the table, such as the cost to reach a target.
+        In that case `metrics` may also name columns of the table, such as the cost to reach a target.
         """
         if self.axis is None:
             return [
@@ -94,12 +95,15 @@ class Grid:
             points = sorted(
                 (self.positions[headings[-1]], headings) for headings in self.columns if headings[:-1] == outer
             )
-            lines, failed = {}, {}
+            lines = {}
+            failed = {}
             for method in self.methods:
                 columns = {x: self.columns[headings] for x, headings in points}
                 columns = {x: column for x, column in columns.items() if method in column.by_group}
                 if columns:
-                    lines[method] = {(self.axis.key, key): self._trace(columns, method, key) for key in metrics}
+                    lines[method] = {
+                        (self.axis.key, key): self._collect_final_values(columns, method, key) for key in metrics
+                    }
                     failed[method] = [
                         x for x, rows in columns.items() if self._lacks_runs(rows.by_group[method], metrics)
                     ]
@@ -111,10 +115,11 @@ class Grid:
         costs = [row[name] for name in self.measures.name_costs().values() if name in metrics]
         return bool(row.failed or row.progress) or any(cost.n < cost.of for cost in costs)
 
-    def _trace(self, columns: Mapping[float, Rows], method: str, metric: str) -> Curve:
-        """The final value of a metric at each position, with the ends of its interval."""
+    def _collect_final_values(self, columns: Mapping[float, Rows], method: str, metric: str) -> Curve:
+        """Return a curve of a method's final metric, with its interval, over the values of the config key on the x-axis."""
         line = Curve([], [], [], [])
-        at, last = self.measures.at, self.measures.last
+        at = self.measures.at
+        last = self.measures.last
         for x, column in columns.items():
             row = column.by_group[method]
             if metric in row:
@@ -141,7 +146,7 @@ def make_grid(
     interval: str,
     names: Names,
 ) -> Grid:
-    """The grid of a layout's columns. With `on_axis`, the last of the `keys` is on the x-axis of the figure."""
+    """Build the `Grid` from a layout and the rows of each column. With `on_axis`, the last of `keys` is the figure's x-axis."""
     endings = Counter(key.rpartition(".")[2] for key in keys)
     short = [key for key in keys if endings[key.rpartition(".")[2]] == 1]
     levels = [names.rename_all(values, short) for values in layout.values]

@@ -27,14 +27,14 @@ class ConfigValue(Stat):
 
 
 def is_config_key(key: str, runs: Sequence[Run]) -> bool:
-    """Return whether a name in `y` is no metric but a config key, or a value that follows from the config."""
+    """Return whether a name in `y` refers to a config key, or a value derived from the config, rather than to a metric."""
     if any(key in run.columns for run in runs):
         return False
     return any(labels.has(run.config, key) or _get_field(run, key) is not None for run in runs)
 
 
 def read_value(runs: Sequence[Run], key: str, chosen: labels.Choices) -> ConfigValue:
-    """Return the value with which some runs ran. If they differ in it, the text lists all values."""
+    """Return the value of a config key in these runs as a table cell. If the runs differ in it, the text lists the values."""
     values = [value for value in (_get_value(run, key) for run in runs) if value is not None]
     if not values:
         return ConfigValue(math.nan, math.nan, 0, len(runs), text="–")

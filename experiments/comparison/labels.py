@@ -1,4 +1,4 @@
-"""Short names for the differences of runs: the chosen files of components, else their classes, else options.
+"""Builds short labels that tell runs apart, from the names of their config files, their classes or their options.
 
 A label names only the graph and the compressor that a run used, so an all-reduce has no graph in its label.
 """
@@ -15,40 +15,44 @@ Choices = dict[tuple[str, str], str]
 
 
 def choices(runs: list[Run]) -> Choices:
-    """The choices that made the components of the runs' configs: (key, component) → file of Hydra's group."""
+    """Map each component of the runs' configs, as (key, serialized config), to the Hydra config file that was chosen for it."""
     chosen: Choices = {}
     for run in {(run.setting, dump(run.header.get("choices"))): run for run in runs}.values():
         files = run.header.get("choices", {})
         for group, name in files.items():
             if group == "recipe":  # its key holds a name already, and is empty for a single file
                 continue
-            *_, key = path = group.split("/")
+            path = group.split("/")
+            key = path[-1]
             chosen[key, dump(extract_setting(get(run.config, ".".join(path))))] = name
         graph = run.effective.get("topology")
-        for group in files.keys() & {"weights", "schedule"} if graph != run.config.get("topology") else ():
-            if graph == run.config.get(group):  # it has taken the topology's place
-                chosen["topology", dump(extract_setting(graph))] = files[group]
+        if graph != run.config.get("topology"):
+            for group in files.keys() & {"weights", "schedule"}:
+                if graph == run.config.get(group):  # this group has replaced the topology
+                    chosen["topology", dump(extract_setting(graph))] = files[group]
         if "compressor" in files:
             chosen.setdefault(("compressor", dump(IDENTITY)), "identity")
     return chosen
 
 
 def name_of(key: str, value: Any, chosen: Choices) -> str:
-    """The choice that made a component, or its class if the choice is not recorded; for other values their text."""
+    """Return a short name for a config value: its Hydra config file if recorded, else its class, else the value as text."""
     key = key.rpartition(".")[2]
-    return chosen.get((key, dump(value)), "lockstep" if key == "clock" and not value else text_of(value))
+    fallback = "lockstep" if key == "clock" and not value else text_of(value)
+    return chosen.get((key, dump(value)), fallback)
 
 
 def joined(words: Sequence[str]) -> str:
-    """A label from its words, of which those of unused parts are empty."""
+    """Join the words of a label with spaces, skipping the empty words of unused components."""
     return " ".join(filter(None, words))
 
 
 def describe(
     values: Sequence[Any], key: str = "", chosen: Choices | None = None, without: Sequence[str] = ()
 ) -> list[str]:
-    """A short name for each value, see `name_of`. If different values have the same name, it also has their differences, except
-    in the keys `without`, which may be dotted.
+    """Return a short name for each config value, extended by the options that differ where names would collide.
+
+    The names come from `name_of`. Differences in the keys `without`, which may be dotted, are ignored.
 
     >>> topk, sign = {"_target_": "gossip.TopK", "ratio": 0.1}, {"_target_": "gossip.Sign"}
     >>> choco = {"_target_": "gossip.Choco", "gamma": 0.2}
@@ -57,43 +61,51 @@ def describe(
     """
     chosen = chosen or {}
     names = [name_of(key, v, chosen) for v in values]
-    compared = [_without(v, without) for v in values]
+    compared = [_drop_keys(v, without) for v in values]
     for name in set(names):
         same = [i for i, n in enumerate(names) if n == name and isinstance(values[i], Mapping)]
         kinds = len({dump(compared[i]) for i in same})
         inner = dict.fromkeys(k for i in same for k in compared[i])
         differ = {
-            k: _pieces(k, [values[i].get(k) for i in same], chosen, _below(k, without))
+            k: _describe_option(k, [values[i].get(k) for i in same], chosen, _keys_under(k, without))
             for k in inner
             if len({dump(compared[i].get(k)) for i in same}) > 1
         }
-        sufficient = [
-            pieces for pieces in differ.values() if len(set(pieces)) == kinds
-        ]  # a single key tells them apart
-        components = [pieces for pieces in sufficient if not any("=" in p for p in pieces)]
-        for pieces in (components or sufficient)[:1] or differ.values():
+        # Prefer a single key that tells all values apart, and among such keys a component to a plain option.
+        sufficient = [pieces for pieces in differ.values() if len(set(pieces)) == kinds]
+        components = [pieces for pieces in sufficient if not any("=" in piece for piece in pieces)]
+        suffixes = (components or sufficient)[:1] or differ.values()
+        for pieces in suffixes:
             for i, piece in zip(same, pieces):
-                names[i] += f" {piece}" if piece else ""
+                if piece:
+                    names[i] += f" {piece}"
     return names
 
 
-def _without(value: Any, keys: Sequence[str]) -> Any:
+def _drop_keys(value: Any, keys: Sequence[str]) -> Any:
     if not isinstance(value, Mapping):
         return value
-    return {k: _without(v, _below(k, keys)) for k, v in value.items() if k not in keys}
+    return {k: _drop_keys(v, _keys_under(k, keys)) for k, v in value.items() if k not in keys}
 
 
-def _below(key: str, keys: Sequence[str]) -> list[str]:
+def _keys_under(key: str, keys: Sequence[str]) -> list[str]:
     return [k.removeprefix(f"{key}.") for k in keys if k.startswith(f"{key}.")]
 
 
-def _pieces(key: str, values: Sequence[Any], chosen: Choices, without: Sequence[str]) -> list[str]:
-    texts = describe(values, key, chosen, without)
-    return ["" if v is None else t if isinstance(v, Mapping) else f"{key}={t}" for v, t in zip(values, texts)]
+def _describe_option(key: str, values: Sequence[Any], chosen: Choices, without: Sequence[str]) -> list[str]:
+    pieces = []
+    for value, text in zip(values, describe(values, key, chosen, without)):
+        if value is None:
+            pieces.append("")
+        elif isinstance(value, Mapping):
+            pieces.append(text)
+        else:
+            pieces.append(f"{key}={text}")
+    return pieces
 
 
 def describe_differences(members: Sequence[Run], by: Sequence[str], chosen: Choices) -> str:
-    """The keys other than the seed in which runs of a group differ, with their values; empty if there are none."""
+    """List the config keys, other than the seed and `by`, in which the runs differ, with their values. Returns "" if none do."""
     members = list({run.setting: run for run in members}.values())
     if len(members) == 1:
         return ""
@@ -101,11 +113,10 @@ def describe_differences(members: Sequence[Run], by: Sequence[str], chosen: Choi
     options = [flatten_config(config) | _choices_of(config, chosen) for config in configs]
     patterns: dict[tuple[str, ...], str] = {}  # of several keys with the same values only the shortest is named
     differ: dict[str, tuple[str, ...]] = {}
-    keys = {k for f in options for k in f if f[k] != options[0].get(k)} | {
-        k for k in options[0] if any(k not in f for f in options)
-    }
+    keys = {key for config in options for key in config if config[key] != options[0].get(key)}
+    keys |= {key for key in options[0] if any(key not in config for config in options)}
     for key in sorted(keys, key=lambda k: (k.count("."), k)):
-        names = (text_of(f.get(key)) for f in options)
+        names = (text_of(config.get(key)) for config in options)
         values = tuple(name.rpartition(".")[2] if key.endswith("._target_") else name for name in names)
         parents = [names for k, names in differ.items() if key.startswith(f"{k}.")]
         implied = any(len(set(zip(names, values))) == len(set(names)) for names in parents)
@@ -123,7 +134,7 @@ def _choices_of(config: Mapping[str, Any], chosen: Choices) -> dict[str, str]:
 
 
 def get(config: Mapping[str, Any], key: str) -> Any:
-    """The value of a dotted key, or None."""
+    """Return the value of a dotted key in a nested config, or None if it is missing."""
     value: Any = config
     for part in key.split("."):
         value = value.get(part) if isinstance(value, Mapping) else None
@@ -131,14 +142,14 @@ def get(config: Mapping[str, Any], key: str) -> Any:
 
 
 def has(config: Mapping[str, Any], key: str) -> bool:
-    """Whether a config has a dotted key."""
+    """Return whether a nested config contains a dotted key."""
     parent, _, last = key.rpartition(".")
     group = get(config, parent) if parent else config
     return isinstance(group, Mapping) and last in group
 
 
 def text_of(value: Any) -> str:
-    """A value as short text: for a component its class."""
+    """Format a config value as short text. A component is shown as its class name."""
     if isinstance(value, Mapping):
         if "_target_" in value or "kind" in value:
             return printable(str(value.get("_target_", value.get("kind"))).rsplit(".", 1)[-1], 80)
@@ -147,6 +158,6 @@ def text_of(value: Any) -> str:
 
 
 def paths(config: Mapping[str, Any], prefix: str = "") -> list[str]:
-    """All dotted keys of a config, including those of its components."""
+    """Return all dotted keys of a config, including those of its nested components."""
     inner = [p for k, v in config.items() if isinstance(v, Mapping) for p in paths(v, f"{prefix}{k}.")]
     return [f"{prefix}{k}" for k in config] + inner

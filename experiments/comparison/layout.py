@@ -19,14 +19,14 @@ _SETTING_KEYS = ("n", "topology", "partition", "task")
 
 
 class Layout(NamedTuple):
-    """Which runs belong in which cell.
+    """The assignment of runs to the rows and columns of a table.
 
     Attributes:
         by: the config keys that tell the rows apart.
         rows: the names of the rows, in the order of their first runs.
         cells: column → row → its runs. A cell without runs is left out.
         values: for each config key of the columns, word → the value that it stands for, in the order of the columns.
-        notes: sentences on rows that stand in several columns, or whose options change from column to column.
+        notes: sentences on rows whose runs appear in several columns, or whose options change from column to column.
     """
 
     by: list[str]
@@ -36,20 +36,20 @@ class Layout(NamedTuple):
     notes: list[str]
 
     def list_groups(self) -> list[list[Run]]:
-        """The runs of each cell."""
+        """Return the list of runs of each cell."""
         return [members for column in self.cells.values() for members in column.values()]
 
 
 def arrange(
     runs: list[Run], by: Sequence[str] | None, keys: Sequence[str], chosen: labels.Choices, names: Names
 ) -> Layout:
-    """Give each combination of the values of some config keys a column. Without keys, the table has one column.
+    """Assign runs to table cells, with a column for each combination of values of `keys`, or one column if there are no keys.
 
     Args:
         by: the config keys of the rows. With None, they are all keys in which the runs of a column differ.
 
     A method keeps its row if its options differ only between the columns, as when its learning rate is tuned for each setting.
-    A run that does not use a key, as an all-reduce does not use the topology, stands in every column of that key.
+    A run that does not use a key, as an all-reduce does not use the topology, appears in every column of that key.
     """
     if not keys:
         by = selection.distinguishing(runs) if by is None else list(by)
@@ -91,7 +91,7 @@ def arrange(
 
 
 def _name_settings(groups: dict[Words, list[Run]], by: Sequence[str], chosen: labels.Choices) -> dict[Words, list[Run]]:
-    """Add the setting to the names of rows that show one method in different settings, told apart only by its options.
+    """Append the setting, such as the partition, to the labels of rows that show the same method in different settings.
 
     A method that is tuned for each partition has a row for each learning rate. These rows must also name their partition.
     """
@@ -126,8 +126,8 @@ def _differs_only_between(groups: Sequence[Sequence[Run]], key: str) -> bool:
     return _count_values(all_runs, [key]) > 1 and all(_count_values(runs, [key]) == 1 for runs in groups)
 
 
-def _is_indifferent(run: Run, key: str, by: Sequence[str]) -> bool:
-    """Whether a key says nothing about a run: the run uses no such part, or the key is an option of another row's method."""
+def _ignores_key(run: Run, key: str, by: Sequence[str]) -> bool:
+    """Return whether a config key does not apply to a run, because it belongs to an unused component or to another method."""
     if key == gaps.KEY:
         return labels.has(run.config, key) and run.config[key] is None
     part = key.partition(".")[0]
@@ -142,18 +142,20 @@ def _is_indifferent(run: Run, key: str, by: Sequence[str]) -> bool:
 def _name_values(
     runs: list[Run], key: str, shown: Sequence[str], by: Sequence[str], chosen: labels.Choices
 ) -> tuple[list[str | None], dict[str, Any]]:
-    """The word of each run for a key, or None if the key does not apply to the run; and the value behind each word.
+    """Label each run by its value of a config key, for the column headings.
 
-    An option that another of the `shown` keys stands for, such as the n of a topology, does not appear in the words.
+    Returns each run's label, or None if the key does not apply to the run, and a mapping from label to value. The labels omit
+    options that repeat another of the `shown` keys, such as the n of a topology.
     """
-    concerned = [run for run in runs if not _is_indifferent(run, key, by)] or runs
+    concerned = [run for run in runs if not _ignores_key(run, key, by)] or runs
     with_key = [run for run in concerned if labels.has(run.effective, key)] or concerned
     copies = _find_copies(with_key, [key], [other for other in shown if other != key])
     values = [extract_setting(labels.get(run.effective, key)) for run in with_key]
     distinct = {dump(value): value for value in values}
     without = [path.removeprefix(f"{key}.") for path in copies]
     texts = dict(zip(distinct, labels.describe(list(distinct.values()), key, chosen, without)))
-    word_of, value_of = {}, {}
+    word_of = {}
+    value_of = {}
     for run, value in zip(with_key, values):
         word = texts[dump(value)]
         if not isinstance(value, Mapping):
@@ -161,7 +163,8 @@ def _name_values(
                 word = repr(value)  # it differs from another value only after the sixth digit
             if not isinstance(value, str) and word != "lockstep":
                 word = f"{key}={word}"
-        word_of[id(run)], value_of[word] = word, value
+        word_of[id(run)] = word
+        value_of[word] = value
     for run in concerned:
         if id(run) not in word_of:  # partition=iid has no alpha, and gets a column with its own name
             part = key.partition(".")[0]
@@ -172,12 +175,12 @@ def _name_values(
 
 
 def is_number(value: Any) -> bool:
-    """Whether the value of a config key has a place on a numeric axis."""
+    """Return whether a config value is a finite int or float, and so fits on a numeric axis."""
     return type(value) in (int, float) and math.isfinite(value)
 
 
 def _sort_words(values: Mapping[str, Any], names: Names) -> list[str]:
-    """The words of a key in the order of their names, or else of the sweep. Numbers that come in no order are sorted."""
+    """Order a key's column labels as in `names`, or else as in the sweep. Numbers are sorted unless already monotonic."""
     words = list(values)
     numeric = [word for word in words if is_number(values[word])]
     ascending = sorted(numeric, key=values.__getitem__)
@@ -189,35 +192,45 @@ def _sort_words(values: Mapping[str, Any], names: Names) -> list[str]:
 def _fill_columns(
     runs: list[Run], words: Sequence[tuple[str | None, ...]], orders: Sequence[list[str]]
 ) -> dict[Words, list[Run]]:
-    """The runs of each column, in the `orders` of each key's words. Among a run's `words`, None fits every column."""
+    """Group the runs into columns by their labels in `words`, where None matches every column.
 
-    def fits(own: tuple[str | None, ...], column: Words) -> bool:
-        return all(word is None or word == other for word, other in zip(own, column))
+    The columns are sorted by `orders`, which lists the labels of each key.
+    """
+
+    def fits(run_words: tuple[str | None, ...], column: Words) -> bool:
+        return all(word is None or word == other for word, other in zip(run_words, column))
 
     columns: list[Words] = []
-    for own in sorted(dict.fromkeys(words), key=lambda own: own.count(None)):
-        if None not in own or not any(fits(own, column) for column in columns):
-            columns.append(tuple(order[0] if word is None else word for word, order in zip(own, orders)))
+    for run_words in sorted(dict.fromkeys(words), key=lambda run_words: run_words.count(None)):
+        if None not in run_words or not any(fits(run_words, column) for column in columns):
+            columns.append(tuple(order[0] if word is None else word for word, order in zip(run_words, orders)))
     columns.sort(key=lambda column: [order.index(word) for word, order in zip(column, orders)])
-    return {column: [run for run, own in zip(runs, words) if fits(own, column)] for column in columns}
+    return {column: [run for run, run_words in zip(runs, words) if fits(run_words, column)] for column in columns}
 
 
 def _flatten_parts(run: Run, parts: Sequence[str]) -> dict[str, str]:
-    """The options inside some parts of a run's config, as dotted key → text."""
+    """Return the options inside the given components of a run's config, as dotted key → serialized value."""
     values = {part: extract_setting(labels.get(run.effective, part)) for part in parts}
     nested = {part: value for part, value in values.items() if isinstance(value, Mapping)}
     return {key: dump(value) for key, value in flatten_config(nested).items()}
 
 
 def _find_copies(runs: Sequence[Run], parts: Sequence[str], keys: Sequence[str]) -> list[str]:
-    """The options inside some parts that only repeat one of the keys, as algorithm.optimizer.lr repeats optimizer.lr."""
+    """Return the options inside the components `parts` that only repeat one of `keys`.
+
+    For example, algorithm.optimizer.lr repeats optimizer.lr.
+    """
     is_copy: dict[str, bool] = {}
     for run in {run.setting: run for run in runs}.values():
         for part in parts:
             value = labels.get(run.effective, part)
-            for path in labels.paths(value, f"{part}.") if isinstance(value, Mapping) else ():
-                own = labels.get(run.effective, path)
-                same = any(f".{path}".endswith(f".{key}") and own == labels.get(run.effective, key) for key in keys)
+            if not isinstance(value, Mapping):
+                continue
+            for path in labels.paths(value, f"{part}."):
+                option_value = labels.get(run.effective, path)
+                same = any(
+                    f".{path}".endswith(f".{key}") and option_value == labels.get(run.effective, key) for key in keys
+                )
                 is_copy[path] = is_copy.get(path, True) and same
     return [path for path, same in is_copy.items() if same]
 
@@ -225,17 +238,19 @@ def _find_copies(runs: Sequence[Run], parts: Sequence[str], keys: Sequence[str])
 def _find_varying_options(
     columns: Mapping[Words, list[Run]], by: Sequence[str], keys: Sequence[str], chosen: labels.Choices
 ) -> dict[str, bool]:
-    """The options of the rows' parts that no column needs to tell its rows apart → whether they repeat a column's key.
+    """Find the options that row labels can omit, because no column needs them to tell its rows apart.
+
+    Returns option → whether it only repeats one of the columns' `keys`.
 
     Classes always tell rows apart. Other options are added one by one, first those that leave the table with the fewest rows.
     """
     settings = {run.setting: run for members in columns.values() for run in members}
     copies = _find_copies(list(settings.values()), by, keys)
     options = {setting: _flatten_parts(run, by) for setting, run in settings.items()}
-    paths = list(dict.fromkeys(path for own in options.values() for path in own))
+    paths = list(dict.fromkeys(path for values in options.values() for path in values))
     paths = [path for path in paths if not any(f"{path}.".startswith(f"{copy}.") for copy in copies)]
     kept = [path for path in paths if path.rpartition(".")[2] in ("_target_", "_file_", "kind")]
-    free = [path for path in paths if path not in kept and len({own.get(path) for own in options.values()}) > 1]
+    free = [path for path in paths if path not in kept and len({values.get(path) for values in options.values()}) > 1]
     choices = {
         setting: [labels.name_of(key, extract_setting(labels.get(run.effective, key)), chosen) for key in by]
         for setting, run in settings.items()
@@ -243,8 +258,8 @@ def _find_varying_options(
     in_columns = [{run.setting for run in members} for members in columns.values()]
 
     def count(more: Sequence[str]) -> tuple[int, int]:
-        """The numbers of filled cells and of rows, if these options tell rows apart as well."""
-        rows = {setting: (*choices[setting], *map(own.get, [*kept, *more])) for setting, own in options.items()}
+        """Count the filled cells and the rows that the table would have if the options `more` also distinguished rows."""
+        rows = {setting: (*choices[setting], *map(values.get, [*kept, *more])) for setting, values in options.items()}
         return sum(len({rows[setting] for setting in column}) for column in in_columns), len(set(rows.values()))
 
     needed, _ = count(free)
@@ -259,24 +274,24 @@ def _find_varying_options(
 def _name_rows(
     runs: list[Run], columns: Mapping[Words, list[Run]], by: Sequence[str], others: list[str], chosen: labels.Choices
 ) -> dict[int, Words]:
-    """The row of each run, by the run's `id`. The keys in `others` appear in no row's name."""
+    """Return the row label of each run, keyed by `id(run)`. The config keys in `others` are left out of the labels."""
     row_of = {}
     for words, members in selection.groups(runs, [*by, *others], chosen).items():
         row = words[: len(by)]
         row_of |= dict.fromkeys(map(id, members), row if any(row) else ("all",))
     for members in columns.values():  # two settings with one name must not be averaged
-        namesakes: dict[Words, list[str]] = defaultdict(list)
+        values_by_name: dict[Words, list[str]] = defaultdict(list)
         for run, row in [(run, row_of[id(run)]) for run in members]:
             value = dump([extract_setting(labels.get(run.effective, key)) for key in by])
-            if value not in namesakes[row]:
-                namesakes[row].append(value)
-            if index := namesakes[row].index(value):
+            if value not in values_by_name[row]:
+                values_by_name[row].append(value)
+            if index := values_by_name[row].index(value):
                 row_of[id(run)] = (*row[:-1], f"{row[-1]} ({index + 1})".lstrip())
     return row_of
 
 
 def _list_other_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
-    """The top-level options and the main parts of a config that the `shown` keys say nothing about."""
+    """Return the top-level config options, and the task, partition and topology, except those that `shown` already covers."""
     parts = {key.partition(".")[0] for key in shown} | {"recipe"}
     if not parts.isdisjoint(GRAPH):
         parts |= set(GRAPH)
@@ -286,7 +301,7 @@ def _list_other_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
 
 
 def _describe_changes(runs: Sequence[Run], options: Sequence[str]) -> str:
-    """Those of the options in which some runs differ, with their values; empty if there are none."""
+    """List those of `options` in which the runs differ, with their values. Returns "" if they agree in all."""
     changes = []
     for option in options:
         values = dict.fromkeys(labels.text_of(labels.get(run.effective, option)) for run in runs)

@@ -1,8 +1,8 @@
-"""Decides which rows of a table get a mark, by what the seeds show.
+"""Decides by significance tests over the seeds which rows of a table are bold or get an asterisk.
 
-Two rows are *separated* if the 95 % interval of their difference excludes zero, see `statistics.difference`. One seed gives
-no interval and separates nothing. A row with a run that diverged, did not finish or missed the target takes no part: its mean
-is over the lucky runs alone.
+Two rows differ significantly if the 95 % interval of their difference excludes zero, see `statistics.difference`. A single
+seed gives no interval, and is never significant. A row with a run that diverged, did not finish or missed the target is not
+tested, because its mean covers only the successful runs.
 """
 
 import math
@@ -17,14 +17,14 @@ _ROUNDING = 1e-9  # sums in another order give equal costs that differ in their 
 
 
 def is_testable(stat: Stat) -> bool:
-    """Whether a cell can be tested against another: it has two seeds or more, and none of its runs failed."""
+    """Return whether a cell can be tested for significance: it has at least two seeds, and none of its runs failed."""
     return stat.sample.unbiased and len(stat.sample.by_seed) > 1
 
 
 def least_gain(ours: Stat, theirs: Stat, grows: bool) -> float:
-    """The least by which ours is better than theirs, with 95 % confidence.
+    """Return the lower bound of the 95 % confidence interval of how much better `ours` is than `theirs`.
 
-    It is positive if the seeds show that ours is better, zero if both are equal at every seed, and NaN without a test.
+    It is positive if `ours` is significantly better, zero if both are equal at every seed, and NaN if they cannot be tested.
 
     Args:
         grows: a higher value is better, as for an accuracy; False for a loss or a cost.
@@ -39,7 +39,7 @@ def least_gain(ours: Stat, theirs: Stat, grows: bool) -> float:
 
 
 def judge(ours: Stat, theirs: Stat, grows: bool) -> str:
-    """What the seeds show of ours: "better", "worse", "no difference shown", or "not judged" if a run of either failed."""
+    """Test `ours` against `theirs`, and return "better", "worse", "no difference shown", or "not judged" if a run failed."""
     if not (ours.sample.unbiased and theirs.sample.unbiased):
         return "not judged"
     if least_gain(ours, theirs, grows) > 0:
@@ -50,7 +50,7 @@ def judge(ours: Stat, theirs: Stat, grows: bool) -> str:
 
 
 def find_leading(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
-    """The leader, followed by the names that the seeds do not separate from it; empty if no cell can be tested.
+    """Return the leader's name, followed by those that are not significantly worse. The list is empty if none can be tested.
 
     The leader has the best mean among those that no other beats. So a mean that is high only because the hard seeds are
     missing from it does not lead.
@@ -72,7 +72,9 @@ def find_leading(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
 
 
 def find_undominated(costs: Mapping[Name, Stat], qualities: Mapping[Name, Stat], grows: bool) -> list[Name]:
-    """The Pareto front: the names for which the seeds show no rival that is as good in both and better in one."""
+    """Return the Pareto front: the names for which no rival is, with 95 % confidence, as good in both cost and quality and
+    better in one.
+    """
     rivals = _rank_testable(qualities, grows)
 
     def dominates(rival: Name, name: Name) -> bool:
@@ -87,9 +89,9 @@ def find_undominated(costs: Mapping[Name, Stat], qualities: Mapping[Name, Stat],
 
 
 def find_trade_offs(costs: Mapping[Name, Stat], qualities: Mapping[Name, Stat], grows: bool) -> list[Name]:
-    """The names that are shown to be better than every cheaper one, and cheaper than every better one.
+    """Return the names that are significantly better than every cheaper one, and significantly cheaper than every better one.
 
-    Unlike in `find_undominated`, the dearer of two rows bears the burden of proof. So few seeds give fewer marks, not more.
+    Unlike in `find_undominated`, the costlier of two rows bears the burden of proof. So few seeds give fewer marks, not more.
     The list is empty if it would hold every name that can be tested.
 
     >>> summarize = lambda runs: {name: Stat.over(values, seeds=[0, 1, 2]) for name, values in runs.items()}
@@ -124,7 +126,7 @@ def _rank_testable(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
 
 
 def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
-    """Notes on rows that have few seeds, or other seeds than the rest."""
+    """Return notes on the rows that have few seeds, or that lack some seeds of other rows."""
     seeds = {label: frozenset(stat.sample.by_seed) for label, stat in stats.items() if stat.n}
     notes = []
 
@@ -150,18 +152,18 @@ def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
 
 
 def describe_leading(stats: Mapping[str, Stat], metric: str, grows: bool) -> list[str]:
-    """A note that says which row leads in a metric, or which rows the seeds do not separate."""
+    """Return a note that names the best row in a metric, and any rows that are not significantly worse."""
     if sum(map(is_testable, stats.values())) < 2:
         return []
-    leader, *level = find_leading(stats, grows)
-    if level:
-        return [f"{metric}: {leader} leads, but is not significantly better (95 %) than {join_labels(level)}"]
+    leader, *tied = find_leading(stats, grows)
+    if tied:
+        return [f"{metric}: {leader} leads, but is not significantly better (95 %) than {join_labels(tied)}"]
     others = "every other row" if all(map(is_testable, stats.values())) else "every row that can be tested"
     return [f"{metric}: {leader} is significantly better (95 %) than {others}"]
 
 
 def join_labels(labels: list[str], most: int = 8, separator: str = ", ") -> str:
-    """Labels in a sentence.
+    """Join the first `most` labels for use in a sentence, and count the rest.
 
     >>> join_labels(["a", "b", "c"], most=2)
     'a, b and 1 more'

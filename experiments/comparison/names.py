@@ -11,7 +11,7 @@ from experiments.record.files import printable
 from experiments.record.keys import AVERAGED, format_title
 
 _EXAMPLE = "names='{dpsgd: D-PSGD, partition.alpha: α}'"
-_LONGEST = 120  # characters of a name
+_MAX_NAME_LENGTH = 120
 # The heading of a table's column: a metric or an axis, perhaps within a budget or up to a target.
 _HEADING = re.compile(
     r"(?P<prefix>best |speed-up in )?(?P<key>.*?)(?: at (?P<budget>[-+.\de]+) (?P<axis>.+)| to (?P<target>[-+.\de]+))?",
@@ -22,10 +22,10 @@ _QUOTED = re.compile(r"""\s*("[^"]*"|'[^']*')\s*(?=[:,]|$)""")
 
 @dataclass(frozen=True)
 class Names:
-    """Translates the labels and keys of a comparison into the words that a reader sees.
+    """Replaces the labels and keys of a comparison by the display names that the user passed in `names=`.
 
     Attributes:
-        given: what to rename → its new name, in the order in which the table shows them. Capitals do not matter on the left.
+        given: old name → new name, in the order in which the table shows them. Old names are case-insensitive.
         percent: the metrics that are in percent. It includes "difference" if the first metric is among them.
         used: the keys of `given` that have been applied so far.
 
@@ -46,7 +46,7 @@ class Names:
         return {_normalize(key): (rank, key) for rank, key in enumerate(self.given)}
 
     def _find(self, *texts: str) -> tuple[int, str] | None:
-        """The position and the new name of the first of these texts that has one."""
+        """Return the position in `given` and the new name of the first of `texts` that the user renamed, and mark it as used."""
         for text in texts:
             if entry := self._entries.get(_normalize(text)):
                 rank, key = entry
@@ -55,13 +55,14 @@ class Names:
         return None
 
     def _find_key(self, key: str) -> tuple[int, str] | None:
-        return self._find(key, key.replace(AVERAGED, "eval/"))  # as y= takes it
+        return self._find(key, key.replace(AVERAGED, "eval/"))  # y= also accepts this short form
 
     def _split(self, label: str, short: Collection[str] = ()) -> list[tuple[int | None, str]]:
-        """The parts of a label, each with its position among the names, if it has a name, and its text."""
-        words, parts = label.split(" "), []
+        """Split a label into renamed parts, each as (position in `given` or None, display text)."""
+        words = label.split(" ")
+        parts = []
         while words:
-            for count in range(len(words), 0, -1):  # a name for several words counts first
+            for count in range(len(words), 0, -1):  # the longest match wins
                 if found := self._find(" ".join(words[:count])):
                     parts.append(found)
                     break
@@ -75,8 +76,9 @@ class Names:
         key, equals, value = word.partition("=")
         if not equals:
             return None, word
-        dotted = [given for given in self.given if given.endswith(f".{key}")]  # a part's label has "alpha=0.1"
-        named_key, named_value = self._find(key, *dotted), self._find(value)
+        dotted = [given for given in self.given if given.endswith(f".{key}")]  # a label may have just "alpha=0.1"
+        named_key = self._find(key, *dotted)
+        named_value = self._find(value)
         rank, value = named_value or (None, value)
         if named_key:
             return rank, f"{named_key[1]} = {value}"
@@ -87,31 +89,31 @@ class Names:
         return None, word
 
     def label(self, label: str, short: Collection[str] = ()) -> str:
-        """A label with the new names of its words. Of the dotted keys in `short`, only the last part is shown."""
+        """Apply the user's names to the words of a label. The dotted keys in `short` are abbreviated to their last part."""
         if not self.given and not short:
             return label
         return " ".join(text for _, text in self._split(label, short))
 
     def order(self, labels: Iterable[str]) -> list[str]:
-        """The labels in the order of their names. Words without a name come last, and keep their order."""
+        """Sort labels in the order in which the user listed their names. Words without a name come last, in their old order."""
         labels = list(labels)
         if not self.given:
             return labels
         parts = {label: self._split(label) for label in labels}
-        if all(rank is None for own in parts.values() for rank, _ in own):
+        if all(rank is None for label_parts in parts.values() for rank, _ in label_parts):
             return labels
         unnamed: dict[str, int] = {}
         ranks = {}
-        for label, own in parts.items():
+        for label, label_parts in parts.items():
             ranks[label] = []
-            for rank, text in own:
+            for rank, text in label_parts:
                 if rank is None:
                     rank = len(self.given) + unnamed.setdefault(text, len(unnamed))
                 ranks[label].append(rank)
         return sorted(labels, key=ranks.__getitem__)
 
     def order_metrics(self, headings: Sequence[str]) -> list[str]:
-        """The headings, of which those that show a named metric trade places to follow the order of the names."""
+        """Reorder the headings of renamed metrics to follow the user's names. All other headings keep their positions."""
         ranks = {}
         for heading in headings:
             parts = _parse_heading(heading)
@@ -121,7 +123,7 @@ class Names:
         return [next(named) if heading in ranks else heading for heading in headings]
 
     def keys(self, by: str) -> str:
-        """The heading above the rows' labels: the config keys that tell the rows apart, separated by commas."""
+        """Return the heading of the label column: the display names of the comma-separated config keys in `by`."""
         if not self:
             return by
         if found := self._find(by):
@@ -129,16 +131,16 @@ class Names:
         return ", ".join(self.key(key) for key in by.split(","))
 
     def key(self, key: str) -> str:
-        """The name of a config key."""
+        """Return the user's name for a config key, or the key itself if it has none."""
         found = self._find(key)
         return found[1] if found else key
 
     def title(self, key: str) -> str:
-        """A metric or an axis in words, for the axis of a figure."""
+        """Return the axis label for a metric or a cost: the user's name, or else a readable form of its key."""
         return self.heading(key) or format_title(key)
 
     def heading(self, heading: str, in_words: bool = True) -> str | None:
-        """The new heading of a table's column, or None if neither a name nor percent applies to it.
+        """Return a column heading with the user's names and the percent sign applied, or None if neither affects it.
 
         Without `in_words`, a metric that has no name keeps its key, which programs look up.
 
@@ -148,8 +150,10 @@ class Names:
         if found := self._find_key(heading):
             return self._add_unit(found[1], heading in self.percent or _parse_heading(heading)["key"] in self.percent)
         parts = _parse_heading(heading)
-        key, axis = parts["key"], parts["axis"]
-        named_key, named_axis = self._find_key(key), axis and self._find_key(axis)
+        key = parts["key"]
+        axis = parts["axis"]
+        named_key = self._find_key(key)
+        named_axis = axis and self._find_key(axis)
         target_in_percent = parts["target"] and "difference" in self.percent
         if not (named_key or named_axis or key in self.percent or target_in_percent):
             return None
@@ -170,20 +174,19 @@ class Names:
         return f"{text} (%)" if percent and "%" not in text else text
 
     def rename_all(self, labels: Iterable[str], short: Collection[str] = ()) -> dict[str, str]:
-        """Label → new label, in the order of the names. Raises ValueError if two labels would become one."""
+        """Return label → new label, in the order of the user's names. Raises ValueError if two labels get the same name."""
         owners: dict[str, str] = {}
         for label in self.order(labels):
             name = self.label(label, short)
             if owners.setdefault(name, label) != label:
                 raise ValueError(
-                    f"names= calls both {owners[name]} and {label} {name!r}. A reader must be able to tell them apart. "
-                    "Give each a name of its own."
+                    f"names= renames both {owners[name]} and {label} to {name!r}. The new names must be distinct."
                 )
         return {label: name for name, label in owners.items()}
 
     def describe_unused(self, labels: Sequence[str]) -> list[str]:
-        """A note on the names that have not been applied. It lists the `labels` that could have been renamed."""
-        unused = [printable(key, _LONGEST) for key in self.given if key not in self.used]
+        """Return a note on the entries of `names=` that matched nothing. It lists the `labels` that could be renamed."""
+        unused = [printable(key, _MAX_NAME_LENGTH) for key in self.given if key not in self.used]
         if not unused:
             return []
         return [f"names= lists {', '.join(unused)}, which the table does not have. It has {', '.join(labels[:20])}"]
@@ -196,7 +199,7 @@ def _parse_heading(heading: str) -> dict[str, Any]:
 
 
 def _normalize(text: str) -> str:
-    """A text without capitals, in which 1e-2 and 0.01 are the same value."""
+    """Normalize a name for lookup: ignore case, and write equal numbers such as 1e-2 and 0.01 alike."""
     key, equals, value = text.strip().casefold().rpartition("=")
     with contextlib.suppress(ValueError):
         value = f"{float(value):g}"
@@ -204,9 +207,9 @@ def _normalize(text: str) -> str:
 
 
 def read_names(names: Mapping[Any, Any] | str | None) -> dict[str, str]:
-    """The names of a mapping, or of the text of the command's option. Raises ValueError if a name is missing or too long.
+    """Parse the `names` option, a mapping or a string "{OLD: NEW, …}". Raises ValueError if a name is missing or too long.
 
-    The text is not read as YAML, which would drop or refuse characters that are common in names, such as # and [.
+    The string is not read as YAML, which would drop or reject characters that are common in names, such as # and [.
 
     >>> read_names("{gut.py:GUT: GUT [ours], choco: CHOCO (top-k, 1 %), dpsgd:'D-PSGD, tuned'}")
     {'gut.py:GUT': 'GUT [ours]', 'choco': 'CHOCO (top-k, 1 %)', 'dpsgd': 'D-PSGD, tuned'}
@@ -219,26 +222,29 @@ def read_names(names: Mapping[Any, Any] | str | None) -> dict[str, str]:
         pairs = [(str(key), "" if name is None else str(name)) for key, name in names.items()]
     else:
         raise ValueError(
-            f"names={names} is no mapping. It needs braces, and in a shell quotes around them. Give {_EXAMPLE}."
+            f"names must be a mapping in braces, got {names!r}. In a shell, put quotes around it, as in {_EXAMPLE}."
         )
     seen = set()
     for key, name in pairs:
         if not key.strip() or not name.strip():
             raise ValueError(
                 f"names= has the incomplete entry {key or name!r}. Each entry is OLD: NEW, and a name with a comma needs "
-                f"quotes. Give {_EXAMPLE}."
+                f"quotes. Example: {_EXAMPLE}."
             )
-        if len(name) > _LONGEST:
-            raise ValueError(f"The name of {key} has {len(name)} characters. The limit is {_LONGEST}. Shorten it.")
+        if len(name) > _MAX_NAME_LENGTH:
+            raise ValueError(f"The new name of {key} has {len(name)} characters, but the limit is {_MAX_NAME_LENGTH}.")
         if _normalize(key) in seen:
-            raise ValueError(f"names= lists {key} twice. Everything has one name. Remove one of the entries.")
+            raise ValueError(f"names= lists {key} twice. Remove one of the entries.")
         seen.add(_normalize(key))
     return {key: printable(name) for key, name in pairs}
 
 
 def _split_entries(text: str) -> list[str]:
-    """The parts of a text between the commas that are outside of brackets and quotes."""
-    entries, start, position, depth = [], 0, 0, 0
+    """Split text at the commas that are outside of brackets and quotes."""
+    entries = []
+    start = 0
+    position = 0
+    depth = 0
     while position < len(text):
         at_start = position == start or text[position - 1] == ":"
         if at_start and (quoted := _QUOTED.match(text, position)):
@@ -261,11 +267,13 @@ def _split_entries(text: str) -> list[str]:
 
 
 def _split_entry(entry: str) -> tuple[str, str]:
-    """The old and the new name. A colon before a space or a quote separates them, and otherwise the last colon."""
+    """Split "OLD: NEW" into its two names, at the first colon before a space or a quote, or else at the last colon."""
     if quoted := _QUOTED.match(entry):
-        key, name = quoted[0], entry[quoted.end() + 1 :]
+        key = quoted[0]
+        name = entry[quoted.end() + 1 :]
     elif colon := re.search(r""":(?=[\s"'])""", entry):
-        key, name = entry[: colon.start()], entry[colon.end() :]
+        key = entry[: colon.start()]
+        name = entry[colon.end() :]
     else:
         key, _, name = entry.rpartition(":")
     return _unquote(key), _unquote(name)

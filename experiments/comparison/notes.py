@@ -1,4 +1,4 @@
-"""Notes on runs that a comparison leaves out or cannot take at face value. Runs with the same flaw share a line."""
+"""Writes the notes on runs that a comparison leaves out or that may mislead. Runs with the same problem share a note."""
 
 import re
 from collections import defaultdict
@@ -14,7 +14,7 @@ Groups = Mapping[str, Sequence[Run]]  # label → its runs
 
 
 def merge_unusable(notes: Sequence[str]) -> list[str]:
-    """The notes of `find`, with one for all folders that are left out for the same reason.
+    """Merge the notes from `find`, so that all folders that are left out for the same reason share one note.
 
     >>> merge_unusable(["a: failed, left out: no data", "b: left out: no JSON", "c: failed, left out: no data"])
     ['a, c: failed, left out: no data', 'b: left out: no JSON']
@@ -28,7 +28,7 @@ def merge_unusable(notes: Sequence[str]) -> list[str]:
 
 
 def describe_incomplete(groups: Groups) -> list[str]:
-    """A note on the incomplete runs that are left out, and one on those of rows that have no others."""
+    """Return notes on incomplete runs. They are left out, or shown at their last evaluation if their row has no complete run."""
     treated: dict[str, list[str]] = defaultdict(list)
     for label, runs in groups.items():
         treatment = "left out" if any(run.complete for run in runs) else "shown at its last evaluation"
@@ -45,7 +45,7 @@ def describe_incomplete(groups: Groups) -> list[str]:
 
 
 def describe_mixed(groups: Groups, by: Sequence[str], chosen: labels.Choices) -> list[str]:
-    """A note on the rows whose runs differ in more than their seed."""
+    """Return a note on the rows that average runs which differ in more than their seed."""
     rows: dict[str, list[str]] = defaultdict(list)  # the differences → the rows that have them
     for label, runs in groups.items():
         if differences := labels.describe_differences(runs, by, chosen):
@@ -61,14 +61,14 @@ def describe_mixed(groups: Groups, by: Sequence[str], chosen: labels.Choices) ->
 
 
 def find_miss(run: Run) -> str:
-    """How a complete run has missed its budget; empty if it has not."""
+    """Describe how a complete run's final cost deviates from its `budget`. Returns "" if it met the budget or has none."""
     if not (run.config.get("budget") and run.complete and run.rows):
         return ""
     return describe_miss(run.config, run.rows[-1])
 
 
 def describe_misses(groups: Groups) -> list[str]:
-    """A note on the rows with a run that has missed its budget."""
+    """Return a note on the rows with a run whose final cost deviates from its `budget`."""
     facts = []
     for label, runs in groups.items():
         if misses := list(dict.fromkeys(filter(None, map(find_miss, runs)))):
@@ -79,10 +79,10 @@ def describe_misses(groups: Groups) -> list[str]:
 
 
 def describe_empty_curves(curves: Mapping[str, Mapping[tuple[str, str], Curve]], plotted: Sequence[str]) -> list[str]:
-    """A note on the rows that a panel of the figure lacks."""
-    rows: dict[str, list[str]] = defaultdict(list)  # the panels → the rows that they lack
-    for label, own in curves.items():
-        if panels := [f"{y} over {x}" for (x, y), curve in own.items() if y in plotted and not curve.x]:
+    """Return a note on the rows that have no data for some panel of the figure."""
+    rows: dict[str, list[str]] = defaultdict(list)  # panels → the rows that are missing from them
+    for label, label_curves in curves.items():
+        if panels := [f"{y} over {x}" for (x, y), curve in label_curves.items() if y in plotted and not curve.x]:
             rows[" or ".join(panels)].append(label)
     facts = []
     for panels_in_words, names in rows.items():

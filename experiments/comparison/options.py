@@ -1,4 +1,4 @@
-"""The options of a comparison, and the metrics and axes that they stand for in some runs."""
+"""Holds the options of a comparison, and resolves them to the metrics and axes that the runs have recorded."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,7 @@ from experiments.record.keys import AXES, higher_is_better
 from experiments.record.records import Run
 from experiments.record.settings import dump, extract_setting
 
-Keys = str | Sequence[str]  # a list, or a text with commas
+Keys = str | Sequence[str]  # a list, or a comma-separated string
 
 
 @dataclass(frozen=True)
@@ -44,16 +44,16 @@ class Options:
         for name in ("x", "y", "by", "plot", "columns"):
             keys = getattr(self, name)
             if keys is not None and not keys_of(keys):
-                raise ValueError(f"{name}={keys} names no key. It takes one or several. Leave it out for the default.")
+                raise ValueError(f"{name} must name at least one key, got {keys!r}. Omit it to use the default.")
 
 
 class Measures(NamedTuple):
-    """What every row of a comparison measures.
+    """The metrics, axes, target and budget that are evaluated for every row of a comparison.
 
     Attributes:
         xs, ys: the axes and the metrics of the table. It has no metrics if `y` names only config keys.
         plotted: the metrics of the figure.
-        hidden: metrics that only a program gets, which reads the default metric of runs that do not personalize.
+        hidden: metrics that are not shown but can be looked up in a row, for programs that expect the usual default metric.
         target, at: as in `Options`, but in percent if their metrics are.
         personalized: whether the workers of any run keep their own models.
         local: the metric of these models, see `personal.choose_metric`.
@@ -79,14 +79,17 @@ class Measures(NamedTuple):
         return {axis: f"{axis} to {self.target:g}" for axis in self.xs}
 
     def name_column(self, key: str) -> str:
-        """The name of the table's column with the final value of a metric."""
+        """Return the name of the table column that holds a metric's final value, or its value at the `at` budget."""
         return f"{key} at {self.at[1]:g} {self.at[0]}" if self.at else key
 
 
 def choose_measures(
     options: Options, xs: Sequence[str], finished: list[Run], runs: list[Run], shares: Sequence[str]
 ) -> Measures:
-    """The measures of some runs, of which the metrics in `shares` are in percent. Raises ValueError for an unknown metric."""
+    """Resolve the options to the metrics and axes that the runs have recorded. Raises ValueError for an unknown metric.
+
+    The metrics in `shares` are in percent, so a target or a budget for them is converted too.
+    """
     local = personal.choose_metric(finished) or personal.choose_metric(runs)
     named = keys_of(options.y or [])
     config_keys = [key for key in dict.fromkeys(named) if hyperparameters.is_config_key(key, runs)]
@@ -96,17 +99,25 @@ def choose_measures(
         asked = []
     else:
         asked = _choose_ys(metrics, local, finished)
-    hidden = [_default(finished)] if (local and not options.y) or not asked else []
+    hidden = [_choose_default_metric(finished)] if (local and not options.y) or not asked else []
     plot = asked if options.plot in (None, "pareto") else options.plot
-    xs, ys, plotted = (
-        list(dict.fromkeys(metric(key, finished, runs) for key in keys_of(keys))) for keys in (xs, asked, plot)
-    )
-    target, at = options.target, options.at
+
+    def resolve(keys: Keys) -> list[str]:
+        return list(dict.fromkeys(metric(key, finished, runs) for key in keys_of(keys)))
+
+    xs = resolve(xs)
+    ys = resolve(asked)
+    plotted = resolve(plot)
+    target = options.target
+    at = options.at
     if target is not None and ys[0] in shares:
         target = percent.convert_threshold("target=", target)
     if at is not None:
         axis = metric(at[0], finished, runs)
-        at = axis, percent.convert_threshold(f"at={at[0]}:", at[1]) if axis in shares else at[1]
+        amount = at[1]
+        if axis in shares:
+            amount = percent.convert_threshold(f"at={at[0]}:", amount)
+        at = axis, amount
     personalized = any(run.personalized for run in runs)
     return Measures(xs, ys, plotted, hidden, target, at, personalized, local, config_keys, options.last)
 
@@ -127,8 +138,10 @@ def _check_no_metric_is_needed(options: Options) -> None:
 
 
 def split_x(options: Options, runs: Sequence[Run]) -> tuple[list[str], str | None]:
-    """The recorded axes in `x`, and its config key if it has one. A name that is both counts as an axis."""
-    recorded, xs, keys = available(runs), [], []
+    """Split the `x` option into its recorded axes and its one config key, if any. A name that is both counts as an axis."""
+    recorded = available(runs)
+    xs = []
+    keys = []
     for key in dict.fromkeys(keys_of(options.x)):
         if key in recorded or not any(labels.has(run.config, key) for run in runs):
             xs.append(key)
@@ -139,35 +152,38 @@ def split_x(options: Options, runs: Sequence[Run]) -> tuple[list[str], str | Non
         else:
             axes = ", ".join(axis for axis in AXES if axis in recorded)
             raise ValueError(
-                f"x={key} is a config key that has the same value in all runs. A line needs two values or more. "
-                f"Sweep over {key}, or give an axis: {axes}."
+                f"x={key} is a config key that has the same value in all runs, but a plot needs at least two values. "
+                f"Sweep over {key}, or set x to an axis: {axes}."
             )
     if len(keys) > 1:
         raise ValueError(
-            f"x={','.join(keys)} names {len(keys)} config keys, but the x-axis shows one. "
-            f"Give x={keys[0]} columns={','.join(keys[1:])}."
+            f"x={','.join(keys)} names {len(keys)} config keys, but the x-axis can show only one. "
+            f"Use x={keys[0]} columns={','.join(keys[1:])}."
         )
     if keys and options.plot == "pareto":
         raise ValueError(
-            f"plot=pareto needs a cost on the x-axis, but x={keys[0]} is a config key. Give x=megabytes columns={keys[0]}."
+            f"plot=pareto needs a cost on the x-axis, but x={keys[0]} is a config key. Use x=megabytes columns={keys[0]}."
         )
     return xs or ["round"], keys[0] if keys else None
 
 
 def _choose_ys(y: Keys | None, local: str, finished: list[Run]) -> list[str]:
-    """The metrics that are asked for, or the default. The `local` metric of personalized runs joins one of the averaged model."""
+    """Return the requested metrics, or the default metric if there are none.
+
+    If a metric of the averaged model is requested for personalized runs, the metric `local` of the workers' models is added.
+    """
     if local not in available(finished):
         local = ""
     if not y:
-        return [local or _default(finished)]
+        return [local or _choose_default_metric(finished)]
     asked = keys_of(y)
     if local and any(personal.is_averaged(key) or re.fullmatch("eval/[^/]+", key) for key in asked):
         return [*asked, local]
     return asked
 
 
-def _default(runs: list[Run]) -> str:
-    """The default y: the first accuracy of the average model, else its first metric, else any metric."""
+def _choose_default_metric(runs: list[Run]) -> str:
+    """Return the default y: the first accuracy of the averaged model, else its first metric, else any metric."""
     keys = available(runs)
     average = [k for k in keys if k.startswith("eval/average/")]
     best = [k for k in average if higher_is_better(k)] or average
@@ -175,5 +191,7 @@ def _default(runs: list[Run]) -> str:
 
 
 def keys_of(keys: Keys) -> list[str]:
-    """A list of names, from a list or a text with commas."""
-    return [k.strip() for k in keys.split(",") if k.strip()] if isinstance(keys, str) else list(keys)
+    """Convert a comma-separated string or a sequence to a list of keys."""
+    if isinstance(keys, str):
+        return [key.strip() for key in keys.split(",") if key.strip()]
+    return list(keys)

@@ -1,6 +1,6 @@
 """Lets a comparison name a custom config group, a helper key or a recipe file as if it were a config key.
 
-A record has these among its `choices`. They are no part of its config, since only the options that they set affect the results.
+A record stores these in its `choices`. They are not in its config, since only the options that they set affect the results.
 """
 
 import math
@@ -14,9 +14,10 @@ from experiments.record.records import Run
 
 
 def accept_hydra_keys(runs: list[Run], options: Options) -> tuple[list[Run], Options]:
-    """The runs with those of their choices as config keys that the options name, and the options with plain keys.
+    """Copy the Hydra choices that the options refer to into the runs' configs, so that they work like config keys.
 
-    `+experiment` becomes `experiment`, and `task/model` becomes `task.model`.
+    Returns the new runs, and the options with normalized keys: `+experiment` becomes `experiment`, and `task/model` becomes
+    `task.model`.
     """
     groups = {group for run in runs for group in run.header.get("choices", {})}
 
@@ -39,9 +40,9 @@ def accept_hydra_keys(runs: list[Run], options: Options) -> tuple[list[Run], Opt
 
 
 def _name_recipe_files(runs: list[Run], is_asked: bool) -> list[Run]:
-    """Return the runs with the name of a single recipe file as their `recipe`, as the jobs of a sweep over several files have.
+    """Set `recipe` to the file name in runs that used a single recipe file, to match the jobs of a sweep over several files.
 
-    Unless such jobs are among the runs, a run keeps the recipe that its config names.
+    If there are no such jobs among the runs, a run keeps the recipe that its config names.
     """
     has_swept_files = any(_is_file(run.config.get("recipe")) for run in runs)
     renamed = []
@@ -64,7 +65,7 @@ def _add_choice(run: Run, group: str) -> Run:
 
 
 def _nest(node: object, path: Sequence[str], value: object) -> object:
-    """A copy of a node with the value at this path."""
+    """Return a copy of the nested dict `node` in which `path` is set to `value`."""
     if not path:
         return value
     inner = node if isinstance(node, dict) else {}
@@ -72,7 +73,7 @@ def _nest(node: object, path: Sequence[str], value: object) -> object:
 
 
 def _read_value(text: str | None) -> str | float | None:
-    """A number if the text is one, so that a helper key can be an axis."""
+    """Convert text to an int or a float if it spells one exactly, so that a helper key can be a numeric axis."""
     for kind in (int, float):
         try:
             number = kind(text or "")

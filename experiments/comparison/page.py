@@ -28,33 +28,34 @@ from experiments.record.records import Run
 from experiments.record.settings import dump, extract_setting, flatten_config
 
 ASSETS = Path(__file__).parent / "assets"
-POINTS = 200  # most points of a curve
-_RUNS = 500  # most runs in the list at the end
-_WITH_WORKERS = 12  # most runs with curves of their workers
-_GRAPHS = 12  # most graphs, and most partitions
+POINTS = 200  # longer curves are downsampled to about this number of points
+_MAX_RUNS = 500  # in the list at the end of the page
+_MAX_WORKER_PLOTS = 12  # runs whose per-worker curves are included
+_MAX_PICTURES = 12  # applies to graphs and to partitions separately
 
 
 def page(result: Comparison, command: str = "") -> str:
-    """The HTML of a comparison; `command` is shown as the command that made it."""
+    """Render a comparison as a self-contained HTML page. `command` is shown as the command that created it."""
     from plotly.offline import get_plotlyjs
 
     runs = list({id(run): run for members in result.members.values() for run in members}.values())
     title = f"{len(runs)} runs by {result.look.names.keys(result.by)}"
+    notes = "".join(f"<li>{escape(note)}</li>" for note in _shorten_notes(result.notes))
     parts = [
         f"<h1>{escape(title)}</h1>",
         f'<p class="soft"><code>{escape(printable(command, 4000))}</code></p>' if command else "",
-        _grid(result) if isinstance(result, GridComparison) else _table(result),
-        "".join(f"<li>{escape(note)}</li>" for note in _shorten_notes(result.notes)).join(
-            ('<ul class="notes">', "</ul>")
-        ),
-        _curves(),
-        _workers() if (worker_curves := _worker_curves(result)) else "",
-        _graphs(runs),
-        _splits(runs),
-        _settings(result),
-        _list(result),
+        _render_grid(result) if isinstance(result, GridComparison) else _render_table(result),
+        f'<ul class="notes">{notes}</ul>',
+        _render_curves(),
+        _render_workers() if (worker_curves := _read_worker_curves(result)) else "",
+        _render_graphs(runs),
+        _render_partitions(runs),
+        _render_settings(result),
+        _render_runs(result),
     ]
-    data = json.dumps(_data(result, worker_curves), allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
+    data = json.dumps(_collect_plot_data(result, worker_curves), allow_nan=False, separators=(",", ":")).replace(
+        "<", "\\u003c"
+    )
     scripts = [get_plotlyjs(), (ASSETS / "page.js").read_text("utf-8")]
     style = (ASSETS / "page.css").read_text("utf-8")
     allowed = " ".join(f"'sha256-{_digest(script)}'" for script in scripts)
@@ -74,7 +75,7 @@ def page(result: Comparison, command: str = "") -> str:
 
 
 def _shorten_notes(notes: list[str]) -> list[str]:
-    """The first notes, which name single runs, and the last ones, which say what the table shows."""
+    """Drop the middle of a long list of notes. The first ones name single runs, and the last ones explain the table."""
     if len(notes) <= 61:
         return notes
     return [*notes[:48], f"and {len(notes) - 60} more notes", *notes[-12:]]
@@ -84,8 +85,8 @@ def _digest(script: str) -> str:
     return base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
 
 
-def _table(result: Comparison) -> str:
-    """The rows, each with a checkbox that shows its curve."""
+def _render_table(result: Comparison) -> str:
+    """Render the results as an HTML table, in which each row has a checkbox that toggles its curve."""
     header, body = cells(result.rows, result.by, result.look.names)
     bold = [best(result.rows, column) if k > 1 else set() for k, column in enumerate(header)]
     names = name_header(header, result.look.names, _break_heading)
@@ -115,9 +116,10 @@ def _break_heading(column: str) -> str:
     return in_words(column).replace(" to ", "\nto ").replace("speed-up in ", "speed-up\nin ")
 
 
-def _grid(result: GridComparison) -> str:
-    """The tables of methods by settings. In the first one, each method has a checkbox that shows its curves."""
-    texts, methods = result.make_sheet(), result.grid.methods
+def _render_grid(result: GridComparison) -> str:
+    """Render the method-by-setting tables as HTML. In the first one, each method has a checkbox that toggles its curves."""
+    texts = result.make_sheet()
+    methods = result.grid.methods
     styles = styles_of(methods, result.look)
 
     def add_checkbox(method: str) -> str:
@@ -131,24 +133,24 @@ def _grid(result: GridComparison) -> str:
 
 
 def _swatch(row: int, dash: Any) -> str:
-    """A piece of a row's curve. The page's script gives it the colour, which depends on the theme."""
+    """Return an SVG sample of a row's line style. The page's script sets its colour, which depends on the theme."""
     pattern = " ".join(map(str, _dash_lengths(dash))) or "none"
     line = f'<line x2="100%" y1="50%" y2="50%" stroke-dasharray="{pattern}"/>'
     return f'<svg class="swatch" data-row="{row}" aria-hidden="true">{line}</svg>'
 
 
 def _dash_lengths(dash: Any) -> list[int]:
-    """The pixels of the dashes and gaps of one of matplotlib's line styles."""
+    """Convert a matplotlib line style to the lengths of its dashes and gaps in pixels."""
     return {"-": [], "--": [9, 5], "-.": [9, 4, 2, 4], ":": [2, 4]}.get(dash, [9, 3, 2, 3, 2, 3])
 
 
 def _initial_labels(result: Comparison) -> list[str]:
-    """The labels whose curves are shown at first."""
+    """Return the labels whose curves are visible when the page opens."""
     (axes, *_) = next(iter(result.curves.values()))
     return few(result.curves, *axes)[0]
 
 
-def _curves() -> str:
+def _render_curves() -> str:
     boxes = "".join(
         f'<label><input type="checkbox" id="{key}"{checked}> {text}</label>'
         for key, text, checked in (("logx", "log x", ""), ("logy", "log y", ""), ("interval", "intervals", " checked"))
@@ -158,18 +160,19 @@ def _curves() -> str:
 <p class="soft hint">Drag to zoom, double-click to see all again. The boxes in the table choose the curves.</p>"""
 
 
-def _workers() -> str:
+def _render_workers() -> str:
     return """<h2>Workers of one run</h2><div class="controls"><label>run <select id="run"></select></label>
 <label>y <select id="each"></select></label><label><input type="checkbox" id="logeach"> log y</label></div>
 <div class="chart" id="workers"></div>"""
 
 
-def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, Any]:
-    """The data of the curves, for the page's script."""
+def _collect_plot_data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, Any]:
+    """Collect the curves, axes and titles that the page's script plots, as JSON-compatible data."""
     from matplotlib.colors import to_hex
 
     runs = [run for members in result.members.values() for run in members]
-    keys, names = available(runs), result.look.names
+    keys = available(runs)
+    names = result.look.names
     grid = result.grid if isinstance(result, GridComparison) else None
     methods = list(result.members) if grid is None else grid.methods
     styles = styles_of(methods, result.look)
@@ -185,10 +188,11 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
     for panel, column in enumerate(groups.values()):
         for method, members in column.items():
             rounds = curve(members, "round", "round").x
-            sampled = {key: _sampled(members, key, rounds, result.interval) for key in keys}
+            sampled = {key: _sample_curve(members, key, rounds, result.interval) for key in keys}
             series.append(describe(method, panel, {key: parts for key, parts in sampled.items() if parts is not None}))
     (x, y), *_ = next(iter(result.curves.values()))
-    xs, ys = [k for k in dict.fromkeys((*AXES, x)) if k in keys], [k for k in keys if k not in AXES or k == y]
+    xs = [key for key in dict.fromkeys((*AXES, x)) if key in keys]
+    ys = [key for key in keys if key not in AXES or key == y]
     titles = {key: title for key in keys if (title := names.heading(key))}
     data: dict[str, Any] = {"series": series, "panels": list(map(", ".join, groups)), "workers": worker_curves}
     if grid is not None and grid.axis is not None:
@@ -196,12 +200,15 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
         if costs:
             y = costs[0]
             ys = [*costs, *ys]
-        x, panels, finals = grid.axis.key, grid.make_panels(ys), []
-        xs, titles[x] = [x, *xs], names.key(x)
+        x = grid.axis.key
+        panels = grid.make_panels(ys)
+        xs = [x, *xs]
+        titles[x] = names.key(x)
+        finals = []
         for k, panel in enumerate(panels):
-            for method, own in panel.curves.items():
-                values = {key: [_rounded(part) for part in line[1:]] for (_, key), line in own.items()}
-                finals.append(describe(method, k, values | {x: [own[x, y].x]}))
+            for method, method_curves in panel.curves.items():
+                values = {key: [_round_for_json(part) for part in line[1:]] for (_, key), line in method_curves.items()}
+                finals.append(describe(method, k, values | {x: [method_curves[x, y].x]}))
         data["finals"] = {
             "key": x,
             "series": finals,
@@ -212,10 +219,13 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
     return data | {"xs": xs, "ys": ys, "x": x, "y": y, "titles": titles}
 
 
-def _sampled(
+def _sample_curve(
     members: Sequence[Run], key: str, rounds: Sequence[float], interval: str
 ) -> list[list[float | None]] | None:
-    """The centre and the ends of the interval, at some of the `rounds` that all runs have evaluated; the same for every key."""
+    """Return a metric's mean or median and its interval bounds at evenly spaced `rounds`, or None if it has no data.
+
+    `rounds` are those that all runs evaluated. Every key is sampled at the same ones.
+    """
     full = curve(members, "round", key, interval)
     if not full.x:
         return None
@@ -223,27 +233,27 @@ def _sampled(
     step = max(1, -(-len(rounds) // POINTS))
     sampled = [positions.get(round) for round in [*rounds[:-1][::step], rounds[-1]]]
     parts = [full.y, full.low, full.high] if any(map(math.isfinite, full.low)) else [full.y]
-    return [_rounded(part[k] if k is not None else math.nan for k in sampled) for part in parts]
+    return [_round_for_json(part[k] if k is not None else math.nan for k in sampled) for part in parts]
 
 
-def _rounded(values: Iterable[float]) -> list[float | None]:
+def _round_for_json(values: Iterable[float]) -> list[float | None]:
     return [float(f"{v:.5g}") if abs(v) < LARGEST else None for v in values]
 
 
-def _worker_curves(result: Comparison) -> list[dict[str, Any]]:
-    """The curves of each worker, for the first run of the first rows."""
+def _read_worker_curves(result: Comparison) -> list[dict[str, Any]]:
+    """Read the per-worker curves of the first run of each row, for at most `_MAX_WORKER_PLOTS` rows."""
     curves = []
-    for label, members in list(result.members.items())[:_WITH_WORKERS]:
+    for label, members in list(result.members.items())[:_MAX_WORKER_PLOTS]:
         if (table := workers.read(members[0].folder)) is not None:
             step = max(1, -(-len(table["round"]) // POINTS))
-            keys = {k: [_rounded(worker[::step]) for worker in zip(*rows)] for k, rows in table["keys"].items()}
+            keys = {k: [_round_for_json(worker[::step]) for worker in zip(*rows)] for k, rows in table["keys"].items()}
             name = printable(f"{label}, seed {members[0].config.get('seed')}")
             curves.append({"name": name, "round": table["round"][::step], "workers": table["workers"], "keys": keys})
     return curves
 
 
-def _graphs(runs: Sequence[Run]) -> str:
-    """HTML with a picture of each recorded graph; empty if there is none."""
+def _render_graphs(runs: Sequence[Run]) -> str:
+    """Render an HTML section with a picture of each recorded graph. Returns "" if there is none."""
     unique: dict[str, tuple[str, Any]] = {}
     for run in runs:
         mixing = run.header.get("mixing")
@@ -253,7 +263,7 @@ def _graphs(runs: Sequence[Run]) -> str:
             name = choices.get(group, labels.text_of(run.config.get("topology")))
             unique.setdefault(dump(mixing), (printable(name, 60), mixing))
     parts = []
-    for name, mixing in list(unique.values())[:_GRAPHS]:
+    for name, mixing in list(unique.values())[:_MAX_PICTURES]:
         try:
             W = graph.read_weights(mixing)
             numbers = graph.spectral_summary(W, mixing.get("contraction"))
@@ -267,8 +277,8 @@ def _graphs(runs: Sequence[Run]) -> str:
     return f'<h2>Graphs</h2><div class="graphs">{"".join(parts)}</div>' if parts else ""
 
 
-def _splits(runs: Sequence[Run]) -> str:
-    """HTML with a picture of each recorded partition; empty if there is none."""
+def _render_partitions(runs: Sequence[Run]) -> str:
+    """Render an HTML section with a picture of each recorded data partition. Returns "" if there is none."""
     unique: dict[str, tuple[str, Any]] = {}
     for run in runs:
         if split := run.header.get("split"):
@@ -280,7 +290,7 @@ def _splits(runs: Sequence[Run]) -> str:
             ]
             unique.setdefault(dump([name, *options]), (f"{name}, seed {run.config.get('seed')}", split))
     parts = []
-    for name, split in list(unique.values())[:_GRAPHS]:
+    for name, split in list(unique.values())[:_MAX_PICTURES]:
         try:
             from experiments.data import picture
 
@@ -292,8 +302,8 @@ def _splits(runs: Sequence[Run]) -> str:
     return f'<h2>Who holds what</h2><div class="graphs">{"".join(parts)}</div>' if parts else ""
 
 
-def _settings(result: Comparison) -> str:
-    """The options in which the rows differ, and those that are equal in all."""
+def _render_settings(result: Comparison) -> str:
+    """Render an HTML section with the config options in which the rows differ, and those that all share."""
     runs = {
         label: [flatten_config(extract_setting(run.effective)) for run in members]
         for label, members in result.members.items()
@@ -314,8 +324,8 @@ def _settings(result: Comparison) -> str:
     return f"<h2>Settings</h2>{_text_table(header, rows) if columns else ''}{common}"
 
 
-def _list(result: Comparison) -> str:
-    """All runs with their commands."""
+def _render_runs(result: Comparison) -> str:
+    """Render an HTML section that lists the runs, each with the command that trained it."""
     rows = []
     for label, members in result.members.items():
         for run in members:
@@ -323,19 +333,20 @@ def _list(result: Comparison) -> str:
             command = shlex.join(["gossip-sgd", "train", *map(printable, overrides)])
             status = f"{run.status['status']}, {run.progress}"
             rows.append([label, str(run.config.get("seed")), status, str(run.folder), command])
-    more = f"<p>and {len(rows) - _RUNS} more</p>" if len(rows) > _RUNS else ""
+    more = f"<p>and {len(rows) - _MAX_RUNS} more</p>" if len(rows) > _MAX_RUNS else ""
     header = [result.look.names.keys(result.by), "seed", "status", "folder", "command"]
-    return f"<h2>Runs</h2>{_text_table(header, rows[:_RUNS])}{more}"
+    return f"<h2>Runs</h2>{_text_table(header, rows[:_MAX_RUNS])}{more}"
 
 
 def _text_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     heads = "".join(f"<th><button>{escape(printable(name))}</button></th>" for name in header)
     lines = (
-        "".join(f"<td{' class=long' * (len(cell) > 60)}>{_code(printable(cell))}</td>" for cell in row) for row in rows
+        "".join(f"<td{' class=long' * (len(cell) > 60)}>{_render_cell(printable(cell))}</td>" for cell in row)
+        for row in rows
     )
     body = "".join(f"<tr>{line}</tr>" for line in lines)
     return f'<div class="wide words"><table class="sortable"><thead><tr>{heads}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
-def _code(text: str) -> str:
+def _render_cell(text: str) -> str:
     return f"<code>{escape(text)}</code>" if text.startswith("gossip-sgd ") else escape(text)

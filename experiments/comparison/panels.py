@@ -11,19 +11,20 @@ from experiments.comparison.figure import GREY, LARGEST, Look, as_text
 from experiments.comparison.styles import MARKER_STYLE, assign_markers
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_NARROWEST = 0.72  # inches of a panel
+_MIN_PANEL_WIDTH = 0.72  # in inches
 
 
 class Panel(NamedTuple):
-    """What one setting shows.
+    """The data of one panel of the figure, which shows all methods in one setting.
 
     Attributes:
-        headings: of its column in the table.
+        headings: the headings of the setting's column in the table.
         curves: method → (x, y) → its curve.
         fronts: (x, y) → the Pareto front to draw.
-        failed: method → the x of the points over a config key at which runs diverged or failed.
+        failed: method → the x positions at which runs diverged or failed, if the x-axis shows a config key.
     """
 
     headings: tuple[str, ...]
@@ -33,14 +34,14 @@ class Panel(NamedTuple):
 
 
 class KeyAxis(NamedTuple):
-    """An x-axis that shows a config key: the key, position → text of its values, and whether the values are numbers."""
+    """An x-axis that shows the values of a config key. `ticks` maps positions to labels; `numeric` is false for categories."""
 
     key: str
     ticks: dict[float, str]
     numeric: bool
 
     def is_logarithmic(self, scale: str) -> bool:
-        """Whether the axis is logarithmic. With "auto" it is so for positive numbers that span a factor of 8 or more."""
+        """Return whether to use a log scale. "auto" chooses it for positive numbers that span a factor of 8 or more."""
         low, high = min(self.ticks), max(self.ticks)
         return drawing.find_floor([low], scale, high >= 8 * low) is not None and self.numeric
 
@@ -55,7 +56,7 @@ def draw_panels(
     axis: KeyAxis | None = None,
     costs: Mapping[str, str] = {},  # noqa: B006
 ) -> "tuple[Figure, list[str]]":
-    """A row of panels for each y and x. With a key on the x-axis, the curves are final values, which get error bars.
+    """Draw a row of panels for each pair of x and y. With a config key on the x-axis, they show final values with error bars.
 
     `costs` has the title of each y that is the cost to reach a target.
 
@@ -71,7 +72,7 @@ def draw_panels(
     named, notes = drawing.few(first_curves, xs[0], ys[0])
     styles = drawing.styles_of(named, look)
     markers = assign_markers(named) if axis or (len(named) > 1 and not look.pareto) else {}
-    across = _count_across(panels, look.width)
+    across = _count_panels_per_row(panels, look.width)
     with drawing.print_style(look.width):
         figure = drawing.make_figure(look.width or 1.2 + max(5.2, 3.2 * across), 4.0)
         bands = list(_add_axes(figure, len(panels), across, len(pairs)))
@@ -107,9 +108,9 @@ def draw_panels(
     return figure, notes
 
 
-def _count_across(panels: Sequence[Panel], width: float | None) -> int:
-    """How many panels stand side by side. With two keys, each value of the first has a row if that fits."""
-    most = max(1, int((width - 0.6) / _NARROWEST)) if width else 5
+def _count_panels_per_row(panels: Sequence[Panel], width: float | None) -> int:
+    """Return how many panels to place side by side. With two column keys, each value of the first gets a row if that fits."""
+    most = max(1, int((width - 0.6) / _MIN_PANEL_WIDTH)) if width else 5
     firsts = [panel.headings[0] for panel in panels if len(panel.headings) > 1]
     sizes = {firsts.count(first) for first in firsts}
     if len(sizes) == 1 and 1 < min(sizes) <= most:
@@ -117,19 +118,19 @@ def _count_across(panels: Sequence[Panel], width: float | None) -> int:
     return math.ceil(len(panels) / math.ceil(len(panels) / most))
 
 
-def _add_axes(figure: "Figure", count: int, across: int, bands: int) -> Iterator[list[Any]]:
-    """For each band, `count` panels that share their y-axis, in rows of `across`."""
+def _add_axes(figure: "Figure", count: int, across: int, bands: int) -> Iterator[list["Axes"]]:
+    """Add and yield `bands` groups of subplots. Each has `count` subplots with a shared y-axis, `across` to a row."""
     down = math.ceil(count / across)
     grid = figure.add_gridspec(bands * down, across)
     for band in range(bands):
-        axes: list[Any] = []
+        axes: list[Axes] = []
         for k in range(count):
             axes.append(figure.add_subplot(grid[band * down + k // across, k % across], sharey=axes[0] if k else None))
         yield axes
 
 
 def _plot_final_values(
-    curves: Mapping[Any, Mapping[str, Curve]],
+    curves: Mapping["Axes", Mapping[str, Curve]],
     panels: Sequence[Panel],
     axis: KeyAxis,
     styles: Mapping[str, tuple[Any, Any]],
@@ -142,17 +143,17 @@ def _plot_final_values(
     """Draw a line with error bars for each method; returns remarks for the label of the x-axis."""
     from matplotlib.ticker import LogLocator
 
-    values = [y for own in curves.values() for curve in own.values() for y in curve.y if abs(y) < LARGEST]
+    values = [y for by_method in curves.values() for curve in by_method.values() for y in curve.y if abs(y) < LARGEST]
     floor = drawing.find_y_floor(values, metric, look.yscale)
     if is_cost and axis.is_logarithmic(look.xscale):  # a power law, such as a linear speed-up, is then a straight line
         floor = drawing.find_floor(values, look.yscale, wanted=True)
     remarks = []
-    for (axes, own), panel in zip(curves.items(), panels):
-        for method, curve in own.items():
+    for (axes, by_method), panel in zip(curves.items(), panels):
+        for method, curve in by_method.items():
             colour, dash = styles.get(method, GREY)
             y, low, high = (drawing.lift(part, floor) for part in curve[1:])
             axes.plot(curve.x, y, color=colour, linestyle=dash, marker=markers.get(method, "."), **MARKER_STYLE)
-            # The bars stand on their own, as the interval of a bootstrap need not contain the mean.
+            # The error bars are drawn separately, because a bootstrap interval need not contain the mean.
             halves = [abs(upper - lower) / 2 for lower, upper in zip(low, high)]
             middles = [(lower + upper) / 2 for lower, upper in zip(low, high)]
             if any(map(math.isfinite, halves)):

@@ -8,12 +8,13 @@ Name = TypeVar("Name")
 
 
 def undominated(points: Mapping[Name, tuple[float, float]], grows: bool = True) -> list[Name]:
-    """The Pareto-optimal names of {name: (cost, quality)}: no other point is as good in both and better in one.
+    """Return the Pareto-optimal names in {name: (cost, quality)}, for which no other point is as good in both and better in
+    one.
 
     Args:
         grows: a higher quality is better, as for an accuracy; False for a loss.
 
-    Points with a value that is not finite take no part.
+    Points with a value that is not finite are ignored.
 
     >>> undominated({"a": (1, 0.8), "b": (2, 0.9), "c": (2, 0.85), "d": (0, float("nan"))})
     ['a', 'b']
@@ -25,7 +26,8 @@ def undominated(points: Mapping[Name, tuple[float, float]], grows: bool = True) 
         for name, (cost, quality) in points.items()
         if math.isfinite(cost) and math.isfinite(quality)
     }
-    front, best = set(), math.inf
+    front = set()
+    best = math.inf
     for cost, loss in sorted(costs.values()):
         if loss < best:
             front.add((cost, loss))

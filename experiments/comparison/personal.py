@@ -1,4 +1,4 @@
-"""The metrics of a comparison in which some workers keep their own models. No claim then rests on the averaged model."""
+"""Chooses the metrics for comparisons with personalized runs, in which metrics of the averaged model are not ranked."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -11,22 +11,28 @@ from experiments.record.records import Run
 
 
 def choose_metric(runs: Sequence[Run]) -> str:
-    """The metric of the workers' own models, on their own samples if possible; empty if no run that personalizes has one."""
+    """Return the metric that evaluates the workers' personalized models, preferably on their local held-out samples.
+
+    Returns "" if no personalized run has such a metric.
+    """
     return personal_metric(available([run for run in runs if run.personalized]), (OWN_TEST, OWN_VALIDATION, ""))
 
 
 def is_averaged(key: str) -> bool:
-    """Whether a metric is of the averaged model."""
+    """Return whether a metric evaluates the averaged model."""
     return key.startswith(AVERAGED)
 
 
 def without_claim(stat: Stat) -> Stat:
-    """The same numbers, which earn no mark and no verdict."""
+    """Return a copy of `stat` that is excluded from significance tests, so that it gets no mark and no verdict."""
     return replace(stat, sample=stat.sample._replace(unbiased=False))
 
 
 def describe(members: Mapping[str, Sequence[Run]], metric: str) -> str:
-    """The note that says which rows personalize, and what follows from that. `metric` is that of `choose_metric`."""
+    """Return a note that names the personalized rows, and says that the averaged model is not ranked.
+
+    `metric` is the result of `choose_metric`.
+    """
     names = join_labels([label for label, runs in members.items() if any(run.personalized for run in runs)])
     note = f"personalized models in {names}: no worker uses the averaged model, so its metrics are not ranked"
     if metric.startswith((f"eval/mean/{OWN_TEST}", f"eval/mean/{OWN_VALIDATION}")):

@@ -17,21 +17,21 @@ from experiments.record.settings import decode, dump
 PREFIX = "wandb:"
 _SECTIONS = ("algorithm", "compressor", "optimizer", "scheduler", "topology", "schedule", "task", "partition", "cost")
 _STATES = {"finished": "done", "running": "running", "failed": "failed", "killed": "interrupted"}  # else it has crashed
-_MOST_CAUSES = 16
+_MAX_CAUSES = 16
 
 
 def read(address: str, api: Any = None) -> Iterator[Run | str]:
-    """The runs of a project, or a single run, `wandb:entity/project/id`; for an unusable run a sentence with the reason.
+    """Yield the runs of a W&B project, or a single run. For an unusable run, yield a note with the reason instead.
 
     Args:
-        address: with the prefix.
+        address: `wandb:entity/project`, or `wandb:entity/project/id` for a single run.
         api: a `wandb.Api`; by default a new one, which needs `wandb login`.
 
     Raises ValueError if the server does not answer, or has no such project.
     """
     path = address.removeprefix(PREFIX).strip("/")
     if path.count("/") not in (1, 2):
-        raise ValueError(f"{address} names no project. It has an owner and a name. Give wandb:ENTITY/PROJECT.")
+        raise ValueError(f"A W&B address must have the form wandb:ENTITY/PROJECT[/RUN_ID], got {address!r}")
     try:
         if api is None:
             import wandb
@@ -42,8 +42,8 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
         reason = (str(error).splitlines() or [type(error).__name__])[0]
         remedy = "Check the name of the project and the connection, and try again."
         if _needs_login(error):
-            remedy = "It asks who reads them. Run `wandb login`."
-        raise ValueError(f"W&B gives no runs of {path} ({reason}). {remedy}") from None
+            remedy = "Authentication is required. Run `wandb login`."
+        raise ValueError(f"Cannot read the runs of {path} from W&B ({reason}). {remedy}") from None
     readable = {}
     partial_configs: Counter[str] = Counter()
     for run in runs:
@@ -56,7 +56,7 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
             yield f"{name}: left out: {error}"
     for name, run in readable.items():
         try:
-            yield _run(Path(name), run, partial_configs[dump(run.config)] > 1)
+            yield _convert_run(Path(name), run, partial_configs[dump(run.config)] > 1)
         except Exception as error:
             yield f"{name}: left out: {error}"
 
@@ -69,12 +69,15 @@ def _list_runs(api: Any, project: str) -> list[Any]:
 
 
 def _needs_login(error: BaseException) -> bool:
-    """Whether the key is missing or refused. The client also blames it if the server fails, so the first cause decides."""
+    """Return whether an error comes from a missing or rejected API key.
+
+    The client also reports server failures as authentication errors, so the root cause decides.
+    """
     from wandb.errors import AuthenticationError, UsageError
 
-    for _ in range(_MOST_CAUSES):
+    for _ in range(_MAX_CAUSES):
         response = getattr(error, "response", None)
-        if response is not None:  # of the client's own service, or of the library requests
+        if response is not None:  # from W&B's service process, or from the `requests` library
             return getattr(response, "http_status", getattr(response, "status_code", None)) in (401, 403)
         if (cause := error.__cause__ or error.__context__) is None:
             break
@@ -85,12 +88,15 @@ def _needs_login(error: BaseException) -> bool:
 
 
 def _is_partial(config: Any) -> bool:
-    """Whether an agent's parameter has replaced a section of the config, in a run that has no copy of it."""
+    """Return whether a W&B sweep parameter has overwritten a config section, and the run has no copy of its full config."""
     return CONFIG_KEY not in config and any(isinstance(config.get(key), str) for key in _SECTIONS)
 
 
-def _run(folder: Path, run: Any, ambiguous: bool) -> Run:
-    """`ambiguous`: what tells the run from another one may be lost, so its id does."""
+def _convert_run(folder: Path, run: Any, ambiguous: bool) -> Run:
+    """Download a W&B run's history and convert it to a `Run`.
+
+    With `ambiguous`, its partial config equals that of another run, so its W&B id is added to keep the two apart.
+    """
     config = dict(run.config)
     if CONFIG_KEY in config:
         stored = decode(parse_json_object(config[CONFIG_KEY]["header"].encode()))
@@ -114,7 +120,7 @@ def _run(folder: Path, run: Any, ambiguous: bool) -> Run:
     last = (getattr(run, "summary_metrics", None) or {}).get("round")
     if rows and run.state == "finished" and isinstance(last, int | float) and done < last:
         raise ValueError(
-            f"it has finished at round {last:g}, but its history on the server ends at round {done:g}. W&B may still be "
-            "exporting it. Try again later, or give the run's folder."
+            f"the run finished at round {last:g}, but its history on the server ends at round {done:g}. W&B may still be "
+            "exporting it. Try again later, or pass the run's local folder."
         )
     return Run(folder, header, Columns.of([rows[round] for round in sorted(rows)]), status)

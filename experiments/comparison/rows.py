@@ -13,23 +13,23 @@ from experiments.comparison.statistics import Stat
 from experiments.record.keys import AXES, higher_is_better
 from experiments.record.records import Run
 
-# Runs that a setting may have lost by its own fault, unlike those that were interrupted. W&B has "failed" for both.
+# Unlike an interruption, these outcomes may be the setting's fault. W&B reports both as "failed".
 _FAILURES = ("diverged", "failed")
 
 
 class Row(dict[str, Any]):
-    """A row of the table. Unless the column "best …" was asked for, only a program that names it gets it."""
+    """A table row, as column name → value. Hidden columns, such as "best …" by default, can be indexed but are not listed."""
 
     def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
         super().__init__(columns)
         self.pareto: list[str] = []  # the cost columns in which no row is shown to dominate this one
         self.marked: list[str] = []  # those in which it has an asterisk
         self.failed = 0  # how many runs of this setting diverged or failed
-        self.progress = ""  # how far the runs came, if none of them has finished
+        self.progress = ""  # the rounds that the runs reached, if none of them has finished
         self._hidden = {key: self.pop(key) for key in list(self) if hide_best and key.startswith("best ")}
 
     def hide(self, columns: Mapping[str, Stat]) -> None:
-        """Add columns that only a program gets, by their names."""
+        """Add hidden columns, which can be read as `row[name]` but do not appear in the table."""
         self._hidden = {**columns, **self._hidden}
 
     def __missing__(self, key: str) -> Stat:
@@ -44,7 +44,7 @@ class Rows:
         by_group: the label of each group of runs → its row. The row's own label also has the `Row.progress`.
         curves, members, pareto: by the rows' labels, as in `Comparison`.
         seeds: label → the name of each member's seed.
-        failures: for the labels with runs that diverged or failed, the words that a legend adds.
+        failures: label → the suffix of its legend entry, if some of its runs diverged or failed.
         fronts: (x, y) → the Pareto front, if the figure draws it.
     """
 
@@ -65,7 +65,7 @@ class Rows:
 def summarize(
     groups: Mapping[str, list[Run]], measures: Measures, options: Options, names: Names, chosen: labels.Choices
 ) -> Rows:
-    """A row and curves for each group of runs, with marks, and notes on what the seeds show."""
+    """Compute a table row and curves for each group of runs, with significance marks and notes."""
     xs, ys, plotted, _, target, at, personalized, local, _, last = measures
     result = Rows()
     counted = {label: complete(members) for label, members in groups.items()}
@@ -102,9 +102,11 @@ def summarize(
 
 def add_baseline(result: Rows, baseline: str, measures: Measures, names: Names) -> None:
     """Add each row's difference from the baseline and its speed-ups. Raises ValueError unless the name identifies one row."""
-    metric, target = measures.ys[0], measures.target
+    metric = measures.ys[0]
+    target = measures.target
     costs = measures.name_costs()
-    judged, title = _is_judged(metric, measures), names.heading(metric) or metric
+    judged = _is_judged(metric, measures)
+    title = names.heading(metric) or metric
     result.notes += against.add_columns(
         result.rows, baseline, metric, measures.name_column(metric), costs, target, judged=judged, title=title
     )
@@ -133,22 +135,28 @@ def _add_row(
         result.failures[name] = f" ({len(failures)} of {len(members)} {' or '.join(sorted(set(failures)))})"
     columns: dict[str, Stat] = {key: hyperparameters.read_value(used, key, chosen) for key in measures.config_keys}
     if measures.ys:
-        measured = _columns(used, seeds, 0 if progress else len(failures), measures, options.interval)
+        measured = _compute_cells(used, seeds, 0 if progress else len(failures), measures, options.interval)
         if measures.personalized:
-            measured = _without_claims(measured, measures)
+            measured = _exclude_averaged_from_ranking(measured, measures)
         columns = measured | columns
     row = Row({"label": name, "runs": len(used), **columns}, hide_best=not options.best)
     if measures.hidden:
-        row.hide(_columns(used, seeds, 0, measures._replace(xs=[], ys=measures.hidden, target=None), options.interval))
-    row.failed, row.progress = len(failures), progress
-    result.by_group[label], result.members[name], result.seeds[name] = row, used, seeds
+        row.hide(
+            _compute_cells(used, seeds, 0, measures._replace(xs=[], ys=measures.hidden, target=None), options.interval)
+        )
+    row.failed = len(failures)
+    row.progress = progress
+    result.by_group[label] = row
+    result.members[name] = used
+    result.seeds[name] = seeds
     drawn = dict.fromkeys([*measures.plotted, *measures.ys, *measures.hidden])
     result.curves[name] = {(x, y): curves.curve(used, x, y, options.interval) for x in measures.xs for y in drawn}
 
 
-def _without_claims(columns: dict[str, Stat], measures: Measures) -> dict[str, Stat]:
-    """The cells of a row, of which those that rest on the averaged model earn no mark."""
-    ys, target = measures.ys, measures.target
+def _exclude_averaged_from_ranking(columns: dict[str, Stat], measures: Measures) -> dict[str, Stat]:
+    """Return a row's cells, with those that depend on the averaged model excluded from significance tests."""
+    ys = measures.ys
+    target = measures.target
     on_average = {measures.name_column(key) for key in ys if personal.is_averaged(key)}
     if personal.is_averaged(ys[0]):
         on_average.add(f"best {measures.name_column(ys[0])}")
@@ -178,15 +186,23 @@ def _mark_pareto(result: Rows, costs: Sequence[str], metric: str) -> None:
 
 
 def _have_equal_budgets(runs: Sequence[Run], axis: str) -> bool:
-    """Whether all runs were trained with one budget of this axis. What they leave of it, less than a round, is no saving."""
+    """Return whether all runs were trained with the same budget on this axis, and met it.
+
+    Their costs then differ only by a remainder of less than a round, which does not count as a saving.
+    """
     budgets = {str(run.config.get("budget")) for run in runs}
     unit = "megabytes" if axis == "bits" else axis
     return len(budgets) == 1 and budgets.pop().startswith(f"{unit}:") and not any(map(notes.find_miss, runs))
 
 
-def _columns(members: list[Run], seeds: list[str], failed: int, measures: Measures, interval: str) -> dict[str, Stat]:
-    """The cells of a row. The `failed` runs, which are not among the members, count as runs without a value."""
-    xs, ys, target, at = measures.xs, measures.ys, measures.target, measures.at
+def _compute_cells(
+    members: list[Run], seeds: list[str], failed: int, measures: Measures, interval: str
+) -> dict[str, Stat]:
+    """Compute the cells of a row. `failed` is the number of failed runs outside `members`, which count as missing values."""
+    xs = measures.xs
+    ys = measures.ys
+    target = measures.target
+    at = measures.at
     ends = [curves.end(run, at) for run in members]
     finished = all(run.complete for run in members)
 

@@ -3,30 +3,35 @@
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from experiments.comparison.curves import Curve
 from experiments.comparison.styles import choose_dash
 
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.colors import Normalize
+    from matplotlib.figure import Figure
+
 Scale = tuple[str, Mapping[str, float]]  # the key, and its value for each label
 
 
-def _logarithmic(scale: Scale) -> bool:
-    """Whether the values are positive and span more than a decade."""
+def _is_logarithmic(scale: Scale) -> bool:
+    """Return whether the key's values are positive and span more than a decade."""
     low, high = min(scale[1].values()), max(scale[1].values())
     return low > 0 and high > 10 * low
 
 
-def _norm(scale: Scale) -> Any:
-    """A function from the key's values to 0 … 1."""
+def _make_norm(scale: Scale) -> "Normalize":
+    """Return a linear or logarithmic matplotlib norm that maps the key's values to [0, 1]."""
     from matplotlib.colors import LogNorm, Normalize
 
-    norm = LogNorm if _logarithmic(scale) else Normalize
+    norm = LogNorm if _is_logarithmic(scale) else Normalize
     return norm(min(scale[1].values()), max(scale[1].values()))
 
 
 def _name_series(scale: Scale, style_keys: Mapping[str, tuple[str, str]]) -> dict[str, str]:
-    """For each label its words but that of the numeric key."""
+    """Map each label to the name of its series, which is the label without the numeric key's `key=value`."""
     key, values = scale
     words = {label: " ".join(style_keys.get(label, ())).split() for label in values}
     return {label: " ".join(word for word in words[label] if not word.startswith(f"{key}=")) for label in values}
@@ -37,10 +42,11 @@ def _choose_dashes(names: Mapping[str, str]) -> dict[str, Any]:
 
 
 def colours(scale: Scale, style_keys: Mapping[str, tuple[str, str]]) -> dict[str, tuple[Any, Any]]:
-    """For each label the colour of its value, and a dash for the rest of its name."""
+    """Return each label's style: the colour shows the numeric key's value, and the dash shows the rest of the label."""
     from matplotlib import colormaps
 
-    norm, colour = _norm(scale), colormaps["viridis_r"]
+    norm = _make_norm(scale)
+    colour = colormaps["viridis_r"]
     names = _name_series(scale, style_keys)
     dashes = _choose_dashes(names)
     return {
@@ -48,28 +54,31 @@ def colours(scale: Scale, style_keys: Mapping[str, tuple[str, str]]) -> dict[str
     }
 
 
-def bar(figure: Any, panels: Any, scale: Scale, title: str) -> None:
+def bar(figure: "Figure", panels: Any, scale: Scale, title: str) -> None:
     """Draw the colour scale beside the curves."""
     from matplotlib import colormaps
     from matplotlib.cm import ScalarMappable
     from matplotlib.colors import ListedColormap
 
     colours = ListedColormap(colormaps["viridis_r"]([0.08 + 0.92 * k / 255 for k in range(256)]))
-    figure.colorbar(ScalarMappable(_norm(scale), colours), ax=panels, location="left", label=title, aspect=40, pad=0.02)
+    figure.colorbar(
+        ScalarMappable(_make_norm(scale), colours), ax=panels, location="left", label=title, aspect=40, pad=0.02
+    )
 
 
 def panel(
-    panel: Any,
+    panel: "Axes",
     curves: Mapping[str, Curve],
     scale: Scale,
     style_keys: Mapping[str, tuple[str, str]],
     diverged: Collection[str] = (),
 ) -> list[str]:
-    """Draw the last value of each curve over the key, with its interval; there is a line for each value of the other keys.
+    """Plot each curve's final value and interval against the numeric key, with a line for each value of the other keys.
 
     The points of the labels in `diverged` are crossed out, as they are the mean of the other runs alone.
     """
-    values, names = scale[1], _name_series(scale, style_keys)
+    values = scale[1]
+    names = _name_series(scale, style_keys)
     dashes = _choose_dashes(names)
     series: dict[str, list[tuple[float, float, float, float]]] = defaultdict(list)
     for label, curve in curves.items():
@@ -80,7 +89,7 @@ def panel(
         x, y, below, above = zip(*sorted(points))
         style = {"marker": "o", "markersize": 3, "linewidth": 1, "linestyle": dashes[name], "capsize": 2}
         panel.errorbar(x, y, yerr=(below, above), label=name or None, **style)
-    if _logarithmic(scale):
+    if _is_logarithmic(scale):
         panel.set_xscale("log")
     crossed = [(values[label], curve.y[-1]) for label, curve in curves.items() if label in diverged and curve.y]
     if not crossed:

@@ -1,4 +1,4 @@
-"""Formats a table with methods in rows and settings in columns. Each metric or cost has a block of rows of its own."""
+"""Formats a table with methods in rows and settings in columns. Each metric or cost has a separate block of rows."""
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,7 +27,7 @@ class Cell(NamedTuple):
 
 
 class Sheet(NamedTuple):
-    """The texts of a table, for any format.
+    """The headings, cells and legend of a table as text, independent of the output format.
 
     Attributes:
         corner: the heading above the methods.
@@ -44,10 +44,11 @@ class Sheet(NamedTuple):
     bold_legend: list[str]
 
     def list_levels(self) -> Iterator[tuple[str, list[tuple[str, range]]]]:
-        """Each line of the header: its text above the methods, and its headings with the columns that each spans."""
+        """Yield each header line as (text of the corner cell, headings with the range of columns that each spans)."""
         depth = len(self.columns[0])
         for level in range(1, depth + 1):
-            headings, start = [], 0
+            headings = []
+            start = 0
             for words, same in groupby(column[:level] for column in self.columns):
                 stop = start + len(list(same))
                 headings.append((words[-1], range(start, stop)))
@@ -58,7 +59,7 @@ class Sheet(NamedTuple):
 def make_sheet(
     cells: Cells, methods: Sequence[str], by: str, baseline: str | None, interval: str, names: Names
 ) -> Sheet:
-    """The texts of the table. Bold type is decided within each column."""
+    """Convert the cells' statistics to a `Sheet` of text. The best values are chosen for bold type within each column."""
     rows = [row for column in cells.values() for row in column.values()]
     measures = names.order_metrics(
         list(dict.fromkeys(key for row in rows for key in row if key not in ("label", "runs")))
@@ -118,7 +119,11 @@ def _fill_block(cells: Cells, methods: Sequence[str], measure: str, is_first: bo
                 block[method].append(Cell(MISSING))
                 continue
             row = rows[method]
-            text = _format_stat(row[measure], decimals) + row.progress * is_first + "*" * (measure in row.marked)
+            text = _format_stat(row[measure], decimals)
+            if is_first:
+                text += row.progress
+            if measure in row.marked:
+                text += "*"
             block[method].append(Cell(text, method in leading, row[measure].mean))
     return block
 
@@ -135,14 +140,15 @@ def _format_stat(stat: Stat, decimals: int | None) -> str:
 
 
 def _choose_decimals(stats: Sequence[Stat]) -> int | None:
-    """One number of decimals for all cells of a block, or None if their sizes differ too much for that.
+    """Return a common number of decimals for all cells of a block, or None if their magnitudes differ too much.
 
     The decimals reach the first digit of the smallest error, and the largest number has three to four digits.
 
     >>> _choose_decimals([Stat(95.09, 0.4, 3, 3), Stat(66.2, 2.8, 3, 3)])
     1
     """
-    sizes, errors = [], []
+    sizes = []
+    errors = []
     for stat in stats:
         if not stat.n or not math.isfinite(stat.mean):
             continue
@@ -165,7 +171,7 @@ def _choose_decimals(stats: Sequence[Stat]) -> int | None:
 
 
 def format_sheet(sheet: Sheet, format: str) -> str:
-    """The table as "text", "markdown" or "latex"."""
+    """Format the table as "text", "markdown" or "latex"."""
     return {"markdown": _format_markdown, "latex": _format_latex}.get(format, _format_text)(sheet)
 
 
@@ -175,7 +181,7 @@ def _format_text(sheet: Sheet) -> str:
 
 
 def _align_block(sheet: Sheet, block: Mapping[str, Sequence[Cell]]) -> list[str]:
-    """The header and the lines of a block as aligned text."""
+    """Format the header and the rows of a block as lines of aligned text."""
     first = max(map(len, [sheet.corner, *block]))
     widths = [max(len(cell.text) for cell in column) for column in zip(*block.values())]
     levels = list(sheet.list_levels())
@@ -198,7 +204,7 @@ def _align_block(sheet: Sheet, block: Mapping[str, Sequence[Cell]]) -> list[str]
 
 
 def _format_markdown(sheet: Sheet) -> str:
-    """Markdown has one line of header, so further levels are the first lines of the body."""
+    """Format the table as Markdown, which allows one header line. Further header levels become the first rows of the body."""
     blank = [""] * len(sheet.columns)
     lines = []
     for corner, headings in sheet.list_levels():
@@ -237,8 +243,9 @@ def _format_latex(sheet: Sheet) -> str:
 
 
 def _format_latex_line(method: str, line: Sequence[Cell]) -> list[str]:
-    """The line of a method. Brackets and remarks go into a second line in small print, where they do not widen the table."""
-    numbers, remarks = [], []
+    """Format a method's row as LaTeX. Bracketed intervals and remarks go on a second, smaller line to keep the table narrow."""
+    numbers = []
+    remarks = []
     for cell in line:
         text = cell.text.removesuffix("*")
         cut = min((text.index(mark) for mark in (" [", " (") if mark in text), default=len(text))
@@ -252,7 +259,10 @@ def _format_latex_line(method: str, line: Sequence[Cell]) -> list[str]:
 
 
 def format_html(sheet: Sheet, decorate: Callable[[str], str] | None = None) -> list[str]:
-    """The content of an HTML table for each block. On a page, `decorate` gives the HTML of a method, and columns are sortable."""
+    """Return the inner HTML of a table for each block.
+
+    The interactive page passes `decorate`, which renders a method's label as HTML. The columns are then sortable.
+    """
     levels = list(sheet.list_levels())
     head = []
     for level, (corner, headings) in enumerate(levels, 1):
@@ -277,14 +287,14 @@ def format_html(sheet: Sheet, decorate: Callable[[str], str] | None = None) -> l
 
 
 def sortable(value: float) -> str:
-    """A number as the page's script reads it for sorting."""
+    """Format a number for the `data-value` attribute by which the page's script sorts a column."""
     if math.isnan(value):
         return ""
     return "1e999" if value == math.inf else f"{value:.12g}"
 
 
 def list_values(cells: Cells, methods: Sequence[str], interval: str, names: Names) -> list[list[Any]]:
-    """The header and a line for each method, for CSV and Parquet. A missing value is None.
+    """Return the header and a row for each method as plain values, for CSV and Parquet. A missing value is None.
 
     Each column of the table has the fields of `table.plain`, whose names begin with the column's headings.
     """

@@ -35,12 +35,12 @@ class Standing:
     """One entry of a ranking. All intervals are 95 % intervals by Student's t.
 
     Attributes:
-        name: of the entry.
+        name: the entry's name.
         metric: the key of `value`.
         value: the mean over the seeds that did not diverge; its `error` is half of the interval.
-        leading: the mark: this is the best entry, or the seeds do not separate it from the best.
+        leading: whether this entry is the best, or not significantly worse than the best.
         reference: the name of the entry that `difference` and `verdict` refer to.
-        difference: this entry less the reference, paired by seed; None for the reference itself.
+        difference: this entry minus the reference, paired by seed; None for the reference itself.
         verdict: "reference", "better", "worse", "no difference shown", or "not judged" if a run of either diverged.
         costs: the mean of each other key of the scores.
     """
@@ -58,7 +58,7 @@ class Standing:
 def read_scores(
     entries: Mapping[str, str | Path | Sequence[str | Path]], keys: Sequence[str]
 ) -> dict[str, dict[str, dict[str, float | None]]]:
-    """The final values of some metrics and costs, from the folders of each entry: entry → key → seed → value.
+    """Read the final values of the metrics and costs `keys` from each entry's folders, as entry → key → seed → value.
 
     Raises ValueError if an entry has an unreadable or unfinished run, runs of several settings, or lacks a key.
     """
@@ -72,7 +72,8 @@ def read_scores(
             raise ValueError(f"{name}: {problems[0]}. Every run of an entry must have ended. Finish it, or remove it.")
         if len({run.setting for run in runs}) > 1:
             raise ValueError(
-                f"{name}: the runs differ in more than the seed. An entry is one setting. Give each a folder of its own."
+                f"{name}: the runs differ in more than the seed, but an entry must have one setting. "
+                "Put each setting in a separate folder."
             )
         finished = [run for run in runs if run.complete]
         seeds = selection.name_seeds({name: runs})[name]
@@ -85,7 +86,7 @@ def read_scores(
 
 
 def rank_entries(scores: Scores, metric: str, *, baseline: str | None = None, scale: float = 1.0) -> list[Standing]:
-    """The entries from the best mean to the worst, and last those of which a run diverged.
+    """Rank the entries from the best mean to the worst. Entries with a diverged run come last.
 
     Args:
         scores: entry → key → seed → final value, see `read_scores`. Every key but the metric counts as a cost.
@@ -94,9 +95,9 @@ def rank_entries(scores: Scores, metric: str, *, baseline: str | None = None, sc
         scale: a factor for the metric, such as 100 for per cent.
     """
     if not scores or any(metric not in columns for columns in scores.values()):
-        raise ValueError(f"metric={metric} is not in the scores of every entry. Name a key that all of them have.")
+        raise ValueError(f"metric must be a key in the scores of every entry, got {metric!r}")
     if baseline is not None and baseline not in scores:
-        raise ValueError(f"baseline={baseline} is no entry. The entries are: {', '.join(scores)}.")
+        raise ValueError(f"baseline must be one of the entries ({', '.join(scores)}), got {baseline!r}")
     grows = higher_is_better(metric)
     values = {name: _summarize(columns[metric], scale) for name, columns in scores.items()}
 
@@ -113,16 +114,20 @@ def rank_entries(scores: Scores, metric: str, *, baseline: str | None = None, sc
     for name in order:
         value = values[name]
         if name == reference:
-            difference, verdict = None, "reference"
+            difference = None
+            verdict = "reference"
         else:
-            difference, verdict = subtract(value, values[reference]), marks.judge(value, values[reference], grows)
+            difference = subtract(value, values[reference])
+            verdict = marks.judge(value, values[reference], grows)
         costs = {key: _summarize(by_seed) for key, by_seed in scores[name].items() if key != metric}
         standings.append(Standing(name, metric, value, name in leading, reference, difference, verdict, costs))
     return standings
 
 
 def format_standings(standings: Sequence[Standing], titles: Mapping[str, str] | None = None, digits: int = 2) -> str:
-    """A Markdown table: mean ± half of its interval, bold if leading; the difference with its interval; the mean costs.
+    """Format a ranking as a Markdown table of each entry's metric, its difference from the reference, and its mean costs.
+
+    The metric is the mean ± half of its interval, in bold for leading entries. The difference has its interval in brackets.
 
     Args:
         titles: key → its column's title, for the metric and the costs.

@@ -4,7 +4,7 @@
 |---|---|
 | `se` | mean ± standard error, s / √m over m runs |
 | `std` | mean ± standard deviation s of the runs |
-| `t` | mean ± t · s / √m: the 95 % interval for about normal values; right for few seeds |
+| `t` | mean ± t · s / √m: the 95 % interval for roughly normal values; suitable for few seeds |
 | `bootstrap` | mean, and the middle 95 % of the means of 2,000 resamples; for ten runs or more |
 | `median` | median, and the 95 % interval of its order statistics; below six runs their whole range |
 """
@@ -24,12 +24,12 @@ _ROUNDING = 2.0**-23  # the relative spacing of float32, in which a user's loop 
 
 
 class Sample(NamedTuple):
-    """The values behind a `Stat`, for tests against another.
+    """The per-seed values behind a `Stat`, which significance tests need.
 
     Attributes:
         by_seed: seed → value; the mean of runs that share a seed.
-        unbiased: every run finished with a finite value, so the mean is not one of the lucky runs alone.
-        is_cost: the values are bytes, rounds or the like. Unlike two accuracies, two costs do not differ equally by chance.
+        unbiased: every run finished with a finite value, so the mean has no survivorship bias.
+        is_cost: the values are bytes, rounds or the like. Equal differences on two seeds are then not put down to chance.
     """
 
     by_seed: Mapping[Hashable, float] = {}
@@ -38,7 +38,7 @@ class Sample(NamedTuple):
 
     @classmethod
     def collect(cls, values: Sequence[float | None], seeds: Sequence[Hashable] | None) -> "Sample":
-        """The sample of some runs, None for those without a value. Without seeds it pairs with no other sample."""
+        """Build a sample from one value per run, where None marks a missing value. Without `seeds`, it cannot be paired."""
         if seeds is None:
             seeds = [object() for _ in values]
         runs_by_seed = defaultdict(list)
@@ -51,7 +51,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True)
 class Stat:
-    """A mean over runs, its standard error (NaN for one run), the number n of runs that have the value, and of all runs.
+    """A mean over runs with its standard error, which is NaN for one run. `n` out of `of` runs have a value.
 
     For other intervals than `se`, `mean` may be a median, `error` is half of a symmetric interval, and `interval` has the ends of
     an asymmetric one. A mean of infinity with n = 0 means that no run reached the target.
@@ -68,14 +68,15 @@ class Stat:
     def over(
         cls, values: Iterable[float | None], interval: str = "se", seeds: Sequence[Hashable] | None = None
     ) -> "Stat":
-        """The statistics of all values that are not None; `seeds` has the seed of each value.
+        """Compute the statistics of the values that are not None. `seeds` has the seed of each value.
 
         >>> Stat.over([1.0, 3.0, None])
         Stat(mean=2.0, error=1.0, n=2, of=3, interval=None)
         """
         values = list(values)
         present = [float(v) for v in values if v is not None]
-        n, of = len(present), len(values)
+        n = len(present)
+        of = len(values)
         if not present:
             return cls(math.nan, math.nan, 0, of)
         centre, low, high = (float(v[0]) for v in spread(np.array(present)[:, None], interval))
@@ -88,7 +89,7 @@ class Stat:
     def reached(
         cls, values: Iterable[float | None], interval: str = "se", seeds: Sequence[Hashable] | None = None
     ) -> "Stat":
-        """The statistics of the cost to reach a target, None for a run that never did.
+        """Compute the statistics of the costs to reach a target, where None marks a run that never reached it.
 
         A mean is over the runs that reached it, a median over all.
 
@@ -111,13 +112,16 @@ class Stat:
             text = "never" if self.mean == math.inf and self.n < self.of else number(self.mean, self.error)
         else:
             low, high = self.interval
-            digits = (high - low) / 2
-            text = f"{_digits(self.mean, digits)} [{_digits(low, digits)}, {_digits(high, digits)}]"
+            half_width = (high - low) / 2
+            centre, lower, upper = (_format_to_error(value, half_width) for value in (self.mean, low, high))
+            text = f"{centre} [{lower}, {upper}]"
         return text if self.n == self.of else f"{text} ({self.n}/{self.of})"
 
 
 def spread(values: NDArray, interval: str = "se") -> tuple[NDArray, NDArray, NDArray]:
-    """(m, r) values of m runs -> (r,) centres, and the lower and upper ends of their intervals: NaN for one run.
+    """Return the mean or median over runs, and the lower and upper bounds of its interval.
+
+    `values` has shape (m, r) for m runs, and each result has shape (r,). The bounds are NaN for a single run.
 
     >>> [v.tolist() for v in spread(np.array([[1.0], [3.0]]))]
     [[2.0], [1.0], [3.0]]
@@ -128,7 +132,8 @@ def spread(values: NDArray, interval: str = "se") -> tuple[NDArray, NDArray, NDA
     unknown = np.full(values.shape[1], np.nan)
     with np.errstate(all="ignore"):  # diverged values have no interval
         if interval == "median":
-            ordered, k = np.sort(values, axis=0), _rank(m)
+            ordered = np.sort(values, axis=0)
+            k = _median_interval_rank(m)
             low, high = (ordered[k], ordered[m - 1 - k]) if m > 1 else (unknown, unknown)
             return np.median(values, axis=0), low, high
         mean = values.mean(0)
@@ -143,39 +148,41 @@ def spread(values: NDArray, interval: str = "se") -> tuple[NDArray, NDArray, NDA
             return mean, mean + low, mean + high
         error = deviations.std(0, ddof=1)
         if interval != "std":
-            error = error / math.sqrt(m) * (_t(m - 1) if interval == "t" else 1.0)
+            error = error / math.sqrt(m) * (_t_quantile(m - 1) if interval == "t" else 1.0)
         return mean, mean - error, mean + error
 
 
-def _rank(m: int) -> int:
-    """The largest k for which the median lies between the order statistics k and m − 1 − k in 95 % of all cases, or 0."""
-    count, k = 1, 0  # of the results of m fair coins with at most k heads
-    while 40 * (count + math.comb(m, k + 1)) <= 2**m:  # in whole numbers, which cannot overflow
+def _median_interval_rank(m: int) -> int:
+    """Return the largest k for which the order statistics k and m − 1 − k enclose the median with probability ≥ 95 %, or 0."""
+    k = 0
+    count = 1  # outcomes of m fair coin flips with at most k heads
+    while 40 * (count + math.comb(m, k + 1)) <= 2**m:  # in integers, which cannot overflow
         k += 1
         count += math.comb(m, k)
     return k
 
 
 @cache
-def _t(freedom: float) -> float:
+def _t_quantile(freedom: float) -> float:
     from scipy.special import stdtrit
 
     return float(stdtrit(freedom, 0.975))
 
 
 def is_paired(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> bool:
-    """Whether two samples are compared seed by seed: they share two seeds or more, and at least half of the smaller one.
+    """Return whether two samples share enough seeds for a paired test: at least two, and at least half of the smaller sample.
 
     A single run is paired with the run of its seed. The rule looks at the seeds alone, never at the values.
     """
-    shared, smaller = len(ours.keys() & theirs.keys()), min(len(ours), len(theirs))
+    shared = len(ours.keys() & theirs.keys())
+    smaller = min(len(ours), len(theirs))
     return shared == smaller or shared >= max(2, smaller / 2)
 
 
 def estimate_difference(
     ours: Mapping[Any, float], theirs: Mapping[Any, float], *, is_cost: bool = False
 ) -> tuple[float, float, int]:
-    """The mean of ours − theirs, half of its 95 % interval (NaN for one seed), and the number of seeds behind them.
+    """Return the mean of ours − theirs, the half-width of its 95 % interval (NaN for one seed), and the number of seeds used.
 
     Samples that are not `is_paired` get Welch's interval (Welch 1947), which allows for unequal variances.
 
@@ -194,18 +201,20 @@ def estimate_difference(
             largest = max(abs(value) for value in (*ours.values(), *theirs.values()))
             if error <= _ROUNDING * largest:
                 return mean, math.nan, 2
-        return mean, error * _t(len(differences) - 1) if error > 0 else error, len(differences)
+        if error > 0:
+            error *= _t_quantile(len(differences) - 1)
+        return mean, error, len(differences)
     our_mean, our_error = _mean_and_error(list(ours.values()))
     their_mean, their_error = _mean_and_error(list(theirs.values()))
     error = math.hypot(our_error, their_error)
     if 0 < error < math.inf:
         freedom = 1 / ((our_error / error) ** 4 / (len(ours) - 1) + (their_error / error) ** 4 / (len(theirs) - 1))
-        error *= _t(freedom)
+        error *= _t_quantile(freedom)
     return our_mean - their_mean, error, min(len(ours), len(theirs))
 
 
 def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
-    """The mean and its standard error. Without numpy, which is slow for the many small tests of a large table."""
+    """Return the mean and its standard error. This avoids numpy, which is slow for the many small tests of a large table."""
     count = len(values)
     mean = sum(values) / count
     if count == 1 or not math.isfinite(mean):
@@ -216,9 +225,9 @@ def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
 
 
 def difference(ours: Mapping[Any, float], theirs: Mapping[Any, float], *, is_cost: bool = False) -> Stat:
-    """The mean of ours − theirs with its 95 % interval, see `estimate_difference`; both are seed → value.
+    """Return the mean of ours − theirs with its 95 % interval, see `estimate_difference`. Both map seed → value.
 
-    It has the ends of the interval, so that a table shows these and not a ± of another kind than its other columns.
+    The result has explicit bounds, so that a table shows these instead of a ± that means something else in its other columns.
 
     >>> difference({0: 3.0, 1: 5.0, 2: 9.0}, {0: 1.0, 1: 3.0})
     Stat(mean=2.0, error=nan, n=2, of=2, interval=None)
@@ -229,13 +238,13 @@ def difference(ours: Mapping[Any, float], theirs: Mapping[Any, float], *, is_cos
 
 
 def subtract(ours: Stat, theirs: Stat) -> Stat:
-    """The `difference` of two cells of a table. It shows if runs of either have no value: "(2/3)"."""
+    """Return the `difference` of two table cells. If runs of either have no value, it prints with a count such as "(2/3)"."""
     result = difference(ours.sample.by_seed, theirs.sample.by_seed, is_cost=ours.sample.is_cost)
     return _count_failures(result, ours, theirs)
 
 
 def divide(numerator: Stat, denominator: Stat) -> Stat:
-    """The `ratio` of two cells of a table. It shows if runs of either have no value: "(2/3)"."""
+    """Return the `ratio` of two table cells. If runs of either have no value, it prints with a count such as "(2/3)"."""
     return _count_failures(ratio(denominator.sample.by_seed, numerator.sample.by_seed), numerator, denominator)
 
 
@@ -246,7 +255,8 @@ def _count_failures(result: Stat, *cells: Stat) -> Stat:
 
 
 def ratio(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
-    """The geometric mean of theirs / ours, with the 95 % interval of `difference`: our speed-up if these are costs.
+    """Return the geometric mean of theirs / ours with the 95 % interval of `difference`. For costs, it is the speed-up of
+    ours.
 
     >>> str(ratio({0: 1.0, 1: 2.0}, {0: 4.0, 1: 8.0}))
     '4'
@@ -264,7 +274,7 @@ def ratio(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
 
 
 def number(mean: float, error: float) -> str:
-    """A mean with its error, rounded to the second digit of the error and to at most four digits.
+    """Format "mean ± error", rounded to the error's second significant digit and to at most four digits.
 
     >>> number(0.91234, 0.0123), number(0.91237, 0.00024), number(3.2e-9, 1e-10), number(300, 0)
     ('0.912 ± 0.012', '0.9124 ± 0.0002', '3.20e-09 ± 1.0e-10', '300')
@@ -281,12 +291,13 @@ def number(mean: float, error: float) -> str:
     return f"{mean:.{digits}f} ± {error:.{digits}f}"
 
 
-def _digits(value: float, error: float) -> str:
-    """A value, rounded to the second digit of an error.
+def _format_to_error(value: float, error: float) -> str:
+    """Format a value, rounded to the second significant digit of `error`.
 
-    >>> _digits(3.14159, 0.012), _digits(31415.9, 900.0)
+    >>> _format_to_error(3.14159, 0.012), _format_to_error(31415.9, 900.0)
     ('3.142', '31416')
     """
     if not math.isfinite(value) or not error > 0 or max(abs(value), error) < 1e-3:
         return f"{value:.4g}"
-    return f"{value:.{max(0, min(9, 1 - math.floor(math.log10(error))))}f}"
+    decimals = max(0, min(9, 1 - math.floor(math.log10(error))))
+    return f"{value:.{decimals}f}"

@@ -29,16 +29,19 @@ _METHODS = {
 
 
 def method_colour(label: str) -> str | None:
-    """The colour of the well-known method with which a label starts, or None.
+    """Return the fixed colour of the well-known method with which a label starts, or None.
 
     >>> method_colour("dpsgd ring"), method_colour("D-PSGD"), method_colour("dp_sgd")
     ('#0072B2', '#0072B2', None)
     """
-    return next((colour for name, colour in _METHODS.items() if re.match(f"(?:{name})(?![a-z])", label.lower())), None)
+    for pattern, colour in _METHODS.items():
+        if re.match(f"(?:{pattern})(?![a-z])", label.lower()):
+            return colour
+    return None
 
 
 def assign_styles(labels: Sequence[str], keys: Mapping[str, tuple[str, str]] | None = None) -> dict[str, Style]:
-    """A colour and a dash for each label.
+    """Assign a colour and a line style to each label.
 
     Args:
         labels: the names of the curves.
@@ -52,21 +55,22 @@ def assign_styles(labels: Sequence[str], keys: Mapping[str, tuple[str, str]] | N
     pairs = {label: (keys or {}).get(label, (label, "")) for label in labels}
     known = {label: method_colour(" ".join(pair)) for label, pair in pairs.items()}
     groups = {label: known[label] or pair[0] for label, pair in pairs.items()}
-    seconds = list(dict.fromkeys(second for _, second in pairs.values()))
-    by_second = 1 < len(seconds) <= len(_DASHES)
+    dash_keys = list(dict.fromkeys(dash_key for _, dash_key in pairs.values()))
+    dash_by_key = 1 < len(dash_keys) <= len(_DASHES)
     if len(labels) > 1 and len(set(groups.values())) == 1:
-        return _in_turn(labels)
-    if not any(known.values()) and not (by_second and len(set(groups.values())) <= len(_PALETTE)):
-        return _in_turn(labels)
+        return _cycle_styles(labels)
+    if not any(known.values()) and not (dash_by_key and len(set(groups.values())) <= len(_PALETTE)):
+        return _cycle_styles(labels)
 
-    free = cycle([c for c in (_SPARE + _PALETTE if any(known.values()) else _PALETTE) if c not in known.values()])
+    palette = _SPARE + _PALETTE if any(known.values()) else _PALETTE
+    free = cycle([colour for colour in palette if colour not in known.values()])
     colours = {group: group if group in known.values() else next(free) for group in dict.fromkeys(groups.values())}
-    preferred = {second: k for k, second in enumerate(filter(None, seconds))} if by_second else {}
+    preferred = {dash_key: k for k, dash_key in enumerate(filter(None, dash_keys))} if dash_by_key else {}
     taken: dict[str, set[int]] = defaultdict(set)
     styles = {}
-    for label, (_, second) in pairs.items():
+    for label, (_, dash_key) in pairs.items():
         colour = colours[groups[label]]
-        variant = next(k for k in count(preferred.get(second, 0)) if k not in taken[colour])
+        variant = next(k for k in count(preferred.get(dash_key, 0)) if k not in taken[colour])
         taken[colour].add(variant)
         styles[label] = _lighten(colour, variant // len(_DASHES)), _DASHES[variant % len(_DASHES)]
     return styles
@@ -82,11 +86,11 @@ def assign_markers(labels: Iterable[str]) -> dict[str, str]:
 
 
 def choose_dash(index: int) -> Any:
-    """The dash of the first, second, … line of one colour."""
+    """Return the line style with this index, cycling through the available styles."""
     return _DASHES[index % len(_DASHES)]
 
 
-def _in_turn(labels: Sequence[str]) -> dict[str, Style]:
+def _cycle_styles(labels: Sequence[str]) -> dict[str, Style]:
     pairs = len(_PALETTE) * len(_DASHES)
     return {
         label: (_lighten(_PALETTE[k % len(_PALETTE)], k // pairs), choose_dash(k)) for k, label in enumerate(labels)
@@ -94,6 +98,6 @@ def _in_turn(labels: Sequence[str]) -> dict[str, Style]:
 
 
 def _lighten(colour: str, steps: int) -> str:
-    """A lighter shade, for a method with more variants than there are dashes."""
+    """Return a lighter shade of a colour, for a method with more variants than there are line styles."""
     white = 0.7 * (1 - 0.5**steps)
     return "#" + "".join(f"{round(value + white * (255 - value)):02X}" for value in bytes.fromhex(colour[1:]))

@@ -40,23 +40,26 @@ _NO_NAMES = Names()
 def table(
     rows: Sequence[dict[str, Any]], by: str, format: str = "text", interval: str = "se", names: Names = _NO_NAMES
 ) -> str:
-    """The table as text. Rows have "label" → str, "runs" → int, and every other column → `Stat`.
+    """Format the rows as a table in text, Markdown, LaTeX or CSV. Raises ValueError for an unknown format.
 
-    Its last lines say what the uncertainties are, see `legend`. CSV has separate columns, see `plain`. Cells are escaped, so that
-    no spreadsheet reads a formula and no viewer of Markdown HTML or a link. Raises ValueError for an unknown format.
+    Each row maps "label" to a str, "runs" to an int, and every other column to a `Stat`. The last lines explain the
+    uncertainties, see `legend`. CSV has separate columns for them, see `plain`. Cells are escaped, so that a spreadsheet does
+    not read them as formulas, nor a Markdown viewer as HTML or links.
     """
     check_format(format)
     if format == "csv":
         return format_csv(plain(rows, interval, names))
     if format == "latex":
-        return _latex(rows, by, legend(rows, interval, bold=True), names)
+        return _format_latex(rows, by, legend(rows, interval, bold=True), names)
     header, body = cells(rows, by, names)
     if format == "markdown":
         header = name_header(header, names, str, words=False)
         lines = [map(markdown, header), ["---", *("---:" for _ in header[1:])], *(map(markdown, line) for line in body)]
         lines += [[f"*{markdown(text)}*", *[""] * (len(header) - 1)] for text in legend(rows, interval)]
         return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-    return "\n".join([_aligned(name_header(header, names, _broken, width=15), body), *legend(rows, interval)])
+    return "\n".join(
+        [_format_aligned(name_header(header, names, _wrap_heading, width=15), body), *legend(rows, interval)]
+    )
 
 
 def check_format(format: str) -> None:
@@ -66,16 +69,16 @@ def check_format(format: str) -> None:
 
 
 def format_csv(lines: Sequence[Sequence[Any]]) -> str:
-    """Lines of values as CSV, in which None is an empty field."""
+    """Format rows of values as CSV. None becomes an empty field."""
     buffer = io.StringIO()
-    csv.writer(buffer, lineterminator="\n").writerows([_cell(value) for value in line] for line in lines)
+    csv.writer(buffer, lineterminator="\n").writerows([_format_csv_field(value) for value in line] for line in lines)
     return buffer.getvalue().removesuffix("\n")
 
 
 def name_header(
     header: Sequence[str], names: Names, default: Callable[[str], str], words: bool = True, width: int = 0
 ) -> list[str]:
-    """The header of `cells` with the user's names, in lines of `width` characters. `default` gives the other headings."""
+    """Apply the user's names to a table header, wrapped at `width` characters if set. `default` formats the other headings."""
     by = names.keys(header[0])
     named = [None if by == header[0] else by, *(names.heading(column, words) for column in header[1:])]
     if width:
@@ -84,7 +87,9 @@ def name_header(
 
 
 def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = False) -> list[str]:
-    """What ±, brackets, asterisks and, in a format that has it, bold print mean. A table has at most one kind of ±.
+    """Return the lines that explain a table's ±, brackets, asterisks and, with `bold`, its bold type.
+
+    A table has at most one kind of ±.
 
     >>> legend([{"label": "a", "runs": 3, "difference": Stat.over([1.0, 2.0, 3.0])}])
     ['mean ± standard error', 'against the baseline: mean [95 % confidence interval (t)]']
@@ -101,7 +106,7 @@ def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = Fa
     marks = []
     if bold and any(best(rows, column) for column in _value_columns(rows)):
         marks.append("bold: leads its column, or is not significantly worse (95 %) than the leader")
-    if any(map(_marked, rows)):
+    if any(map(_get_marked_columns, rows)):
         marks.append("* the cheapest method, or significantly better (95 %) in the first metric than every cheaper one")
     if marks and any(row["runs"] == 1 for row in rows):
         marks.append("a row with a single run is not tested for significance, so it is never marked")
@@ -117,17 +122,17 @@ def _value_columns(rows: Sequence[dict[str, Any]]) -> list[str]:
     return [column for column in rows[0] if column not in ("label", "runs")]
 
 
-def _marked(row: dict[str, Any]) -> Sequence[str]:
-    """The cost columns in which a row has an asterisk, see `marks.find_trade_offs`."""
+def _get_marked_columns(row: dict[str, Any]) -> Sequence[str]:
+    """Return the cost columns in which a row has an asterisk, see `marks.find_trade_offs`."""
     return getattr(row, "marked", ())
 
 
 def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _NO_NAMES) -> list[list[Any]]:
-    """The header and the rows, with separate columns for centre, error and count, see `Stat`, and for the ends of intervals.
+    """Return the header and the rows as plain values, with separate columns for each `Stat`'s mean, error, count and bounds.
 
     The last column, `uncertainty`, says what these are. Before it, where they have any content, `failed` counts diverged and
     failed runs, `leading` names the columns in which a row is among the `best`, and `pareto` the costs in which no other row
-    is shown to dominate it. That asks less than an asterisk does.
+    is shown to dominate it. That is a weaker condition than the one for an asterisk.
     """
     columns = names.order_metrics(_value_columns(rows))
     titles = {column: names.heading(column, in_words=False) or column for column in columns}
@@ -135,8 +140,11 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
     parts = ("", " error", " n", *((" low", " high") if has_ends else ()))
 
     def numbers(stat: Stat) -> list[Any]:
-        value = stat.text if isinstance(stat, ConfigValue) and stat.n and math.isnan(stat.mean) else stat.mean
-        return [value, stat.error, stat.n, *((stat.interval or (math.nan, math.nan)) if has_ends else ())]
+        is_text = isinstance(stat, ConfigValue) and stat.n and math.isnan(stat.mean)
+        values = [str(stat) if is_text else stat.mean, stat.error, stat.n]
+        if has_ends:
+            values.extend(stat.interval or (math.nan, math.nan))
+        return values
 
     meaning = _MEANINGS[interval][1]
     if "difference" in columns:
@@ -156,26 +164,29 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
 
 
 def cells(rows: Sequence[dict[str, Any]], by: str, names: Names = _NO_NAMES) -> tuple[list[str], list[list[str]]]:
-    """The header with the keys of the columns, in the order of the names, and the rows as text."""
+    """Return the table's header (the column keys, ordered as in `names`) and its rows as strings."""
     columns = names.order_metrics(_value_columns(rows))
-    body = [
-        [printable(r["label"]), str(r["runs"]), *(str(r[c]) + "*" * (c in _marked(r)) for c in columns)] for r in rows
-    ]
+    body = []
+    for row in rows:
+        marked = _get_marked_columns(row)
+        values = [f"{row[column]}*" if column in marked else str(row[column]) for column in columns]
+        body.append([printable(row["label"]), str(row["runs"]), *values])
     return [by, "runs", *columns], body
 
 
 def best(rows: Sequence[dict[str, Any]], column: str) -> set[int]:
-    """The rows that lead in a column, see `find_leading`: with the highest accuracy, or the lowest of other metrics.
+    """Return the indices of the rows to print in bold: the best in a column, and those that are not significantly worse.
 
-    It is empty if the seeds separate no row from the leader. Columns against the baseline have intervals, and need no mark.
+    The best has the highest accuracy, or the lowest value of other metrics, see `find_leading`. The set is empty if no row is
+    significantly worse. Columns against the baseline have intervals, and need no mark.
     """
     stats = {k: row[column] for k, row in enumerate(rows) if is_testable(row[column])}
     leading = find_leading(stats, higher_is_better(re.sub(" (at|to) .*", "", column)))
     return set(leading) if len(leading) < len(stats) else set()
 
 
-def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str], names: Names) -> str:
-    """A LaTeX table in which the `best` values of a column are bold. With names or percent, it is set as narrow as possible."""
+def _format_latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str], names: Names) -> str:
+    """Format the table as LaTeX with each column's `best` values in bold. With names or percent, it uses a narrow layout."""
     header, body = cells(rows, by, names)
     for k, column in enumerate(header[2:], 2):
         bold = best(rows, column)
@@ -189,7 +200,7 @@ def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str], names:
     return format_tabular([join_cells(head)], list(map(join_cells, lines)), len(header), notes, narrow=True)
 
 
-def _cell(value: Any) -> str:
+def _format_csv_field(value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, float):
@@ -198,7 +209,7 @@ def _cell(value: Any) -> str:
 
 
 def markdown(text: str) -> str:
-    """Text escaped for Markdown.
+    """Escape text for Markdown.
 
     >>> markdown("<b> a|b [c](d)")
     '&lt;b&gt; a\\\\|b \\\\[c\\\\](d)'
@@ -206,7 +217,7 @@ def markdown(text: str) -> str:
     return re.sub(r"(?i)([|\\`*\[\]]|(?<=:)/(?=/)|(?<=www)\.)", r"\\\1", html.escape(text, quote=False))
 
 
-def _aligned(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:
+def _format_aligned(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:
     names = [name.split("\n") for name in header]
     height = max(map(len, names))
     heads = [[(parts + [""] * (height - len(parts)))[k] for parts in names] for k in range(height)]
@@ -217,7 +228,7 @@ def _aligned(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:
 
 
 def in_words(name: str) -> str:
-    """A column's name for a reader. Markdown and CSV keep the keys, which programs look up.
+    """Convert a column's key to a readable heading. Markdown and CSV keep the keys, which programs look up.
 
     >>> in_words("eval/mean/accuracy at 10 megabytes")
     'mean accuracy of the workers at 10 megabytes'
@@ -225,8 +236,8 @@ def in_words(name: str) -> str:
     return re.sub(r"\beval/\S+", lambda key: format_title(key[0]), name).replace("/", " ")
 
 
-def _broken(name: str) -> str:
-    """A column's name, broken into several lines."""
+def _wrap_heading(name: str) -> str:
+    """Wrap a column's heading over several lines."""
     if "eval/" in name:
         return textwrap.fill(in_words(name), 15, break_long_words=False)
     return name.replace("/", "\n").replace(" to ", "\nto ")

@@ -23,7 +23,7 @@ _NUMBERS = re.compile(r"-?\d([-+.,\d\[\] ±e]|inf|nan)*( \([\w/, ?]+\))*|-inf") 
 
 
 def latex(text: str) -> str:
-    """Text escaped for LaTeX. Greek letters and common symbols become commands, as pdflatex does not know them.
+    """Escape text for LaTeX. Greek letters and common symbols become commands, because pdflatex does not support them.
 
     >>> print(latex("top_k 5 % {x} α"))
     top\\_k 5 \\% \\{x\\} $\\alpha$
@@ -32,7 +32,7 @@ def latex(text: str) -> str:
 
 
 def format_number(text: str, bold: bool, narrow: bool = False) -> str:
-    """The text of a cell in math mode: a number, and perhaps its interval, a remark in parentheses and an asterisk.
+    """Convert a cell's text to LaTeX math. The text is a number with an optional interval, remark in parentheses and asterisk.
 
     >>> print(format_number("3.20e-09 ± 1.0e-10 (2/3)", bold=True))
     $\\mathbf{3.20 \\times 10^{-9}} \\pm 1.0 \\times 10^{-10}$ (2/3)
@@ -62,7 +62,7 @@ def format_number(text: str, bold: bool, narrow: bool = False) -> str:
 
 
 def stack(text: str, width: int, align: str) -> str:
-    """A cell with a text in lines of at most `width` characters, which are aligned by "l", "c" or "r"."""
+    """Return a LaTeX cell whose text is wrapped at `width` characters, and aligned by "l", "c" or "r"."""
     lines = textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
     if len(lines) < 2:
         return latex(text)
@@ -71,19 +71,19 @@ def stack(text: str, width: int, align: str) -> str:
 
 
 def join_cells(cells: Iterable[str]) -> str:
-    """One line of a table."""
+    """Join cells into one row of a LaTeX table."""
     return " & ".join(cells) + r" \\"
 
 
 def span(count: int, align: str, content: str) -> str:
-    """A cell that spans `count` columns."""
+    """Return a LaTeX cell that spans `count` columns."""
     return rf"\multicolumn{{{count}}}{{{align}}}{{{content}}}"
 
 
 def format_tabular(
     head: Sequence[str], body: Sequence[str], count: int, notes: Sequence[str], narrow: bool = False, align: str = "r"
 ) -> str:
-    """A table of `count` columns with the rules of booktabs, from its finished lines and the plain text of its notes.
+    """Assemble a booktabs table of `count` columns from rows that are already LaTeX, with plain-text `notes` below it.
 
     A `narrow` table has no margins and small gaps, and its notes are broken into lines, so that they do not widen it.
     """
@@ -110,5 +110,5 @@ def format_tabular(
 
 
 def wrap(text: str, width: int = _NOTE_WIDTH) -> list[str]:
-    """The lines of a sentence, in which a percent sign stays with its number."""
+    """Wrap text into lines of at most `width` characters, without separating a percent sign from its number."""
     return [line.replace("\0", " ") for line in textwrap.wrap(text.replace(" %", "\0%"), width, break_on_hyphens=False)]

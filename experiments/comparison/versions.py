@@ -1,7 +1,7 @@
-"""Writes the identity of runs into their configs, as a comparison groups and names runs by these.
+"""Adds the versions of data files and of the library to the runs' configs, by which a comparison groups and labels runs.
 
-Runs on copies of one file get one path. Runs whose configs hide a difference get a further key: `files` if a data file was edited
-between them, and `release` if a correction of results lies between them. Other runs stay as they are.
+Runs on identical copies of a file get the same path. Runs whose configs hide a difference get an extra key: `files` if a data
+file was edited between them, and `release` if a library fix that changes results lies between them. Other runs are unchanged.
 """
 
 import re
@@ -20,80 +20,87 @@ KEYS = ("code", "files", "release")
 
 
 def reconcile(runs: list[Run]) -> list[Run]:
-    """The runs, with equal settings exactly if they repeat one run with different seeds."""
+    """Adjust the runs' configs for data and library versions, so that runs share a setting exactly if only their seeds differ."""
     return _mark_releases(_mark_files(runs))
 
 
 def _list_files(run: Run) -> dict[str, tuple[str, str]]:
-    """The path and the digest of each data file that a run has used, by the key of its option."""
+    """Return config key → (path, content hash) for each data file that a run used."""
     paths = {key: get_option(run.effective, key) for key in read_origin(run.header).files}
     return {key: (path, run.header["files"][key]) for key, path in paths.items() if isinstance(path, str)}
 
 
 def _mark_files(runs: list[Run]) -> list[Run]:
+    """Give identical data files one path, and add a `files` key to the configs if a file was edited between runs."""
     files = [_list_files(run) for run in runs]
     contents: dict[str, set[str]] = defaultdict(set)  # path → its digests
     first_paths: dict[str, str] = {}  # digest → the path under which it is shown
-    for each in files:
-        for path, digest in each.values():
+    for run_files in files:
+        for path, digest in run_files.values():
             contents[path].add(digest)
             first_paths.setdefault(digest, path)
     if not contents:
         return runs
-    keys = dict.fromkeys(key for each in files for key in each)
+    keys = dict.fromkeys(key for run_files in files for key in run_files)
     edited = {digest for digests in contents.values() if len(digests) > 1 for digest in digests}
-    edited_keys = dict.fromkeys(key for each in files for key, (_, digest) in each.items() if digest in edited)
+    edited_keys = dict.fromkeys(
+        key for run_files in files for key, (_, digest) in run_files.items() if digest in edited
+    )
     marked = []
-    for run, each in zip(runs, files):
-        for key in keys if "files" not in run.header else ():  # without a digest, a path stands for its only content
-            path = get_option(run.effective, key)
-            if isinstance(path, str) and len(contents.get(path, ())) == 1:
-                each[key] = path, min(contents[path])
-        moved = {key: first_paths[digest] for key, (path, digest) in each.items() if first_paths[digest] != path}
+    for run, run_files in zip(runs, files):
+        if "files" not in run.header:  # no digests were recorded, so assume a path's only known content
+            for key in keys:
+                path = get_option(run.effective, key)
+                if isinstance(path, str) and len(contents.get(path, ())) == 1:
+                    run_files[key] = path, min(contents[path])
+        moved = {key: first_paths[digest] for key, (path, digest) in run_files.items() if first_paths[digest] != path}
         if moved:
             run = replace(run, header=run.header | {SAME_FILES: moved})
         if edited:
-            digests = dict.fromkeys(each[key][1] for key in edited_keys if key in each)
+            digests = dict.fromkeys(run_files[key][1] for key in edited_keys if key in run_files)
             names = (f"{PurePath(first_paths[digest]).name}@{digest[:6]}" for digest in digests)
             run = with_key(run, "files", " ".join(names))
         marked.append(run)
     return marked
 
 
-def _find_divisive(runs: list[Run]) -> list[Correction]:
-    """The corrections that some of the runs which they concern have, and others lack."""
+def _find_uneven_corrections(runs: list[Run]) -> list[Correction]:
+    """Return the result-changing library fixes that some of the affected runs include and others lack."""
     revisions = [read_origin(run.header).revisions for run in runs]
-    if len({revision for each in revisions for revision in each}) < 2:
+    if len({revision for run_revisions in revisions for revision in run_revisions}) < 2:
         return []
     states: dict[Correction, set[tuple[bool, bool]]] = defaultdict(set)
-    for run, each in zip(runs, revisions):
+    for run, run_revisions in zip(runs, revisions):
         for correction in find_corrections(run.config):
-            states[correction].add((correction.revision <= min(each), correction.is_in(each)))
+            states[correction].add((correction.revision <= min(run_revisions), correction.is_in(run_revisions)))
     return [correction for correction, found in states.items() if len(found) > 1]
 
 
 def _mark_releases(runs: list[Run]) -> list[Run]:
-    divisive = _find_divisive(runs)
-    if not divisive:
+    uneven = _find_uneven_corrections(runs)
+    if not uneven:
         return runs
     marked = []
     for run in runs:
-        revisions, text = read_origin(run.header).revisions, ""
-        lacking = [each for each in find_corrections(run.config, min(revisions)) if each in divisive]
+        revisions = read_origin(run.header).revisions
+        text = ""
+        lacking = [correction for correction in find_corrections(run.config, min(revisions)) if correction in uneven]
         if lacking:
-            is_mixed = any(each.is_in(revisions) for each in lacking)
-            text = f"{'begun ' if is_mixed else ''}before {RELEASES[min(each.revision for each in lacking)]}"
+            is_mixed = any(correction.is_in(revisions) for correction in lacking)
+            text = (
+                f"{'begun ' if is_mixed else ''}before {RELEASES[min(correction.revision for correction in lacking)]}"
+            )
         marked.append(with_key(run, "release", text))
     return marked
 
 
 def with_key(run: Run, key: str, value: object) -> Run:
-    """Return a copy of the run whose config has a further key."""
+    """Return a copy of the run whose config has `key` set to `value`."""
     return replace(run, header=run.header | {"config": run.header["config"] | {key: value}})
 
 
 def find_mixed_keys(groups: Collection[Sequence[Run]]) -> list[str]:
-    """Those of `KEYS` in which the runs of some group differ. No choice of `by` may average such runs."""
+    """Return the version keys (`KEYS`) that differ within some group. Such runs must not be averaged, whatever `by` is."""
     return [key for key in KEYS if any(_is_mixed(runs, key) for runs in groups)]
 
 
@@ -105,7 +112,7 @@ def _is_mixed(runs: Sequence[Run], key: str) -> bool:
 
 
 def describe_versions(runs: list[Run]) -> list[str]:
-    """Notes on the edited files and the corrections that keep some of the runs apart."""
+    """Return notes on the edited data files and the library fixes because of which some runs are in separate rows."""
     contents: dict[str, set[str]] = defaultdict(set)
     for run in runs:
         for path, digest in _list_files(run).values():
@@ -115,8 +122,8 @@ def describe_versions(runs: list[Run]) -> list[str]:
         notes.append(
             f"the content of {join_labels(edited)} differs between runs, so each version has its own row, labelled with its hash"
         )
-    if divisive := _find_divisive(runs):
+    if uneven := _find_uneven_corrections(runs):
         notes.append(
-            f"{describe_corrections(divisive)}, so earlier runs have their own rows. Repeat them in a new folder"
+            f"{describe_corrections(uneven)}, so earlier runs have their own rows. Repeat them in a new folder"
         )
     return notes

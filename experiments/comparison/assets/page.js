@@ -17,7 +17,7 @@ for (const table of document.querySelectorAll("table.sortable")) {
     const value = (row) => row.cells[column].dataset.value ?? row.cells[column].textContent;
     const compare = (a, b) => {
       const [x, y] = [value(a), value(b)];
-      if (x === "" || y === "") return (x === "") - (y === ""); // what is missing stays last
+      if (x === "" || y === "") return (x === "") - (y === ""); // missing values sort last
       return (isNaN(x) || isNaN(y) ? x.localeCompare(y, undefined, { numeric: true }) : x - y) * (up ? 1 : -1);
     };
     table.tBodies[0].append(...[...table.tBodies[0].rows].sort(compare));
@@ -138,7 +138,7 @@ function all() {
 options(element("x"), data.xs, data.x);
 options(element("y"), data.ys, data.y);
 const ends = data.series.flatMap((series) => series.keys[data.x]?.[0].slice(-1) ?? []);
-element("logx").checked = Math.min(...ends) > 0 && Math.max(...ends) > 8 * Math.min(...ends); // who sends nothing is at 0
+element("logx").checked = Math.min(...ends) > 0 && Math.max(...ends) > 8 * Math.min(...ends); // a method that sends nothing ends at 0
 if (data.finals) element("logx").checked = data.finals.log;
 if (data.workers.length) {
   options(element("run"), data.workers.map((run) => run.name));

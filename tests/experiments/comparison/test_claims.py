@@ -137,10 +137,10 @@ def test_a_baseline_is_any_word_or_beginning_that_identifies_a_row(name, row):
 
 def test_a_beginning_counts_before_a_word_and_an_ambiguous_baseline_lists_its_rows():
     assert match("ring", ["dpsgd ring", "ring_of_cliques"]) == "ring_of_cliques"
-    with pytest.raises(ValueError, match="fits 2 rows: dpsgd ring, dpsgd random_regular. .*baseline='dpsgd ring'"):
+    with pytest.raises(ValueError, match="matches 2 rows: dpsgd ring, dpsgd random_regular. .*baseline='dpsgd ring'"):
         match("dpsgd", LABELS)
     for name in ("1", "0", "psgd", "(", "torus"):
-        with pytest.raises(ValueError, match="no row has this name or word. The rows are: dpsgd ring, "):
+        with pytest.raises(ValueError, match="matches no row of the table. The rows are: dpsgd ring, "):
             match(name, LABELS)
 
 

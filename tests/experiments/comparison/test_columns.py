@@ -263,11 +263,11 @@ def test_runs_of_a_server_give_the_same_table(skews, monkeypatch, capsys, tmp_pa
     ("options", "words"),
     [
         ({"columns": "partition.alfa"}, "Did you mean partition.alpha"),
-        ({"columns": []}, "names no key"),
+        ({"columns": []}, "must name at least one key"),
         ({"x": "n"}, "x=n is a config key that has the same value in all runs"),
-        ({"x": "partition.alpha,algorithm"}, "Give x=partition.alpha columns=algorithm"),
+        ({"x": "partition.alpha,algorithm"}, "Use x=partition.alpha columns=algorithm"),
         ({"x": "partition.alpha", "plot": "pareto"}, "plot=pareto needs a cost"),
-        ({"columns": "partition.alpha", "baseline": "choco"}, "no row has this name"),
+        ({"columns": "partition.alpha", "baseline": "choco"}, "matches no row"),
         ({"columns": "partition.alpha", "width": 0.5}, "from 1 to 100 inches"),
     ],
 )

@@ -262,7 +262,7 @@ def test_unknown_keys_name_what_is_near_and_what_there_is(sweep):
         compare(
             sweep.parent / "test_compare_empty" if (sweep.parent / "test_compare_empty").mkdir() else ROOT / "graphs"
         )
-    with pytest.raises(ValueError, match="does not exist. Give folders"):
+    with pytest.raises(ValueError, match="does not exist. Pass a folder"):
         compare(sweep / "none")
 
 
@@ -440,9 +440,7 @@ def test_against_a_baseline_only_what_holds_is_called_better(tmp_path):
     assert rows["Choco"]["difference"].error == pytest.approx(error, rel=1e-4)
     assert rows["Choco"]["speed-up in megabytes"].mean == pytest.approx(4 * 0.8195 / 0.815, rel=1e-4)
     assert any(note.endswith("better: Choco; no difference shown: SGP") for note in result.notes)
-    with pytest.raises(
-        ValueError, match="baseline=ring: no row has this name or word. The rows are: DPSGD, Choco, SGP"
-    ):
+    with pytest.raises(ValueError, match="baseline=ring matches no row of the table. The rows are: DPSGD, Choco, SGP"):
         compare(tmp_path, baseline="ring", figure=False)
 
 
@@ -562,19 +560,19 @@ def test_the_command_prints_the_table_and_writes_the_figure_without_a_display(sw
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["x=bits"], "No folder is given"),
-        (["{}", "target=high"], "target=high is no number"),
-        (["{}", "out=figure.gif"], "out=figure.gif ends in .gif. Use .png, .svg or .pdf"),
+        (["x=bits"], "Expected at least one folder"),
+        (["{}", "target=high"], "target must be a finite number, got 'high'"),
+        (["{}", "out=figure.gif"], "out must end in .png, .svg or .pdf, got 'figure.gif'"),
         (["{}", "format=html"], "format=html is not one of text"),
-        (["{}", "at=megabytes:much"], "at=much is no number"),
+        (["{}", "at=megabytes:much"], "at must be a finite number, got 'much'"),
         (["{}", "interval=sd"], "interval=sd is not one of se, t"),
-        (["{}", "--verbose"], "--verbose is no option"),
+        (["{}", "--verbose"], "Unknown option --verbose"),
         (["{}/none"], "does not exist"),
-        (["{}", "seed=0", "seed=1"], "seed= is given twice. Separate several values by commas, seed=0,1"),
+        (["{}", "seed=0", "seed=1"], "seed= is given twice. Separate several values by commas: seed=0,1"),
         (["{}", "y="], "y= is empty"),
         (["{}", "x=,"], "x=, is empty"),
-        (["{}", "target=nan"], "target=nan is no number"),
-        (["{}", "topology=ring", "width=1e300"], "a figure is from 1 to 100 inches wide"),
+        (["{}", "target=nan"], "target must be a finite number, got 'nan'"),
+        (["{}", "topology=ring", "width=1e300"], "width must be from 1 to 100 inches"),
         (["{}", "topology=ring", "out=/dev/null/figure.png"], "The figure cannot be written"),
     ],
 )
@@ -588,7 +586,7 @@ def test_bad_arguments_are_one_line(sweep, capsys, arguments, words):
 
 def test_a_list_without_keys_is_refused(sweep):
     for name in ("x", "y", "by", "plot"):
-        with pytest.raises(ValueError, match=rf"{name}=\[\] names no key"):
+        with pytest.raises(ValueError, match=rf"{name} must name at least one key, got \[\]"):
             compare(sweep, **{name: []})
 
 

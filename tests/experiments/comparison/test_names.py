@@ -58,7 +58,7 @@ def test_a_plain_table_has_the_names_in_every_format(skews):
 def test_a_name_that_applies_to_nothing_gets_a_note_and_equal_names_are_refused(skews):
     note = compare(skews, columns="partition.alpha", names={"dspgd": "D-PSGD"}, figure=False).notes[-1]
     assert note.startswith("names= lists dspgd, which the table does not have. It has algorithm, partition.alpha")
-    with pytest.raises(ValueError, match="calls both Tracking and DPSGD 'DPSGD'"):
+    with pytest.raises(ValueError, match="renames both Tracking and DPSGD to 'DPSGD'"):
         compare(skews, columns="partition.alpha", names={"tracking": "DPSGD"})
 
 
@@ -79,14 +79,14 @@ def test_the_text_of_the_option(text, names):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["names={dpsgd:", "D-PSGD}"], "in a shell quotes around them"),
-        (["names=dpsgd:a", "names=choco:b"], "a shell splits it at its commas"),
+        (["names={dpsgd:", "D-PSGD}"], "In a shell, put quotes around it"),
+        (["names=dpsgd:a", "names=choco:b"], "the shell split it at its commas"),
         (["names={dpsgd: a, b}"], "incomplete entry 'b'"),
         (["names={dpsgd: a, DPSGD: b}"], "lists DPSGD twice"),
         (["names={dpsgd: (a, choco: b}"], "bracket that is not closed"),
-        ([f"names={{dpsgd: {'a' * 121}}}"], "The limit is 120"),
-        (["percent=yes"], "percent=yes is neither true nor false"),
-        (["percent=true", "target=90"], "Give target=0.9."),
+        ([f"names={{dpsgd: {'a' * 121}}}"], "the limit is 120"),
+        (["percent=yes"], "percent must be true or false, got 'yes'"),
+        (["percent=true", "target=90"], "Use target=0.9."),
     ],
 )
 def test_bad_options_are_one_line(skews, capsys, arguments, words):
