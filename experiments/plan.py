@@ -1,4 +1,4 @@
-"""Which graph, algorithm and compressor reach a target first on these links? Measured links, simulated pilots, one table.
+"""Finds the graph, algorithm and compressor that reach a target fastest on a given network, from short simulated runs.
 
 gossip-sgd plan links=measure n=4 task=digits target=0.9
 """
@@ -62,55 +62,55 @@ OWN = {"links": "", "target": "", "metric": "eval/average/accuracy", "steps": "1
 
 
 def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
-    """The command; returns its exit status."""
-    act = _checked if arguments[:1] == ["check"] else _planned
+    """Run the command, and return its exit status."""
+    act = _check_plan if arguments[:1] == ["check"] else _make_plan
     return run_command(USAGE, arguments, say, partial(act, arguments, say))
 
 
-def _planned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
+def _make_plan(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     asked, options = split_options([a for a in arguments if a != "--explain"], OWN)
     for name, what in (("links", "links=measure, links=wan or a cost file"), ("target", "target=0.9")):
         if not asked[name]:
-            raise ValueError(f"{name}=… is missing. A plan needs links and a target. Give {what}.")
+            raise ValueError(f"{name}=… is missing. Both links and target are required. Pass, for example, {what}.")
     target = Target(parse_number("target", asked["target"], "0.9"), asked["metric"])
-    local_steps = [parse_count("steps", word, OWN["steps"]) for word in asked["steps"].split(",")]
+    local_steps = [parse_count("steps", count, OWN["steps"]) for count in asked["steps"].split(",")]
     seeds = parse_count("seeds", asked["seeds"], OWN["seeds"])
     folder = Path(asked["out"] or time.strftime("runs/plans/%Y-%m-%d_%H-%M-%S"))
-    words = cost_options(asked["links"], options, folder, say)
-    if words is None:
+    link_overrides = cost_options(asked["links"], options, folder, say)
+    if link_overrides is None:
         return
-    folder.mkdir(parents=True, exist_ok=True)  # not after a search of minutes
-    costs = [*words, *(word for word in options if word.lstrip("+").startswith("cost"))]
-    options = [word for word in (*options, *words) if not word.lstrip("+").startswith("cost")]
-    node: Any = Candidate("", "", (*options, *costs)).config()["cost"]
-    cost, exchange = instantiate(node), exchange_seconds(node["path"]) if "cost=file" in costs else {}
+    folder.mkdir(parents=True, exist_ok=True)  # fail now rather than after a search that takes minutes
+    cost_overrides = [*link_overrides, *(override for override in options if override.lstrip("+").startswith("cost"))]
+    options = [override for override in (*options, *link_overrides) if not override.lstrip("+").startswith("cost")]
+    node: Any = Candidate("", "", (*options, *cost_overrides)).config()["cost"]
+    cost = instantiate(node)
+    exchange = exchange_seconds(node["path"]) if "cost=file" in cost_overrides else {}
     if isinstance(cost.links, RoutedLinks):
-        costs = fix_network(cost.links, costs, folder)
-        options = [word for word in options if not word.lstrip("+").startswith(("topology=", "topology."))]
-    found = plan(options, cost, target, local_steps=local_steps, seeds=seeds, exchange=exchange, say=say)
-    say(f"\n{found}\n")
-    if found.best.seconds == math.inf:
+        cost_overrides = fix_network(cost.links, cost_overrides, folder)
+        options = [override for override in options if not override.lstrip("+").startswith(("topology=", "topology."))]
+    result = plan(options, cost, target, local_steps=local_steps, seeds=seeds, exchange=exchange, say=say)
+    say(f"\n{result}\n")
+    if result.best.seconds == math.inf:
         raise ValueError(
-            f"target={target.value:g} is reached with some seeds only. A plan needs one that all reach. Give a lower "
-            "one, or more rounds."
+            f"No candidate reached target={target.value:g} with every seed. Choose an easier target, or allow more rounds."
         )
     if "--explain" in arguments:
-        say("\n".join(found.decided()) + "\n")
-    best = found.best
-    (folder / "planned.yaml").write_text(yaml.safe_dump([*best.candidate.words(), *costs]), encoding="utf-8")
-    keep(found, folder)
-    figure(found).savefig(folder / "plan.png", dpi=150)
+        say("\n".join(result.decided()) + "\n")
+    best = result.best
+    (folder / "planned.yaml").write_text(yaml.safe_dump([*best.candidate.words(), *cost_overrides]), encoding="utf-8")
+    keep(result, folder)
+    figure(result).savefig(folder / "plan.png", dpi=150)
     say(f"figure: {folder / 'plan.png'}")
     say(f"run it: gossip-sgd train {shlex.quote(f'recipe={folder}/planned.yaml')}")
     say(f"in your own loop: {wrapped(best)}")
 
 
-def _checked(arguments: Sequence[str], say: Callable[[str], None]) -> None:
+def _check_plan(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     if len(arguments) < 2:
-        raise ValueError("check takes the folder of a plan. Write gossip-sgd plan check runs/plans/DATE.")
+        raise ValueError("check needs the folder of a plan, as in: gossip-sgd plan check runs/plans/DATE")
     check(Path(arguments[1]), say, arguments[2:])
 
 
 if __name__ == "__main__":
-    torch.set_num_threads(1)  # pilots are many small operations, which threads only delay
+    torch.set_num_threads(1)  # pilots consist of many small operations, which run slower with several threads
     sys.exit(main(sys.argv[1:], say))

@@ -1,1 +1,1 @@
-"""The planner: from what the links and a local step take to the graph, algorithm and compressor that reach a target first."""
+"""Searches for the graph, algorithm and compressor that reach a target fastest, given the speed of links and local steps."""

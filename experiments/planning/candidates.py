@@ -1,4 +1,4 @@
-"""The candidates of a plan: a method on a graph with local steps, as options of `experiments.train`."""
+"""Defines the planner's candidates: a method, a graph and a number of local steps, as overrides for `experiments.train`."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -22,10 +22,10 @@ METHODS = {
     "CHOCO, top-k 5 %": ("recipe=choco_topk",),
     "corrected CHOCO, 3 bits": ("recipe=choco_nearest", "algorithm=corrected_choco", "compressor.bits=3"),
 }
-UNCOMPRESSED_FORMS = {"CHOCO": "D-PSGD"}  # of the methods that have another name without compression
-# where some workers are slower than others; real workers do not wait for the answer of a neighbour either
+UNCOMPRESSED_FORMS = {"CHOCO": "D-PSGD"}  # for the methods that have a different name without compression
+# Asynchronous methods, tried only if some workers are slower than others. Like real workers, they do not wait for replies.
 LOOSE_METHODS = {"AD-PSGD": ("recipe=dpsgd", "clock=asynchronous", "clock.wait=false")}
-# exact averages after any number of local steps
+# Exact averaging after any number of local steps.
 AVERAGES = ("recipe=allreduce", "algorithm=slowmo", "algorithm.beta=0")
 DILOCO = ("recipe=allreduce", "algorithm=diloco", f"algorithm.outer.momentum={OUTER.keywords['momentum']}")
 
@@ -34,10 +34,10 @@ class Baseline(NamedTuple):
     """A method that averages over all workers, and so has no graph.
 
     Attributes:
-        options: of `experiments.train`.
-        local: whether it is tried with several local steps, or with one.
-        overlaps: whether it is tried with overlap, too.
-        fewest: the share of the rounds of exact averages that it needs at least; an outer optimizer may save some.
+        options: its overrides for `experiments.train`.
+        local: whether it is tried with several local steps per round instead of one.
+        overlaps: whether it is also tried with overlap.
+        fewest: a lower bound on its rounds, as a fraction of those of exact averaging. An outer optimizer may save rounds.
     """
 
     options: tuple[str, ...]
@@ -61,16 +61,16 @@ BASELINES = {
 
 @dataclass(frozen=True)
 class Candidate:
-    """A method on a graph.
+    """A training configuration that the planner considers: a method on a graph, with its local steps and overlap.
 
     Args:
         method, graph: their names.
-        options: of `experiments.train`.
-        made: the graph, if it was made for the links; None where the options name it.
-        local_steps: of a round.
+        options: the overrides for `experiments.train`.
+        made: the graph, if it was designed for the network's links; None if `options` select it.
+        local_steps: the number of local steps per round.
         overlap: whether messages are in flight during the next round's steps.
-        factor: times the learning rate that the options give.
-        by: how it takes exact averages, if not as the options say.
+        factor: a multiplier for the learning rate that `options` set.
+        by: the all-reduce algorithm. If empty, `options` decide.
     """
 
     method: str
@@ -84,17 +84,23 @@ class Candidate:
 
     @property
     def name(self) -> str:
-        """In words.
+        """The candidate's name in tables and messages.
 
         >>> Candidate("D-PSGD", "ring", (), local_steps=4, overlap=True).name
         'D-PSGD, ring, 4 local steps, overlap'
         """
-        steps = [f"{self.local_steps} local steps"] * (self.local_steps > 1)
-        return ", ".join([self.method, *[self.graph] * bool(self.graph), *steps, *["overlap"] * self.overlap])
+        parts = [self.method]
+        if self.graph:
+            parts.append(self.graph)
+        if self.local_steps > 1:
+            parts.append(f"{self.local_steps} local steps")
+        if self.overlap:
+            parts.append("overlap")
+        return ", ".join(parts)
 
     @property
     def family(self) -> str:
-        """The method whose messages it compresses, or its own.
+        """The name of the uncompressed form of this candidate's method.
 
         >>> [Candidate(*names, ()).family for names in (("CHOCO, 3 bits", "ring"), ("DiLoCo, 8 bits", ""))]
         ['D-PSGD', 'DiLoCo']
@@ -104,72 +110,78 @@ class Candidate:
 
     @property
     def asynchronous(self) -> bool:
-        """Whether nobody waits for a round. Who meets whom then depends on what steps and messages take."""
+        """Whether the workers run asynchronously. Which of them exchange then depends on the durations of steps and messages."""
         return "clock=asynchronous" in self.options
 
     @property
     def edges(self) -> list[list[int]]:
-        """Of the made graph: pairs of workers, each once if it is undirected."""
+        """The edges of the designed graph `made`, as pairs of workers. An undirected edge is listed once."""
         assert self.made is not None
         return [[i, j] for i, j in self.made.edge_index.T.tolist() if self.made.directed or i < j]
 
     def config(self, **changes: Any) -> RunConfig:
-        """The resolved config of its run, with some keys of the top level changed, such as `seed`."""
-        found = compose_cached(self.options)
+        """Return the resolved run config of this candidate. `changes` overrides top-level keys, such as `seed`."""
+        composed = compose_cached(self.options)
         for key, value in changes.items():
-            found[key] = value
-        found.local_steps, found.overlap = self.local_steps, self.overlap
-        found.optimizer.lr = self.factor * found.optimizer.lr
+            composed[key] = value
+        composed.local_steps = self.local_steps
+        composed.overlap = self.overlap
+        composed.optimizer.lr = self.factor * composed.optimizer.lr
         if self.by:
-            found.algorithm.by = self.by
+            composed.algorithm.by = self.by
         if self.made is not None:
-            found.topology.edges, found.topology.directed = [], self.made.directed
-        plain = resolve_config(found, [*self.options, *changes, "local_steps"])
+            composed.topology.edges = []
+            composed.topology.directed = self.made.directed
+        resolved = resolve_config(composed, [*self.options, *changes, "local_steps"])
         if self.made is not None:
-            _give(plain, self.edges)
-        return plain
+            _insert_edges(resolved, self.edges)
+        return resolved
 
     def words(self) -> list[str]:
-        """The options with which `gossip-sgd train` runs it."""
-        words = [*self.options, f"local_steps={self.local_steps}", f"overlap={str(self.overlap).lower()}"]
-        words.append(f"optimizer.lr={self.config()['optimizer']['lr']:g}")
-        words += [f"algorithm.by={self.by}"] * bool(self.by)
+        """Return the command-line overrides with which `gossip-sgd train` runs this candidate."""
+        overrides = [*self.options, f"local_steps={self.local_steps}", f"overlap={str(self.overlap).lower()}"]
+        overrides.append(f"optimizer.lr={self.config()['optimizer']['lr']:g}")
+        if self.by:
+            overrides.append(f"algorithm.by={self.by}")
         if self.made is not None:
-            listed = ",".join(f"[{i},{j}]" for i, j in self.edges)
-            words += [f"topology.edges=[{listed}]", f"topology.directed={str(self.made.directed).lower()}"]
-        return words
+            edges = ",".join(f"[{i},{j}]" for i, j in self.edges)
+            overrides += [f"topology.edges=[{edges}]", f"topology.directed={str(self.made.directed).lower()}"]
+        return overrides
 
 
-def _give(node: Any, edges: list[list[int]]) -> None:
-    """Put the edges into every copy of a graph in a resolved config. OmegaConf takes 0.1 ms for each number."""
+def _insert_edges(node: Any, edges: list[list[int]]) -> None:
+    """Set the edges of every `graphs.from_edges` node in a resolved config.
+
+    This bypasses OmegaConf, which takes 0.1 ms for each number.
+    """
     if isinstance(node, dict):
         if node.get("_target_") == "graphs.from_edges":
             node["edges"] = edges
         for value in node.values():
-            _give(value, edges)
+            _insert_edges(value, edges)
 
 
 def named_graphs(n: int) -> dict[str, tuple[str, ...]]:
-    """The graphs that are made for no links in particular, by name, as options.
+    """Return the standard graphs to try for `n` workers, whatever the links are, as name → overrides.
 
     >>> list(named_graphs(4)), list(named_graphs(16))[-1]
     (['ring', 'one-peer exponential', 'complete'], 'torus')
     """
-    found: dict[str, tuple[str, ...]] = {"ring": ("topology=ring",)}
-    found["one-peer exponential"] = ("schedule=one_peer_exponential",)
+    overrides: dict[str, tuple[str, ...]] = {"ring": ("topology=ring",)}
+    overrides["one-peer exponential"] = ("schedule=one_peer_exponential",)
     if n <= 16:
-        found["complete"] = ("topology=complete",)
+        overrides["complete"] = ("topology=complete",)
     if n > 8:
-        found["exponential"] = ("topology=exponential", "topology.directed=false")
+        overrides["exponential"] = ("topology=exponential", "topology.directed=false")
     if has_hypercube(n):
-        found["hypercube"] = ("topology=hypercube",)
+        overrides["hypercube"] = ("topology=hypercube",)
     if any(n % k == 0 for k in range(3, int(n**0.5) + 1)):
-        found["torus"] = ("topology=torus",)
-    return found
+        overrides["torus"] = ("topology=torus",)
+    return overrides
 
 
 def alike(compute: Sequence[float]) -> bool:
-    """Whether steps take all workers the same time, but for what a measurement may err.
+    """Return whether all workers' step times are equal, within a measurement error of 10 %.
 
     >>> alike([0.010, 0.0105]), alike([0.010, 0.02])
     (True, False)
@@ -178,7 +190,10 @@ def alike(compute: Sequence[float]) -> bool:
 
 
 def made_graphs(links: gossip.Links, n: int, bytes: float, compute: Any) -> dict[str, graphs.Topology]:
-    """The graphs that are made for these links and messages of so many bytes, by name; none where all workers are alike."""
+    """Design graphs for these links, step times and message size, and return them by name.
+
+    The result is empty if both the links and the step times are uniform.
+    """
     if links.n is None and alike(compute):
         return {}
     makers = {
@@ -188,13 +203,13 @@ def made_graphs(links: gossip.Links, n: int, bytes: float, compute: Any) -> dict
         "clusters of near hosts": graphs.design.two_level,
         "graph from edge swaps": graphs.design.search,
     }
-    found: dict[str, graphs.Topology] = {}
+    designed: dict[str, graphs.Topology] = {}
     if isinstance(links, RoutedLinks):
-        found["the network's lines"] = links.lines.topology
+        designed["the network's lines"] = links.lines.topology
     for name, make in makers.items():
-        with suppress(ValueError):  # no such graph along these links
-            found[name] = make(links, bytes, compute, n=n)
-    return found
+        with suppress(ValueError):  # these links do not allow such a graph
+            designed[name] = make(links, bytes, compute, n=n)
+    return designed
 
 
 def every(
@@ -203,7 +218,7 @@ def every(
     named: Mapping[str, tuple[str, ...]],
     made: Mapping[str, graphs.Topology],
 ) -> list[Candidate]:
-    """A method on every graph; `base` are the options that all have."""
+    """Return a candidate for `method` on each standard (`named`) and designed (`made`) graph, all with the overrides `base`."""
     common = (*base, *(METHODS | LOOSE_METHODS)[method])
     return [
         *(Candidate(method, graph, (*common, *options)) for graph, options in named.items()),

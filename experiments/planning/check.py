@@ -1,4 +1,4 @@
-"""Predicted against measured: the first two of a plan and its fastest baseline, run for real on the same hosts."""
+"""Runs a plan's two best gossip candidates and its best baseline in real processes, to test the predicted times."""
 
 import json
 import math
@@ -21,64 +21,72 @@ from experiments.runners import launch
 from experiments.train import run
 
 FILE = "plan.json"
-ENOUGH = 1.0  # seconds: a shorter run goes on, as its first steps, which allocate, would weigh too much
-SLOW = 1.25  # times as long as predicted: worth a word on why
+ENOUGH = 1.0  # seconds; a shorter run is extended, because its first steps allocate memory and would weigh too much
+SLOW = 1.25  # above this ratio of measured to predicted time, the output suggests a cause
 
 
 def keep(plan: Plan, folder: Path) -> None:
-    """Write what `check` needs: the options of each, and what was predicted of it."""
+    """Write plan.json for `check`, with the overrides and predictions of the two best gossip candidates and the best baseline."""
     chosen = [*plan.found[:2], *sorted(plan.baselines, key=lambda f: f.seconds)[:1]]
     runs: list[dict[str, Any]] = [
         {
-            "name": f.candidate.name,
-            "options": f.candidate.words(),
-            "rounds": f.reached[0].rounds,
-            "seconds": f.reached[0].rounds * f.per_round,
+            "name": entry.candidate.name,
+            "options": entry.candidate.words(),
+            "rounds": entry.reached[0].rounds,
+            "seconds": entry.reached[0].rounds * entry.per_round,
         }
-        for f in chosen
-        if f.seconds < math.inf
+        for entry in chosen
+        if entry.seconds < math.inf
     ]
-    found = {"target": plan.target.value, "metric": plan.target.metric, "runs": runs}
-    (folder / FILE).write_text(json.dumps(found, indent=1), encoding="utf-8")
-    remember(word for run in runs for word in run["options"])
+    content = {"target": plan.target.value, "metric": plan.target.metric, "runs": runs}
+    (folder / FILE).write_text(json.dumps(content, indent=1), encoding="utf-8")
+    remember(override for run in runs for override in run["options"])
 
 
 def check(
     folder: Path, say: Callable[[str], object] = print, confirmed: Sequence[str] = ()
 ) -> list[tuple[str, float, float]]:
-    """Run them with a process per worker. Returns name, predicted and measured seconds to the target; only rank 0 has them.
+    """Run the candidates of a saved plan with one process per worker, and compare their predicted and measured times.
 
-    The seed is that of the first pilot, so that after as many rounds the models are the same, and the difference is one of
-    seconds. A run that is to take less than `ENOUGH` goes on for several times its rounds, and the median is taken.
+    The seed is that of the first pilot, so the models are the same after the same number of rounds, and only the time can
+    differ. A run that is predicted to take less than `ENOUGH` seconds continues for a multiple of its rounds, and the median
+    time is used.
+
+    Returns:
+        (name, predicted seconds, measured seconds) to the target for each candidate. It is empty on ranks other than 0.
 
     Raises:
-        ValueError: the plan has options that may run code, such as a user's model. They are taken only if this user has made
-            the plan in the current folder, or has `confirmed` them.
+        ValueError: the plan has options that may run code, such as a custom model. They are accepted only if this user made
+            the plan in the current folder, or lists them in `confirmed`.
     """
-    target, runs = _read(folder)
-    refuse_code(folder, [word for _, options, *_ in runs for word in options], confirmed)
-    found, begun = [], folder / time.strftime("check-%Y-%m-%d_%H-%M-%S")
+    target, runs = _read_plan(folder)
+    refuse_code(folder, [override for _, options, *_ in runs for override in options], confirmed)
+    results = []
+    check_folder = folder / time.strftime("check-%Y-%m-%d_%H-%M-%S")
     for k, (name, options, rounds, seconds) in enumerate(runs):
-        live, last, place = "clock=asynchronous" in options, math.ceil(rounds), begun / str(k)
-        words = [o for o in options if o != "clock=asynchronous" and not o.startswith("clock.")]
-        words += ["clock=live"] * live  # the same in real time
-        times = 1 if seconds >= ENOUGH else 1 + math.ceil(ENOUGH / seconds)
-        run(make_config([*words, "launch=workers", "track=off"], rounds=times * last, evaluate_every=last), place)
+        whole_rounds = math.ceil(rounds)
+        run_folder = check_folder / str(k)
+        overrides = [option for option in options if option != "clock=asynchronous" and not option.startswith("clock.")]
+        if "clock=asynchronous" in options:
+            overrides.append("clock=live")  # its counterpart in real time
+        overrides += ["launch=workers", "track=off"]
+        repeats = 1 if seconds >= ENOUGH else 1 + math.ceil(ENOUGH / seconds)
+        run(make_config(overrides, rounds=repeats * whole_rounds, evaluate_every=whole_rounds), run_folder)
         if launch.under_torchrun() and os.environ["RANK"] != "0":
             continue
-        rows = records.read(place).rows
+        rows = records.read(run_folder).rows
         spans = [after["seconds"] - before["seconds"] for before, after in pairwise(rows)]
-        measured = median(spans[1:] or spans) * rounds / last
-        then = f"{target.metric} is {get_metric(rows[1], target.metric):.3g} at that point"
-        times = f"{measured / seconds:.2f} times as long"
-        why = _late(place) if measured > SLOW * seconds else ""
-        say(f"{name}: predicted {seconds:.3g} s, measured {measured:.3g} s, {times}; {then}{why}")
-        found.append((name, seconds, measured))
-    return found
+        measured = median(spans[1:] or spans) * rounds / whole_rounds
+        quality = f"{target.metric} is {get_metric(rows[1], target.metric):.3g} at that point"
+        ratio = f"{measured / seconds:.2f} times as long"
+        cause = _explain_slowdown(run_folder) if measured > SLOW * seconds else ""
+        say(f"{name}: predicted {seconds:.3g} s, measured {measured:.3g} s, {ratio}; {quality}{cause}")
+        results.append((name, seconds, measured))
+    return results
 
 
-def _read(folder: Path) -> tuple[Target, list[tuple[str, list[str], float, float]]]:
-    """The target of a plan, and of each run that it chose: name, options, rounds and seconds."""
+def _read_plan(folder: Path) -> tuple[Target, list[tuple[str, list[str], float, float]]]:
+    """Read plan.json, and return its target and (name, overrides, rounds, seconds) for each of its runs."""
     try:
         plan = parse_json_object(read_regular_file(folder / FILE, 2**24))
         target = Target(float(plan["target"]), str(plan["metric"]))
@@ -87,19 +95,19 @@ def _read(folder: Path) -> tuple[Target, list[tuple[str, list[str], float, float
             for r in plan["runs"]
         ]
         if not all(0 < number < math.inf for _, _, *numbers in runs for number in numbers):
-            raise ValueError("rounds and seconds are above 0")
+            raise ValueError("rounds and seconds must be positive and finite")
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise ValueError(
-            f"{folder} holds no plan ({error}). A folder that experiments.plan has written holds {FILE}. Give such a folder."
+            f"Cannot read a plan from {folder} ({error}). Pass an output folder of gossip-sgd plan, which contains {FILE}."
         ) from None
     return target, runs
 
 
-def _late(place: Path) -> str:
-    """Which link to measure again after a run that took much longer than was predicted."""
-    if not (place / "waits.csv").exists():
+def _explain_slowdown(run_folder: Path) -> str:
+    """Return a hint on which link or worker made a run much slower than predicted, or "" if it recorded no waiting times."""
+    if not (run_folder / "waits.csv").exists():
         return ""
-    waits = [line.split(",") for line in (place / "waits.csv").read_text(encoding="utf-8").splitlines()[1:]]
+    waits = [line.split(",") for line in (run_folder / "waits.csv").read_text(encoding="utf-8").splitlines()[1:]]
     waiting, slow, seconds = max(waits, key=lambda wait: float(wait[2]), default=("0", "0", "0"))
     if not float(seconds):  # an all-reduce waits for nobody in particular
         return ". Links or workers may be slower than the plan assumed. Plan again with links=measure."

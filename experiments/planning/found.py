@@ -1,4 +1,4 @@
-"""A candidate with what its pilots took, and which of two is faster on the same seeds."""
+"""Stores the results of a candidate's pilots (short simulated runs), and compares candidates on the same seeds."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -9,22 +9,23 @@ from experiments.planning.candidates import Candidate
 from experiments.planning.pilot import Reached
 from experiments.planning.replay import Meetings, Messages
 
-FEWER = 0.8  # of the rounds that are needed at least: a lucky run needs no fewer
-USUAL = 0.2  # deviation of a pilot between seeds, as a share of its rounds
-ALIKE = 0.03  # a share of the seconds that is not worth a pilot
+FEWER = 0.8  # safety factor for lower bounds on rounds: even a lucky run needs this fraction of them
+USUAL = 0.2  # typical standard deviation of a pilot's rounds between seeds, relative to their mean
+ALIKE = 0.03  # a relative difference in time below this is not worth another pilot
 
 
 @dataclass(frozen=True)
 class Found:
-    """A candidate, and what its pilots took.
+    """A candidate with its time per round and the results of its pilots (short simulated runs).
 
     Attributes:
         candidate: the method on its graph.
-        messages: what its rounds send.
-        per_round: seconds of a round.
-        least: rounds that it needs at least.
-        reached: of a pilot per seed.
-        luck: how many times the rounds of its seeds all seeds take, by the pilots of the fastest.
+        messages: the messages that it sends in each round.
+        per_round: the duration of a round in seconds.
+        least: a lower bound on the rounds that it needs.
+        reached: the result of its pilot for each seed.
+        luck: a correction for having run only some seeds. It is the fastest candidate's mean rounds over all seeds, divided by
+            its mean over the seeds of this one.
     """
 
     candidate: Candidate
@@ -36,32 +37,36 @@ class Found:
 
     @property
     def seconds(self) -> float:
-        """Mean seconds to the target; infinite if a pilot did not get there."""
-        return self.luck * self.per_round * fmean(r.rounds for r in self.reached) if self.reached else math.inf
+        """The mean time to the target in seconds. It is infinite if a pilot missed the target, or if none has run."""
+        if not self.reached:
+            return math.inf
+        return self.luck * self.per_round * fmean(result.rounds for result in self.reached)
 
     @property
     def bound(self) -> float:
-        """Seconds that it takes at least."""
+        """A lower bound on the time to the target, in seconds."""
         return self.per_round * self.least
 
     @property
     def pair(self) -> tuple[str, str]:
-        """Method and graph."""
+        """The names of the candidate's method and graph."""
         return self.candidate.method, self.candidate.graph
 
     @property
     def spread(self) -> float:
-        """Standard deviation of the seconds over seeds."""
-        many = len(self.reached) > 1 and self.seconds < math.inf
-        return self.per_round * stdev(r.rounds for r in self.reached) if many else 0.0
+        """The standard deviation of the time to the target over the seeds, in seconds."""
+        if len(self.reached) > 1 and self.seconds < math.inf:
+            return self.per_round * stdev(result.rounds for result in self.reached)
+        return 0.0
 
     def informed(self, other: "Found", rounds: float) -> "Found":
-        """With what a pilot of another tells, which needs at least so many rounds.
+        """Return this entry with a tighter lower bound on its rounds, given that `other` needs at least `rounds`.
 
-        On the same graph, compression saves no rounds. Nor do fewer local steps a round; more of them may save rounds, but no
-        local steps.
+        On the same graph, neither compression nor fewer local steps per round save rounds. More local steps may save rounds,
+        but do not reduce the total number of steps. The entry is unchanged if the two candidates are not comparable.
         """
-        ours, others = self.candidate, other.candidate
+        ours = self.candidate
+        others = other.candidate
         if (
             (ours.asynchronous or others.asynchronous)
             or (self.messages.graph, ours.overlap) != (other.messages.graph, others.overlap)
@@ -74,36 +79,39 @@ class Found:
 
 
 def one_of_each_pair(found: Iterable[Found]) -> list[Found]:
-    """The first of each method and graph."""
+    """Keep only the first entry for each combination of method and graph."""
     kept: dict[tuple[str, str], Found] = {}
     for entry in found:
         kept.setdefault(entry.pair, entry)
     return [*kept.values()]
 
 
-def _ratios(found: Found, first: Found) -> list[float]:
-    """Logarithms of how many times the seconds of another it took, for every seed that both have had."""
+def _log_time_ratios(found: Found, first: Found) -> list[float]:
+    """Return log(time of `found` / time of `first`) for every seed that both have run."""
     scale = found.per_round / first.per_round
     return [math.log(scale * a.rounds / b.rounds) for a, b in zip(found.reached, first.reached)]
 
 
 def may_be_faster(found: Found, first: Found, others: Sequence[Found]) -> bool:
-    """Whether it may still be faster than the first by more than `ALIKE`: by two standard errors.
+    """Return whether `found` could, within two standard errors, still be faster than the leader `first` by more than `ALIKE`.
 
-    The deviation between seeds is that of all others that race, and one more that deviates by `USUAL`, because two or three
-    pilots alone tell little about it.
+    Two or three pilots say little about the variance between seeds. It is therefore pooled over all `others` in the race, and
+    one prior observation with the standard deviation `USUAL`.
     """
     if found.seconds == math.inf:
         return False
-    ratios = _ratios(found, first)
-    free = len(ratios) - 1
-    variances = [USUAL**2, *(free * variance(_ratios(f, first)) for f in others if f.seconds < math.inf)]
-    error = math.sqrt(sum(variances) / (1 + free * (len(variances) - 1)) / len(ratios))
+    ratios = _log_time_ratios(found, first)
+    degrees_of_freedom = len(ratios) - 1
+    variances = [
+        USUAL**2,
+        *(degrees_of_freedom * variance(_log_time_ratios(f, first)) for f in others if f.seconds < math.inf),
+    ]
+    error = math.sqrt(sum(variances) / (1 + degrees_of_freedom * (len(variances) - 1)) / len(ratios))
     return fmean(ratios) - 2 * error < -ALIKE
 
 
 def on_the_seeds_of(found: Found, first: Found) -> Found:
-    """With seconds for the seeds of the first, which has had more."""
+    """Rescale the time of `found` to the larger set of seeds that `first` has run, so that the two are comparable."""
     rounds = [r.rounds for r in first.reached]
     if first.seconds == math.inf:
         return found
@@ -111,12 +119,14 @@ def on_the_seeds_of(found: Found, first: Found) -> Found:
 
 
 def without_needless_compression(found: Iterable[Found]) -> list[Found]:
-    """Without those whose rounds are hardly faster than with larger messages, on the same graph and with the same options."""
+    """Drop the candidates whose compression barely shortens a round, compared with larger messages on the same graph and
+    options.
+    """
     kept: list[Found] = []
     fastest: dict[tuple, float] = {}
     for entry in sorted(found, key=lambda f: -f.messages.largest):
-        c = entry.candidate
-        key = c.family, entry.messages.graph, c.local_steps, c.overlap
+        candidate = entry.candidate
+        key = candidate.family, entry.messages.graph, candidate.local_steps, candidate.overlap
         if entry.per_round < (1 - ALIKE / 2) * fastest.get(key, math.inf):
             kept.append(entry)
             fastest[key] = entry.per_round

@@ -1,4 +1,4 @@
-"""A pilot: a simulated run that ends as soon as it has reached its target."""
+"""Runs pilots: short simulated training runs that stop as soon as they reach a target."""
 
 import json
 import logging
@@ -21,18 +21,18 @@ from experiments.runners.building import Setup, build
 from experiments.runners.trainer import start_run
 from gossip.devices import as_double
 
-AROUND = 0.25  # of a round's number: so far before and after it evaluations count for it
+AROUND = 0.25  # the metric at round k is smoothed over the evaluations within k ± AROUND · k
 AVERAGE = "eval/average/"
 
 
 class Target(NamedTuple):
-    """A value that a metric is to reach."""
+    """The value of a metric that a run should reach."""
 
     value: float
     metric: str = "eval/average/accuracy"
 
     def missing(self, row: Mapping[str, float]) -> float:
-        """How much a row of metrics is short of the target; at most 0 where it is reached.
+        """Return how far an evaluation falls short of the target. The result is <= 0 if it has reached the target.
 
         >>> Target(0.9).missing({"eval/average/accuracy": 0.95}) < 0, Target(0.1, "error").missing({"error": 0.3}) > 0
         (True, True)
@@ -42,11 +42,11 @@ class Target(NamedTuple):
 
 
 class Reached(NamedTuple):
-    """What a run took to its target; infinite if it did not get there.
+    """The cost of a run until it reached its target. Both values are infinite if it never did.
 
     Attributes:
-        rounds: until then.
-        megabytes: that a worker sent on the mean.
+        rounds: the number of rounds.
+        megabytes: the mean amount of data that a worker sent.
     """
 
     rounds: float = math.inf
@@ -54,10 +54,11 @@ class Reached(NamedTuple):
 
 
 def reached(rows: Iterable[Mapping[str, float]], target: Target) -> Reached:
-    """When a run of these evaluations reached its target: at the first round k where the mean of those in [3k/4, 5k/4] does.
+    """Return the rounds and megabytes at which the smoothed metric in the evaluations `rows` first reaches the target.
 
-    A single one may be lucky: on digits the rounds to 90 % spread by 17 % between seeds by the first evaluation, by 10 % so.
-    Between two evaluations all numbers change evenly.
+    The value at round k is the mean of the evaluations in [3k/4, 5k/4], because a single one may be lucky. On digits, this
+    lowers the spread between seeds of the rounds to 90 % from 17 % to 10 %. Values between evaluations are interpolated
+    linearly.
 
     >>> rows = [{"round": r, "megabytes": r / 10, "error": 1 / r} for r in (1, 2, 4, 8)]
     >>> reached(rows, Target(0.375, "error"))
@@ -67,53 +68,61 @@ def reached(rows: Iterable[Mapping[str, float]], target: Target) -> Reached:
     Reached(rounds=inf, megabytes=inf)
     """
     rows = list(rows)
-    short = [(row["round"], target.missing(row)) for row in rows]
-    before, was = rows[0] if rows else {}, 0.0
+    shortfalls = [(row["round"], target.missing(row)) for row in rows]
+    before = rows[0] if rows else {}
+    missing_before = 0.0
     for row in rows:
         k = row["round"]
-        if k * (1 + AROUND) > short[-1][0]:
+        if k * (1 + AROUND) > shortfalls[-1][0]:
             break
-        near = [missing for r, missing in short if abs(r - k) <= AROUND * k]
+        near = [missing for r, missing in shortfalls if abs(r - k) <= AROUND * k]
         missing = sum(near) / len(near)
         if missing <= 0:
-            part = was / (was - missing) if was > 0 else 1.0
-            return Reached(*(before[key] + part * (row[key] - before[key]) for key in ("round", "megabytes")))
-        before, was = row, missing
+            fraction = missing_before / (missing_before - missing) if missing_before > 0 else 1.0
+            return Reached(*(before[key] + fraction * (row[key] - before[key]) for key in ("round", "megabytes")))
+        before = row
+        missing_before = missing
     return Reached()
 
 
 def hopeless(rows: Sequence[Mapping[str, float]], target: Target, rounds: float) -> bool:
-    """Whether a run will miss its target within so many rounds, of which half are done: if it gains no more per round than it did
-    in the last half of these evaluations. Learning curves grow flatter. Noise is allowed a twentieth of the whole way.
+    """Predict whether a run will miss its target within `rounds` rounds, so that it can be stopped early.
+
+    Once half of the rounds are done, the progress in the second half of the run so far is extrapolated linearly. That is
+    optimistic, because learning curves flatten. A twentieth of the initial distance to the target is allowed for noise.
 
     >>> rows = [{"round": k, "error": 0.9 ** k} for k in range(11)]  # 0.35 after 10 rounds
     >>> [hopeless(rows, Target(0.001, "error"), rounds) for rounds in (15, 20, 25)]
     [True, False, False]
     """
-    short = [target.missing(row) for row in rows]
-    if not math.isfinite(short[-1]):
+    shortfalls = [target.missing(row) for row in rows]
+    if not math.isfinite(shortfalls[-1]):
         return True
     k = rows[-1]["round"]
-    later = [(row["round"], missing) for row, missing in zip(rows, short) if row["round"] >= k / 2]
+    later = [(row["round"], missing) for row, missing in zip(rows, shortfalls) if row["round"] >= k / 2]
     if k < rounds / 2 or len(later) < 4:
         return False
-    (a, before), (b, now) = (map(fmean, zip(*half)) for half in (later[: len(later) // 2], later[len(later) // 2 :]))
-    return now - (before - now) / (b - a) * max(0.0, rounds - b) > short[0] / 20
+    middle = len(later) // 2
+    early_round, early_shortfall = map(fmean, zip(*later[:middle]))
+    late_round, late_shortfall = map(fmean, zip(*later[middle:]))
+    gain_per_round = (early_shortfall - late_shortfall) / (late_round - early_round)
+    return late_shortfall - gain_per_round * max(0.0, rounds - late_round) > shortfalls[0] / 20
 
 
 def pilot(config: RunConfig, target: Target, cost: gossip.Cost | None = None) -> Reached:
-    """Run a config until its target is reached, at most for its `rounds`. An asynchronous one needs a cost: who meets whom
-    depends on it.
+    """Simulate a config until it reaches the target, for at most its `rounds`, and return the rounds and megabytes used.
+
+    An asynchronous run needs `cost`, which determines which workers exchange with each other.
 
     Raises:
         gossip.Incompatible: this algorithm does not work on this graph.
     """
     setup = built(config)
     rows: list[dict[str, float]] = []
-    with torch.no_grad(), _without_advice(), suppress(gossip.NotFinite):  # one that diverges never gets there
+    with torch.no_grad(), _silence_lag_warnings(), suppress(gossip.NotFinite):  # divergence counts as a missed target
         run = start_run(config, setup._replace(cost=cost if setup.clock else None))
         while True:
-            rows.append(_row(run, target.metric))
+            rows.append(_evaluate(run, target.metric))
             found = reached(rows, target)
             if found.rounds < math.inf or run.finished or hopeless(rows, target, config["rounds"] / (1 + AROUND)):
                 return found
@@ -122,21 +131,22 @@ def pilot(config: RunConfig, target: Target, cost: gossip.Cost | None = None) ->
 
 
 @contextmanager
-def _without_advice() -> Iterator[None]:
-    """A search tries poor compressors on purpose, so a pilot does not warn that one lags behind."""
+def _silence_lag_warnings() -> Iterator[None]:
+    """Suppress the warning that compression lags behind the model, because the search tries poor compressors on purpose."""
     log = logging.getLogger("gossip.step_size.lag")
-    before, log.disabled = log.disabled, True
+    was_disabled = log.disabled
+    log.disabled = True
     try:
         yield
     finally:
-        log.disabled = before
+        log.disabled = was_disabled
 
 
 def built(config: RunConfig) -> Setup:
-    """What `build` makes of it, with a task that is loaded and split once, and long lists of edges past OmegaConf."""
+    """Build a config's `Setup` like `build`, but faster: the task is cached, and long edge lists bypass OmegaConf."""
     objects: dict[str, Any] = {}
-    if not config["attack"]:  # which changes labels
-        objects["task"] = _task(json.dumps(config["task"]))
+    if not config["attack"]:  # an attack may change the labels, so its task cannot be shared
+        objects["task"] = _load_task(json.dumps(config["task"]))
     graph = config["topology"]
     if graph.get("_target_") == "graphs.from_edges" and config["schedule"].get("mixing") == graph:
         made = graphs.from_edges(graph["edges"], graph["n"], directed=graph["directed"])
@@ -146,24 +156,25 @@ def built(config: RunConfig) -> Setup:
 
 
 def forget_tasks() -> None:
-    """Let `built` load each task again, as its data or its code may have changed."""
-    _task.cache_clear()
+    """Clear the cache of tasks that `built` uses, because their data or code may have changed."""
+    _load_task.cache_clear()
 
 
 @lru_cache(4)
-def _task(node: str) -> Any:
+def _load_task(node: str) -> Any:
     return instantiate(json.loads(node))
 
 
-def _row(run: Any, metric: str) -> dict[str, float]:
-    """An evaluation: of the average model alone where nothing else is asked for, which n models would take n times as long."""
-    x, task = run.models, run.setup.task
+def _evaluate(run: Any, metric: str) -> dict[str, float]:
+    """Evaluate a run at its current round. If the metric allows it, only the averaged model is evaluated instead of all n."""
+    x = run.models
+    task = run.setup.task
     if metric.startswith(AVERAGE) and getattr(task, "held_out", None) is None:
-        found = task.evaluate(as_double(x).mean(0, keepdim=True).to(x))
-        row = {AVERAGE + name: float(each) for name, each in found.items()}
+        values = task.evaluate(as_double(x).mean(0, keepdim=True).to(x))
+        row = {AVERAGE + name: float(value) for name, value in values.items()}
     else:
         row = metrics.measure_models(
             task, run.net, x, run.losses, run.alive, individually=not metric.startswith(AVERAGE)
         )
-    get_metric(row, metric)
+    get_metric(row, metric)  # raises if the task does not measure it
     return row | {"round": run.round, "megabytes": float(run.bits.double().mean()) / 8e6}

@@ -1,4 +1,4 @@
-"""`plan(…)`: from a cost and a target to the fastest method, graph and number of local steps."""
+"""The planner's entry point, which finds the fastest method, graph and number of local steps for a cost model and a target."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -28,16 +28,16 @@ def plan(
     exchange: Mapping[str, float] | None = None,
     say: Callable[[str], object] = lambda text: None,
 ) -> Plan:
-    """Find the fastest candidates.
+    """Find the methods, graphs and numbers of local steps that reach `target` fastest under a cost model.
 
     Args:
-        options: of `experiments.train`, such as the task and n.
-        cost: seconds of steps and messages; with `accumulate`, of one batch of a step.
-        target: what every run is to reach.
-        local_steps: how many a round may have.
-        seeds: pilots of each of the best.
-        exchange: processor seconds of an exchange by method, see `experiments.planning.processor`.
-        say: receives a line on each part of the search.
+        options: overrides for `experiments.train`, such as the task and n.
+        cost: the durations of steps and messages. With `accumulate`, the step time is that of one batch.
+        target: the value of a metric that every run should reach.
+        local_steps: the numbers of local steps per round to try.
+        seeds: the number of pilots for each of the best candidates.
+        exchange: method → CPU seconds per exchange, see `experiments.planning.processor`.
+        say: called with a progress message at each stage of the search.
 
     Raises:
         ValueError: the target is never reached, or the options are wrong.
@@ -47,8 +47,8 @@ def plan(
     config = checked(base)
     n = config["n"]
     if n < 2:
-        raise ValueError("n=1 has no links. A plan is made for two workers or more. Give n=2, say.")
-    message_delays(cost.links, n, 0.0)  # refuses links that do not join all hosts
+        raise ValueError("n=1 has no links to plan for. Set n to 2 or more workers.")
+    message_delays(cost.links, n, 0.0)  # raises if the links do not connect all hosts
     if config["accumulate"] > 1:
         cost = cost.with_batches(batches_per_step(built(config).task))
     search = Search(cost, target, config["rounds"], config["seed"], local_steps, exchange=exchange, say=say)
@@ -62,7 +62,7 @@ def plan(
 
 
 def concluded(search: Search, candidates: Sequence[Found], seeds: int, shown: int = SHOWN) -> Plan:
-    """The plan that the pilots of a search lead to, with so many candidates in its table."""
+    """Run the candidates' pilots, and return a `Plan` with the baselines and the `shown` fastest gossip candidates."""
     best = search.best(candidates, search.baselines(candidates), seeds, shown)
     baselines = tuple(f for name in BASELINES for f in best if f.candidate.method == name)
     found = tuple(f for f in best if f.candidate.method not in BASELINES)[:shown]
@@ -71,24 +71,28 @@ def concluded(search: Search, candidates: Sequence[Found], seeds: int, shown: in
 
 
 def entries(search: Search, base: Sequence[str], n: int) -> list[Found]:
-    """Every method on every graph, those made for the links and the size of its messages included, and the baselines."""
+    """List the candidates to search, with their times per round: every method on every graph, and the baselines.
+
+    The graphs include those that are designed for the links and for the method's message size.
+    """
     cost = search.cost
     compute = cost.first_steps(n).tolist()
     found: list[Found] = []
     designed: dict[float, dict[str, graphs.Topology]] = {}
-    for method in METHODS if alike(compute) else METHODS | LOOSE_METHODS:
+    methods = METHODS if alike(compute) else METHODS | LOOSE_METHODS
+    for method in methods:
         ring, *_ = every(base, method, named_graphs(n), {})
         made: dict[str, graphs.Topology] = {}
         with suppress(gossip.Incompatible):  # `search.entries` keeps the reason
-            made = _made(designed, cost.links, search.messages(ring).largest, compute)
+            made = _design_or_reuse_graphs(designed, cost.links, search.messages(ring).largest, compute)
         found += search.entries(every(base, method, named_graphs(n), made))
     return [*without_needless_compression(found), *search.averages(base)]
 
 
-def _made(
+def _design_or_reuse_graphs(
     known: dict[float, dict[str, graphs.Topology]], links: gossip.Links, bytes: float, compute: Sequence[float]
 ) -> dict[str, graphs.Topology]:
-    """The graphs for messages of this size. Those for another size serve if their rounds take as long with both, but for 10 %."""
+    """Design graphs for this message size, or reuse those in `known` if their round times at both sizes agree within 10 %."""
     for other, made in known.items():
         pairs = [[graphs.cycle_time(graph, links, size, compute) for size in (bytes, other)] for graph in made.values()]
         if all(max(pair) <= 1.1 * min(pair) for pair in pairs):

@@ -1,4 +1,4 @@
-"""The seconds that an exchange keeps the processor busy. No overlap hides them: a round takes at least its steps and these."""
+"""Measures the CPU time of an exchange. Overlap cannot hide it, so a round takes at least this time plus its local steps."""
 
 import time
 from collections.abc import Sequence
@@ -20,24 +20,25 @@ from gossip.cost.measured import Measured
 from gossip.planning.profile import time_exchange
 from gossip.state.optimizer import sgd
 
-SECONDS, EXCHANGES = 0.3, 50  # that each is measured for
+SECONDS = 0.3  # how long each method's steps are timed
+EXCHANGES = 50  # how many exchanges are timed
 
 
 def measured(
     rank: int, transport: gossip.Transport, send: Any, base: Sequence[str]
 ) -> tuple[list[list[float]], Measured, dict[str, float]]:
-    """Time this process's steps, its exchanges with the others, and the processor's part of them by method."""
+    """Measure the step times, the exchanges between the processes, and each method's CPU time per exchange."""
     times, exchanges = measure(rank, transport, send, Candidate("", "", tuple(base)).config(), 1.0)
     return times, exchanges, busy(rank, transport, base, fmean(times[rank]))
 
 
 def busy(rank: int, transport: gossip.Transport, base: Sequence[str], step: float) -> dict[str, float]:
-    """Seconds of the slowest process for an exchange, by method.
+    """Measure each method's CPU time per exchange, in seconds, and return the maximum over all processes.
 
     .. math:: κ (p_m − p + e), \\quad κ = s / p
 
-    p, p_m: processor seconds of a step, without and with the method's own work, such as compressing. e: of an exchange of an
-    almost empty message along a ring. s: the `step` as it was timed, which is longer than p where processes share cores.
+    p and p_m are the CPU time of a step without and with the method's extra work, such as compression. e is the CPU time to
+    exchange an almost empty message on a ring. s is the wall-clock time `step`, which exceeds p if processes share cores.
     """
 
     batches = batches_per_step(built(Candidate("", "", tuple(base)).config()).task)
@@ -46,34 +47,40 @@ def busy(rank: int, transport: gossip.Transport, base: Sequence[str], step: floa
         setup = build(Candidate("", "", (*base, *options)).config())
         return batches * median(steps(setup, rank, transport, SECONDS, timer=time.process_time))
 
-    plain, sending = processor(*METHODS["D-PSGD"]), _exchange(rank, transport)
-    own = {name: max(0.0, processor(*options) - plain) for name, options in METHODS.items() if name != "D-PSGD"}
-    shared = max(1.0, batches * step / plain)
-    found = {name: shared * (seconds + sending) for name, seconds in ({"D-PSGD": 0.0} | own).items()}
-    found |= {name: found["D-PSGD"] + seconds for name, seconds in _beyond_an_average(base).items()}
-    every = transport.gather(found)
-    return {name: max(each[name] for each in every) for name in found}
+    plain = processor(*METHODS["D-PSGD"])
+    sending = _time_minimal_exchange(rank, transport)
+    overheads = {name: max(0.0, processor(*options) - plain) for name, options in METHODS.items() if name != "D-PSGD"}
+    contention = max(1.0, batches * step / plain)
+    by_method = {name: contention * (seconds + sending) for name, seconds in ({"D-PSGD": 0.0} | overheads).items()}
+    by_method |= {name: by_method["D-PSGD"] + seconds for name, seconds in _time_baseline_overheads(base).items()}
+    all_ranks = transport.gather(by_method)
+    return {name: max(of_rank[name] for of_rank in all_ranks) for name in by_method}
 
 
-def _beyond_an_average(base: Sequence[str]) -> dict[str, float]:
-    """Seconds that the baselines compute longer than an all-reduce. A second worker is simulated, as some skip work alone."""
+def _time_baseline_overheads(base: Sequence[str]) -> dict[str, float]:
+    """Measure how many more seconds each baseline computes per exchange than a plain all-reduce.
+
+    Two workers are simulated, because some algorithms skip work if there is only one.
+    """
     setup = build(Candidate("", "", tuple(base)).config())
-    x, seconds = setup.task.initial(), {}
+    x = setup.task.initial()
+    seconds = {}
     for name, baseline in BASELINES.items():
         algorithm = instantiate(Candidate("", "", (*baseline.options, *base)).config()["algorithm"])
         seconds[name] = time_exchange(replace(algorithm, optimizer=sgd), x.numel(), x.device)
     return {name: max(0.0, each - seconds["all-reduce"]) for name, each in seconds.items()}
 
 
-def _exchange(rank: int, transport: gossip.Transport) -> float:
-    """Processor seconds of an exchange of one number along a ring."""
+def _time_minimal_exchange(rank: int, transport: gossip.Transport) -> float:
+    """Measure the CPU seconds needed to exchange a single number on a ring."""
     n = transport.size
     net = gossip.Network(graphs.as_schedule(graphs.ring(n)), gossip.Placement.even(n, n, rank), transport)
-    x, times = torch.zeros(1, 1), []
+    x = torch.zeros(1, 1)
+    times = []
     for k in range(EXCHANGES):
         start = time.process_time()
         net.begin(k)
         net.mix(x)
         times.append(time.process_time() - start)
-    tens = [fmean(times[k : k + 10]) for k in range(0, EXCHANGES, 10)]
-    return median(tens)  # in the first ten buffers are made
+    block_means = [fmean(times[k : k + 10]) for k in range(0, EXCHANGES, 10)]
+    return median(block_means)  # discounts the first block, which allocates buffers

@@ -1,4 +1,4 @@
-"""What a plan says: its table, which measured number decided, its figure, and the line for one's own loop."""
+"""Presents a plan: its table, its sensitivity to the measured costs, its figure, and the matching `gossip.wrap` call."""
 
 import math
 from collections.abc import Mapping
@@ -27,16 +27,16 @@ PARTS = {"steps": "#0072B2", "messages": "#E69F00", "waiting": "#999999"}
 
 @dataclass(frozen=True)
 class Plan:
-    """The fastest ways to a target over given links.
+    """The planner's result: the candidates and baselines that reach a target fastest on a given network.
 
     Attributes:
-        found: fastest first, the best of each method and graph.
-        baselines: what the methods take that average over all workers.
-        cost: seconds of steps and messages.
-        target: what was to be reached.
-        pilots: how many runs were simulated.
-        refused: what could not be, by candidate.
-        bounds: by method, the least `Found.bound` of all its candidates.
+        found: the best variant of each gossip method and graph, fastest first.
+        baselines: the results of the methods that average over all workers.
+        cost: the durations of steps and messages.
+        target: the value of a metric that the runs had to reach.
+        pilots: the number of simulated runs.
+        refused: candidate → the reason why it could not run.
+        bounds: method → the smallest `Found.bound` of its candidates.
     """
 
     found: tuple[Found, ...]
@@ -49,57 +49,61 @@ class Plan:
 
     @property
     def best(self) -> Found:
-        """The first: often a baseline, on fast links."""
+        """The fastest entry, including the baselines, which often win on fast links."""
         return min((*self.found, *self.baselines), key=lambda f: f.seconds)
 
     def tied(self) -> list[str]:
-        """The names of those that may be as fast as the best: the means over pilots differ by less than two standard errors."""
+        """Return the names of the entries whose mean time exceeds that of the best by less than two standard errors."""
         best = self.best
 
-        def variance(f: Found) -> float:
-            return f.spread**2 / max(1, len(f.reached))
+        def variance(entry: Found) -> float:
+            return entry.spread**2 / max(1, len(entry.reached))
 
         return [
-            f.candidate.name
-            for f in (*self.found, *self.baselines)
-            if f is not best and 0 < f.seconds - best.seconds < 2 * math.sqrt(variance(f) + variance(best))
+            entry.candidate.name
+            for entry in (*self.found, *self.baselines)
+            if entry is not best and 0 < entry.seconds - best.seconds < 2 * math.sqrt(variance(entry) + variance(best))
         ]
 
     def _estimate_spans(self) -> dict[str, ranking.Span]:
-        """The seconds that each method of the table may take: its pilots' mean within two standard errors, or less if tuned.
+        """Estimate each method's range of times to the target: its mean ± two standard errors, extended down to allow for
+        tuning.
 
-        The pilots have the learning rate that is best for exact averages, and one outer optimizer. So a method that has one, or
-        that has missed the target, may come down to its bound. Nothing is known of a baseline without a pilot.
+        The pilots use the best learning rate of exact averaging, and a single outer optimizer. So tuning may bring a method
+        with an outer optimizer, or one that missed the target, down to its lower bound. A baseline without a pilot has an
+        unlimited range.
         """
-        bounds, spans = getattr(self, "bounds", {}), []  # a plan that an earlier release has pickled has none
-        for f in (*self.found, *self.baselines):
-            error, baseline = 2 * f.spread / math.sqrt(max(1, len(f.reached))), BASELINES.get(f.candidate.method)
-            least = min(f.seconds - error, bounds.get(ranking.get_family(f.candidate.name), f.bound))
-            if f.seconds < math.inf and (baseline is None or baseline.fewest == 1):
-                least = max(least, ranking.TUNED * (f.seconds - error))
-            if not f.candidate.asynchronous and (baseline is None or baseline.local):
-                least *= ranking.compute_share_without_waiting(self.cost, f.messages.n)
-            spans.append((f.candidate.name, ranking.Span(least, f.seconds + error)))
+        bounds = getattr(self, "bounds", {})  # missing in plans that an earlier release pickled
+        spans = []
+        for entry in (*self.found, *self.baselines):
+            error = 2 * entry.spread / math.sqrt(max(1, len(entry.reached)))
+            baseline = BASELINES.get(entry.candidate.method)
+            least = min(entry.seconds - error, bounds.get(ranking.get_family(entry.candidate.name), entry.bound))
+            if entry.seconds < math.inf and (baseline is None or baseline.fewest == 1):
+                least = max(least, ranking.TUNED * (entry.seconds - error))
+            if not entry.candidate.asynchronous and (baseline is None or baseline.local):
+                least *= ranking.compute_share_without_waiting(self.cost, entry.messages.n)
+            spans.append((entry.candidate.name, ranking.Span(least, entry.seconds + error)))
         merged = ranking.merge_spans(spans)
         untried = [name for name in map(ranking.get_family, BASELINES) if name not in merged]
         return merged | dict.fromkeys(untried, ranking.Span(0.0, math.inf))
 
     def rows(self) -> list[dict[str, Any]]:
-        """A row for each, with plain numbers: seconds, spread, rounds, the parts of a round in seconds, megabytes."""
+        """Return a dict for each candidate and baseline: name, seconds, spread, rounds, a round's parts in seconds, megabytes."""
         return [
             {
-                "name": f.candidate.name,
-                "seconds": f.seconds,
-                "spread": f.spread,
-                "rounds": f.seconds / f.per_round,
-                **f.messages.parts(self.cost, f.candidate.local_steps, f.candidate.overlap),
-                "megabytes": sum(r.megabytes for r in f.reached) / len(f.reached),
+                "name": entry.candidate.name,
+                "seconds": entry.seconds,
+                "spread": entry.spread,
+                "rounds": entry.seconds / entry.per_round,
+                **entry.messages.parts(self.cost, entry.candidate.local_steps, entry.candidate.overlap),
+                "megabytes": sum(r.megabytes for r in entry.reached) / len(entry.reached),
             }
-            for f in (*self.found, *self.baselines)
+            for entry in (*self.found, *self.baselines)
         ]
 
     def __str__(self) -> str:
-        """The table."""
+        """Format the plan as a table, followed by notes on the ranking."""
         rows = self.rows()
         width = max(len(row["name"]) for row in rows)
         heads = ("rounds", "ms a round", "= steps", "+ messages", "+ waiting", "MB sent")
@@ -110,8 +114,11 @@ class Plan:
             if math.isinf(row["seconds"]):
                 lines.append(f"{row['name']:{width}}{'not reached':>18}")
                 continue
-            parts = [round(1e3 * row[part], 6) + 0.0 for part in PARTS]  # differences; no −0 either
-            seconds = f"{row['seconds']:.3g}" + f" ± {row['spread']:.2g}" * (row["spread"] > 0)  # none of one pilot
+            # The parts are differences, so remove their rounding noise. Adding 0.0 turns −0 into 0.
+            parts = [round(1e3 * row[part], 6) + 0.0 for part in PARTS]
+            seconds = f"{row['seconds']:.3g}"
+            if row["spread"] > 0:  # a single pilot has no spread
+                seconds += f" ± {row['spread']:.2g}"
             numbers = (row["rounds"], sum(parts), *parts, row["megabytes"])
             lines.append(f"{row['name']:{width}}{seconds:>18}" + "".join(f"{number:>12.3g}" for number in numbers))
         best = self.best.candidate.name
@@ -129,12 +136,13 @@ class Plan:
         return "\n".join(lines)
 
     def decided(self) -> list[str]:
-        """Which of the measured numbers decides: what would be first if one of them were half or twice as large."""
-        every, lines = (*self.found, *self.baselines), []
+        """Describe which candidate would win instead if the compute time, latency or bandwidth were halved or doubled."""
+        entries = (*self.found, *self.baselines)
+        lines = []
         for what in ("compute", "latency", "bandwidth"):
             for factor in (0.5, 2.0):
-                cost = scaled(self.cost, what, factor, every[0].messages.n)
-                seconds = {f.candidate.name: f.seconds / f.per_round * _per_round(f, cost) for f in every}
+                cost = scaled(self.cost, what, factor, entries[0].messages.n)
+                seconds = {f.candidate.name: f.seconds / f.per_round * _per_round(f, cost) for f in entries}
                 first = min(seconds, key=lambda name: seconds[name])
                 ahead = seconds[self.best.candidate.name] / seconds[first]
                 if ahead > 1.02:
@@ -148,7 +156,7 @@ def _per_round(found: Found, cost: gossip.Cost) -> float:
 
 
 def scaled(cost: gossip.Cost, what: str, factor: float, n: int = 1) -> gossip.Cost:
-    """The cost of n workers with another compute time, latency or bandwidth.
+    """Return a copy of the cost model for `n` workers with "compute" time, "latency" or "bandwidth" multiplied by `factor`.
 
     >>> scaled(gossip.Cost(links=gossip.Links(latency=0.1)), "latency", 2.0).links.latency
     0.2
@@ -159,15 +167,17 @@ def scaled(cost: gossip.Cost, what: str, factor: float, n: int = 1) -> gossip.Co
     if isinstance(links, RoutedLinks):
         return replace(cost, links=links.scaled(**{what: factor}))
     names = ("latency",) if what == "latency" else ("bandwidth", "nic")
-    return replace(cost, links=replace(links, **{name: _times(getattr(links, name), factor) for name in names}))
+    return replace(cost, links=replace(links, **{name: _multiply(getattr(links, name), factor) for name in names}))
 
 
-def _times(value: Any, factor: float) -> Any:
-    return value * factor if isinstance(value, float | int) else (np.asarray(value, dtype=np.float64) * factor).tolist()
+def _multiply(value: Any, factor: float) -> Any:
+    if isinstance(value, float | int):
+        return value * factor
+    return (np.asarray(value, dtype=np.float64) * factor).tolist()
 
 
 def code(node: Any) -> str:
-    """Python for a config node, without what is the default of the algorithm's own optimizer.
+    """Return the Python expression that builds a config node, omitting the `optimizer` argument and those that are None.
 
     >>> code({"_target_": "gossip.Choco", "compressor": {"_target_": "gossip.TopK", "ratio": 0.05}, "gamma": 0.2})
     'gossip.Choco(compressor=gossip.TopK(ratio=0.05), gamma=0.2)'
@@ -185,37 +195,42 @@ def code(node: Any) -> str:
 
 
 def wrapped(found: Found) -> str:
-    """The line that makes an optimizer of one's own loop do the same."""
-    config, c = found.candidate.config(), found.candidate
-    options = [", model=model"]
-    options += [f", local_steps={c.local_steps}"] * (c.local_steps > 1) + [", overlap=True"] * c.overlap
-    options += [', clock="live"'] * c.asynchronous
-    return (
-        f"optimizer = gossip.wrap(optimizer, {code(config['algorithm'])}, {code(config['schedule'])}{''.join(options)})"
-    )
+    """Return the line of Python that calls `gossip.wrap` to use this candidate in a custom training loop."""
+    candidate = found.candidate
+    config = candidate.config()
+    arguments = ["optimizer", code(config["algorithm"]), code(config["schedule"]), "model=model"]
+    if candidate.local_steps > 1:
+        arguments.append(f"local_steps={candidate.local_steps}")
+    if candidate.overlap:
+        arguments.append("overlap=True")
+    if candidate.asynchronous:
+        arguments.append('clock="live"')
+    return f"optimizer = gossip.wrap({', '.join(arguments)})"
 
 
 def mixing(candidate: Candidate) -> Tensor:
-    """(n, n) the mean W over a period of its schedule: all edges that it ever uses."""
+    """Return the candidate's (n, n) mixing matrix averaged over one period of its schedule, which shows every edge it uses."""
     schedule = instantiate(candidate.config()["schedule"])
     return torch.stack([schedule(k).to_dense() for k in range(schedule.period or 1)]).mean(0)
 
 
 def figure(plan: Plan) -> "Figure":
-    """Seconds to the target in their parts, with the spread over seeds, and the graph of the best."""
+    """Draw each candidate's time to the target as a stacked bar with its spread over seeds, beside the best one's graph."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
     rows = [row for row in plan.rows() if row["seconds"] < math.inf][::-1]
-    drawn = Figure(figsize=(11, 1.4 + 0.55 * len(rows)), layout="constrained")
-    FigureCanvasAgg(drawn)
-    bars, graph = drawn.subplots(1, 2, width_ratios=(3, 2))
-    left, places = np.zeros(len(rows)), np.arange(len(rows))
+    fig = Figure(figsize=(11, 1.4 + 0.55 * len(rows)), layout="constrained")
+    FigureCanvasAgg(fig)
+    bars, graph = fig.subplots(1, 2, width_ratios=(3, 2))
+    left = np.zeros(len(rows))
+    places = np.arange(len(rows))
     for part, color in PARTS.items():
         widths = np.array([max(0.0, row[part]) * row["rounds"] for row in rows])
         bars.barh(places, widths, left=left, color=color, label=part, height=0.3)
         left += widths
-    seconds, spread = ([row[key] for row in rows] for key in ("seconds", "spread"))
+    seconds = [row["seconds"] for row in rows]
+    spread = [row["spread"] for row in rows]
     bars.errorbar(seconds, places, xerr=spread, fmt="none", color="black", capsize=2)
     for place, row in zip(places, rows):
         bars.text(0, place + 0.2, f"{row['name']}: {row['seconds']:.3g} s", va="bottom", fontsize="small")
@@ -232,4 +247,4 @@ def figure(plan: Plan) -> "Figure":
     graph.set_title(
         "graph of the best candidate" if best.graph else "the best candidate needs no graph", fontsize="medium"
     )
-    return drawn
+    return fig

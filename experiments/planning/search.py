@@ -1,12 +1,12 @@
-"""The search for the fastest candidate: pilots of those that may still be the first at the target, the most promising first.
+"""Searches for the fastest candidate, running pilots (short simulated runs) only for those that could still win.
 
-A run takes τ K seconds: seconds of a round times rounds to the target. τ follows from the messages alone. K takes a pilot. But K
-has lower bounds, and a candidate is tried only if τ times the largest may be less than the seconds of the fastest so far. Gossip
-needs as many rounds as exact averages or more, and compression on the same graph saves none, see `Found.informed`. DiLoCo may
-need fewer, see `Baseline`.
+A run takes τ K seconds, where τ is the time per round and K the number of rounds to the target. τ follows from the messages
+alone, whereas K needs a pilot. The most promising candidates are tried first, and one is skipped if τ times the largest lower
+bound on its K rules out that it beats the fastest so far. The bounds are that gossip needs at least as many rounds as exact
+averaging, and that compression on the same graph saves no rounds, see `Found.informed`. DiLoCo may need fewer, see `Baseline`.
 
-Candidates that are close after one pilot race: all run with the next seed, until one is ahead of the others. They are compared
-on the same seeds, because some seeds are hard for all.
+Candidates that are close after one pilot enter a race: all run with the next seed, until one is ahead of the others. They are
+compared on the same seeds, because some seeds are hard for all.
 """
 
 import math
@@ -21,15 +21,18 @@ from experiments.planning.pilot import AROUND, Reached, Target, built, pilot
 from experiments.planning.replay import Meetings, Messages, messages
 from gossip.cost.collectives import graph_of_links
 
-MORE = 1.1  # times the rounds of a pilot that did not get there, it would have taken at least
-SLOWER = 1.4  # times the fastest on one seed: such a candidate may still be the fastest on the mean
-FAR = 4.0  # times the fastest: slower candidates are not shown
-SILENT = 10.0  # seconds between two lines on the progress
-FACTORS = {1.0: 1.0, 0.5: 1.0, 2.0: 1.0, 0.25: 0.5}  # of the learning rate, each tried if the other is the best so far
+MORE = 1.1  # a pilot that missed the target is assumed to need at least this multiple of its round limit
+SLOWER = 1.4  # a candidate within this factor of the fastest on one seed may still be the fastest on average
+FAR = 4.0  # candidates that are slower than the fastest by more than this factor are not shown
+SILENT = 10.0  # minimum seconds between two progress messages
+# Learning rate multiplier → the multiplier that must be the best so far for it to be tried.
+FACTORS = {1.0: 1.0, 0.5: 1.0, 2.0: 1.0, 0.25: 0.5}
 
 
 def interval(rounds: float) -> int:
-    """Rounds between two evaluations of a run that takes about so many; `reached` looks at half of them.
+    """Return the evaluation interval for a run of about `rounds` rounds.
+
+    It gives about 16 evaluations, and `reached` smooths over half that many.
 
     >>> interval(40), interval(5), interval(math.inf)
     (2, 1, 5)
@@ -38,22 +41,22 @@ def interval(rounds: float) -> int:
 
 
 class Search:
-    """Pilots under one cost.
+    """Runs pilots (short simulated runs) to find the candidate that reaches a target fastest under one cost model.
 
     Args:
-        cost: seconds of steps and messages.
-        target: what every run is to reach.
-        rounds: that a run may take.
-        seed: of the first pilots; the best are run again with the following ones.
-        local_steps: how many a round may have.
-        pilot: runs one; a function that remembers saves the same runs under another cost.
-        exchange: processor seconds of an exchange by method; a method that is not named has no work of its own.
-        say: receives a line on the pilots from time to time.
+        cost: the durations of steps and messages.
+        target: the value of a metric that every run should reach.
+        rounds: the maximum number of rounds to the target.
+        seed: the seed of each candidate's first pilot. The best candidates run again with the following seeds.
+        local_steps: the numbers of local steps per round to try.
+        pilot: the function that runs a pilot. A caching one avoids repeating the same runs under another cost model.
+        exchange: method → CPU seconds per exchange. For a missing method, see `_get_exchange_seconds`.
+        say: called with a progress message from time to time.
 
     Attributes:
-        factor: of the best learning rate of exact averages, by local steps.
-        pilots: how many were run.
-        refused: what an algorithm or a task refused, by candidate.
+        factor: number of local steps → the best learning rate multiplier for exact averaging.
+        pilots: the number of pilots so far.
+        refused: candidate → the error with which its algorithm or the task rejected it.
     """
 
     def __init__(
@@ -70,21 +73,26 @@ class Search:
     ) -> None:
         self.exchange = exchange or {}
         self.pilot = pilot
-        self.cost, self.target, self.rounds, self.seed = cost, target, rounds, seed
+        self.cost = cost
+        self.target = target
+        self.rounds = rounds
+        self.seed = seed
         self.local_steps = sorted(local_steps)
         self._exact: dict[int, Reached] = {}
         self.factor: dict[int, float] = {}
-        self.pilots, self.refused = 0, dict[str, str]()
-        self.say, self._said = say, time.monotonic()
-        self._ran = 0.0  # seconds of all pilots
+        self.pilots = 0
+        self.refused: dict[str, str] = {}
+        self.say = say
+        self._said = time.monotonic()  # the time of the last progress message
+        self._ran = 0.0  # total wall-clock seconds spent in pilots
 
     @property
     def least(self) -> dict[int, float]:
-        """Rounds to the target with exact averages, by local steps."""
+        """The rounds that exact averaging needs to reach the target, for each number of local steps."""
         return {steps: reached.rounds for steps, reached in self._exact.items()}
 
     def run(self, candidate: Candidate, seed: int, rounds: float, least: float) -> Reached:
-        """One pilot of so many rounds at most, of which it needs about `least`."""
+        """Run one pilot that may take up to `rounds` rounds. `least` estimates its rounds, and sets how often it is evaluated."""
         self.pilots += 1
         rounds = math.ceil((1 + AROUND) * min(rounds, self.rounds))
         config = candidate.config(seed=seed, rounds=rounds, evaluate_every=interval(least))
@@ -94,7 +102,7 @@ class Search:
         return reached
 
     def progress(self, first: Found, left: int) -> None:
-        """Say how many pilots are left and how long they will take, unless something was said just before."""
+        """Report the remaining pilots, their estimated time and the current leader, at most once every `SILENT` seconds."""
         if left and time.monotonic() - self._said > SILENT:
             self._said = time.monotonic()
             self.say(
@@ -103,47 +111,55 @@ class Search:
             )
 
     def exact(self, base: Sequence[str]) -> None:
-        """Find how many rounds exact averages need, and with which learning rate, for each number of local steps.
+        """Find the best learning rate of exact averaging, and its rounds to the target, for each number of local steps.
 
         More local steps are of use only if they save rounds. Raises ValueError if the target is never reached.
         """
-        most = float(self.rounds)
+        max_rounds = float(self.rounds)
         for steps in self.local_steps:
-            first, best = Reached(), 1.0
+            fastest = Reached()
+            best_factor = 1.0
             for factor, neighbour in FACTORS.items():
-                if first.rounds < math.inf and best != neighbour:
+                if fastest.rounds < math.inf and best_factor != neighbour:
                     continue
-                tried = Candidate("", "", (*AVERAGES, *base), local_steps=steps, factor=factor)
-                limit = min(most, first.rounds)
-                first, best = min((first, best), (self.run(tried, self.seed, limit, limit), factor))
-            if first.rounds == 0:
+                candidate = Candidate("", "", (*AVERAGES, *base), local_steps=steps, factor=factor)
+                limit = min(max_rounds, fastest.rounds)
+                result = self.run(candidate, self.seed, limit, limit)
+                fastest, best_factor = min((fastest, best_factor), (result, factor))
+            if fastest.rounds == 0:
                 raise ValueError(
-                    f"target={self.target.value:g} of {self.target.metric} is reached before the first round. A plan needs a "
-                    "target that takes training. Give a harder one."
+                    f"target={self.target.value:g} of {self.target.metric} is reached before the first round, without any "
+                    "training. Choose a harder target."
                 )
-            if first.rounds < math.inf:
-                self.factor[steps], self._exact[steps] = best, first
-                most = first.rounds
+            if fastest.rounds < math.inf:
+                self.factor[steps] = best_factor
+                self._exact[steps] = fastest
+                max_rounds = fastest.rounds
         if not self.least:
             raise ValueError(
                 f"target={self.target.value:g} of {self.target.metric} is not reached within {self.rounds} rounds, even by exact "
-                "averages with the best learning rate. A plan needs a target that is. Give a lower one, or more rounds."
+                "averaging with the best learning rate. Choose an easier target, or allow more rounds."
             )
 
     def messages(self, candidate: Candidate) -> Messages | Meetings:
-        """What its rounds send."""
+        """Record the messages that a candidate sends in each round, together with its CPU time per exchange."""
         config = candidate.config()
-        found = messages(config, built(config))
-        found.busy = self._busy(candidate.method)
-        return found
+        recorded = messages(config, built(config))
+        recorded.busy = self._get_exchange_seconds(candidate.method)
+        return recorded
 
-    def _busy(self, method: str) -> float:
-        """Of a method that was not measured, the most of its algorithm with other messages, or else the least of all."""
-        alike = [s for name, s in self.exchange.items() if name.partition(",")[0] == method.partition(",")[0]]
-        return self.exchange.get(method, max(alike, default=min(self.exchange.values(), default=0.0)))
+    def _get_exchange_seconds(self, method: str) -> float:
+        """Return a method's CPU seconds per exchange.
+
+        If it was not measured, use the slowest variant of the same algorithm, or else the fastest of all methods.
+        """
+        algorithm = method.partition(",")[0]
+        variants = [seconds for name, seconds in self.exchange.items() if name.partition(",")[0] == algorithm]
+        fallback = max(variants, default=min(self.exchange.values(), default=0.0))
+        return self.exchange.get(method, fallback)
 
     def averages(self, base: Sequence[str]) -> list[Found]:
-        """The `entries` of the baselines, each with the fastest way to its averages."""
+        """Return the search entries of all baselines, each with the fastest all-reduce algorithm for the links."""
         found = []
         for name, baseline in BASELINES.items():
             if any((steps > 1) == baseline.local for steps in self.least):
@@ -151,7 +167,10 @@ class Search:
         return found
 
     def _fastest_way(self, candidate: Candidate, sent: Messages | Meetings) -> Candidate:
-        """The candidate with the fastest `by`, if it takes all-reduces and the cost does not time them as a server's."""
+        """Return the candidate with the fastest all-reduce algorithm (`by`) for the links.
+
+        It is unchanged if it uses no all-reduce, or if the cost model times averages as those of a parameter server.
+        """
         if not isinstance(sent, Messages) or not (sent.averaged or sent.compressed) or self.cost.average == "server":
             return candidate
         by = gossip.fastest_average(self.cost, sent.n, sent.averaged or sent.compressed, compressed=not sent.averaged)
@@ -161,30 +180,39 @@ class Search:
         return replace(candidate, by=by) if sent.averaged else candidate  # a compressed average is direct anyway
 
     def baselines(self, found: Iterable[Found]) -> list[Found]:
-        """Of each baseline among the candidates, the variant that may be the fastest, with a pilot."""
-        firsts = one_of_each_pair(sorted((f for f in found if f.candidate.method in BASELINES), key=lambda f: f.bound))
-        return [ran for f in firsts if (ran := self._pilot(f, FAR * self.least[f.candidate.local_steps]))]
+        """Run one pilot for each baseline in `found`, on its variant with the lowest bound on time, and return the results."""
+        variants = sorted(
+            (entry for entry in found if entry.candidate.method in BASELINES), key=lambda entry: entry.bound
+        )
+        results = []
+        for entry in one_of_each_pair(variants):
+            if result := self._run_first_pilot(entry, FAR * self.least[entry.candidate.local_steps]):
+                results.append(result)
+        return results
 
     def entries(self, candidates: Iterable[Candidate]) -> list[Found]:
-        """Each candidate with each number of local steps, with and without overlap.
+        """Expand the candidates into an entry for each number of local steps, with and without overlap, and time their rounds.
 
-        Those that cannot work go to `refused`, and of several names for one graph the first is taken.
+        Candidates that cannot run are recorded in `refused`. If several names stand for the same graph, the first is kept.
         """
-        found, known = [], set()
+        found = []
+        known = set()
         for candidate in candidates:
             try:
                 sent = self.messages(candidate)
                 if (fastest := self._fastest_way(candidate, sent)) is not candidate:
-                    candidate, sent = fastest, self.messages(fastest)
+                    candidate = fastest
+                    sent = self.messages(fastest)
                 if (candidate.method, sent.graph) not in known:
-                    found += self._variants(candidate, sent)
+                    found += self._list_variants(candidate, sent)
                     known.add((candidate.method, sent.graph))
             except (gossip.Incompatible, ValueError) as error:
                 self.refused[candidate.name] = str(error)
         return found
 
-    def _variants(self, candidate: Candidate, sent: Messages | Meetings) -> list[Found]:
-        found, baseline = [], BASELINES.get(candidate.method)
+    def _list_variants(self, candidate: Candidate, sent: Messages | Meetings) -> list[Found]:
+        found = []
+        baseline = BASELINES.get(candidate.method)
         overlaps = baseline.overlaps if baseline else not candidate.asynchronous
         messages_by_overlap = {False: sent}
         if overlaps and baseline:  # a large rounded average is sent whole with overlap, and otherwise in pieces
@@ -201,48 +229,67 @@ class Search:
         return found
 
     def best(self, found: Iterable[Found], baselines: Sequence[Found], seeds: int = 8, shown: int = 5) -> list[Found]:
-        """The fastest of each method and graph and the baselines, fastest first. The first has had a pilot of every seed, and the
-        others as many as it took to see that they are slower. If fewer than `shown` raced, the next best get a pilot each."""
+        """Run the search, and return the best variant of each method and graph together with the baselines, fastest first.
+
+        The winner runs a pilot with every seed, and the others only until they are shown to be slower. If fewer than `shown`
+        candidates raced, the next best get one pilot each.
+        """
         found = [f for f in found if all(f.candidate != ran.candidate for ran in baselines)]
-        first, *others = one_of_each_pair(self._raced([*baselines, *self._tried(found, seeds)], seeds))
+        first, *others = one_of_each_pair(self._race([*baselines, *self._screen(found, seeds)], seeds))
         raced = [f for f in others if len(f.reached) > 1 or f.candidate.method in BASELINES]
         settled = {f.pair for f in (first, *raced)}  # the others may be faster with other local steps
-        more = self._next(shown + len(baselines) - len(settled), [f for f in found if f.pair not in settled], first)
+        more = self._try_runners_up(
+            shown + len(baselines) - len(settled), [f for f in found if f.pair not in settled], first
+        )
         return [first, *one_of_each_pair(sorted([*others, *more], key=lambda f: f.seconds))]
 
-    def _next(self, count: int, found: Iterable[Found], first: Found) -> list[Found]:
-        """So many of other methods and graphs with a pilot each, unless they take `FAR` times as long as the first."""
-        limit, reached = FAR * first.seconds, list[Found]()
+    def _try_runners_up(self, count: int, found: Iterable[Found], first: Found) -> list[Found]:
+        """Run one pilot each for the next most promising methods and graphs, and return up to `count` that reach the target.
+
+        Candidates that take `FAR` times as long as the winner `first` are left out.
+        """
+        limit = FAR * first.seconds
+        reached: list[Found] = []
         for entry in one_of_each_pair(sorted(found, key=lambda f: f.bound))[: max(0, 2 * count)]:
             if len(reached) < count and entry.bound < limit < math.inf:
-                ran = self._pilot(entry, limit / entry.per_round)
-                reached += [on_the_seeds_of(ran, first)] if ran and ran.seconds < math.inf else []
+                ran = self._run_first_pilot(entry, limit / entry.per_round)
+                if ran and ran.seconds < math.inf:
+                    reached.append(on_the_seeds_of(ran, first))
         return reached
 
-    def _raced(self, tried: Sequence[Found], seeds: int) -> list[Found]:
-        """Fastest first, after all that are close have run with further seeds."""
+    def _race(self, tried: Sequence[Found], seeds: int) -> list[Found]:
+        """Run more seeds for the candidates close to the fastest, dropping those shown to be slower. Returns all, fastest
+        first.
+        """
         tried = sorted(tried, key=lambda f: f.seconds)
         limit = SLOWER * tried[0].seconds
-        racing, out = [f for f in tried if f.seconds <= limit], [f for f in tried if f.seconds > limit]
+        racing = [entry for entry in tried if entry.seconds <= limit]
+        eliminated = [entry for entry in tried if entry.seconds > limit]
         for count in range(2, seeds + 1):
             first, *others = sorted((self.again(f, count) for f in racing), key=lambda f: f.seconds)
-            still = [may_be_faster(f, first, others) for f in others]
-            racing = [first, *(f for f, may in zip(others, still) if may)]
-            out += [f for f, may in zip(others, still) if not may]
+            keeps_racing = [may_be_faster(f, first, others) for f in others]
+            racing = [first, *(f for f, keeps in zip(others, keeps_racing) if keeps)]
+            eliminated += [f for f, keeps in zip(others, keeps_racing) if not keeps]
             self.progress(first, len(racing) * (seeds - count))
         first, *others = racing
-        if first.seconds == math.inf and any(f.seconds < math.inf for f in out):  # some seeds did not get there
-            return [*self._raced(out, seeds), first]
-        return [first, *sorted((on_the_seeds_of(f, first) for f in (*others, *out)), key=lambda f: f.seconds)]
+        # If the leader missed the target with some seed, the eliminated candidates get another chance.
+        if first.seconds == math.inf and any(entry.seconds < math.inf for entry in eliminated):
+            return [*self._race(eliminated, seeds), first]
+        return [first, *sorted((on_the_seeds_of(f, first) for f in (*others, *eliminated)), key=lambda f: f.seconds)]
 
-    def _tried(self, found: Iterable[Found], seeds: int) -> list[Found]:
-        """With a pilot each, those that are there and may be the fastest, which later runs with so many seeds."""
-        waiting, tried, limit = list(found), list[Found](), math.inf
+    def _screen(self, found: Iterable[Found], seeds: int) -> list[Found]:
+        """Run one pilot for each candidate that could still be the fastest, and return those that reach the target.
+
+        `seeds` is only used to estimate the remaining pilots in progress messages.
+        """
+        waiting = list(found)
+        tried: list[Found] = []
+        limit = math.inf
         while waiting:
-            entry = _first(waiting)
+            entry = _choose_next(waiting)
             most = min(self.rounds, limit / entry.per_round)
             waiting = [f for f in waiting if f is not entry]
-            ran = self._pilot(entry, most)
+            ran = self._run_first_pilot(entry, most)
             if ran is None:
                 continue
             if ran.seconds < math.inf:
@@ -254,8 +301,10 @@ class Search:
                 self.progress(min(tried, key=lambda f: f.seconds), len(waiting) + seeds)
         return tried
 
-    def _pilot(self, found: Found, rounds: float) -> Found | None:
-        """With its first pilot, of so many rounds at most; None if the algorithm does not work on this graph."""
+    def _run_first_pilot(self, found: Found, rounds: float) -> Found | None:
+        """Run a candidate's first pilot for up to `rounds` rounds. Returns the updated entry, or None if it cannot use its
+        graph.
+        """
         try:
             return replace(found, reached=(self.run(found.candidate, self.seed, rounds, found.least),))
         except gossip.Incompatible as error:
@@ -263,15 +312,19 @@ class Search:
             return None
 
     def again(self, found: Found, seeds: int) -> Found:
-        """With pilots of further seeds, until it has so many."""
-        others = range(self.seed + len(found.reached), self.seed + seeds)
-        most = 3 * max((r.rounds for r in found.reached), default=math.inf)
-        more = [self.run(found.candidate, seed, most, found.least) for seed in others]
-        return replace(found, reached=(*found.reached, *more))
+        """Run the candidate with more seeds until it has `seeds` results, and return the updated `Found`."""
+        new_seeds = range(self.seed + len(found.reached), self.seed + seeds)
+        max_rounds = 3 * max((result.rounds for result in found.reached), default=math.inf)
+        results = [self.run(found.candidate, seed, max_rounds, found.least) for seed in new_seeds]
+        return replace(found, reached=(*found.reached, *results))
 
 
-def _first(waiting: Sequence[Found]) -> Found:
-    """The one to try first. Pilots without compression and with few local steps take the shortest, and bound the others."""
+def _choose_next(waiting: Sequence[Found]) -> Found:
+    """Choose the candidate whose pilot runs next.
+
+    Those without compression and with few local steps come first: their pilots are the shortest, and give bounds for the
+    others.
+    """
 
     def effort(found: Found) -> tuple[bool, int]:
         return found.candidate.method != "D-PSGD", found.candidate.local_steps

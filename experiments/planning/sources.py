@@ -1,4 +1,4 @@
-"""Where the numbers of a plan come from: `links=` as options of `experiments.train`, after measuring where that is asked for."""
+"""Turns the `links=` option into cost overrides for `experiments.train`, measuring the links first if requested."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -25,21 +25,21 @@ NETWORKS = ("gaia", "aws_na", "geant40", "exodus", "ebone")
 
 
 def cost_options(source: str, base: Sequence[str], folder: Path, say: Callable[[str], object]) -> list[str] | None:
-    """The options that give the runs of a plan their cost.
+    """Return the overrides that select the cost model for `links=source`, measuring the links or the step time where needed.
 
     Args:
-        source: measure, a cost file, a file with a line per link, a cost of `experiments.train`, or the name of a network.
+        source: "measure", a cost file, a file with a line per link, a cost model of `experiments.train`, or a network's name.
         base: the plan's other options.
         folder: where the cost file is written if it is measured.
-        say: receives a line on what was measured.
+        say: called with a message about what was measured.
 
-    Returns None in the processes of torchrun that have only helped to measure.
+    With "measure" under torchrun, it returns None on all ranks but 0. These ranks only help to measure.
     """
     if source == "measure":
-        return _measured(base, folder, say)
+        return _measure_cost(base, folder, say)
     if source.endswith((".yaml", ".yml")):
-        return _from_file(Path(source))
-    given = any(option.startswith(("cost/work=", "cost.work.")) for option in base)
+        return _cost_file_overrides(Path(source))
+    has_step_time = any(option.startswith(("cost/work=", "cost.work.")) for option in base)
     if source in NETWORKS:
         n = getattr(graphs, source)().n
         options = [f"n={n}", "cost=internet", f"cost.links.topology._target_=graphs.{source}"]
@@ -51,10 +51,10 @@ def cost_options(source: str, base: Sequence[str], folder: Path, say: Callable[[
     else:
         known = sorted(path.stem for path in (CONF / "cost").glob("*.yaml") if path.stem not in ("none", "file"))
         raise ValueError(
-            f"links={source} is unknown. It is measure, a cost file (.yaml), a list of links (.csv), a cost ({', '.join(known)}) "
-            f"or a network ({', '.join(NETWORKS)}). Choose one."
+            f"links={source} is unknown. Expected measure, a cost file (.yaml), a list of links (.csv), "
+            f"a cost model ({', '.join(known)}) or a network ({', '.join(NETWORKS)})."
         )
-    if given:
+    if has_step_time:
         return options
     seconds = sorted(steps(build(Candidate("", "", tuple(base)).config()), 0))
     middle = seconds[len(seconds) // 2]
@@ -63,54 +63,57 @@ def cost_options(source: str, base: Sequence[str], folder: Path, say: Callable[[
 
 
 def fix_network(links: RoutedLinks, costs: Sequence[str], folder: Path) -> list[str]:
-    """The options of a routed cost with its lines in a file, so that the network stays when the plan changes the topology."""
-    path, lines = (folder / "lines.csv").resolve(), links.lines
+    """Write the physical links of a routed network to lines.csv, and return cost overrides that read this file.
+
+    The physical network then stays the same when the plan changes `topology`.
+    """
+    path = (folder / "lines.csv").resolve()
+    lines = links.lines
     rows = zip(*(column.tolist() for column in (lines.source, lines.target, lines.latency, lines.bandwidth)))
     text = "".join(",".join(map(repr, row)) + "\n" for row in rows)
     path.write_text(f"source,target,latency (s),bandwidth (B/s)\n{text}", encoding="utf-8")
-    kept = [word for word in costs if not word.lstrip("+").startswith("cost.links.")]
-    return [
-        *kept,
-        format_override("cost.links.path", str(path)),
-        *["+cost.links.both_ways=false"] * lines.topology.directed,
-    ]
+    overrides = [override for override in costs if not override.lstrip("+").startswith("cost.links.")]
+    overrides.append(format_override("cost.links.path", str(path)))
+    if lines.topology.directed:
+        overrides.append("+cost.links.both_ways=false")
+    return overrides
 
 
-def _measured(base: Sequence[str], folder: Path, say: Callable[[str], object]) -> list[str] | None:
+def _measure_cost(base: Sequence[str], folder: Path, say: Callable[[str], object]) -> list[str] | None:
     if launch.under_torchrun():
         base = [*base, f"n={os.environ['WORLD_SIZE']}"]
     config = Candidate("", "", tuple(base)).config()
     try:
-        found = _in_all_processes(base, config["n"])
+        found = _measure_in_all_processes(base, config["n"])
     except (gossip.PeerError, WorkerError) as error:
-        reason = str(error).strip().splitlines()[-1].partition(" [")[0]  # without what gloo says
+        reason = str(error).strip().splitlines()[-1].partition(" [")[0]  # drop gloo's details
         raise ValueError(
-            f"A host was lost while steps and links were measured ({reason}). A plan needs numbers "
-            "of all of them. Start it again, without that host if it does not come back."
+            f"A host failed while steps and links were being measured ({reason}). A plan needs measurements "
+            "from all hosts. Run the command again, without that host if it stays down."
         ) from error
     if found is None:
         return None
-    every, exchanges, busy = found
+    step_times, exchanges, busy = found
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cost.yaml"
-    text = format_cost_file(every, links(exchanges), config) + yaml.safe_dump({"exchange": busy}, sort_keys=False)
+    text = format_cost_file(step_times, links(exchanges), config) + yaml.safe_dump({"exchange": busy}, sort_keys=False)
     path.write_text(text, encoding="utf-8")
     say(f"measured {config['n']} processes: {path}")
-    return [f"n={config['n']}", *_from_file(path)]
+    return [f"n={config['n']}", *_cost_file_overrides(path)]
 
 
-def _in_all_processes(base: Sequence[str], n: int) -> Any:
-    """What n processes measure together; None in all but one of those of torchrun."""
+def _measure_in_all_processes(base: Sequence[str], n: int) -> Any:
+    """Measure steps and links in `n` processes, and return the result of rank 0. Other ranks of torchrun return None."""
     if launch.under_torchrun():
         transport = gossip.connect(timeout=120)
         found = measured(transport.rank, transport, None, base)
         gossip.disconnect()
         return None if transport.rank else found
     if n < 2:
-        raise ValueError("n=1 has no links to measure. Links need two workers. Give n=2 or more.")
+        raise ValueError("n=1 has no links to measure. Set n to 2 or more workers.")
     return launch.run_processes(measured, (tuple(base),), n, timeout=120)[0]
 
 
-def _from_file(path: Path) -> list[str]:
-    """With the whole path, so that the plan runs from any folder."""
+def _cost_file_overrides(path: Path) -> list[str]:
+    """Return the overrides that read a cost file. The path is absolute, so that the plan runs from any folder."""
     return ["cost=file", format_override("cost.path", str(path.expanduser().resolve()))]

@@ -1,4 +1,4 @@
-"""The seconds of a round as the hosts take them: they run many candidates in turn, some rounds at a time."""
+"""Measures the wall-clock time per round on real hosts, which run many candidates in turn for a few rounds each."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -13,60 +13,67 @@ from experiments.runners.synchronous import SynchronousRun
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 
-WARM, MOST = 2, 20  # rounds before the clock starts, and at most after it
+WARM = 2  # warm-up rounds
+MOST = 20  # the maximum number of timed rounds
 
 
 def round_seconds(
     rank: int, transport: gossip.Transport, send: Any, configs: Sequence[RunConfig], turns: int, seconds: float
 ) -> list[list[float]]:
-    """Seconds of a round of every config, once per turn. Every process must call it; rank 0 knows the configs.
+    """Measure the seconds per round of every config, `turns` times each. All ranks must call it; rank 0 supplies the configs.
 
-    Every other turn goes backwards, so that a load which grows or shrinks is the same for all.
+    Every other turn runs in reverse order, so that a rising or falling background load affects all configs equally.
     """
     configs = transport.gather(list(configs) if rank == 0 else [])[0]
-    clocks = [_stopwatch(k, config, transport, seconds) for k, config in enumerate(configs)]
-    found: list[list[float]] = [[] for _ in clocks]
+    timers = [_make_timer(k, config, transport, seconds) for k, config in enumerate(configs)]
+    durations: list[list[float]] = [[] for _ in timers]
     with torch.no_grad():
         for turn in range(turns):
-            for k in range(len(clocks))[:: 1 - 2 * (turn % 2)]:
-                found[k].append(clocks[k](turn))
-    return found
+            direction = -1 if turn % 2 else 1
+            for k in range(len(timers))[::direction]:
+                durations[k].append(timers[k](turn))
+    return durations
 
 
-def _stopwatch(k: int, config: RunConfig, transport: gossip.Transport, seconds: float) -> Callable[[int], float]:
-    """A function that runs the k-th config for some rounds from its start, and returns the seconds of one."""
-    setup, n, rank = built(config), transport.size, transport.rank
+def _make_timer(k: int, config: RunConfig, transport: gossip.Transport, seconds: float) -> Callable[[int], float]:
+    """Return a function that runs the k-th config from its start for a few rounds, and returns the seconds per round."""
+    setup = built(config)
+    n = transport.size
+    rank = transport.rank
     placement = gossip.Placement.even(n, n, rank)
 
-    def in_rounds(turn: int) -> float:
+    def time_synchronous(turn: int) -> float:
         run = SynchronousRun(config, setup._replace(cost=None), placement, transport)
 
         def timed(rounds: int) -> float:
             transport.barrier()
-            begun = time.perf_counter()
+            start = time.perf_counter()
             run.advance_to(run.round + rounds)
-            return max(transport.gather(time.perf_counter() - begun)) / rounds
+            return max(transport.gather(time.perf_counter() - start)) / rounds
 
         first = timed(WARM)
         return timed(max(3, min(MOST, round(seconds / first))))
 
-    def live(turn: int) -> float:
-        x, steps, workers = setup.task.initial()[None].clone(), config["local_steps"], torch.tensor([rank])
-        row = Live(
+    def time_asynchronous(turn: int) -> float:
+        x = setup.task.initial()[None].clone()
+        steps = config["local_steps"]
+        workers = torch.tensor([rank])
+        worker = Live(
             setup.algorithm, x, edges_of(setup.schedule), rank, transport.store(f"timed/{k}/{turn}"), common_start=True
         )
-        with row.hold() as x:
+        with worker.hold() as x:
             z = x.clone()
         transport.barrier()
-        begun, done = time.perf_counter(), 0
-        while time.perf_counter() - begun < 3 * seconds:
+        start = time.perf_counter()
+        done = 0
+        while time.perf_counter() - start < 3 * seconds:
             g, _ = setup.task.gradient(z, workers, done)
-            row.step(lambda x, g=g: g, z)
+            worker.step(lambda x, g=g: g, z)
             done += 1
             if done % steps == 0:
-                row.exchange()
-        rate = sum(transport.gather(done / (time.perf_counter() - begun)))
-        row.finish(rounds=0)
+                worker.exchange()
+        rate = sum(transport.gather(done / (time.perf_counter() - start)))
+        worker.finish(rounds=0)
         return n * steps / rate
 
-    return in_rounds if setup.clock is None else live
+    return time_synchronous if setup.clock is None else time_asynchronous

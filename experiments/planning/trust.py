@@ -1,4 +1,4 @@
-"""The options of a stored plan that may run code. A folder may come from anybody, so `check` takes them from its user only."""
+"""Finds the overrides of a saved plan that may run code. A plan may come from anybody, so `check` needs the user's consent."""
 
 import ast
 import hashlib
@@ -25,27 +25,31 @@ LOADERS = {"task": {"python", "hf"}, "task/model": {"transformers", "timm", "tor
 
 
 def with_code(options: Iterable[str]) -> list[str]:
-    """The options that may run code: all but numbers, built-in choices, and text for keys that read it as data.
+    """Return the overrides that may run code: all except numbers, built-in choices, and strings that are only read as data.
 
-    If there is one, all other text and all added keys count too, because that code may do anything with them.
+    If there is any, all other strings and all added keys are returned too, because that code may do anything with them.
 
     >>> with_code(["task=csv", "task.path=data.csv", "task.model=mlp", "task.model.hidden=[64,32]", "optimizer.lr=0.1"])
     []
     >>> with_code(["task=python", "task.path=mine", "n=4", "+hydra.searchpath=[file://x]"])
     ['task=python', 'task.path=mine', '+hydra.searchpath=[file://x]']
     """
-    kinds = {word: _kind(word) for word in options}
-    return [word for word, kind in kinds.items() if kind != "plain"] if "code" in kinds.values() else []
+    kinds = {override: _classify(override) for override in options}
+    if "code" not in kinds.values():
+        return []
+    return [override for override, kind in kinds.items() if kind != "plain"]
 
 
-def _kind(word: str) -> str:
-    """One of "plain" (numbers and built-in choices), "text" (data for the toolkit's own code) and "code"."""
-    if word in KNOWN_NETWORKS:
+def _classify(override: str) -> str:
+    """Classify an override as "plain" (numbers and built-in choices), "text" (data for the toolkit's code) or "code"."""
+    if override in KNOWN_NETWORKS:
         return "plain"
-    match = OPTION.fullmatch(word)
+    match = OPTION.fullmatch(override)
     if match is None or re.split("[./]", match[2])[0] not in set(schema.KEYS) - {"resume"}:
         return "code"
-    added, group, text = match[1], match[2].replace(".", "/"), word.partition("=")[2]
+    added = match[1]
+    group = match[2].replace(".", "/")
+    text = override.partition("=")[2]
     if "/" in match[2] or (len(group) < 100 and (CONF / group).is_dir()):
         shipped = {path.relative_to(CONF).as_posix() for path in CONF.rglob("*.yaml")}
         built_in = not added and f"{group}/{text}.yaml" in shipped and text not in LOADERS.get(group, ())
@@ -53,7 +57,7 @@ def _kind(word: str) -> str:
     if re.fullmatch(r"[\d.,\[\]]+", text):  # Hydra takes seconds to parse the edges of a large graph
         return "plain"
     try:
-        value = OverridesParser.create().parse_override(word).value()
+        value = OverridesParser.create().parse_override(override).value()
     except (HydraException, RecursionError):
         return "code"
     if _is_numeric(value):
@@ -66,67 +70,71 @@ def _is_numeric(value: Any) -> bool:
 
 
 def remember(options: Iterable[str]) -> None:
-    """Note in the user's cache that a plan with these options was made in the current folder."""
-    if words := with_code(options):
-        keep(_note(words), Path.touch)
+    """Record in the user's cache that they made a plan with these options in the current folder, so that `check` trusts it."""
+    if overrides := with_code(options):
+        keep(_marker_path(overrides), Path.touch)
 
 
 def refuse_code(folder: Path, options: Sequence[str], confirmed: Sequence[str]) -> None:
-    """Raise ValueError if a plan's options may run code, unless the user has planned with them here, or repeats them.
+    """Raise ValueError if a plan's options may run code, unless the user made it in the current folder or `confirmed` them.
 
-    Plans from before 0.3.0 were not noted. So a plan also runs if all its code is in the user's own files, see `_is_own_file`.
+    Plans from before 0.3.0 were not recorded. So a plan also runs if all its code is in the user's files, see `_is_user_file`.
     """
-    if strange := [word for word in confirmed if word not in options]:
+    if unknown := [override for override in confirmed if override not in options]:
         raise ValueError(
-            f"{strange[0]} is no option of the plan in {folder}. check runs a plan as it stands, and options after the folder "
-            "only confirm its own. Leave it out, or plan again with it."
+            f"{unknown[0]} is not an option of the plan in {folder}. Arguments after the folder can only confirm the plan's "
+            "options, not change them. Remove it, or make a new plan with it."
         )
-    words = with_code(options)
-    if not (set(words) <= set(confirmed) or _note(words).exists() or _names_own_files_only(words, folder)):
+    overrides = with_code(options)
+    if not (
+        set(overrides) <= set(confirmed)
+        or _marker_path(overrides).exists()
+        or _refers_only_to_user_files(overrides, folder)
+    ):
         raise ValueError(
             f"The plan in {folder} has options that may run code, and there is no record that you made it in this folder. "
-            "Such options are taken from the command line only. "
-            f"If you trust them, run: gossip-sgd plan check {shlex.join([str(folder), *words])}"
+            "Such options must be confirmed on the command line. "
+            f"If you trust them, run: gossip-sgd plan check {shlex.join([str(folder), *overrides])}"
         )
 
 
-def _names_own_files_only(words: Sequence[str], folder: Path) -> bool:
-    """Whether all options that run code name something that a file of the user defines."""
-    for word in words:
-        if word == "task=python":
-            paths = [each for each in words if each.lstrip("+").startswith("task.path=")]
-            if not paths or not all(_defines(_value(each), {"train", "test"}, folder) for each in paths):
+def _refers_only_to_user_files(overrides: Sequence[str], folder: Path) -> bool:
+    """Return whether every override that runs code refers to something defined in one of the user's files."""
+    for override in overrides:
+        if override == "task=python":
+            paths = [each for each in overrides if each.lstrip("+").startswith("task.path=")]
+            if not paths or not all(_defines(_parse_string_value(each), {"train", "test"}, folder) for each in paths):
                 return False
-        elif _kind(word) == "code" and not _names_own_code(word, words, folder):
+        elif _classify(override) == "code" and not _refers_to_user_code(override, overrides, folder):
             return False
     return True
 
 
-def _names_own_code(word: str, words: Sequence[str], folder: Path) -> bool:
-    key = word.partition("=")[0]
+def _refers_to_user_code(override: str, overrides: Sequence[str], folder: Path) -> bool:
+    key = override.partition("=")[0]
     if key == "task.path":
-        return "task=python" in words  # with which it is checked
-    file, _, name = _value(word).rpartition(":")
+        return "task=python" in overrides  # the caller checks the path together with task=python
+    file, _, name = _parse_string_value(override).rpartition(":")
     return key in (*own_files.LINKED, "task.model") and _defines(file, {name}, folder, assigned=False)
 
 
-def _value(word: str) -> str:
-    """The text that an option sets; empty if it is none, or has an interpolation."""
+def _parse_string_value(override: str) -> str:
+    """Return the string that an override assigns, or "" if its value is not a string or has an interpolation."""
     try:
-        value = OverridesParser.create().parse_override(word).value() if OPTION.fullmatch(word) else ""
+        value = OverridesParser.create().parse_override(override).value() if OPTION.fullmatch(override) else ""
     except (HydraException, RecursionError):
         return ""
     return value if isinstance(value, str) else ""
 
 
 def _defines(path: str, names: set[str], folder: Path, assigned: bool = True) -> bool:
-    """Whether an own file defines these names, and does not only import them. It is not run.
+    """Return whether `path` is a user's file that defines all `names` rather than importing them. It is parsed, not run.
 
     Args:
         assigned: whether an assignment counts, or only a class or a function.
     """
     try:
-        if not _is_own_file(Path(path), folder):
+        if not _is_user_file(Path(path), folder):
             return False
         body = ast.parse(Path(path).read_bytes()).body
     except (OSError, SyntaxError, ValueError):
@@ -138,12 +146,15 @@ def _defines(path: str, names: set[str], folder: Path, assigned: bool = True) ->
     return names <= found
 
 
-def _is_own_file(path: Path, folder: Path) -> bool:
-    """Whether a Python file is in the working directory, and neither an installed one nor one that came with the plan.
+def _is_user_file(path: Path, folder: Path) -> bool:
+    """Return whether a Python file is under the working directory, and was neither installed nor delivered with the plan.
 
-    What came with it is anything in its folder, or in the same entry of the working directory, as in an unpacked archive.
+    A file counts as delivered if it is in the plan's folder, or under the same top-level entry of the working directory, as in
+    an unpacked archive.
     """
-    here, file, plan = Path.cwd().resolve(), path.resolve(), folder.resolve()
+    here = Path.cwd().resolve()
+    file = path.resolve()
+    plan = folder.resolve()
     if path.suffix != ".py" or not file.is_file() or not file.is_relative_to(here) or file.is_relative_to(plan):
         return False
     parts = file.relative_to(here).parts
@@ -152,7 +163,10 @@ def _is_own_file(path: Path, folder: Path) -> bool:
     return not any(place.is_relative_to(here / parts[0]) for place in (plan, folder.absolute()))
 
 
-def _note(words: Sequence[str]) -> Path:
-    """The current folder is a part of it, because it decides which file or module a name stands for."""
-    told = json.dumps([str(Path.cwd()), sorted(words)])
-    return cache_folder() / "plans" / hashlib.sha256(told.encode()).hexdigest()
+def _marker_path(overrides: Sequence[str]) -> Path:
+    """Return the path of the cache file that marks these overrides as trusted in the current folder.
+
+    The folder is part of the hash, because it determines which file or module a name refers to.
+    """
+    identity = json.dumps([str(Path.cwd()), sorted(overrides)])
+    return cache_folder() / "plans" / hashlib.sha256(identity.encode()).hexdigest()

@@ -122,7 +122,7 @@ def test_graphs_are_made_once_if_the_size_of_messages_hardly_matters(bandwidth, 
     latency = [[0.0 if i == j else 0.01 * (1 + abs(i - j)) for j in range(6)] for i in range(6)]
     links, known = gossip.Links(latency=latency, bandwidth=bandwidth), {}
     for bytes in (4e5, 1e5, 1e3):
-        planner._made(known, links, bytes, [0.01] * 6)
+        planner._design_or_reuse_graphs(known, links, bytes, [0.01] * 6)
     assert len(made) == times
 
 

@@ -104,7 +104,7 @@ def test_options_with_code_are_taken_from_the_command_line(runs, tmp_path, capsy
     assert command.main(shlex.split(capsys.readouterr().err.rpartition("gossip-sgd plan ")[2])) == 0
     assert runs[1]["task"]["model"] == "m.py:Net"
     assert command.main(["check", ".", "n=3"]) == 2
-    assert "n=3 is no option of the plan" in capsys.readouterr().err
+    assert "n=3 is not an option of the plan" in capsys.readouterr().err
 
 
 def test_ones_own_plan_is_checked_in_the_folder_where_it_was_made(runs, tmp_path, monkeypatch):

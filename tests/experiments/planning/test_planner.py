@@ -154,7 +154,7 @@ def test_a_plan_takes_a_list_of_links_with_as_many_hosts_as_it_names(tmp_path):
 def test_a_plan_without_numbers_is_not_checked(tmp_path):
     runs = [{"name": "a", "options": [], "rounds": 8, "seconds": 0}]
     (tmp_path / "plan.json").write_text(json.dumps({"target": 0.9, "metric": "error", "runs": runs}))
-    with pytest.raises(ValueError, match="rounds and seconds are above 0"):
+    with pytest.raises(ValueError, match="rounds and seconds must be positive"):
         check(tmp_path)
 
 
@@ -304,7 +304,7 @@ def test_a_host_that_is_lost_while_it_measures_is_told(monkeypatch, capsys, tmp_
     monkeypatch.setattr(launch, "run_processes", lost)
     assert command.main(["links=measure", "target=0.9", *QUADRATIC, f"out={tmp_path}"]) == 2
     told = capsys.readouterr().err
-    assert "A host was lost while steps and links were measured (worker 2 is gone). A plan needs" in told
+    assert "A host failed while steps and links were being measured (worker 2 is gone). A plan needs" in told
 
 
 @pytest.mark.parametrize(
@@ -348,7 +348,7 @@ def test_a_link_that_was_measured_too_fast_is_named_after_a_check(waits, said, m
             "not reached",
         ),
         (["links=wan", "target=0.9", "cost.work.seconds=1", "rounds=3", *QUADRATIC], "is not measured by this task"),
-        (["check", "nowhere"], "holds no plan"),
+        (["check", "nowhere"], "Cannot read a plan"),
         (["links=wan", "target"], "target has no value"),
         (["links=wan", "target=0.9", "steps=1,0"], "steps=0 is no whole number of at least 1"),
         (["links=wan", "target=0.9", "cost.work.seconds=1", "algorithm=chocco"], "Did you mean choco?"),
