@@ -44,7 +44,7 @@ def find_note(result, words):
     return note
 
 
-def test_every_output_marks_the_rows_that_the_seeds_do_not_separate_from_the_leader(tmp_path):
+def test_every_format_marks_the_leader_and_statistical_ties(tmp_path):
     for name, finals in {"Leader": LEADER, "Level": LEVEL, "Behind": BEHIND}.items():
         write_runs(tmp_path, name, finals)
     result = compare(tmp_path, figure=False)
@@ -56,7 +56,7 @@ def test_every_output_marks_the_rows_that_the_seeds_do_not_separate_from_the_lea
     assert leading == {"Behind": "", "Leader": ACCURACY, "Level": ACCURACY}
 
 
-def test_a_dearer_row_leaves_the_front_only_if_the_seeds_show_that_it_is_no_better(tmp_path):
+def test_pareto_front_drops_only_significantly_dominated_rows(tmp_path):
     write_runs(tmp_path, "Leader", LEADER)
     for name, finals in {"Level": LEVEL, "Behind": BEHIND, "Same": LEADER}.items():
         write_runs(tmp_path, name, finals, megabytes=2.0)
@@ -79,7 +79,7 @@ def starred_labels(result):
         ({"Level": (LEVEL, 1), "Leader": (LEADER, 1), "Dear": (LEADER, 28)}, ["Leader", "Level"]),
     ],
 )
-def test_a_dearer_row_has_an_asterisk_only_if_it_is_shown_to_be_better(tmp_path, rows, starred):
+def test_costlier_row_gets_asterisk_only_if_significantly_better(tmp_path, rows, starred):
     for name, (finals, megabytes) in rows.items():
         write_runs(tmp_path, name, finals, megabytes=megabytes)
     result = compare(tmp_path, x="megabytes", figure=False)
@@ -89,7 +89,7 @@ def test_a_dearer_row_has_an_asterisk_only_if_it_is_shown_to_be_better(tmp_path,
         assert ("every cheaper one" in text) == bool(starred)
 
 
-def test_programs_get_the_front_whether_or_not_its_rows_have_an_asterisk(tmp_path):
+def test_pareto_attribute_and_csv_include_rows_without_asterisk(tmp_path):
     write_runs(tmp_path, "Cheap", LEVEL)
     write_runs(tmp_path, "Dear", LEADER, megabytes=28)
     result = compare(tmp_path, x="megabytes", figure=False)
@@ -131,11 +131,11 @@ LABELS = ["dpsgd ring", "dpsgd random_regular", "adpsgd ring_of_cliques", "allre
         ("allreduce ring", 3),
     ],
 )
-def test_a_baseline_is_any_word_or_beginning_that_identifies_a_row(name, row):
+def test_baseline_matches_a_unique_word_or_prefix(name, row):
     assert match(name, LABELS) == LABELS[row]
 
 
-def test_a_beginning_counts_before_a_word_and_an_ambiguous_baseline_lists_its_rows():
+def test_baseline_prefers_prefix_and_rejects_ambiguous_or_unknown_names():
     assert match("ring", ["dpsgd ring", "ring_of_cliques"]) == "ring_of_cliques"
     with pytest.raises(ValueError, match="matches 2 rows: dpsgd ring, dpsgd random_regular. .*baseline='dpsgd ring'"):
         match("dpsgd", LABELS)
@@ -159,13 +159,13 @@ def test_no_two_rows_have_the_same_swatch(tmp_path, by):
     assert len({(str(line.get_color()), line.get_linestyle()) for line in result.figure.axes[0].get_lines()}) == 8
 
 
-def test_what_runs_leave_of_one_budget_is_no_saving(tmp_path):
+def test_runs_with_equal_budgets_have_no_pareto_front(tmp_path):
     for name, finals, spent in (("Leader", LEADER, 1.0), ("Behind", BEHIND, 0.99)):
         write_runs(tmp_path, name, finals, megabytes=spent, change=lambda seed: {"budget": "megabytes:1"})
     assert compare(tmp_path, x="megabytes", figure=False).pareto == {}
 
 
-def test_the_drawn_front_is_hollow_where_no_row_leads(tmp_path):
+def test_pareto_markers_are_hollow_without_a_significant_leader(tmp_path):
     write_runs(tmp_path, "Leader", LEADER)
     write_runs(tmp_path, "Level", LEVEL)
     write_runs(tmp_path, "Lucky", [0.99, 0.99, None, 0.99, 0.99])
@@ -174,7 +174,7 @@ def test_the_drawn_front_is_hollow_where_no_row_leads(tmp_path):
     assert (result.figure.axes[0].collections[-1].get_facecolors() == 1).all()
 
 
-def test_one_seed_separates_nothing(tmp_path):
+def test_single_seed_is_never_significant(tmp_path):
     write_runs(tmp_path, "High", [0.9])
     write_runs(tmp_path, "Low", [0.1], megabytes=2.0)
     result = compare(tmp_path, x="megabytes", baseline="low", figure=False)
@@ -204,7 +204,7 @@ def test_fewer_than_five_seeds_get_a_note(tmp_path, count, noted):
         ([0.99, 0.99, math.nan, 0.99, 0.99], "done"),
     ],
 )
-def test_a_row_with_a_diverged_seed_wins_nothing_and_beats_nobody(tmp_path, finals, status):
+def test_row_with_a_diverged_seed_is_not_ranked(tmp_path, finals, status):
     write_runs(tmp_path, "Leader", LEADER)
     write_runs(tmp_path, "Behind", BEHIND)
     write_runs(tmp_path, "Lucky", finals, megabytes=0.1, status=status)
@@ -230,7 +230,7 @@ def test_diverged_seeds_are_counted_in_cells_and_figures(tmp_path):
     assert ends.collections[-1].get_offsets().tolist() == [[8, 0.5]]
 
 
-def test_a_mean_without_the_hard_seeds_does_not_lead(tmp_path):
+def test_row_missing_the_hard_seeds_is_not_bold_despite_higher_mean(tmp_path):
     write_runs(tmp_path, "Leader", LEADER)
     write_runs(tmp_path, "Lucky", [None, 0.889, 0.79, None, 0.84], status="interrupted")
     result = compare(tmp_path, figure=False)
@@ -239,7 +239,7 @@ def test_a_mean_without_the_hard_seeds_does_not_lead(tmp_path):
     assert find_note(result, "some of the 5 seeds are missing from Lucky")
 
 
-def test_intervals_are_those_of_the_paired_test_or_else_of_welch(tmp_path):
+def test_difference_intervals_match_scipy_paired_and_welch_tests(tmp_path):
     paired = difference(dict(enumerate(LEADER)), dict(enumerate(LEVEL)))
     assert paired.interval == pytest.approx(tuple(stats.ttest_rel(LEADER, LEVEL).confidence_interval()))
     low = [0.50, 0.52, 0.51]
@@ -262,7 +262,7 @@ def test_runs_are_paired_by_another_seed_if_that_one_was_swept(tmp_path):
     assert bold_labels(compare(tmp_path, figure=False)) == {"Leader"}
 
 
-def test_versions_of_own_code_are_not_averaged_whatever_by_says(tmp_path):
+def test_versions_of_user_code_get_separate_rows_regardless_of_by(tmp_path):
     write_runs(tmp_path, "Mine", LEADER, change=lambda seed: {"code": "v1" if seed < 2 else "v2"})
     rows = compare(tmp_path, by="algorithm", figure=False).rows
     assert [(row["label"], row["runs"]) for row in rows] == [("Mine v1", 2), ("Mine v2", 3)]
@@ -278,7 +278,7 @@ def test_the_cost_to_a_target_is_interpolated_and_coarse_evaluations_get_a_note(
     assert compare(tmp_path, target=0.0, figure=False).rows[0]["round to 0"].mean == 0
 
 
-def test_a_cut_in_mid_schedule_points_to_a_budget(tmp_path):
+def test_at_note_recommends_training_with_a_budget(tmp_path):
     write_runs(tmp_path, "Cheap", LEADER)
     write_runs(tmp_path, "Dear", LEADER, megabytes=4.0)
     note = find_note(compare(tmp_path, at=("megabytes", 2), figure=False), "mid-schedule")
@@ -309,7 +309,7 @@ def test_standings_of_named_entries_need_only_the_stored_scores(tmp_path):
     assert [(s.name, s.leading) for s in rank_entries(losses, "loss")] == [("behind", True), ("leader", False)]
 
 
-def test_an_entry_is_one_setting_whose_runs_have_ended(tmp_path):
+def test_read_scores_rejects_mixed_settings_and_failed_runs(tmp_path):
     write_runs(tmp_path, "Leader", LEADER)
     write_runs(tmp_path, "Level", LEVEL)
     with pytest.raises(ValueError, match="both: the runs differ in more than the seed"):

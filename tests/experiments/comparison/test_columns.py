@@ -91,7 +91,7 @@ def test_bold_type_is_decided_within_each_column_in_every_format(skews):
     )
 
 
-def test_the_baseline_is_that_of_the_same_column(skews):
+def test_baseline_differences_are_computed_within_each_column(skews):
     result = compare(skews, columns="partition.alpha", baseline="dpsgd", target=0.4, figure=False)
     for alpha, column in zip((1, 0.1, 0.01), result.grid.cells.values(), strict=True):
         ours, theirs = GAINS["Tracking"][alpha], GAINS["DPSGD"][alpha]
@@ -131,7 +131,7 @@ def test_two_keys_give_a_header_of_two_levels(tmp_path):
     assert list(by_default.grid.columns) == [("ring",), ("torus",)]
 
 
-def test_a_method_without_a_graph_stands_in_the_column_of_every_graph(tmp_path):
+def test_graph_free_method_appears_in_every_topology_column(tmp_path):
     for topology in ("ring", "torus"):
         write_cell(tmp_path, 0.1, algorithm="AllReduce", topology=topology, by="tree")
         write_cell(tmp_path, (topology == "torus") / 20, topology=topology)
@@ -163,7 +163,7 @@ def test_a_method_that_is_tuned_for_each_column_keeps_its_row(tmp_path):
     assert "the options of DPSGD differ between the columns (algorithm.optimizer.lr: 0.5, 0.05)" in result.notes
 
 
-def test_an_option_of_one_method_can_be_the_columns(tmp_path):
+def test_columns_accepts_an_option_that_only_one_method_has(tmp_path):
     write_cell(tmp_path)
     for gamma in (0.1, 0.5):
         write_cell(tmp_path, gamma / 10, algorithm="Choco", gamma=gamma)
@@ -213,7 +213,7 @@ def test_a_config_key_on_the_x_axis_shows_final_values_with_intervals(skews):
     assert read_cells(result)[1][1:] == ["alpha = 1", "alpha = 0.1", "alpha = 0.01"]
 
 
-def test_a_key_without_numbers_on_the_x_axis_and_a_panel_for_each_column(tmp_path):
+def test_categorical_x_axis_has_a_panel_per_column(tmp_path):
     for topology in ("ring", "torus"):
         for n in (4, 16):
             write_cell(tmp_path, n / 100, topology=topology, n=n)
@@ -243,7 +243,7 @@ def test_a_browser_draws_a_chart_for_each_column(skews, tmp_path):
     assert drawn.count('class="trace scatter') == 27  # nine curves, each with the two ends of its interval
 
 
-def test_runs_of_a_server_give_the_same_table(skews, monkeypatch, capsys, tmp_path):
+def test_wandb_runs_give_the_same_table_as_local_runs(skews, monkeypatch, capsys, tmp_path):
     def serve(run):
         state = {"id": run.folder.name, "config": run.header["config"], "state": "finished", "created_at": "2026-01-01"}
         return SimpleNamespace(**state, scan_history=lambda: iter(run.rows))
@@ -271,12 +271,12 @@ def test_runs_of_a_server_give_the_same_table(skews, monkeypatch, capsys, tmp_pa
         ({"columns": "partition.alpha", "width": 0.5}, "from 1 to 100 inches"),
     ],
 )
-def test_bad_options_are_refused(skews, options, words):
+def test_invalid_grid_options_raise_value_error(skews, options, words):
     with pytest.raises(ValueError, match=words):
         compare(skews, **options)
 
 
-def test_a_config_key_with_the_name_of_an_option_still_selects(tmp_path, capsys):
+def test_config_key_named_like_an_option_still_filters_runs(tmp_path, capsys):
     for percent in (10, 20):
         write(tmp_path / str(percent), config() | {"percent": percent}, gain=percent / 1000)
     assert command.main([str(tmp_path), "percent=20", "out=null", "format=csv"]) == 0

@@ -86,7 +86,7 @@ def test_seeds_are_averaged_and_settings_are_told_apart(sweep):
 @pytest.mark.parametrize(
     ("there", "names"), [(0, ["Choco TopK", "Choco Sign"]), (1, ["Choco TopK TopK", "Choco Sign Sign"])]
 )
-def test_a_compressor_is_named_once_unless_the_algorithm_has_another(tmp_path, there, names):
+def test_label_repeats_compressor_only_if_the_algorithm_uses_another(tmp_path, there, names):
     for kind in ("TopK", "Sign"):
         own = {"_target_": f"gossip.{kind}", "ratio": 0.1}
         setting = config(algorithm="Choco", compressor=own) | {"compressor": own | {"ratio": 0.1 + there}}
@@ -99,7 +99,7 @@ def test_one_algorithm_on_several_graphs_has_several_colours(sweep):
     assert len({line.get_color() for line in figure.axes[0].get_lines()}) == 2
 
 
-def test_the_target_counts_the_runs_that_reach_it(tmp_path):
+def test_cost_to_target_averages_only_runs_that_reach_it(tmp_path):
     for seed in (0, 5):
         write(tmp_path / str(seed), config(seed))
     row = compare(tmp_path, x="bits", target=0.82).rows[0]
@@ -112,7 +112,7 @@ def test_the_target_counts_the_runs_that_reach_it(tmp_path):
     assert row["best eval/average/loss"].mean == pytest.approx(1.175)
 
 
-def test_an_average_over_more_than_seeds_is_reported(sweep):
+def test_averaging_different_settings_adds_a_note(sweep):
     result = compare(sweep, by="algorithm", figure=False)
     (note, *_) = result.notes
     assert str(result).startswith(result.table())
@@ -151,7 +151,7 @@ def test_a_learning_rate_in_by_is_named_once(tmp_path):
     assert labels == [f"{a} algorithm.optimizer.lr={lr}" for a in ("DPSGD", "Choco") for lr in (0.1, 0.2)]
 
 
-def test_components_are_called_what_they_were_chosen_as(tmp_path):
+def test_labels_and_filters_use_hydra_choice_names(tmp_path):
     """Several files of a group make one class; only what differs between runs of one choice is told besides."""
     clock = {"_target_": "gossip.Asynchronous", "geometric": False, "wait": True, "bound": None}
     swarm, topk = clock | {"geometric": True, "wait": False}, {"_target_": "gossip.TopK", "ratio": 0.1}
@@ -210,7 +210,7 @@ def test_a_metric_that_no_finished_run_has_is_an_error_and_one_that_a_group_lack
     assert "DPSGD, SGP (round 20/50) have no idle/mean over round" in compare(tmp_path, y="idle/mean").notes
 
 
-def test_a_run_done_twice_is_no_second_seed(tmp_path):
+def test_duplicate_run_is_not_counted_as_another_seed(tmp_path):
     for name, gain in (("a", 0.0), ("b", 0.1)):
         write(tmp_path / name, config(0), gain=gain)
         lines = (tmp_path / name / records.METRICS).read_text().splitlines()
@@ -223,7 +223,7 @@ def test_a_run_done_twice_is_no_second_seed(tmp_path):
     assert result.notes == [f"{tmp_path / 'b'}: 1 older run with the same config and seed left out"]
 
 
-def test_names_that_are_formulas_links_or_commands_of_a_terminal_are_text(tmp_path, capsys):
+def test_formulas_links_and_terminal_codes_in_labels_are_escaped(tmp_path, capsys):
     folder = tmp_path / "\x1b[31m<b>"
     for k, name in enumerate(("=cmd()", "x;=cmd()", "<script>", "[a](javascript:b)", "\x1b[2J", "https://a.b")):
         write(folder / str(k), config(0, name))
@@ -247,7 +247,7 @@ def test_a_broken_record_does_not_hide_the_others(tmp_path):
     assert "line 4 is no JSON object" in result.notes[0]
 
 
-def test_unknown_keys_name_what_is_near_and_what_there_is(sweep):
+def test_unknown_keys_and_missing_runs_raise_with_suggestions(sweep):
     with pytest.raises(
         ValueError, match=r"No run has 'eval/averge/accuracy'. Did you mean eval/average/accuracy.*consensus/distance"
     ):
@@ -270,7 +270,7 @@ def test_eval_name_is_short_for_the_average_model(sweep):
     assert "eval/average/accuracy" in compare(sweep, y="eval/accuracy", figure=False).rows[0]
 
 
-def test_links_are_followed_once(sweep, tmp_path_factory):
+def test_symlinked_runs_are_found_once(sweep, tmp_path_factory):
     home = tmp_path_factory.mktemp("runs")
     (home / "latest").symlink_to(sweep)
     (home / "today").symlink_to(sweep)
@@ -320,7 +320,7 @@ def test_axes_are_logarithmic_where_it_helps_and_zeros_are_marked(sweep):
         compare(sweep, xscale="cubic")
 
 
-def test_all_zeros_and_what_diverged_can_be_drawn(tmp_path):
+def test_zero_and_diverged_curves_can_be_drawn(tmp_path):
     write(tmp_path / "a", config(0), **{"consensus/distance": 0.0})
     write(tmp_path / "b", config(0, "Choco"), **{"consensus/distance": math.nan, "eval/average/loss": math.inf})
     result = compare(tmp_path, y="consensus/distance,eval/average/loss", yscale="log")
@@ -330,7 +330,7 @@ def test_all_zeros_and_what_diverged_can_be_drawn(tmp_path):
     result.figure.savefig(tmp_path / "x.png")
 
 
-def test_a_target_that_no_run_has_reached_is_in_sight(tmp_path):
+def test_y_axis_includes_an_unreached_target(tmp_path):
     write(tmp_path, config())
     (panel,) = panels(compare(tmp_path, target=3.0))
     assert panel.get_ylim()[1] >= 3
@@ -358,7 +358,7 @@ def test_equal_curves_are_one_line_with_both_names(tmp_path):
     assert len(figure.axes[0].lines) == 2
 
 
-def test_a_numeric_key_is_a_colour_scale_and_a_panel_of_its_own(tmp_path):
+def test_numeric_key_gets_colour_scale_and_sensitivity_panel(tmp_path):
     for k in range(5):
         for seed in (0, 1):
             write(tmp_path / f"{k}-{seed}", config(seed, gamma=10.0**-k), gain=-0.1 * k)
@@ -370,7 +370,7 @@ def test_a_numeric_key_is_a_colour_scale_and_a_panel_of_its_own(tmp_path):
     assert ends.lines[0].get_ydata() == pytest.approx([0.405, 0.505, 0.605, 0.705, 0.805])
 
 
-def test_of_many_curves_the_best_and_the_worst_are_named(tmp_path):
+def test_legend_lists_only_best_and_worst_of_many_curves(tmp_path):
     for k in range(14):
         write(tmp_path / str(k), config(0, name=f"name {k:02}"), gain=-0.01 * k)
     result = compare(tmp_path, by="algorithm.name")
@@ -382,7 +382,7 @@ def test_of_many_curves_the_best_and_the_worst_are_named(tmp_path):
     ]
 
 
-def test_within_a_budget_every_run_counts_as_if_it_had_ended_there(sweep):
+def test_at_reads_the_last_evaluation_within_the_budget(sweep):
     result = compare(sweep, x="megabytes", where={"topology": "ring"}, at=("megabytes", 4), figure=False)
     has = {row["label"]: row["eval/average/accuracy at 4 megabytes"].mean for row in result.rows}
     assert has == pytest.approx({"DPSGD": 0.91 * 3 / 5, "Choco": 0.86, "AllReduce": 0.93 * 3 / 5})
@@ -392,7 +392,7 @@ def test_within_a_budget_every_run_counts_as_if_it_had_ended_there(sweep):
     assert not any(note.startswith("DPSGD ended") for note in result.notes)
 
 
-def test_a_target_costs_nothing_known_on_an_axis_that_a_run_does_not_have(tmp_path):
+def test_cost_to_target_is_missing_for_an_unrecorded_axis(tmp_path):
     write(tmp_path / "0", config(0))
     write(tmp_path / "1", config(0, "Choco"), simulated=5.0)
     rows = compare(tmp_path, x="simulated", target=0.4, figure=False).rows
@@ -414,7 +414,7 @@ def test_a_target_that_is_reached_beyond_the_budget_is_not_reached(sweep):
     assert beyond["speed-up in megabytes"].n == 0
 
 
-def test_numbers_select_runs_however_they_are_written_and_missing_values_are_named(tmp_path):
+def test_filters_match_any_number_notation_and_report_unmatched_values(tmp_path):
     for k, alpha in enumerate((0.001, 1000000, None, 0.12345678)):
         write(tmp_path / str(k), config(alpha=alpha))
     found = compare(
@@ -427,7 +427,7 @@ def test_numbers_select_runs_however_they_are_written_and_missing_values_are_nam
     assert len(compare(tmp_path, where={"algorithm.alpha": "[64,32]"}, figure=False).rows) == 1
 
 
-def test_against_a_baseline_only_what_holds_is_called_better(tmp_path):
+def test_baseline_verdict_is_better_only_if_significant(tmp_path):
     """Seeds move all settings alike, so paired differences are certain where the means' own intervals overlap."""
     for seed in range(4):
         write(tmp_path / f"a{seed}", config(seed, "DPSGD"))
@@ -444,7 +444,7 @@ def test_against_a_baseline_only_what_holds_is_called_better(tmp_path):
         compare(tmp_path, baseline="ring", figure=False)
 
 
-def test_the_pareto_front_is_drawn_and_told(sweep):
+def test_pareto_plot_describes_its_front_in_a_note(sweep):
     result = compare(sweep, x="megabytes", by="algorithm", where={"topology": "ring"}, plot="pareto")
     note = result.notes[-1]
     assert note.startswith("Pareto front of eval/average/accuracy over megabytes: AllReduce or Choco or DPSGD from 0,")
@@ -458,24 +458,24 @@ def test_equal_values_have_no_interval(interval):
             assert [float(part[0]) for part in statistics.spread(np.full((m, 1), value), interval)] == [value] * 3
 
 
-def test_the_median_s_interval_of_any_number_of_runs():
+def test_median_interval_matches_normal_approximation_for_many_runs():
     centre, low, high = (float(part[0]) for part in statistics.spread(np.arange(1201.0)[:, None], "median"))
     assert centre == 600
     assert (high - low) / 2 == pytest.approx(1.96 * 1201**0.5 / 2, abs=1)  # the binomial is about normal
 
 
-def test_ratios_of_any_size_are_numbers():
+def test_extreme_ratios_do_not_overflow():
     for a, b in ((1e-300, 1e300), (1e300, 1e-300)):
         assert statistics.ratio({0: a, 1: 1.0}, {0: b, 1: 1.0}).n == 2
 
 
-def test_a_numeric_key_with_an_infinity_has_curves_as_any_other(tmp_path):
+def test_infinite_config_value_disables_colour_scale(tmp_path):
     for k, alpha in enumerate((0.1, 1.0, 10.0, math.inf)):
         write(tmp_path / str(k), config(alpha=alpha))
     assert compare(tmp_path, by="algorithm.alpha").look.scale is None
 
 
-def test_no_budget_and_long_lists_of_values(sweep, capsys):
+def test_command_accepts_at_null_and_long_filter_lists(sweep, capsys):
     seeds = ",".join(map(str, range(100)))  # longer than a file's name may be
     assert command.main([str(sweep), "at=null", "out=null", f"seed={seeds}"]) == 0
     assert "DPSGD" in capsys.readouterr().out
@@ -505,7 +505,7 @@ def test_every_format_says_what_its_uncertainty_is(sweep, interval, meaning):
         assert ("standard error" in text) == (interval == "se")
 
 
-def test_a_table_has_one_kind_of_plus_minus(tmp_path):
+def test_baseline_difference_uses_brackets_instead_of_plus_minus(tmp_path):
     for seed in range(3):
         write(tmp_path / f"a{seed}", config(seed, "DPSGD"))
         write(tmp_path / f"b{seed}", config(seed, "Choco"), gain=0.01 * seed)
@@ -576,7 +576,7 @@ def test_the_command_prints_the_table_and_writes_the_figure_without_a_display(sw
         (["{}", "topology=ring", "out=/dev/null/figure.png"], "The figure cannot be written"),
     ],
 )
-def test_bad_arguments_are_one_line(sweep, capsys, arguments, words):
+def test_invalid_arguments_print_a_one_line_error(sweep, capsys, arguments, words):
     assert command.main([a.format(sweep) for a in arguments]) == 2
     error = capsys.readouterr().err
     assert error.startswith("error: ")
@@ -584,7 +584,7 @@ def test_bad_arguments_are_one_line(sweep, capsys, arguments, words):
     assert error.count("\n") == 1
 
 
-def test_a_list_without_keys_is_refused(sweep):
+def test_empty_key_list_raises(sweep):
     for name in ("x", "y", "by", "plot"):
         with pytest.raises(ValueError, match=rf"{name} must name at least one key, got \[\]"):
             compare(sweep, **{name: []})
@@ -607,7 +607,7 @@ def test_help_listing_and_vector_figures(sweep, capsys):
     assert "figure:" not in capsys.readouterr().out
 
 
-def test_one_tidy_table_of_all_evaluations(sweep, capsys):
+def test_dataframe_has_all_evaluations_and_parquet_has_final_values(sweep, capsys):
     import experiments
 
     table = experiments.load(sweep)
@@ -623,7 +623,7 @@ def test_one_tidy_table_of_all_evaluations(sweep, capsys):
     assert kept["eval/average/accuracy"].tolist() == pytest.approx([0.91, 0.86, 0.93])
 
 
-def test_without_pandas_the_extra_is_named(sweep, monkeypatch, capsys):
+def test_missing_pandas_error_names_the_extra_to_install(sweep, monkeypatch, capsys):
     import experiments
 
     monkeypatch.setitem(sys.modules, "pandas", None)
@@ -633,7 +633,7 @@ def test_without_pandas_the_extra_is_named(sweep, monkeypatch, capsys):
     assert capsys.readouterr().err.startswith("error: pandas is not installed.")
 
 
-def test_a_page_of_a_numeric_key_without_a_figure(tmp_path):
+def test_html_page_supports_numeric_key_with_out_null(tmp_path):
     for k in range(14):
         write(tmp_path / str(k), config(0, gamma=0.1 * k))
     assert command.main([str(tmp_path), "by=algorithm.gamma", "out=null", f"html={tmp_path}/a/page.html"]) == 0
@@ -658,7 +658,7 @@ def test_by_default_only_seeds_are_averaged(sweep):
         ("optimizer.lr=0.1", "optimizer.lr=0.2", "algorithm"),
     ],
 )
-def test_the_default_groups_name_an_option_and_not_its_copies(tmp_path, one, other, by):
+def test_default_by_uses_an_option_rather_than_its_copies(tmp_path, one, other, by):
     from tests.support import configs
 
     for k, option in enumerate((one, one, other, other)):

@@ -45,7 +45,7 @@ def check_fit(figure):
     ],
     ids=["nine curves", "two axes", "two metrics", "long names", "key"],
 )
-def test_nothing_is_cut_off_or_covered(skews, options):
+def test_narrow_figure_has_no_clipped_or_overlapping_text(skews, options):
     check_fit(compare(skews, width=3.3, **options).figure)
 
 
@@ -57,7 +57,7 @@ def test_a_shared_label_leaves_no_gap_between_the_panels(skews):
     assert second.x0 - first.x1 < first.width / 3
 
 
-def test_a_colour_scale_fits(tmp_path):
+def test_colour_scale_fits_in_a_narrow_figure(tmp_path):
     for algorithm in ("DPSGD", "Tracking"):
         for n in (4, 8, 16, 32):
             write_cell(tmp_path, n / 1000, seeds=[0], algorithm=algorithm, n=n)

@@ -55,7 +55,7 @@ def test_a_plain_table_has_the_names_in_every_format(skews):
 
 
 @pytest.mark.integration
-def test_a_name_that_applies_to_nothing_gets_a_note_and_equal_names_are_refused(skews):
+def test_unused_name_adds_a_note_and_duplicate_name_raises(skews):
     note = compare(skews, columns="partition.alpha", names={"dspgd": "D-PSGD"}, figure=False).notes[-1]
     assert note.startswith("names= lists dspgd, which the table does not have. It has algorithm, partition.alpha")
     with pytest.raises(ValueError, match="renames both Tracking and DPSGD to 'DPSGD'"):
@@ -71,7 +71,7 @@ def test_a_name_that_applies_to_nothing_gets_a_note_and_equal_names_are_refused(
         ("{}", {}),
     ],
 )
-def test_the_text_of_the_option(text, names):
+def test_read_names_parses_colons_commas_and_quotes(text, names):
     assert read_names(text) == names
 
 
@@ -89,13 +89,13 @@ def test_the_text_of_the_option(text, names):
         (["percent=true", "target=90"], "Use target=0.9."),
     ],
 )
-def test_bad_options_are_one_line(skews, capsys, arguments, words):
+def test_invalid_names_or_percent_print_an_error(skews, capsys, arguments, words):
     assert command.main([str(skews), *arguments]) == 2
     assert words in capsys.readouterr().err
 
 
 @pytest.mark.integration
-def test_a_name_stays_text(skews):
+def test_custom_names_are_escaped_in_tables_and_figures(skews):
     names = {"dpsgd": f"={ODD}", "partition.alpha": ODD, ACCURACY: ODD, "algorithm": ODD}
     for columns in (None, "partition.alpha"):
         result = compare(skews, columns=columns, names=names, baseline="dpsgd" if columns else None)
@@ -126,7 +126,7 @@ def test_percent_converts_accuracies_and_nothing_else(skews):
 
 
 @pytest.mark.integration
-def test_an_accuracy_that_is_in_percent_already_stays(tmp_path):
+def test_percent_leaves_percent_values_unchanged(tmp_path):
     write(tmp_path, setting(), gain=90)
     result = compare(tmp_path, percent=True, figure=False)
     assert result.rows[0][ACCURACY].mean == pytest.approx(90.8)

@@ -39,7 +39,7 @@ def made(tmp_path_factory) -> str:
 
 
 @pytest.mark.integration
-def test_what_a_record_says_is_text(made):
+def test_page_escapes_text_from_records(made):
     assert "<img src=x" not in made
     assert "alert(1)</script>" not in made
     assert made.count("<script") == 3
@@ -48,7 +48,7 @@ def test_what_a_record_says_is_text(made):
 
 
 @pytest.mark.integration
-def test_only_the_page_s_own_scripts_are_allowed(made):
+def test_content_security_policy_allows_only_bundled_scripts(made):
     (policy,) = re.findall(r'Content-Security-Policy" content="([^"]*)"', made)
     scripts = re.findall(r"<script>(.*?)</script>", made, re.DOTALL)
     digests = [base64.b64encode(hashlib.sha256(script.encode()).digest()).decode() for script in scripts]
@@ -85,14 +85,14 @@ def test_a_browser_draws_the_curves_with_their_names_as_text(made, tmp_path):
 
 
 @pytest.mark.integration
-def test_the_curves_are_those_of_the_table_and_of_the_workers(made):
+def test_page_data_has_row_curves_and_worker_curves(made):
     (text,) = re.findall(r'<script type="application/json" id="data">(.*?)</script>', made)
     data = json.loads(text)
     assert [series["keys"]["eval/average/accuracy"] for series in data["series"]] == [[[0, 0.5]]] * 2
     assert data["workers"][0]["keys"]["accuracy"] == [[0.25, 0.25], [0.5, 0.75]]
 
 
-def test_the_graph_of_rounds_that_differ_has_the_speed_of_their_product():
+def test_time_varying_graph_summary_uses_the_product_of_its_matrices():
     mixing = average_weights(graphs.base_graph(6))  # the first round alone connects nobody
     numbers = graph.spectral_summary(graph.read_weights(mixing), mixing["contraction"])
     assert numbers["spectral gap"] == "1"
@@ -101,7 +101,7 @@ def test_the_graph_of_rounds_that_differ_has_the_speed_of_their_product():
 
 
 @pytest.mark.integration
-def test_a_partition_is_drawn_and_what_is_none_is_left_out(made):
+def test_page_draws_valid_partitions_and_skips_invalid_ones(made):
     assert made.count('<figure class="split">') == 1
     for counts in ([[1]], [[1, -1]], [[0, 0]], [], [[1, 2], [3]], [["a", 1]], None, [[10**30, 1]]):
         with pytest.raises((ValueError, TypeError, LookupError, RuntimeError)):
@@ -109,7 +109,7 @@ def test_a_partition_is_drawn_and_what_is_none_is_left_out(made):
 
 
 @pytest.mark.integration
-def test_weights_that_are_none_are_left_out(made):
+def test_page_skips_invalid_mixing_weights(made):
     assert made.count("<figure>") == 1
     for entries in ([[0, 5, 1.0]], [[0, 0]], "x", [[0, 0, float("nan")]], [["a", 0, 1]]):
         with pytest.raises((ValueError, TypeError, LookupError)):
@@ -117,7 +117,7 @@ def test_weights_that_are_none_are_left_out(made):
 
 
 @pytest.mark.integration
-def test_the_page_begins_with_the_axes_that_were_asked_for(tmp_path):
+def test_page_offers_its_initial_axes_in_the_selectors(tmp_path):
     with writing.Writer(tmp_path, writing.make_header({"n": 2, "seed": 0, "algorithm": "a"})) as record:
         record.log({"round": 0, "megabytes": 0.0, "consensus/distance": 1.0})
     (tmp_path / workers.NAME).write_text('{"round": 0, "workers": ["Infinity"], "accuracy": [1]}')  # somebody else's

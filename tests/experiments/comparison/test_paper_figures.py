@@ -115,7 +115,7 @@ def test_rows_of_tuned_cells_name_their_setting(cells):
     assert ["alpha=0.1" in label for label in labels] == [False, True, False, True]
 
 
-def test_text_of_a_config_value_stays_text_in_latex(tmp_path):
+def test_config_values_are_escaped_in_latex(tmp_path):
     write_run(tmp_path, setting() | {"note": "5% of_it"}, rise(0.01))
     assert r"5\% of\_it" in compare(tmp_path, y="note").table("latex")
 

@@ -24,7 +24,7 @@ def sweep(tmp_path):
 
 
 @pytest.mark.integration
-def test_only_rows_that_no_other_beats_are_marked(sweep):
+def test_only_pareto_optimal_rows_get_an_asterisk(sweep):
     result = compare(sweep, x="megabytes,round", by="algorithm", figure=False)
     assert {cost: sorted(labels) for cost, labels in result.pareto.items()} == {"megabytes": ["AllReduce", "Choco"]}
     for form, mark in (("text", "*"), ("markdown", "\\* |"), ("latex", "$^*$")):
@@ -49,7 +49,7 @@ def test_equal_costs_and_equal_budgets_get_no_marks(sweep):
         assert "*" not in compare(sweep, by="algorithm", figure=False, **options).table()
 
 
-def test_ties_and_rounding():
+def test_pareto_front_treats_rounding_differences_as_ties():
     assert undominated({"a": (0.3, 1.0), "b": (0.1 + 0.2, 1.0), "c": (0.1 + 0.2 - 1e-16, 0.5), "d": (0, math.nan)}) == [
         "a",
         "b",
@@ -57,7 +57,7 @@ def test_ties_and_rounding():
 
 
 @pytest.mark.parametrize("grows", [True, False])
-def test_the_front_is_that_of_its_definition(grows):
+def test_pareto_front_matches_its_definition(grows):
     sign = 1 if grows else -1
     for _ in range(50):
         points = {name: (random.randrange(5), random.randrange(5)) for name in "abcdefgh"}

@@ -36,7 +36,7 @@ def write_sweep(folder, local=True, **header):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("header", [{}, {"personalized": True}])
-def test_the_default_is_the_metric_on_the_workers_own_tests(tmp_path, header):
+def test_personalized_runs_default_to_the_local_test_metric(tmp_path, header):
     result = compare(write_sweep(tmp_path, **header), x="bits")
     assert list(result.rows[0]) == ["label", "runs", LOCAL, "bits"]
     assert best(result.rows, LOCAL) == {1}
@@ -49,7 +49,7 @@ def test_the_default_is_the_metric_on_the_workers_own_tests(tmp_path, header):
 @pytest.mark.integration
 @pytest.mark.parametrize("y", [AVERAGE, "eval/accuracy"])
 @pytest.mark.parametrize("more", [{}, {"at": ("round", 2)}, {"plot": "pareto"}])
-def test_the_averaged_model_is_shown_on_request_and_judges_nothing(tmp_path, y, more):
+def test_averaged_model_is_shown_on_request_but_not_ranked(tmp_path, y, more):
     options = {"target": 0.4, "baseline": "DPSGD", "best": True, "figure": "plot" in more}
     result = compare(write_sweep(tmp_path), x="bits", y=y, **options, **more)
     marked = {column.removesuffix(" at 2 round") for column in list(result.rows[0])[2:] if best(result.rows, column)}
@@ -61,14 +61,14 @@ def test_the_averaged_model_is_shown_on_request_and_judges_nothing(tmp_path, y, 
 
 
 @pytest.mark.integration
-def test_without_own_tests_the_workers_models_count_and_a_note_names_the_option(tmp_path):
+def test_missing_local_tests_fall_back_to_mean_worker_accuracy_with_a_note(tmp_path):
     result = compare(write_sweep(tmp_path, local=False), figure=False)
     assert list(result.rows[0])[2] == "eval/mean/accuracy"
     assert any("worker_tests=0.2" in note for note in result.notes)
 
 
 @pytest.mark.integration
-def test_runs_that_are_not_selected_change_nothing(tmp_path):
+def test_filtered_out_personalized_runs_do_not_change_the_default_metric(tmp_path):
     result = compare(write_sweep(tmp_path), where={"algorithm": "DPSGD"}, figure=False)
     assert list(result.rows[0])[2] == AVERAGE
 
@@ -85,7 +85,7 @@ def test_runs_that_are_not_selected_change_nothing(tmp_path):
         ("class (", False),
     ],
 )
-def test_a_former_record_tells_by_the_source_of_the_users_class(source, wanted):
+def test_old_record_infers_personalization_from_class_source(source, wanted):
     header = {"format": 3, "config": {"algorithm": {"_file_": "m.py:Mine"}}, "sources": {"m.py": source}}
     assert is_personalized(header) is wanted
 
@@ -96,7 +96,7 @@ class Alone(gossip.DPSGD):
 
 
 @pytest.mark.integration
-def test_a_sweeper_and_the_progress_rank_a_users_class_by_the_workers_own_validation(tmp_path):
+def test_sweeper_and_progress_rank_personalized_runs_by_local_validation(tmp_path):
     train.run(make_config([*SMALL, f"algorithm={__file__}:Alone", "validation=0.1", "worker_tests=0.2"]), tmp_path)
     run, key = records.read(tmp_path), "eval/mean/val_local_accuracy"
     assert run.header["personalized"]
@@ -113,7 +113,7 @@ def test_a_sweeper_and_the_progress_rank_a_users_class_by_the_workers_own_valida
         (f"worker_tests=0.2 metric={AVERAGE}", "average/", "average/", "none of its workers uses"),
     ],
 )
-def test_tune_chooses_for_all_methods_on_the_workers_own_samples(tmp_path, words, metric, shown, warned):
+def test_tune_uses_one_metric_for_personalized_and_other_methods(tmp_path, words, metric, shown, warned):
     over = "over={optimizer.lr: [0.1]}" if "algorithm" in words else "over={algorithm: [dpsgd, private_heads]}"
     assert tune.main([over, *words.split(), "jobs=1", f"out={tmp_path}", *SMALL], (said := []).append) == 0
     trials = [json.loads(line) for line in (tmp_path / "trials.jsonl").read_text().splitlines()]

@@ -22,7 +22,7 @@ def test_a_method_has_its_own_colour_whatever_else_is_drawn():
 
 
 @pytest.mark.parametrize("keyed", [False, True])
-def test_variants_of_a_method_differ(keyed):
+def test_variants_of_a_method_get_distinct_styles(keyed):
     keys = {f"diloco H={k} {graph}": (f"diloco H={k}", graph) for k in range(5) for graph in ("ring", "torus")}
     keys |= {"dpsgd ring": ("dpsgd", "ring"), "mine ring": ("mine", "ring")}
     assert len(set(assign_styles(list(keys), keys if keyed else None).values())) == len(keys)
@@ -33,11 +33,11 @@ def test_a_method_without_a_graph_leaves_the_solid_line_to_the_first_graph():
     assert [dash for _, dash in assign_styles(list(keys), keys).values()] == ["-", "-", "--"]
 
 
-def test_a_hundred_unknown_methods_differ():
+def test_hundred_unknown_methods_get_distinct_styles():
     assert len(set(assign_styles([f"mine {k}" for k in range(100)]).values())) == 100
 
 
-def test_axes_say_whose_accuracy_they_show():
+def test_axis_titles_name_the_evaluated_model():
     assert format_title("eval/average/accuracy") == "accuracy of the averaged model"
     assert format_title("eval/mean/accuracy") == "mean accuracy of the workers"
     assert format_title("eval/worst/val_loss") == "validation loss of the worst worker"

@@ -39,15 +39,15 @@ def entry(method="D-PSGD", graph="ring", options=(), least=1.0, per_round=1.0, *
     ],
     ids=str,
 )
-def test_a_pilot_bounds_the_rounds_of_what_is_no_easier(other, rounds):
+def test_pilot_raises_the_round_bound_of_comparable_candidates(other, rounds):
     assert entry(**{"local_steps": 4} | other).informed(entry(local_steps=4), 40).least == rounds
 
 
-def test_compression_tells_nothing_about_a_run_without():
+def test_compressed_pilot_does_not_bound_uncompressed_candidate():
     assert entry().informed(entry("CHOCO, signs"), 40).least == 1
 
 
-def test_gossip_tells_nothing_about_a_method_without_a_graph():
+def test_gossip_pilot_does_not_bound_diloco():
     ring, diloco, narrow = entry(), entry("DiLoCo", ""), entry("DiLoCo, 8 bits", "")
     diloco.messages.graph = narrow.messages.graph = ring.messages.graph  # the default of their configs
     assert [diloco.informed(ring, 40).least, narrow.informed(diloco, 40).least] == [1, 40]
@@ -87,21 +87,21 @@ def test_candidates_are_compared_on_the_same_seeds():
     assert second.seconds == pytest.approx(1.1 * first.seconds)  # not on its own four seeds alone
 
 
-def test_the_next_best_are_shown_too():
+def test_search_returns_runners_up_with_one_pilot_each():
     """The ring takes twice as long as the complete graph, so it is no longer tried; it has a row of the table nevertheless."""
     (first, second), ran = raced(lambda graph, seed: 40, slower=2.0)
     assert [f.candidate.graph for f in (first, second)] == ["complete", "ring"]
     assert (second.seconds, len(second.reached), len(ran)) == (80, 1, 9)
 
 
-def test_a_search_says_how_much_is_left(monkeypatch):
+def test_search_progress_reports_remaining_pilots(monkeypatch):
     monkeypatch.setattr("experiments.planning.search.SILENT", -1.0)
     said: list[str] = []
     raced(lambda graph, seed: HARD[seed] + (graph == "ring"), 2, said.append)
     assert said[0] == "1 pilots are done. Up to about 3 remain, which take 0 s. The fastest so far: D-PSGD, ring, 41 s"
 
 
-def test_one_that_some_seeds_keep_from_the_target_is_not_the_first():
+def test_candidate_that_misses_the_target_on_some_seeds_does_not_win():
     (first, second), _ = raced(
         lambda graph, seed: math.inf if graph == "ring" and seed == 5 else 30 if graph == "ring" else 40
     )
@@ -126,7 +126,7 @@ def test_graphs_are_made_once_if_the_size_of_messages_hardly_matters(bandwidth, 
     assert len(made) == times
 
 
-def test_few_rounds_give_the_seconds_of_an_all_reduce():
+def test_short_replay_estimates_all_reduce_round_time():
     """A delay passes all workers within a round."""
     far = [[0.0 if i == j else 0.01 * (1 + i) for j in range(8)] for i in range(8)]
     cost = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=far, nic=1e6))
@@ -145,7 +145,7 @@ def _timed(rank, transport, send):
 
 
 @pytest.mark.slow
-def test_all_processes_time_the_rounds_that_the_first_one_names():
+def test_all_ranks_time_the_configs_of_rank_zero():
     found, other = launch.run_processes(_timed, (), 2)
     assert found == other
     assert [len(turns) for turns in found] == [2, 2, 2]
@@ -153,7 +153,7 @@ def test_all_processes_time_the_rounds_that_the_first_one_names():
 
 
 @pytest.mark.parametrize("method", ["all-reduce", "DiLoCo, 4 bits"])
-def test_baselines_go_along_links_with_gaps(method):
+def test_baselines_all_reduce_over_existing_links_of_a_sparse_network(method):
     path = graphs.path(4)
     latency = torch.full((4, 4), math.inf).index_put_(tuple(path.edge_index), torch.tensor(0.125))
     search = Search.__new__(Search)

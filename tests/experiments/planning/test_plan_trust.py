@@ -72,7 +72,7 @@ def test_a_received_plan_runs_nothing_if_an_option_may_run_code(options, runs, t
     assert not (tmp_path / "ran").exists()
 
 
-def test_built_in_choices_numbers_and_data_are_taken():
+def test_built_in_choices_numbers_and_data_paths_are_trusted():
     options = [
         "recipe=choco_sign",
         "task=csv",
@@ -91,13 +91,13 @@ def test_built_in_choices_numbers_and_data_are_taken():
     assert with_code(options) == []
 
 
-def test_a_received_plan_uploads_nothing(runs, tmp_path):
+def test_check_disables_tracking(runs, tmp_path):
     received(tmp_path, "track=online")
     assert command.main(["check", "."]) == 0
     assert [config["track"] for config in runs] == ["off", "off"]
 
 
-def test_options_with_code_are_taken_from_the_command_line(runs, tmp_path, capsys):
+def test_check_runs_code_options_confirmed_on_the_command_line(runs, tmp_path, capsys):
     received(tmp_path, "algorithm=m.py:X", "task.model=m.py:Net")
     assert command.main(["check", ".", "algorithm=m.py:X"]) == 2  # one of two
     assert not (tmp_path / "ran").exists()
@@ -107,7 +107,7 @@ def test_options_with_code_are_taken_from_the_command_line(runs, tmp_path, capsy
     assert "n=3 is not an option of the plan" in capsys.readouterr().err
 
 
-def test_ones_own_plan_is_checked_in_the_folder_where_it_was_made(runs, tmp_path, monkeypatch):
+def test_plan_is_trusted_only_in_the_folder_where_it_was_made(runs, tmp_path, monkeypatch):
     candidate = SimpleNamespace(name="a", words=lambda: ["n=2", "task.model=m.py:Net"])
     found = SimpleNamespace(candidate=candidate, reached=[Reached(4, 1)], per_round=0.25, seconds=1.0)
     keep(SimpleNamespace(found=[found], baselines=[], best=found, target=Target(0.5, "error")), tmp_path)
@@ -142,7 +142,7 @@ OWN = MARKER + "train, test = None, None\ndef model(): ...\nclass Mine(X): ...\n
         ("task.model=download/plan/mine.py:model", False),
     ],
 )
-def test_a_plan_of_an_earlier_release_runs_the_user_s_own_files(options, taken, runs, tmp_path, monkeypatch):
+def test_legacy_plan_may_run_only_code_from_user_files(options, taken, runs, tmp_path, monkeypatch):
     work = tmp_path / "work"
     for folder in ("..", ".", "code", ".venv", "download", "download/plan"):
         (work / folder).resolve().mkdir(parents=True, exist_ok=True)

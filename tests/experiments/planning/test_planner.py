@@ -32,7 +32,7 @@ WAN = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=0.01, nic=1e5
 
 
 @pytest.mark.parametrize("words", [("topology=ring",), ("topology=complete",), ("schedule=one_peer_exponential",)])
-def test_seconds_of_a_round_are_those_of_the_timeline(words):
+def test_replayed_round_time_matches_timeline(words):
     search = Search(WAN, Target(0.9))
     sent = search.messages(Candidate("", "", (*QUADRATIC, *words)))
     schedule = {"ring": graphs.ring(4), "complete": graphs.complete(4)}.get(
@@ -44,7 +44,7 @@ def test_seconds_of_a_round_are_those_of_the_timeline(words):
 
 
 @pytest.mark.slow
-def test_no_overlap_hides_the_processor_time_of_an_exchange():
+def test_overlap_does_not_hide_exchange_cpu_time():
     search = Search(WAN, Target(0.9), exchange={"D-PSGD": 0.1, "CHOCO, signs": 0.3})
     for method, seconds in (("CHOCO, block signs", 0.3), ("all-reduce", 0.1)):  # the file of an earlier release
         sent = search.messages(Candidate(method, "", (*QUADRATIC, "topology=ring")))
@@ -54,7 +54,7 @@ def test_no_overlap_hides_the_processor_time_of_an_exchange():
     assert loose.per_round(WAN, 4) == pytest.approx(4 * 0.01 + 0.1)  # every worker makes four steps and an exchange
 
 
-def test_every_method_has_the_processor_time_of_its_exchange(tmp_path, monkeypatch):
+def test_exchange_cpu_time_is_measured_for_every_method(tmp_path, monkeypatch):
     monkeypatch.setattr("experiments.planning.processor.SECONDS", 0.0)
     transport = gossip.connect(0, 1, f"file://{tmp_path}/store")
     found = busy(0, transport, ("task=quadratic", "n=1"), step=0.01)
@@ -63,7 +63,7 @@ def test_every_method_has_the_processor_time_of_its_exchange(tmp_path, monkeypat
     assert min(found.values()) == found["D-PSGD"] > 0
 
 
-def test_the_parts_of_a_round_add_up_and_name_the_straggler():
+def test_round_time_breakdown_adds_up_and_includes_straggler_wait():
     slow = gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.01), 5, (1,)), gossip.Links(latency=0.001))
     sent = Search(slow, Target(0.9)).messages(Candidate("", "", (*QUADRATIC, "topology=ring")))
     parts = sent.parts(slow)
@@ -84,7 +84,7 @@ def test_nobody_waits_for_a_straggler_in_ad_psgd():
 
 
 @pytest.mark.slow
-def test_asynchronous_candidates_are_there_where_a_worker_is_slow(monkeypatch):
+def test_asynchronous_candidates_are_included_only_with_stragglers(monkeypatch):
     monkeypatch.setattr("experiments.planning.planner.METHODS", {"D-PSGD": METHODS["D-PSGD"]})
     for factor in (1, 5):
         search = Search(gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.01), factor, (1,))), Target(0.9))
@@ -108,13 +108,13 @@ def test_options_that_rule_out_a_method_leave_the_others(monkeypatch):
     assert "clock=asynchronous cannot be used with nonfinite=skip" in search.refused["AD-PSGD, ring"]
 
 
-def test_a_run_that_never_gets_there_or_breaks_has_not_reached_its_target():
+def test_run_with_nan_metric_does_not_reach_target():
     rows = [{"round": k, "megabytes": 0, "eval/average/accuracy": a} for k, a in enumerate((0.1, math.nan))]
     assert reached(rows, Target(0.9)) == Reached()
     assert reached(rows[:1], Target(0.05)).rounds == 0
 
 
-def test_choices_whose_means_are_too_close_to_order_are_named():
+def test_plan_lists_candidates_tied_with_the_best():
     def found(name, *rounds):
         candidate, sent = Candidate(name, "", ()), SimpleNamespace(n=4, parts=lambda *_: dict.fromkeys(PARTS, 0.1))
         return Found(candidate, sent, 0.3, 1, tuple(Reached(k, 1.0) for k in rounds))
@@ -131,19 +131,19 @@ def test_a_pilot_that_diverges_does_not_end_the_search():
     assert pilot(Candidate("", "", options).config(), Target(1e-9, "eval/average/distance")) == Reached()
 
 
-def test_the_picture_has_the_edges_of_all_rounds():
+def test_plotted_mixing_matrix_has_the_edges_of_all_rounds():
     one_peer = Candidate("", "one-peer exponential", (*QUADRATIC, "schedule=one_peer_exponential"))
     assert ((mixing(one_peer) > 0).sum(1) == 3).all()  # itself, and the workers one and two places on
 
 
-def test_a_plan_names_its_cost_file_for_any_folder(tmp_path, monkeypatch):
+def test_cost_file_override_uses_an_absolute_path(tmp_path, monkeypatch):
     (tmp_path / "my hosts").mkdir()
     monkeypatch.chdir(tmp_path / "my hosts")
     options = cost_options("cost.yaml", (), tmp_path, print)
     assert Candidate("", "", tuple(options)).config()["cost"]["path"] == str(tmp_path / "my hosts" / "cost.yaml")
 
 
-def test_a_plan_takes_a_list_of_links_with_as_many_hosts_as_it_names(tmp_path):
+def test_links_file_sets_worker_count_and_link_costs(tmp_path):
     (tmp_path / "links.csv").write_text("0,1,0.02,1e6\n1,2,0.05,1e6\n")
     options = cost_options(str(tmp_path / "links.csv"), ("cost.work.seconds=0.01",), tmp_path, print)
     config = Candidate("", "", (*QUADRATIC, *options)).config()
@@ -151,7 +151,7 @@ def test_a_plan_takes_a_list_of_links_with_as_many_hosts_as_it_names(tmp_path):
     assert gossip.links.table(config["cost"]["links"]["path"]).message(2, 1, 1e6) == pytest.approx(1.05)
 
 
-def test_a_plan_without_numbers_is_not_checked(tmp_path):
+def test_check_rejects_invalid_rounds_or_seconds(tmp_path):
     runs = [{"name": "a", "options": [], "rounds": 8, "seconds": 0}]
     (tmp_path / "plan.json").write_text(json.dumps({"target": 0.9, "metric": "error", "runs": runs}))
     with pytest.raises(ValueError, match="rounds and seconds must be positive"):
@@ -165,7 +165,7 @@ def planned():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("part", [slow_unless(part == 0, part) for part in range(12)])
-def test_the_first_is_what_trying_everything_finds(planned, part):
+def test_winner_matches_exhaustive_search(planned, part):
     """Without bounds and limits, every candidate at every number of local steps; a twelfth of them in each case."""
     target, seconds = planned.target, {}
     search = Search(WAN, target, local_steps=(1, 4))
@@ -214,7 +214,7 @@ def test_the_plan_says_when_gossip_does_not_win(planned):
         assert ("DiLoCo was tried with one outer optimizer only" in table) != wins
 
 
-def test_half_the_latency_halves_the_messages_of_empty_links():
+def test_scaled_multiplies_latency_or_compute_time():
     cost = gossip.Cost(links=gossip.Links(latency=torch.tensor([[0.0, 0.2], [0.4, 0.0]])))
     assert scaled(cost, "latency", 0.5).links.message(1, 0, 0) == pytest.approx(0.2)
     assert scaled(cost, "compute", 3.0, n=2).compute(torch.tensor([1]), torch.tensor([0])).item() == pytest.approx(3.0)
@@ -229,7 +229,7 @@ def test_graphs_are_made_only_where_links_or_workers_differ():
     assert made["directed ring along the links"].directed
 
 
-def test_the_command_writes_a_file_that_the_run_takes(tmp_path, capsys, monkeypatch):
+def test_plan_command_writes_a_recipe_that_train_accepts(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("experiments.planning.search.FACTORS", {1.0: 1.0})
     words = ["links=wan", "cost.work.seconds=0.01", "target=0.05", "metric=eval/average/distance", "steps=1", "seeds=1"]
     assert command.main([*words, *QUADRATIC, "--explain", f"out={tmp_path}"]) == 0
@@ -269,7 +269,7 @@ def _links(**changed):
     ],
     ids=["0", "0 for one", "NaN", "disconnected"],
 )
-def test_links_that_are_none_are_named(changed, said, capsys, tmp_path):
+def test_invalid_links_print_an_error(changed, said, capsys, tmp_path):
     (tmp_path / "cost.yaml").write_text(_links(**changed))
     words = [f"links={tmp_path / 'cost.yaml'}", "target=0.05", "metric=eval/average/distance", f"out={tmp_path}"]
     assert command.main([*words, *QUADRATIC]) == 2
@@ -286,7 +286,7 @@ def test_the_cost_file_keeps_the_processor_time_of_exchanges(tmp_path):
         calibrate.read(str(path))
 
 
-def test_hosts_without_a_link_for_everybody_get_a_plan_along_those_there_are():
+def test_plan_supports_partially_connected_hosts():
     """The links form a star, so an all-reduce cannot go round the ring 0 → 1 → 2 → 3 → 0, and takes its edges."""
     table = [[0.01 if 0 in (i, j) else math.inf for j in range(4)] for i in range(4)]
     cost = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=table))
@@ -297,7 +297,7 @@ def test_hosts_without_a_link_for_everybody_get_a_plan_along_those_there_are():
     assert "all-reduce" not in found.refused
 
 
-def test_a_host_that_is_lost_while_it_measures_is_told(monkeypatch, capsys, tmp_path):
+def test_host_failure_during_measurement_is_reported(monkeypatch, capsys, tmp_path):
     def lost(*_, **__):
         raise gossip.PeerError("worker 2 is gone [gloo/transport/tcp/pair.cc:553]")
 
@@ -317,7 +317,7 @@ def test_a_host_that_is_lost_while_it_measures_is_told(monkeypatch, capsys, tmp_
         ("", "error is 0.5 at that point. Links or workers may be slower than the plan assumed"),  # an all-reduce
     ],
 )
-def test_a_link_that_was_measured_too_fast_is_named_after_a_check(waits, said, monkeypatch, tmp_path):
+def test_check_explains_a_run_slower_than_predicted(waits, said, monkeypatch, tmp_path):
     """The plan was told a tenth of the seconds that the run takes."""
     run = {"name": "a", "options": [*QUADRATIC, "local_steps=4"], "rounds": 4, "seconds": 0.1}
     (tmp_path / "plan.json").write_text(json.dumps({"target": 0.5, "metric": "error", "runs": [run]}))
@@ -359,7 +359,7 @@ def test_a_link_that_was_measured_too_fast_is_named_after_a_check(waits, said, m
         ),
     ],
 )
-def test_what_cannot_be_planned_is_said(words, said, capsys, tmp_path):
+def test_invalid_plan_arguments_print_an_error(words, said, capsys, tmp_path):
     assert command.main([*words, *([f"out={tmp_path}"] if words[0] != "check" else [])]) == 2
     assert said in capsys.readouterr().err
 

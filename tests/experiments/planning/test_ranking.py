@@ -72,7 +72,7 @@ def read_claims(text):
 @pytest.mark.integration
 @pytest.mark.parametrize("planner", [plan_by_law, plan_by_pilots])
 @pytest.mark.parametrize("scenario", [slow_unless(name in QUICK, name) for name in STORED])
-def test_the_benchmark_refutes_no_order_that_a_planner_claims(scenario, planner):
+def test_planner_ranking_does_not_contradict_the_benchmark(scenario, planner):
     text = str(planner(scenario))
     best, behind, unranked = read_claims(text)
     results = {result.key: result for result in load_results(scenario)}
@@ -89,7 +89,7 @@ def test_the_benchmark_refutes_no_order_that_a_planner_claims(scenario, planner)
         assert "Best guess:" in text
 
 
-def test_the_law_still_ranks_what_lies_far_apart():
+def test_law_based_plan_ranks_methods_with_clearly_different_times():
     best, behind, unranked = read_claims(str(plan_by_law("images_8")))
     assert (best, "all-reduce" in behind, "DiLoCo" in unranked) == ("CHOCO", True, True)
 
