@@ -15,7 +15,9 @@ __all__ = ["accelerated_contraction", "gossip_momentum"]
 
 
 def gossip_momentum(W: Any) -> float:
-    """The best constant momentum for a symmetric W with SLEM λ: θ = (1 − √(1 − λ²)) / (1 + √(1 − λ²)).
+    """Return the optimal constant momentum of accelerated gossip with a symmetric W.
+
+    With the SLEM λ of W, it is θ = (1 − √(1 − λ²)) / (1 + √(1 − λ²)).
 
     In the long run, disagreement then shrinks by √θ per round instead of λ.
 
@@ -33,7 +35,7 @@ def gossip_momentum(W: Any) -> float:
 
 
 def accelerated_contraction(W: Any, rounds: int) -> float:
-    """The worst-case factor by which a number of accelerated gossip steps shrinks the disagreement.
+    """Return the worst-case factor by which `rounds` steps of accelerated gossip shrink the disagreement.
 
     It can exceed 1 in the first rounds if W has negative eigenvalues. Beyond 1,500 workers, it is the maximum over a fine
     grid on [λₙ, λ₂] instead of the spectrum.
@@ -46,7 +48,7 @@ def accelerated_contraction(W: Any, rounds: int) -> float:
 
 
 def contractions(W: Any) -> Iterator[float]:
-    """`accelerated_contraction` after 0, 1, 2, … rounds."""
+    """Yield the value of `accelerated_contraction` after 0, 1, 2, … rounds."""
     W = checked(W)
     theta = gossip_momentum(W)
     if W.shape[0] <= DENSE:

@@ -1,12 +1,13 @@
-"""Advice in plain sentences: what a mixing matrix is good and bad for."""
+"""Describes in plain text how fast a mixing matrix mixes and which algorithms it suits."""
 
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from graphs.analysis.predict import effective_neighbours, mixing_time, stationary
 from graphs.analysis.quadratics import stability_limit
-from graphs.analysis.spectral import DENSE, extremes, slem, stochastic, unit_eigenvalues
+from graphs.analysis.spectral import DENSE, Extremes, extremes, slem, stochastic, unit_eigenvalues
 from graphs.properties import checked, closed_groups, csr, entries, offence, strongly_connected
 
 __all__ = ["advise"]
@@ -20,7 +21,7 @@ def advise(W: Any) -> str:
 
     >>> from graphs import metropolis, ring
     >>> print(advise(metropolis(ring(16))))
-    16 workers, 2 messages each per round at most. W is doubly stochastic, symmetric.
+    16 workers, at most 2 messages per worker and round. W is doubly stochastic, symmetric.
     SLEM 0.949253 (λ₂ = 0.949253 dominates, λₙ = -0.333333), gap 0.0507. Disagreement falls to 1/1000 in 133 rounds.
     Gossip reduces noise as much as averaging 3.00 workers after one round, 6.60 over 10 rounds and 13.12 over 100 rounds.
     W preserves the average. D-PSGD, gradient tracking and CHOCO are safe.
@@ -32,42 +33,54 @@ def advise(W: Any) -> str:
     if W.shape[0] == 1:
         return "There is 1 worker and nothing to mix. Every algorithm is plain SGD, and the gap is 1."
     walk = csr(W) if by_rows else csr(W).T.tocsr()
-    doubly, symmetric, negative = (offence(W, name) for name in ("doubly_stochastic", "symmetric", "nonnegative"))
-    lines = [_kind(W, by_rows, doubly is None, symmetric is None)]
-    if negative:
+    sum_violation = offence(W, "doubly_stochastic")
+    asymmetry = offence(W, "symmetric")
+    negative_entry = offence(W, "nonnegative")
+    lines = [_describe_structure(W, by_rows, sum_violation is None, asymmetry is None)]
+    if negative_entry:
         lines.append(
-            f"Some weights are negative ({negative}). This is allowed, but mixing is then no convex combination of the models."
+            f"Some weights are negative ({negative_entry}). This is allowed, but a mixed model is then not a convex "
+            "combination of the workers' models."
         )
     if slem(W) >= 1:
-        lines.append(_standstill(W, walk, negative is None))
+        lines.append(_explain_no_contraction(W, walk, negative_entry is None))
         return "\n".join(lines)
     if not strongly_connected(walk):
-        return "\n".join([*lines, _one_way(walk, by_rows)])
-    ends = extremes(W) if symmetric is None else None
-    lines.append(_speed(W, ends))
+        return "\n".join([*lines, _describe_unreachable_worker(walk, by_rows)])
+    ends = extremes(W) if asymmetry is None else None
+    lines.append(_describe_speed(W, ends))
     if by_rows and W.shape[0] <= DENSE:
-        fresh, ten, hundred = (effective_neighbours(W, g) for g in (0.0, 0.9, 0.99))
+        after_1, after_10, after_100 = (effective_neighbours(W, g) for g in (0.0, 0.9, 0.99))
         lines.append(
-            f"Gossip reduces noise as much as averaging {fresh:.2f} workers after one round, {ten:.2f} over 10 rounds and "
-            f"{hundred:.2f} over 100 rounds."
+            f"Gossip reduces noise as much as averaging {after_1:.2f} workers after one round, {after_10:.2f} over 10 rounds "
+            f"and {after_100:.2f} over 100 rounds."
         )
-    lines.append(_averages(W, by_rows, doubly, symmetric))
-    if doubly is None and ends is not None:
-        lines += _limits(W, ends)
+    lines.append(_describe_averaging(W, by_rows, sum_violation, asymmetry))
+    if sum_violation is None and ends is not None:
+        lines += _describe_stability(W, ends)
     return "\n".join(lines)
 
 
-def _kind(W: Any, by_rows: bool, doubly: bool, symmetric: bool) -> str:
+def _describe_structure(W: Tensor, by_rows: bool, doubly_stochastic: bool, symmetric: bool) -> str:
     rows, columns, _ = entries(W)
     messages = torch.bincount(rows[rows != columns], minlength=W.shape[0])
-    kind = "doubly stochastic" if doubly else "row stochastic only" if by_rows else "column stochastic only"
-    shape = "symmetric" if symmetric else "not symmetric"
-    return f"{W.shape[0]} workers, {int(messages.max())} messages each per round at most. W is {kind}, {shape}."
+    if doubly_stochastic:
+        kind = "doubly stochastic"
+    elif by_rows:
+        kind = "row stochastic only"
+    else:
+        kind = "column stochastic only"
+    symmetry = "symmetric" if symmetric else "not symmetric"
+    return (
+        f"{W.shape[0]} workers, at most {int(messages.max())} messages per worker and round. W is {kind}, {symmetry}."
+    )
 
 
-def _speed(W: Any, ends: Any) -> str:
-    rate, quick = slem(W), W.shape[0] <= DENSE or ends is not None
-    rounds = f". Disagreement falls to 1/1000 in {mixing_time(W, 1e-3)} rounds" if quick else ""
+def _describe_speed(W: Tensor, ends: Extremes | None) -> str:
+    rate = slem(W)
+    rounds = ""
+    if W.shape[0] <= DENSE or ends is not None:  # the mixing time of a large asymmetric W is too expensive
+        rounds = f". Disagreement falls to 1/1000 in {mixing_time(W, 1e-3)} rounds"
     if ends is None:
         return f"SLEM {rate:.6f} (a modulus), gap {1 - rate:.3g}{rounds}."
     pairs = [("λ₂", ends.second), ("λₙ", ends.last)]
@@ -75,49 +88,51 @@ def _speed(W: Any, ends: Any) -> str:
     return f"SLEM {rate:.6f} ({name} = {larger:.6f} dominates, {other} = {smaller:.6f}), gap {1 - rate:.3g}{rounds}."
 
 
-def _averages(W: Any, by_rows: bool, doubly: str | None, symmetric: str | None) -> str:
-    if doubly is None and symmetric is None:
+def _describe_averaging(W: Tensor, by_rows: bool, sum_violation: str | None, asymmetry: str | None) -> str:
+    if sum_violation is None and asymmetry is None:
         return "W preserves the average. D-PSGD, gradient tracking and CHOCO are safe."
-    if doubly is None:
+    if sum_violation is None:
         return "W preserves the average. D-PSGD and gradient tracking are safe. CHOCO and D² need a symmetric W."
     if by_rows:
-        pi, pattern = stationary(W), csr(W) != 0
-        i = int(pi.argmax())
+        pi = stationary(W)
+        pattern = csr(W) != 0
+        heaviest = int(pi.argmax())
         rule = "graphs.sinkhorn" if (pattern != pattern.T).nnz else "graphs.metropolis"
         return (
-            f"Averages are not preserved ({doubly}). Worker {i} counts {float(pi[i]) * W.shape[0]:.2f} times its share. "
-            f"Use {rule}, or graphs.push with a push-sum algorithm (SGP)."
+            f"Averages are not preserved ({sum_violation}). Worker {heaviest} has {float(pi[heaviest]) * W.shape[0]:.2f} times "
+            f"the weight that it would have in the average. Use {rule}, or graphs.push with a push-sum algorithm (SGP)."
         )
-    return f"W suits only push-sum algorithms (SGP), because {doubly}. Plain gossip would change models that already agree."
+    return f"W suits only push-sum algorithms (SGP), because {sum_violation}. Plain gossip would change even identical models."
 
 
-def _one_way(walk: Any, by_rows: bool) -> str:
+def _describe_unreachable_worker(walk: Any, by_rows: bool) -> str:
     closed = closed_groups(walk)[0]
-    a, b = int(closed[0]), min(set(range(walk.shape[0])) - set(closed.tolist()))
-    a, b = (b, a) if by_rows else (a, b)
+    inside = int(closed[0])
+    outside = min(set(range(walk.shape[0])) - set(closed.tolist()))
+    sender, receiver = (outside, inside) if by_rows else (inside, outside)
     return (
-        f"The graph is not strongly connected: what worker {a} sends never reaches worker {b}. Algorithms refuse such "
-        "a W. Add edges."
+        f"The graph is not strongly connected: what worker {sender} sends never reaches worker {receiver}. Algorithms "
+        "reject such a W. Add edges."
     )
 
 
-def _limits(W: Any, ends: Any) -> list[str]:
+def _describe_stability(W: Tensor, ends: Extremes) -> list[str]:
     if stability_limit(W, "d2") > 0:
-        first = f"D² and exact diffusion are safe, as λₙ = {ends.last:.6f} is above -1/3."
+        d2_advice = f"D² and exact diffusion are safe, as λₙ = {ends.last:.6f} is above -1/3."
     else:
-        first = (
+        d2_advice = (
             f"D² is not safe with small steps, as λₙ = {ends.last:.6f} is not above -1/3. Use graphs.lazy(W), or exact "
             "diffusion."
         )
     awc, extra, diging = (stability_limit(W, method) for method in ("awc", "extra", "tracking_diging"))
     return [
-        first,
+        d2_advice,
         f"With curvature h, the learning rate η is stable for ηh below 2 (D-PSGD), {awc:.3g} (with overlap), "
         f"{extra:.3g} (EXTRA), {diging:.3g} (DIGing).",
     ]
 
 
-def _standstill(W: Any, walk: Any, nonnegative: bool) -> str:
+def _explain_no_contraction(W: Tensor, walk: Any, nonnegative: bool) -> str:
     if not nonnegative:
         return f"SLEM {slem(W):.6f}: disagreement does not shrink. Use a smaller omega, or weights without negative entries."
     if not strongly_connected(walk):

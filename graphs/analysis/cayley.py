@@ -1,7 +1,7 @@
-"""Exact eigenvalues of a W that looks the same from every worker: ring, torus, hypercube, any circulant.
+"""Exact eigenvalues of a translation-invariant W, such as that of a ring, torus, hypercube or any circulant graph.
 
 If W commutes with the translations of Z_{m1} × … × Z_{mr} (worker numbers written in mixed radix), row 0 gives all eigenvalues:
-λ_k = Σ_s W[0, s] ω^{k·s}. The differences 1 − λ_k are summed from 2 sin², so that a gap of 1e-12 keeps its digits.
+λ_k = Σ_s W[0, s] ω^{k·s}. The differences 1 − λ_k are sums of 2 sin² terms, so that even a gap of 1e-12 is accurate.
 """
 
 import math
@@ -16,7 +16,7 @@ DIRECT = 64  # up to this many entries of row 0, eigenvalues are summed directly
 
 
 def group(W: Tensor) -> tuple[int, ...] | None:
-    """The shape (m1, …, mr) whose translations leave W unchanged, (n,) for a circulant, or None.
+    """Find a grid shape (m1, …, mr) whose cyclic shifts leave W unchanged, or return None. A circulant W gives (n,).
 
     >>> from graphs import metropolis, ring, torus, star
     >>> [group(metropolis(t)) for t in (ring(6), torus(3, 5), star(4))]
@@ -29,13 +29,13 @@ def group(W: Tensor) -> tuple[int, ...] | None:
         return None
     degree = int(counts[0])
     offsets = [int(s) for s in columns[:degree]]
-    for shape in _candidates(n, offsets):
-        if _invariant(shape, rows, columns, values, degree):
+    for shape in _candidate_shapes(n, offsets):
+        if _is_invariant(shape, rows, columns, values, degree):
             return shape
     return None
 
 
-def _candidates(n: int, offsets: list[int]) -> Iterator[tuple[int, ...]]:
+def _candidate_shapes(n: int, offsets: list[int]) -> Iterator[tuple[int, ...]]:
     yield (n,)
     if len(offsets) > DIRECT:
         return
@@ -55,7 +55,9 @@ def _candidates(n: int, offsets: list[int]) -> Iterator[tuple[int, ...]]:
             yield tuple(ends[k + 1] // ends[k] for k in reversed(range(len(chain))))
 
 
-def _invariant(shape: tuple[int, ...], rows: np.ndarray, columns: np.ndarray, values: np.ndarray, degree: int) -> bool:
+def _is_invariant(
+    shape: tuple[int, ...], rows: np.ndarray, columns: np.ndarray, values: np.ndarray, degree: int
+) -> bool:
     n = math.prod(shape)
     offsets = np.zeros_like(rows)
     stride = n
@@ -63,7 +65,7 @@ def _invariant(shape: tuple[int, ...], rows: np.ndarray, columns: np.ndarray, va
         stride //= side
         digit = (columns // stride - rows // stride) % side
         offsets += digit * stride
-    # comparing two rows first refuses most candidates without the full check
+    # Comparing two rows first rejects most candidates without the full check.
     for stop in (2 * degree, len(rows)):
         table = offsets[:stop].reshape(-1, degree)
         order = np.argsort(table, axis=1, kind="stable")
@@ -75,9 +77,10 @@ def _invariant(shape: tuple[int, ...], rows: np.ndarray, columns: np.ndarray, va
 
 
 def deficits(W: Tensor, shape: tuple[int, ...]) -> np.ndarray:
-    """1 − λ for every character of the group, (n,) complex128 (float64 if all are real); entry 0 is that of the constant vector.
+    """Return 1 − λ for every eigenvalue λ of a W that is invariant under the cyclic shifts of `shape`.
 
-    Accurate to the last digits of 1 − λ, not only of λ. The rows of W must sum to one.
+    The result has one entry per character of the group: (n,) complex128, or float64 if all are real. Entry 0 belongs to the
+    constant vector. It is accurate to the last digits of 1 − λ, not only of λ. The rows of W must sum to one.
 
     >>> from graphs import metropolis, ring
     >>> [round(float(x), 6) for x in deficits(metropolis(ring(4)), (4,))]
@@ -85,25 +88,27 @@ def deficits(W: Tensor, shape: tuple[int, ...]) -> np.ndarray:
     """
     n = W.shape[0]
     rows, columns, values = (part.numpy() for part in entries(W))
-    first = rows == 0
-    offsets, weights = columns[first], values[first]
+    in_first_row = rows == 0
+    offsets = columns[in_first_row]
+    weights = values[in_first_row]
     if len(offsets) > DIRECT:
         row = np.zeros(n)
         row[offsets] = weights
         mu = 1 - np.conj(np.fft.fftn(row.reshape(shape))).ravel()
         return mu.real if np.abs(mu.imag).max() < 1e-13 else mu
     k = np.arange(n)
-    real, imaginary = np.zeros(n), np.zeros(n)
+    real = np.zeros(n)
+    imaginary = np.zeros(n)
     for s, w in zip(offsets.tolist(), weights.tolist()):
         if s == 0:
             continue
-        turn = np.zeros(n)
+        phase = np.zeros(n)
         stride = n
         for side in shape:
             stride //= side
             digit = s // stride % side
             if digit:
-                turn += (k // stride % side * digit % side) / side
-        real += 2 * w * np.sin(np.pi * turn) ** 2
-        imaginary -= w * np.sin(2 * np.pi * turn)
+                phase += (k // stride % side * digit % side) / side
+        real += 2 * w * np.sin(np.pi * phase) ** 2
+        imaginary -= w * np.sin(2 * np.pi * phase)
     return real if np.abs(imaginary).max() < 1e-13 else real + 1j * imaginary

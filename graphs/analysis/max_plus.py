@@ -1,4 +1,4 @@
-"""The length of a round when workers wait only for their neighbours: the cycle time of a graph on links, in max-plus algebra.
+"""The cycle time of a graph, computed in max-plus algebra: the duration of a round if workers wait only for their neighbours.
 
 Baccelli, Cohen, Olsder, Quadrat 1992, Synchronization and Linearity; Marfoq et al. 2020, arXiv 2010.12229.
 """
@@ -40,7 +40,7 @@ def cycle_time(
     overlap: bool = False,
     pipelined: bool = False,
 ) -> float:
-    """Seconds per round in the long run, if a worker starts a round as soon as its neighbours' messages have arrived.
+    """Return the long-run seconds per round, if each worker starts a round once its neighbours' messages have arrived.
 
     .. math::
         τ = \\max_{\\mathrm{circuits}} \\frac{1}{|C|} \\sum_{ij ∈ C} d_{ij}, \\quad
@@ -57,11 +57,12 @@ def cycle_time(
     need not use that link at the same time.
 
     Args:
-        mixing: a topology, a mixing matrix or a schedule. Of a schedule that never repeats, the first `horizon` rounds
+        mixing: a topology, a mixing matrix or a schedule. If a schedule never repeats, its first `horizon` rounds
             are taken as its period.
-        links: ℓ, B, N and N′ in seconds and bytes per second; their other fields (hosts, crowding, …) count, too.
-        bytes: M of a message; (n,) if workers send messages of different sizes.
-        compute: c, seconds of the local steps of a round; (n,) if workers differ.
+        links: the latency ℓ in seconds, and the bandwidths B of a link and N, N′ of a network card in bytes per second.
+            The other fields (hosts, crowding, …) are taken into account too.
+        bytes: the message size M; shape (n,) if workers send messages of different sizes.
+        compute: the duration c of a round's local steps, in seconds; shape (n,) if workers differ.
         overlap: whether messages are in flight during the local steps.
         pipelined: whether a message may enter a link before the last one has left it, d_ii = c_i. This is the model of Marfoq
             et al., too optimistic for rings with one slow link.
@@ -85,7 +86,7 @@ def rhythm(
     overlap: bool = False,
     pipelined: bool = False,
 ) -> Rhythm:
-    """The cycle time and the critical circuit of workers that determines it. The arguments are those of `cycle_time`.
+    """Return the cycle time and the critical circuit of workers that determines it. See `cycle_time` for the arguments.
 
     >>> from graphs import ring
     >>> rhythm(ring(5), Links(latency=0.1), 0, compute=[1, 1, 3, 1, 1])  # worker 2 and a neighbour: (1 + 3)/2 + 0.1 is less
@@ -94,20 +95,22 @@ def rhythm(
     if isinstance(mixing, Topology):
         if not mixing.connected:
             raise ValueError(
-                f"The graph has {len(mixing.components)} components, which never wait for each other. Only a connected graph has "
-                "one cycle time. Add edges, or take the components one by one."
+                f"The cycle time needs a connected graph, but this one has {len(mixing.components)} components. Add edges, or "
+                "compute it for each component separately."
             )
         rounds = [mixing.edge_index.numpy()]
         n = mixing.n
     else:
         schedule: Schedule = as_schedule(mixing)
-        rounds, n = [_edges(schedule(k)) for k in schedule.rounds], schedule.n
+        rounds = [_edges(schedule(k)) for k in schedule.rounds]
+        n = schedule.n
     delays = Delays(links, n, bytes, compute, overlap=overlap, pipelined=pipelined)
-    arcs, period = [], len(rounds)
+    arcs = []
+    period = len(rounds)
     for k, (source, target) in enumerate(rounds):
         links.refuse_gaps(source, target)
         i, j, d = delays(source, target)
-        arcs.append((i + k * n, j + (k + 1) % period * n, d))  # a worker at the start of each round of the period
+        arcs.append((i + k * n, j + (k + 1) % period * n, d))  # node i + k·n is worker i at the start of round k
     source, target, seconds = (np.concatenate(parts) for parts in zip(*arcs))
     tau, circuit, _ = howard(source, target, seconds, n * period)
     return Rhythm(tau, tuple((circuit % n).tolist()))
@@ -116,35 +119,41 @@ def rhythm(
 def server_time(
     links: Links, bytes: float | Any, compute: float | Any = 0.0, *, hub: int = 0, n: int | None = None
 ) -> float:
-    """The seconds of a round with a parameter server: all hosts send to one of them, and receive the average from it.
+    """Return the seconds per round with a parameter server: all hosts send to `hub`, which sends back the average.
 
     .. math:: τ = \\max_i c_i + \\max_i (ℓ_{ih} + T_{ih}) + \\max_i (ℓ_{hi} + T_{hi}), \\quad
         T_{ih} = \\max\\Big(\\frac{(n − 1) M}{N'_h}, \\frac{M}{N_i}, \\frac{M}{B_{ih}}\\Big)
 
-    The baseline that a graph has to beat (STAR of Marfoq et al. 2020). For a separate server use `gossip.Cost(average="server")`.
+    This is the baseline that a graph has to beat (STAR in Marfoq et al. 2020). For a server that is not one of the workers, use
+    `gossip.Cost(average="server")`.
 
     Args:
         links, bytes, compute: as for `cycle_time`.
-        hub: the host that averages. With `handshake` it first calls for the models, which takes ℓ_hi more.
-        n: the number of hosts, needed if the links have no tables.
+        hub: the host that averages. With `handshake` it first requests the models, which adds ℓ_hi.
+        n: the number of hosts. It is required if `links` has no per-host values.
 
     >>> round(server_time(Links(latency=0.1, nic=1e6), 1e6, n=11), 3)  # 10 MB in, 10 MB out, and a delay each
     20.2
     """
     n = links.n if n is None else n
     if n is None or not 0 <= hub < n:
-        raise ValueError(f"hub is {hub}, and there are {n} hosts. It is one of them. Give n and a hub from 0 to n − 1.")
+        raise ValueError(
+            f"hub must be a host index from 0 to n − 1, got hub={hub} with n={n}. Pass n if the links do not determine the "
+            "number of hosts."
+        )
     leaves = np.delete(np.arange(n), hub)
     hubs = np.full(n - 1, hub)
-    delays, phases = Delays(links, n, bytes, 0.0), []
+    delays = Delays(links, n, bytes, 0.0)
+    phases: list[float] = []
     for source, target in ((leaves, hubs), (hubs, leaves)):
         links.refuse_gaps(source, target)
         seconds = delays(source, target)[2][: n - 1]
-        # the hub's calls for the models take time; the calls for its average arrive while it waits
+        # The hub's requests for the models take time. The requests for the average arrive while it waits.
         if links.handshake and not phases:
             seconds = seconds + links.of(target, source)[0]
         phases.append(float(seconds.max(initial=0.0)))
-    return float(_per_worker("compute", compute, n, "seconds of the local steps of a round").max()) + sum(phases)
+    compute_seconds = _per_worker("compute", compute, n, "seconds of local steps per round")
+    return float(compute_seconds.max()) + sum(phases)
 
 
 def _edges(W: Tensor) -> tuple[np.ndarray, np.ndarray]:
@@ -154,10 +163,10 @@ def _edges(W: Tensor) -> tuple[np.ndarray, np.ndarray]:
 
 
 class Delays:
-    """The arcs of the max-plus system for any edges among n workers; see `cycle_time`.
+    """Converts the messages of one round into the weighted arcs of the max-plus system that `cycle_time` solves.
 
-    Messages that share a card are assumed to meet there. With `handshake`, a message starts after the call of its receiver,
-    so each edge also has an arc back.
+    Messages that share a network card are assumed to use it at the same time. With `handshake`, a message is sent only after its
+    receiver has requested it, so each edge also has an arc in the opposite direction.
     """
 
     def __init__(
@@ -165,39 +174,47 @@ class Delays:
     ) -> None:
         if links.n is not None and links.n < n:
             raise ValueError(
-                f"The links are known of {links.n} workers, and the graph has {n}. Each needs its own row. Give tables for all "
-                "of them, or another graph."
+                f"links describes only {links.n} workers, but the graph has {n}. Pass links that cover every worker, or use a "
+                "smaller graph."
             )
-        self.links, self.n, self.pipelined = links, n, pipelined
-        self.bytes = _per_worker("bytes", bytes, n, "bytes of a message")
-        self.compute = _per_worker("compute", compute, n, "seconds of the local steps of a round")
+        self.links = links
+        self.n = n
+        self.pipelined = pipelined
+        self.bytes = _per_worker("bytes", bytes, n, "the message size")
+        self.compute = _per_worker("compute", compute, n, "seconds of local steps per round")
         self.departure = np.zeros(n) if overlap else self.compute
         self.host = np.arange(n) if links.hosts is None else np.asarray(list(links.hosts))[:n]
         self.sends, self.receives = links.cards(n)
 
     def __call__(self, source: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """(E,) sources and targets of messages → sources, targets and seconds of all arcs, also from each worker to itself."""
-        links, n, departure = self.links, self.n, self.departure
+        """Return the sources, targets and delays in seconds of the arcs that one round's messages create.
+
+        `source` and `target` have one entry per message. The result also has arcs from each worker to itself.
+        """
+        links = self.links
+        n = self.n
+        departure = self.departure
         latency, bandwidth = links.of(source, target)
         wire = self.bytes[source] / bandwidth
         crossed = wire
         if isinstance(links, RoutedLinks):
             wire, crossed = links.lines.time_busiest(source, target, self.bytes[source])
         sends, receives = self.cards(source, target)
-        outside = self.host[source] != self.host[target]
-        sent = np.maximum(wire, np.where(outside, sends[source], 0.0))
-        arrived = latency + np.maximum(np.maximum(sent, crossed), np.where(outside, receives[target], 0.0))
-        sending, i = np.zeros(n), np.arange(n)
+        between_hosts = self.host[source] != self.host[target]
+        sent = np.maximum(wire, np.where(between_hosts, sends[source], 0.0))
+        arrived = latency + np.maximum(np.maximum(sent, crossed), np.where(between_hosts, receives[target], 0.0))
+        sending = np.zeros(n)
+        i = np.arange(n)
         if not self.pipelined:
             np.maximum.at(sending, source, sent)
         parts = [(source, target, departure[source] + arrived), (i, i, np.maximum(self.compute, departure + sending))]
         if links.handshake:
-            call = departure[target] + links.of(target, source)[0]
-            parts += [(target, target, call + arrived), (target, source, call + sent)]
+            request = departure[target] + links.of(target, source)[0]
+            parts += [(target, target, request + arrived), (target, source, request + sent)]
         arcs = [np.concatenate(part) for part in zip(*parts)]
         if links.per_message:
-            calls = np.bincount(source, minlength=n) + np.bincount(target, minlength=n)
-            arcs[2] = arcs[2] + links.per_message * calls[arcs[1]]
+            message_counts = np.bincount(source, minlength=n) + np.bincount(target, minlength=n)
+            arcs[2] = arcs[2] + links.per_message * message_counts[arcs[1]]
         if not self.pipelined:  # a round takes at least the time in which a card carries all its messages
             busy = self.cards(source, target, 0.0) if links.burst else (sends, receives)
             arcs = [np.concatenate(part) for part in zip(arcs, (i, i, np.maximum(*busy)))]
@@ -206,90 +223,104 @@ class Delays:
     def cards(
         self, source: np.ndarray, target: np.ndarray, burst: float | None = None
     ) -> tuple[np.ndarray, np.ndarray]:
-        """(n,) seconds that the card of each worker's host needs to send all its messages of a round, and to receive them."""
-        links, host = self.links, self.host
-        outside = host[source] != host[target]
-        bytes = self.bytes[source[outside]]
+        """Return the seconds per round that each worker's network card spends sending, and receiving. Both have shape (n,)."""
+        links = self.links
+        host = self.host
+        between_hosts = host[source] != host[target]
+        bytes = self.bytes[source[between_hosts]]
         busy = []
         for end, rate in ((source, self.sends), (target, self.receives)):
-            hosts, count = host[end[outside]], 1 + int(host.max())
-            f = np.bincount(hosts, minlength=count)
-            load = np.bincount(hosts, bytes, minlength=count)
-            busy.append((f[host], load[host] / rate))
+            hosts = host[end[between_hosts]]
+            host_count = 1 + int(host.max())
+            flows = np.bincount(hosts, minlength=host_count)
+            load = np.bincount(hosts, bytes, minlength=host_count)
+            busy.append((flows[host], load[host] / rate))
         if not links.full_duplex:
             busy = [(busy[0][0] + busy[1][0], busy[0][1] + busy[1][1])] * 2
         burst_bytes = links.burst if burst is None else burst
         sends, receives = (
-            np.maximum(0.0, (1 + links.crowding * np.maximum(f - 1, 0)) * load - burst_bytes / rate)
-            for (f, load), rate in zip(busy, (self.sends, self.receives))
+            np.maximum(0.0, (1 + links.crowding * np.maximum(flows - 1, 0)) * load - burst_bytes / rate)
+            for (flows, load), rate in zip(busy, (self.sends, self.receives))
         )
         return sends, receives
 
 
 def _per_worker(name: str, value: Any, n: int, meaning: str) -> np.ndarray:
+    """Validate a scalar or per-worker argument, and broadcast it to shape (n,)."""
     values = floats(name, value)
     if values.shape not in ((), (n,)):
         raise ValueError(
-            f"{name} has shape {values.shape}. It is {meaning}. Give one number, or one for each of {n} workers."
+            f"{name} ({meaning}) must be a scalar or have one entry for each of the {n} workers, got shape {values.shape}."
         )
-    if not (np.isfinite(values) & (values >= 0)).all():
-        bad = values[~(np.isfinite(values) & (values >= 0))].flat[0]
-        raise ValueError(f"{name} holds {bad}. It is {meaning}. Give finite numbers of at least 0.")
+    valid = np.isfinite(values) & (values >= 0)
+    if not valid.all():
+        raise ValueError(f"{name} ({meaning}) must be finite and >= 0, got {values[~valid].flat[0]}.")
     return np.broadcast_to(values, (n,)).astype(np.float64)
 
 
 def howard(source: np.ndarray, target: np.ndarray, d: np.ndarray, n: int) -> tuple[float, np.ndarray, np.ndarray]:
-    """The largest mean of d around a circuit, the circuit's nodes, and (n,) potentials v with v_j ≥ v_i + d_ij − τ.
+    """Find the circuit with the largest mean arc weight `d`, by Howard's policy iteration (Cochet-Terrasson et al. 1998).
 
-    Howard's policy iteration (Cochet-Terrasson et al. 1998): every node keeps one incoming arc, the one that makes it
-    wait longest. Every node needs an incoming arc.
+    A policy keeps one incoming arc per node, the one that makes the node wait longest. Every node needs an incoming arc.
+
+    Returns the mean τ, the nodes of the circuit, and potentials v of shape (n,) with v_j ≥ v_i + d_ij − τ.
     """
     order = np.argsort(target, kind="stable")
-    source, target, d = source[order], target[order], d[order]
-    first = np.searchsorted(target, np.arange(n))
-    steps, tiny = max(1, int(np.ceil(np.log2(n + 1)))), 1e-13 * float(np.abs(d).max(initial=0.0))
-    policy = _largest(d, first, target)
+    source = source[order]
+    target = target[order]
+    d = d[order]
+    first_arc = np.searchsorted(target, np.arange(n))
+    steps = max(1, int(np.ceil(np.log2(n + 1))))
+    tolerance = 1e-13 * float(np.abs(d).max(initial=0.0))
+    policy = _best_incoming_arcs(d, first_arc, target)
     while True:
-        pace, v, cycles = _evaluate(source[policy], d[policy], steps)
-        faster = _largest(pace[source], first, target)
-        better = pace[source[faster]] > pace + tiny
+        cycle_mean, v, roots = _evaluate_policy(source[policy], d[policy], steps)
+        candidate = _best_incoming_arcs(cycle_mean[source], first_arc, target)
+        better = cycle_mean[source[candidate]] > cycle_mean + tolerance
         if not better.any():
-            level = pace[source] >= pace[target] - tiny
-            wait = np.where(level, v[source] + d - pace[target], -np.inf)
-            faster = _largest(wait, first, target)
-            better = wait[faster] > v + 10 * steps * tiny
+            same_mean = cycle_mean[source] >= cycle_mean[target] - tolerance
+            wait = np.where(same_mean, v[source] + d - cycle_mean[target], -np.inf)
+            candidate = _best_incoming_arcs(wait, first_arc, target)
+            better = wait[candidate] > v + 10 * steps * tolerance
         if not better.any():
             break
-        policy = np.where(better, faster, policy)
-    node = start = int(cycles[np.argmax(pace[cycles])])
+        policy = np.where(better, candidate, policy)
+    node = start = int(roots[np.argmax(cycle_mean[roots])])
     circuit = [start]
     while (node := int(source[policy[node]])) != start:
         circuit.append(node)
     return float(d[policy[circuit]].sum() / len(circuit)), np.array(circuit[::-1]), v
 
 
-def _largest(value: np.ndarray, first: np.ndarray, target: np.ndarray) -> np.ndarray:
-    """(n,) the first arc of largest value for each target; arcs are sorted by target."""
-    top = np.flatnonzero(value == np.maximum.reduceat(value, first)[target])[::-1]
-    chosen = np.empty(len(first), dtype=np.int64)
+def _best_incoming_arcs(value: np.ndarray, first_arc: np.ndarray, target: np.ndarray) -> np.ndarray:
+    """Return the index of each node's incoming arc with the largest `value`, the first if tied. Arcs are sorted by target."""
+    top = np.flatnonzero(value == np.maximum.reduceat(value, first_arc)[target])[::-1]
+    chosen = np.empty(len(first_arc), dtype=np.int64)
     chosen[target[top]] = top
     return chosen
 
 
-def _evaluate(before: np.ndarray, d: np.ndarray, steps: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Evaluate a policy, in which node j waits for before[j] only: each node's pace, its lateness, and one node per circuit."""
-    n = len(before)
-    label, jump = np.arange(n), before
+def _evaluate_policy(predecessor: np.ndarray, d: np.ndarray, steps: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Evaluate the policy in which node j waits only for `predecessor[j]`.
+
+    Returns the mean weight of the circuit that each node depends on, each node's potential, and one node of each circuit.
+    """
+    n = len(predecessor)
+    label = np.arange(n)
+    jump = predecessor
     for _ in range(steps):
-        label, jump = np.minimum(label, label[jump]), jump[jump]
+        label = np.minimum(label, label[jump])
+        jump = jump[jump]
     root = label[jump]  # the smallest node of the circuit that a node ends in
     in_circuit = np.zeros(n, dtype=bool)
     in_circuit[jump] = True
     size = np.bincount(root[in_circuit], minlength=n)
     total = np.bincount(root[in_circuit], d[in_circuit], minlength=n)
-    pace = (total / np.maximum(size, 1))[root]
-    end = root == np.arange(n)
-    late, jump = np.where(end, 0.0, d - pace), np.where(end, root, before)
+    cycle_mean = (total / np.maximum(size, 1))[root]
+    is_root = root == np.arange(n)
+    potential = np.where(is_root, 0.0, d - cycle_mean)
+    jump = np.where(is_root, root, predecessor)
     for _ in range(steps):
-        late, jump = late + late[jump], jump[jump]
-    return pace, late, np.flatnonzero(end)
+        potential = potential + potential[jump]
+        jump = jump[jump]
+    return cycle_mean, potential, np.flatnonzero(is_root)

@@ -27,29 +27,32 @@ __all__ = [
 
 
 def predict_consensus(W: Any, x0: Any, rounds: int, *, accelerated: bool = False) -> Tensor:
-    """The consensus distance (1/n) Σ_i ‖x_i − x̄‖² after 0, 1, …, `rounds` rounds from the start x0: (rounds + 1,) float64.
+    """Return the consensus distance (1/n) Σ_i ‖x_i − x̄‖² after 0, 1, …, `rounds` rounds of gossip that start from `x0`.
 
-    Exact: x0 itself is mixed, and its mean is subtracted in every round, so that small distances keep their digits.
+    The result is float64 of shape (rounds + 1,). It is exact, because `x0` itself is mixed. The mean is subtracted in every
+    round, so that small distances stay accurate.
 
     Args:
         W: a matrix or a schedule; x̄ is the mean in that round, which W need not preserve.
         x0: (n,) or (n, d), a row per worker.
         rounds: number of rounds.
-        accelerated: with the momentum of `gossip_momentum`, for a fixed symmetric W.
+        accelerated: whether to use the momentum of `gossip_momentum`. It requires a fixed symmetric W.
 
     >>> from graphs import metropolis, ring
     >>> curve = predict_consensus(metropolis(ring(16)), torch.arange(16.0), 100)
     >>> [round(float(curve[t]), 9) for t in (0, 1, 10)]
     [21.25, 14.805555556, 4.680283131]
     """
-    schedule, rounds = as_schedule(W), whole("rounds", rounds, 0)
+    schedule = as_schedule(W)
+    rounds = whole("rounds", rounds, 0)
     x = torch.as_tensor(x0, dtype=torch.float64)
     if x.shape[:1] != (schedule.n,):
-        raise ValueError(f"x0 has shape {tuple(x.shape)}. It needs one row per worker, ({schedule.n}, …).")
+        raise ValueError(f"x0 must have one row per worker, shape ({schedule.n}, …), got {tuple(x.shape)}.")
     x = x.reshape(schedule.n, -1)
     if accelerated and (problem := schedule.offence("static")):
         raise Incompatible(f"{problem}. Accelerated gossip needs one fixed W. Pass a matrix or a topology.")
-    theta, previous = gossip_momentum(schedule(0)) if accelerated else 0.0, x - x.mean(0)
+    theta = gossip_momentum(schedule(0)) if accelerated else 0.0
+    previous = x - x.mean(0)
     curve = torch.empty(rounds + 1, dtype=torch.float64)
     for k in range(rounds + 1):
         x = x - x.mean(0)
@@ -60,9 +63,10 @@ def predict_consensus(W: Any, x0: Any, rounds: int, *, accelerated: bool = False
 
 
 def consensus_bound(W: Any, x0: Any, rounds: int) -> Tensor:
-    """The bound SLEM^{2t} · (1/n) Σ_i ‖x_i(0) − x̄‖² on `predict_consensus` for a symmetric (or normal) doubly stochastic W.
+    """Return the upper bound SLEM^{2t} · (1/n) Σ_i ‖x_i(0) − x̄‖² on the consensus distance for t = 0, …, `rounds`.
 
-    `Incompatible` for any other W, whose disagreement may shrink later than its eigenvalues say.
+    It bounds `predict_consensus` if W is doubly stochastic and symmetric (or normal). Any other W raises `Incompatible`, because
+    its disagreement may shrink later than its eigenvalues suggest.
 
     >>> from graphs import metropolis, ring
     >>> W, x0 = metropolis(ring(8)), torch.arange(8.0)
@@ -73,25 +77,29 @@ def consensus_bound(W: Any, x0: Any, rounds: int) -> Tensor:
     problem = offence(W, "doubly_stochastic")
     if problem is None and offence(W, "symmetric") is not None:
         A = csr(W)
-        problem = "W Wᵀ is not Wᵀ W" if abs(A @ A.T - A.T @ A).max() > TOLERANCE else None
+        if abs(A @ A.T - A.T @ A).max() > TOLERANCE:
+            problem = "W Wᵀ is not Wᵀ W"
     if problem:
         raise Incompatible(
             f"{problem}. The bound holds for a doubly stochastic W with W Wᵀ = Wᵀ W, such as a symmetric one. "
-            "graphs.predict_consensus takes any."
+            "Use graphs.predict_consensus for other matrices."
         )
-    start, rounds = predict_consensus(W, x0, 0)[0], whole("rounds", rounds, 0)
+    start = predict_consensus(W, x0, 0)[0]
+    rounds = whole("rounds", rounds, 0)
     return start * slem(W) ** (2 * torch.arange(rounds + 1, dtype=torch.float64))
 
 
 def mixing_time(W: Any, eps: float = 1e-3, *, accelerated: bool = False) -> float:
-    """The number of rounds after which the disagreement is at most `eps` times its initial value, from any start.
+    """Return the number of rounds after which the disagreement is at most `eps` times its initial value, from any start.
 
     It is the smallest t with ‖Wᵗ − 1πᵀ‖₂ ≤ eps.
 
-    π is uniform for a doubly stochastic W. A symmetric or normal W needs ⌈ln(1/eps) / ln(1/SLEM)⌉. For any other W,
-    powers are computed (`ValueError` beyond 1,500 workers). If the norm falls to eps, grows again and falls once more, t may be
-    the later round; a nonnegative doubly stochastic W never does that. Infinite when the gap is 0; 0 for one worker.
-    With `accelerated`, they are rounds of gossip with momentum on a symmetric W, see `gossip_momentum`.
+    π is uniform for a doubly stochastic W. A symmetric or normal W needs ⌈ln(1/eps) / ln(1/SLEM)⌉ rounds. For any other W,
+    matrix powers are computed, which raises `ValueError` above 1,500 workers. If the norm falls to eps, grows again and falls
+    once more, t may be the later round; a nonnegative doubly stochastic W never does that.
+
+    The result is infinite if the gap is 0, and 0 for one worker. With `accelerated`, it counts rounds of gossip with momentum on
+    a symmetric W; see `gossip_momentum`.
 
     >>> from graphs import complete, metropolis, ring
     >>> mixing_time(metropolis(ring(16)), 1e-3), mixing_time(metropolis(complete(4)), 1e-3)
@@ -100,45 +108,51 @@ def mixing_time(W: Any, eps: float = 1e-3, *, accelerated: bool = False) -> floa
     (1072, 104)
     """
     if not 0 < eps < 1:
-        raise ValueError(f"eps is {eps!r}. It must lie strictly between 0 and 1.")
+        raise ValueError(f"eps must be strictly between 0 and 1, got {eps!r}.")
     W = checked(W)
-    n, by_rows = W.shape[0], stochastic(W)
+    n = W.shape[0]
+    by_rows = stochastic(W)
     if n == 1:
         return 0
-    share = gap(W)
-    if share <= 0:
+    spectral_gap = gap(W)
+    if spectral_gap <= 0:
         return math.inf
     if accelerated:
         return next(rounds for rounds, factor in enumerate(contractions(W)) if factor <= eps)
     if offence(W, "symmetric") is None or cayley.group(W) is not None:
-        return max(1, math.ceil(math.log(eps) / math.log1p(-share) - 1e-9)) if share < 1 - 1e-12 else 1
+        if spectral_gap < 1 - 1e-12:
+            return max(1, math.ceil(math.log(eps) / math.log1p(-spectral_gap) - 1e-9))
+        return 1
     if n > DENSE:
         raise ValueError(
-            f"n is {n}, and this W is not symmetric. Its mixing time takes dense powers, up to n = {DENSE}. graphs.slem "
-            "takes any n."
+            f"mixing_time supports at most {DENSE} workers if W is not symmetric, because it needs dense matrix powers, got "
+            f"n={n}. graphs.slem has no such limit."
         )
     A = (W if by_rows else W.t()).to_dense().numpy()
     limit = np.outer(np.ones(n), stationary(W).numpy())
     powers = [A - limit]  # (W − 1πᵀ)ᵗ = Wᵗ − 1πᵀ
     while np.linalg.norm(powers[-1], 2) > eps:
         powers.append(powers[-1] @ powers[-1])
-    rounds, power = 0, np.eye(n)
+    rounds = 0
+    power = np.eye(n)
     for k in reversed(range(len(powers) - 1)):
         longer = power @ powers[k]
         if np.linalg.norm(longer, 2) > eps:
-            rounds, power = rounds + 2**k, longer
+            rounds = rounds + 2**k
+            power = longer
     return rounds + 1
 
 
 def contraction(schedule: Any) -> float:
-    """The asymptotic factor by which the disagreement ‖x − x̄‖ shrinks per round. For a random schedule it is an upper bound.
+    """Return the long-run factor by which the disagreement ‖x − x̄‖ shrinks per round; for a random schedule, an upper bound.
 
-    For a schedule with a period: (second largest modulus of the product over one period)^(1/period). This is the SLEM if
-    it is static, and 0 if the product averages exactly. For a random schedule: √ρ, where E‖x − x̄‖² shrinks at least by ρ =
-    λ_max(E[Wᵀ(I − J)W]) in every round. Over many rounds it shrinks faster if each has few edges: random pairs on a ring of 8
-    have √ρ = 0.93, and 0.88 in the long run. ρ comes from the schedule's closed form, or is estimated from its first rounds,
-    to some percent of 1 − ρ. If rounds depend on each other (`Schedule.sweep`), W is the product over a sweep. The ρ of the
-    literature is `contraction(s)**2`.
+    For a periodic schedule, it is (SLEM of the product over one period)^(1/period). This is the SLEM of W if the schedule is
+    static, and 0 if the product averages exactly.
+
+    For a random schedule, it is √ρ, where E‖x − x̄‖² shrinks at least by ρ = λ_max(E[Wᵀ(I − J)W]) in every round. Over many
+    rounds it shrinks faster if each has few edges: random pairs on a ring of 8 have √ρ = 0.93, and 0.88 in the long run. ρ comes
+    from the schedule's closed form, or is estimated from its first rounds, to within a few percent of 1 − ρ. If rounds depend on
+    each other (`Schedule.sweep`), W is the product over a sweep. The ρ of the literature is `contraction(s)**2`.
 
     >>> from graphs import one_peer_exponential, metropolis, ring
     >>> contraction(one_peer_exponential(8)), round(contraction(metropolis(ring(16))), 6)
@@ -157,15 +171,15 @@ def contraction(schedule: Any) -> float:
     if schedule.moment is not None:
         rho = float(torch.linalg.eigvalsh(centre @ schedule.moment().to_dense() @ centre)[-1])
     else:
-        rho = _measured(schedule)
+        rho = _estimate_rho(schedule)
     return rho ** (0.5 / schedule.sweep) if rho > 1e-24 else 0.0  # an exact average, up to rounding
 
 
-def _measured(schedule: Schedule) -> float:
-    """λ_max(E[Wᵀ(I − J)W]) from the first rounds: `horizon`, or up to 1,024 if n is small.
+def _estimate_rho(schedule: Schedule) -> float:
+    """Estimate ρ = λ_max(E[Wᵀ(I − J)W]) from the first `horizon` rounds, or from up to 1,024 rounds if n is small.
 
-    The largest eigenvalue of a mean of few samples is too large, by a quarter of the gap for 64 matchings of 16 workers. So the
-    eigenvector of one half of the sweeps is tried on the other half.
+    The largest eigenvalue of a mean of few samples is biased upwards, by a quarter of the gap for 64 matchings of 16 workers. So
+    the top eigenvector of each half of the sweeps is evaluated on the other half.
     """
     rounds = max(schedule.horizon, min(1024, 10**9 // schedule.n**3))
     sweeps = max(2, rounds // schedule.sweep)
@@ -178,13 +192,13 @@ def _measured(schedule: Schedule) -> float:
 
 
 def disagreement(W: Tensor) -> Tensor:
-    """(n, n) Wᵀ(I − J)W, for the disagreement ‖Wx − mean‖² = xᵀWᵀ(I − J)Wx that a dense W leaves."""
+    """Return M = Wᵀ(I − J)W for a dense W, where J = 11ᵀ/n. The squared disagreement after mixing is ‖Wx − mean‖² = xᵀMx."""
     C = W - W.mean(0)
     return C.T @ C
 
 
 def effective_neighbours(W: Any, gamma: float) -> float:
-    """The effective number of neighbours n_W(γ).
+    """Return the effective number of neighbours n_W(γ), which measures how much noise gossip averages away.
 
     It is the factor by which gossip reduces the variance of x ← W(√γ x + noise), compared with a worker alone.
 
@@ -193,7 +207,7 @@ def effective_neighbours(W: Any, gamma: float) -> float:
     1/(1−γ) rounds.
 
     Args:
-        W: (n, n), rows summing to one, symmetric or not (Lyapunov equation, n ≤ 1,500).
+        W: (n, n), with rows that sum to one. An asymmetric W needs a Lyapunov equation, which is solved for n ≤ 1,500.
         gamma: in [0, 1).
 
     Source: Vogels et al. 2022, arXiv 2206.03093.
@@ -205,7 +219,7 @@ def effective_neighbours(W: Any, gamma: float) -> float:
     """
     if not 0 <= gamma < 1:
         raise ValueError(
-            f"gamma is {gamma!r}. It must lie in [0, 1). At 1 the number is n where the graph is connected."
+            f"gamma must lie in [0, 1), got {gamma!r}. On a connected graph, the result tends to n as gamma approaches 1."
         )
     W = checked(W)
     if not stochastic(W):
@@ -214,30 +228,31 @@ def effective_neighbours(W: Any, gamma: float) -> float:
             "graphs.metropolis."
         )
     if offence(W, "symmetric") is None or cayley.group(W) is not None:
-        square = spectrum(W).abs().numpy() ** 2
-        square = np.where(square < 1 + 1e-9, np.minimum(square, 1), square)  # rounding of the eigenvalue 1
-        if gamma * square.max() >= 1:
+        squared_moduli = spectrum(W).abs().numpy() ** 2
+        # Rounding may push the eigenvalue 1 slightly above 1.
+        squared_moduli = np.where(squared_moduli < 1 + 1e-9, np.minimum(squared_moduli, 1), squared_moduli)
+        if gamma * squared_moduli.max() >= 1:
             return 0.0  # W's negative weights let the noise grow without bound
-        spread = float(np.mean(square / (1 - gamma * square)))
+        variance = float(np.mean(squared_moduli / (1 - gamma * squared_moduli)))
     else:
         from scipy.linalg import solve_discrete_lyapunov
 
         if W.shape[0] > DENSE:
             raise ValueError(
-                f"n is {W.shape[0]}, and this W is not symmetric. It needs a dense equation, up to n = {DENSE}. Use fewer "
-                "workers, or a symmetric W."
+                f"effective_neighbours supports at most {DENSE} workers if W is not symmetric, because it solves a dense "
+                f"Lyapunov equation, got n={W.shape[0]}. Use fewer workers, or a symmetric W."
             )
         A = W.to_dense().numpy()
-        spread = float(np.mean(np.diag(solve_discrete_lyapunov(math.sqrt(gamma) * A, A @ A.T))))
-    return 1 / ((1 - gamma) * spread)
+        variance = float(np.mean(np.diag(solve_discrete_lyapunov(math.sqrt(gamma) * A, A @ A.T))))
+    return 1 / ((1 - gamma) * variance)
 
 
 def stationary(W: Any) -> Tensor:
-    """The stationary distribution π of W, shape (n,). π_i is the weight of worker i's initial model in the consensus.
+    """Return the stationary distribution π of W, shape (n,). π_i is the weight of worker i's initial model in the consensus.
 
-    Uniform for a doubly stochastic W; (d_i + 1)/Σ for uniform weights on an undirected graph, so a hub counts more. 0 for
-    workers whose messages do not reach all others. For a column stochastic W, the right eigenvector (push-sum's
-    weights divided by n). `Incompatible` when π is not unique.
+    π is uniform for a doubly stochastic W. For uniform weights on an undirected graph, π_i is proportional to d_i + 1, so a hub
+    counts more. π_i is 0 if the messages of worker i do not reach all others. For a column stochastic W, the result is the right
+    eigenvector (push-sum's weights divided by n). Raises `Incompatible` if π is not unique.
 
     >>> from graphs import star, uniform
     >>> [round(p, 3) for p in stationary(uniform(star(5))).tolist()]
@@ -247,13 +262,15 @@ def stationary(W: Any) -> Tensor:
     from scipy.sparse.linalg import spsolve
 
     W = checked(W)
-    n, by_rows = W.shape[0], stochastic(W)
+    n = W.shape[0]
+    by_rows = stochastic(W)
     walk = without_rounding(csr(W) if by_rows else csr(W).T.tocsr())
     groups = closed_groups(walk)
     if len(groups) > 1:
         raise Incompatible(
-            f"{len(groups)} groups of workers {'hear' if by_rows else 'send to'} nobody outside, so there is no common "
-            f"limit. Add edges between them, as between workers {groups[0][0]} and {groups[1][0]}."
+            f"W has no unique stationary distribution, because {len(groups)} groups of workers "
+            f"{'receive from' if by_rows else 'send to'} nobody outside their group. Add edges between the groups, for "
+            f"example between workers {groups[0][0]} and {groups[1][0]}."
         )
     if offence(W, "doubly_stochastic") is None:
         return torch.full((n,), 1 / n, dtype=torch.float64)
@@ -268,9 +285,9 @@ def stationary(W: Any) -> Tensor:
 
 
 def return_times(W: Any) -> Tensor:
-    """The mean return time of the random walk of W for each worker, shape (n,). It is 1/π_i, or n if W is doubly stochastic.
+    """Compute each worker's mean return time 1/π_i in the random walk of W, shape (n,).
 
-    Infinite for a worker that the walk leaves permanently (π_i = 0).
+    It is n if W is doubly stochastic, and infinite for a worker that the walk leaves permanently (π_i = 0).
 
     >>> from graphs import metropolis, star
     >>> return_times(metropolis(star(4))).tolist()
@@ -280,11 +297,10 @@ def return_times(W: Any) -> Tensor:
 
 
 def kemeny_constant(W: Any) -> float:
-    """Kemeny's constant of the random walk of W.
+    """Return Kemeny's constant: the mean time for the random walk of W to reach a worker drawn from its stationary distribution.
 
-    K = Σ_{k≥2} 1/(1 − λ_k): the mean rounds for a random walk to reach a worker drawn from π, whatever its start.
-
-    A walk that starts at the drawn worker takes 0 rounds, as in networkx. Infinite when the walk has several closed groups.
+    It is K = Σ_{k≥2} 1/(1 − λ_k) rounds, wherever the walk starts. A walk that starts at the drawn worker takes 0 rounds, as in
+    networkx. K is infinite if the walk has several closed groups.
 
     >>> from graphs import complete, metropolis, ring
     >>> round(kemeny_constant(metropolis(complete(5))), 9), round(kemeny_constant(metropolis(ring(5))), 9)
@@ -294,9 +310,14 @@ def kemeny_constant(W: Any) -> float:
     by_rows = stochastic(W)
     if W.shape[0] == 1:
         return 0.0
-    if len(closed_groups(without_rounding(csr(W) if by_rows else csr(W).T.tocsr()))) > 1:
+    walk = csr(W) if by_rows else csr(W).T.tocsr()
+    if len(closed_groups(without_rounding(walk))) > 1:
         return math.inf
     shape = cayley.group(W) if by_rows else None
-    mu = cayley.deficits(W, shape) if shape is not None else 1 - spectrum(W).numpy()
-    mu = np.delete(mu, 0 if shape is not None else int(np.abs(mu).argmin()))
+    # Leave out the eigenvalue 1.
+    if shape is not None:
+        mu = np.delete(cayley.deficits(W, shape), 0)
+    else:
+        mu = 1 - spectrum(W).numpy()
+        mu = np.delete(mu, int(np.abs(mu).argmin()))
     return float((1 / mu).sum().real)

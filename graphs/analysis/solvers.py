@@ -1,9 +1,10 @@
-"""The extreme eigenvalues of a large sparse symmetric W, by a method chosen by its shape, with the residual checked.
+"""Solvers for the extreme eigenvalues of a large sparse symmetric W, with a check of the residual.
 
-No method is good for all graphs. Long thin graphs (rings, paths, road maps) have gaps of 1/n², which a Krylov method on W
-never resolves, but their matrices are narrow bands after reordering: I − W is factorised with one worker grounded, and
-Lanczos runs on its pseudo-inverse. On everything wider plain Lanczos (three-term, no reorthogonalisation, the constant
-projected out at every step) gives both ends at once. All starts are fixed, so that two runs give the same bits.
+No method suits all graphs. Long thin graphs (rings, paths, road maps) have gaps of 1/n², which a Krylov method on W never
+resolves, but their matrices are narrow bands after reordering. For these, I − W is factorised with one worker grounded (held at
+zero), and Lanczos runs on its pseudo-inverse. On wider graphs, plain Lanczos (three-term, no reorthogonalisation, the constant
+vector projected out every eight steps) gives both ends of the spectrum at once. The start vectors are fixed, so results are
+bitwise reproducible.
 """
 
 from collections.abc import Callable
@@ -15,44 +16,51 @@ __all__ = ["extreme_deficits", "second_vector"]
 
 STEPS = 30_000
 BAND_WORK = 4e10  # the largest n·bandwidth² for which a banded Cholesky takes only seconds
-BAND_MEMORY = 2e8  # the largest n·bandwidth, the count of stored numbers
+BAND_MEMORY = 2e8  # the largest n·bandwidth, which is the number of stored elements
 
 
 def extreme_deficits(W: Any, both: bool = True) -> tuple[float, float]:
-    """The smallest and the largest eigenvalue of I − W on vectors of mean zero, of a sparse symmetric connected W.
+    """Return 1 − λ₂ and 1 − λₙ of a sparse symmetric connected W: the extreme eigenvalues of I − W on zero-mean vectors.
 
     Args:
         W: scipy `csr_array`, symmetric, rows summing to one.
-        both: whether the largest is needed, too; if not, it may be nan.
+        both: whether 1 − λₙ is needed too. If not, it may be NaN.
 
     Raises `ValueError` with the best known bound if the method does not converge.
     """
     n = W.shape[0]
     band = _band(W)
     try:
-        pseudo = None if band is None else _inverse(band[0], band[1][1:])
+        apply_inverse = None if band is None else _pseudo_inverse(band[0], band[1][1:])
     except np.linalg.LinAlgError:
-        pseudo = None  # W has negative weights and an eigenvalue above 1
-    if band is None or pseudo is None:
+        apply_inverse = None  # W has negative weights and an eigenvalue above 1
+    if band is None or apply_inverse is None:
         low, high = _lanczos(lambda x: W @ x, n, "W")
         return 1 - high, 1 - low
     order = band[1]
-    smallest = 1 / _lanczos(pseudo, n, "the inverse of I − W", (1,), 1e-7)[1]
+    smallest = 1 / _lanczos(apply_inverse, n, "the inverse of I − W", (1,), 1e-7)[1]
     if not both:
         return smallest, float("nan")
     # a Ritz value is at least λₙ, and W − σI is positive definite only for σ below λₙ: bisect between the two
-    inside = _lanczos(lambda x: W @ x, n, "W", (0,), 1e-3)[0]
-    bands, _ = _bands(W, order, -1.0, 0.0)
-    outside, step = inside, 1e-9
-    while not _definite(bands, outside := inside - step):
-        inside, step = outside, 8 * step
-    while inside - outside > 1e-9:
-        middle = (inside + outside) / 2
-        inside, outside = (inside, middle) if _definite(bands, middle) else (middle, outside)
-    return smallest, 1 - (inside + outside) / 2
+    upper = _lanczos(lambda x: W @ x, n, "W", (0,), 1e-3)[0]
+    bands, _ = _to_banded(W, order, -1.0, 0.0)
+    step = 1e-9
+    lower = upper - step
+    while not _is_positive_definite(bands, lower):
+        upper = lower
+        step = 8 * step
+        lower = upper - step
+    while upper - lower > 1e-9:
+        middle = (upper + lower) / 2
+        if _is_positive_definite(bands, middle):
+            lower = middle
+        else:
+            upper = middle
+    return smallest, 1 - (upper + lower) / 2
 
 
-def _definite(bands: np.ndarray, sigma: float) -> bool:
+def _is_positive_definite(bands: np.ndarray, sigma: float) -> bool:
+    """Return whether the banded matrix minus σI is positive definite."""
     from scipy.linalg import cholesky_banded
 
     shifted = bands.copy()
@@ -65,14 +73,17 @@ def _definite(bands: np.ndarray, sigma: float) -> bool:
 
 
 def second_vector(W: Any) -> np.ndarray:
-    """The unit eigenvector of W of the second largest eigenvalue, mean zero, its first largest entry positive."""
+    """Return the unit eigenvector of W's second largest eigenvalue.
+
+    Its mean is zero, and its first entry of largest magnitude is positive.
+    """
     from scipy.sparse.linalg import ArpackNoConvergence, eigsh
 
     n = W.shape[0]
     band = _band(W)
-    apply = _inverse(band[0], band[1][1:]) if band is not None else (lambda x: W @ x - x.mean())
+    apply = _pseudo_inverse(band[0], band[1][1:]) if band is not None else (lambda x: W @ x - x.mean())
     try:
-        _, vector = eigsh(operator(n, apply), k=1, which="LA", v0=_start(n), tol=1e-8, ncv=40)
+        _, vector = eigsh(operator(n, apply), k=1, which="LA", v0=_start_vector(n), tol=1e-8, ncv=40)
     except ArpackNoConvergence as error:
         raise ValueError(
             f"The Fiedler vector of this graph on {n} workers did not converge. Use a smaller n."
@@ -82,44 +93,55 @@ def second_vector(W: Any) -> np.ndarray:
     return v if v[np.abs(v).argmax()] > 0 else -v
 
 
-def _start(n: int) -> np.ndarray:
+def _start_vector(n: int) -> np.ndarray:
     x = np.random.RandomState(0).standard_normal(n)
     return x - x.mean()
 
 
 def _band(W: Any) -> tuple[np.ndarray, np.ndarray] | None:
-    """I − W without its first worker, as upper bands for LAPACK, and the order of workers; None if Lanczos is cheaper."""
+    """Reorder I − W into a narrow band for a Cholesky factorisation, or return None if Lanczos is cheaper.
+
+    Returns the matrix without its first worker in LAPACK's upper banded storage, and the order of the workers.
+    """
     from scipy.sparse.csgraph import reverse_cuthill_mckee, shortest_path
 
     n = W.shape[0]
     pattern = abs(W)
-    reach = shortest_path(pattern, unweighted=True, indices=0)
-    depth = float(reach[np.isfinite(reach)].max())
+    hops = shortest_path(pattern, unweighted=True, indices=0)
+    depth = float(hops[np.isfinite(hops)].max())
     if depth < 4 * np.log2(n):
         return None
     order = reverse_cuthill_mckee(W.tocsr(), symmetric_mode=True)
-    place = np.empty(n, dtype=np.int64)
-    place[order] = np.arange(n)
+    position = np.empty(n, dtype=np.int64)
+    position[order] = np.arange(n)
     coo = W.tocoo()
-    rows, columns = place[coo.coords[0]], place[coo.coords[1]]
+    rows = position[coo.coords[0]]
+    columns = position[coo.coords[1]]
     width = int(np.abs(rows - columns).max())
-    work, memory = float(n) * width * width, float(n) * (width + 1)
+    work = float(n) * width * width
+    memory = float(n) * (width + 1)
     # Lanczos takes about ten steps per hop of the diameter
     if work > BAND_WORK or memory > BAND_MEMORY or 0.3 * work + 200 * memory > 10 * depth * 3 * (W.nnz + 8 * n):
         return None
-    return _bands(W, order, 1.0, 1.0, grounded=True)[0], order
+    return _to_banded(W, order, 1.0, 1.0, grounded=True)[0], order
 
 
-def _bands(
+def _to_banded(
     W: Any, order: np.ndarray, sign: float, shift: float, grounded: bool = False
 ) -> tuple[np.ndarray, np.ndarray]:
-    """sign·(shift − W) in this order of workers, without the first if grounded, as LAPACK's upper bands."""
-    place = np.empty(len(order), dtype=np.int64)
-    place[order] = np.arange(len(order))
+    """Return sign·(shift·I − W) in LAPACK's upper banded storage, and the workers that its rows belong to.
+
+    The rows follow `order`. With `grounded`, the first worker is left out.
+    """
+    position = np.empty(len(order), dtype=np.int64)
+    position[order] = np.arange(len(order))
     coo = W.tocoo()
-    rows, columns = place[coo.coords[0]], place[coo.coords[1]]
+    rows = position[coo.coords[0]]
+    columns = position[coo.coords[1]]
     keep = (columns >= rows) & (rows >= grounded)
-    rows, columns, values = rows[keep] - grounded, columns[keep] - grounded, coo.data[keep]
+    rows = rows[keep] - grounded
+    columns = columns[keep] - grounded
+    values = coo.data[keep]
     width = int((columns - rows).max())
     bands = np.zeros((width + 1, len(order) - grounded))
     bands[width + rows - columns, columns] = -sign * values
@@ -127,8 +149,8 @@ def _bands(
     return bands, order[int(grounded) :]
 
 
-def _inverse(bands: np.ndarray, order: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
-    """x → the centred solution of bands · y = x, workers outside `order` held at zero.
+def _pseudo_inverse(bands: np.ndarray, order: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
+    """Return a function that solves the banded system A y = x and centres y. Workers outside `order` are held at zero.
 
     For I − W with one worker held at zero, this is exactly the pseudo-inverse on vectors of mean zero.
     """
@@ -145,7 +167,7 @@ def _inverse(bands: np.ndarray, order: np.ndarray) -> Callable[[np.ndarray], np.
 
 
 def operator(n: int, apply: Callable[[np.ndarray], np.ndarray]) -> Any:
-    """This function on (n,) vectors as a scipy `LinearOperator`."""
+    """Wrap a function on vectors of shape (n,) as a scipy `LinearOperator`."""
     from scipy.sparse.linalg import LinearOperator
 
     make: Any = LinearOperator
@@ -159,12 +181,18 @@ def _lanczos(
     ends: tuple[int, ...] = (0, 1),
     tolerance: float = 1e-5,
 ) -> tuple[float, float]:
+    """Return the smallest and the largest eigenvalue of a symmetric operator on zero-mean vectors.
+
+    `ends` lists those that must converge: 0 for the smallest, 1 for the largest. If `name` is "W", `tolerance` is relative to
+    their distances from −1 and 1. Otherwise it is relative to their magnitudes.
+    """
     from scipy import linalg
 
     eigh: Any = linalg.eigh_tridiagonal
-    q, previous = _start(n), np.zeros(n)
+    q = _start_vector(n)
+    previous = np.zeros(n)
     q /= np.linalg.norm(q)
-    add: Any = linalg.get_blas_funcs("axpy", (q,))  # y += a·x in one pass over memory
+    axpy: Any = linalg.get_blas_funcs("axpy", (q,))  # y += a·x in one pass over memory
     alpha: list[float] = []
     beta: list[float] = []
     next_check = 12
@@ -172,9 +200,9 @@ def _lanczos(
     for step in range(1, STEPS + 1):
         r = apply(q)
         alpha.append(float(q @ r))
-        r = add(q, r, a=-alpha[-1])
+        r = axpy(q, r, a=-alpha[-1])
         if beta:
-            r = add(previous, r, a=-beta[-1])
+            r = axpy(previous, r, a=-beta[-1])
         if step % 8 == 0:
             # rounding brings the constant back slowly, through both terms of the recurrence
             r -= r.mean()
@@ -182,11 +210,13 @@ def _lanczos(
         norm = float(np.sqrt(r @ r))
         scale = max(scale, norm, abs(alpha[-1]))
         # only rounding is left, so the Krylov space of the start contains every eigenvalue
-        done = norm < 1e-10 * scale
-        if step >= next_check or done:
+        exhausted = norm < 1e-10 * scale
+        if step >= next_check or exhausted:
             next_check = int(1.15 * step) + 8
-            d, e = np.array(alpha), np.array(beta)
-            values, residuals = [], []
+            d = np.array(alpha)
+            e = np.array(beta)
+            values = []
+            residuals = []
             for index in (0, step - 1):
                 value, vector = eigh(d, e, select="i", select_range=(index, index))
                 values.append(float(value[0]))
@@ -195,12 +225,13 @@ def _lanczos(
             # the error is at most the residual, and usually its square over the distance to the next eigenvalue
             distances = (1 + low, 1 - high) if name == "W" else values
             accurate = all(residuals[k] <= max(tolerance * abs(distances[k]), 1e-13) for k in ends)
-            if accurate or done:
+            if accurate or exhausted:
                 return low, high
         beta.append(norm)
         r *= 1 / norm
-        previous, q = q, r
+        previous = q
+        q = r
     raise ValueError(
-        f"Lanczos on {name} ({n} workers) has not converged in {STEPS} steps, as the eigenvalues are too close. All "
-        f"that is known is 1 − λ₂ ≤ {1 - high if name == 'W' else 1 / high:.3g}. Use a closed form or a smaller n."
+        f"Lanczos on {name} ({n} workers) has not converged in {STEPS} steps, because the eigenvalues are too close together. "
+        f"The best bound found is 1 − λ₂ ≤ {1 - high if name == 'W' else 1 / high:.3g}. Use a closed form or a smaller n."
     )

@@ -1,12 +1,12 @@
-"""How fast a mixing matrix mixes: the second largest modulus (SLEM) and the gap 1 − SLEM, exact where a formula exists.
+"""The spectrum of a mixing matrix, its second largest eigenvalue modulus (SLEM), and the spectral gap 1 − SLEM.
 
 The method is chosen by the structure of W, and every answer is either exact or checked:
 1. one worker, a disconnected graph or a periodic walk (found on the graph, not by an eigensolver): exact;
-2. a W that looks the same from every worker (ring, torus, exponential …): its characters, see `graphs.analysis.cayley`;
+2. a translation-invariant W (ring, torus, exponential …): the characters of its group, see `graphs.analysis.cayley`;
 3. a symmetric tridiagonal W (a path): LAPACK's bisection;
 4. up to `DENSE` workers: LAPACK on the dense matrix, the symmetric solver when |W − Wᵀ| ≤ 1e-6;
 5. beyond: Lanczos, or the inverse for long thin graphs, residual checked, see `graphs.analysis.solvers`; Arnoldi for directed
-   ones. No convergence is a `ValueError` that says what is known.
+   ones. If they do not converge, a `ValueError` reports what is known.
 All methods are deterministic.
 """
 
@@ -36,7 +36,7 @@ RESIDUAL = 1e-8
 
 
 def gap(W: Any) -> float:
-    """The spectral gap 1 − |λ|, where λ is the eigenvalue of W with the second largest modulus.
+    """Return the spectral gap 1 − |λ|, where λ is the eigenvalue of W with the second largest modulus.
 
     Args:
         W: (n, n) mixing matrix whose rows (or columns) sum to one; `Incompatible` otherwise.
@@ -53,31 +53,35 @@ def gap(W: Any) -> float:
     by_rows = stochastic(W)
     if n == 1:
         return 1.0
-    negative = offence(W, "nonnegative") is not None
+    has_negative_weights = offence(W, "nonnegative") is not None
     matrix = csr(W)
-    if not negative:
-        unit_moduli = unit_eigenvalues(without_rounding(matrix) if by_rows else without_rounding(matrix).T.tocsr())
-        if unit_moduli > 1:
+    if not has_negative_weights:
+        walk = without_rounding(matrix)
+        if not by_rows:
+            walk = walk.T.tocsr()
+        if unit_eigenvalues(walk) > 1:
             return 0.0
     shape = cayley.group(W)
     if shape is not None:
         return float(modulus_deficit(cayley.deficits(W, shape)[1:]).min())
     if offence(W, "symmetric") is None:
         # Gershgorin: 1 − λₙ is at most 2(1 − min W_ii), which often decides that λ₂ dominates
-        floor = 2 * float(matrix.diagonal().min()) if not negative else -np.inf
+        floor = 2 * float(matrix.diagonal().min()) if not has_negative_weights else -np.inf
         second, last = extreme_deficits(W, matrix, both=False)
-        if not second <= floor and np.isnan(last):
+        if second <= floor:
+            return second
+        if np.isnan(last):
             last = extreme_deficits(W, matrix)[1]
-        return second if second <= floor else float(modulus_deficit(np.array([second, last])).min())
+        return float(modulus_deficit(np.array([second, last])).min())
     return 1 - _directed_slem(W, matrix, by_rows)
 
 
 def slem(W: Any) -> float:
-    """The second largest eigenvalue modulus (SLEM) of W, the factor by which the disagreement shrinks per round.
+    """Return the second largest eigenvalue modulus (SLEM) of W, the factor by which the disagreement shrinks per round.
 
     One copy of the eigenvalue 1 is left out, so the SLEM of a disconnected graph is 1.
 
-    |λ₂| or |λₙ|, whichever is larger, for a symmetric W; see `gap` for arguments, errors and special cases.
+    For a symmetric W it is the larger of |λ₂| and |λₙ|. See `gap` for the arguments, errors and special cases.
 
     >>> from graphs import metropolis, star, torus
     >>> round(slem(metropolis(star(16))), 6), round(slem(metropolis(torus(4, 8))), 6)
@@ -95,7 +99,7 @@ class Extremes(NamedTuple):
 
 
 def extremes(W: Any) -> Extremes:
-    """The second largest and the smallest eigenvalue of a symmetric W, signed; `Incompatible` for a directed one.
+    """Return the second largest and the smallest eigenvalue of W, with signs. Raises `Incompatible` unless W is symmetric.
 
     If "last" dominates, the walk nearly alternates between two sides. Larger self weights help, as in graphs.lazy(W).
 
@@ -108,12 +112,13 @@ def extremes(W: Any) -> Extremes:
     problem = offence(W, "symmetric")
     if problem:
         raise Incompatible(
-            f"{problem}. λ₂ and λₙ need a symmetric W. Use graphs.slem, gap or spectrum, which take any."
+            f"{problem}. λ₂ and λₙ need a symmetric W. For other matrices, use graphs.slem, graphs.gap or graphs.spectrum."
         )
     stochastic(W)
     if W.shape[0] == 1:
         return Extremes(0.0, 0.0, "second")
-    matrix, shape = csr(W), cayley.group(W)
+    matrix = csr(W)
+    shape = cayley.group(W)
     if shape is not None:
         mu = cayley.deficits(W, shape)[1:].real
         low, high = float(mu.min()), float(mu.max())
@@ -125,7 +130,7 @@ def extremes(W: Any) -> Extremes:
 
 
 def spectrum(W: Any) -> Tensor:
-    """All eigenvalues of W in descending order: float64 if W is symmetric, and otherwise complex128, ordered by modulus.
+    """Return all eigenvalues of W in descending order: float64 if W is symmetric, otherwise complex128 ordered by modulus.
 
     If W has translation symmetry, the eigenvalues come from exact sums, for any n. Otherwise a dense solver computes them, which
     raises `ValueError` above 5,000 workers.
@@ -142,28 +147,34 @@ def spectrum(W: Any) -> Tensor:
         values = values.real if symmetric else values.astype(np.complex128)
     elif W.shape[0] > 5000:
         raise ValueError(
-            f"W mixes {W.shape[0]} workers, and all eigenvalues are computed up to 5000. graphs.slem and graphs.extremes "
-            "give the ends of the spectrum at any n."
+            f"The full spectrum is computed only for up to 5000 workers, got {W.shape[0]}. Use graphs.slem or "
+            "graphs.extremes, which compute the extreme eigenvalues for any n."
         )
+    elif symmetric:
+        values = np.linalg.eigvalsh(dense_symmetric(W))
     else:
-        values = np.linalg.eigvalsh(dense_symmetric(W)) if symmetric else np.linalg.eigvals(W.to_dense().numpy()) + 0j
+        values = np.linalg.eigvals(W.to_dense().numpy()) + 0j
     order = np.argsort(-values if symmetric else -np.abs(values), kind="stable")
     return torch.from_numpy(np.ascontiguousarray(values[order]))
 
 
 def stochastic(W: Tensor) -> bool:
-    """True if the rows of W sum to one, False if only the columns do; `Incompatible` if neither."""
-    rows, columns = offence(W, "row_stochastic"), offence(W, "column_stochastic")
-    if rows and columns:
+    """Return True if the rows of W sum to one, and False if only its columns do. Raises `Incompatible` if neither do."""
+    row_violation = offence(W, "row_stochastic")
+    column_violation = offence(W, "column_stochastic")
+    if row_violation and column_violation:
         raise Incompatible(
-            f"{rows}, and {columns}. Without an eigenvalue 1 the spectral gap has no meaning. Use graphs.metropolis, "
-            "graphs.uniform or graphs.push, or normalise the rows."
+            f"{row_violation}, and {column_violation}. The spectral gap is defined only if the rows or the columns sum to "
+            "one. Use graphs.metropolis, graphs.uniform or graphs.push, or normalise the rows."
         )
-    return rows is None
+    return row_violation is None
 
 
 def unit_eigenvalues(walk: Any) -> int:
-    """The number of eigenvalues of modulus one of a nonnegative row-stochastic walk: its closed groups, or its period."""
+    """Count the eigenvalues of modulus one of a nonnegative row-stochastic matrix, from its graph alone.
+
+    The result is the number of closed groups if there are several, and otherwise the period of the random walk.
+    """
     groups = closed_groups(walk)
     if len(groups) > 1:
         return len(groups)
@@ -174,7 +185,7 @@ def unit_eigenvalues(walk: Any) -> int:
 
 
 def modulus_deficit(mu: np.ndarray) -> np.ndarray:
-    """1 − |1 − μ| without cancellation."""
+    """Return 1 − |λ| for μ = 1 − λ, avoiding floating-point cancellation."""
     if not np.iscomplexobj(mu):
         return np.where(mu <= 1, mu, 2 - mu)
     modulus = np.abs(1 - mu)
@@ -182,7 +193,7 @@ def modulus_deficit(mu: np.ndarray) -> np.ndarray:
 
 
 def extreme_deficits(W: Tensor, matrix: Any, both: bool = True) -> tuple[float, float]:
-    """1 − λ₂ and 1 − λₙ of a symmetric W without translation symmetry; the latter may be nan unless `both` is True."""
+    """Return 1 − λ₂ and 1 − λₙ of a symmetric W without translation symmetry. The latter may be NaN unless `both` is True."""
     n = W.shape[0]
     rows, columns, _ = entries(W)
     if n > 3 and bool(((rows - columns).abs() <= 1).all()) and matrix.diagonal(1).min() >= 0:
@@ -191,24 +202,32 @@ def extreme_deficits(W: Tensor, matrix: Any, both: bool = True) -> tuple[float, 
         eigh: Any = linalg.eigh_tridiagonal
 
         # the eigenvalues of I − W, because bisection finds small ones to an absolute 1e-16
-        d, e = 1 - matrix.diagonal(), -matrix.diagonal(1)
-        ends = [eigh(d, e, True, "i", (k, k))[0] for k in ((1, n - 1) if both else (1,))]
-        return float(ends[0]), float(ends[-1]) if both else float("nan")
+        diagonal = 1 - matrix.diagonal()
+        off_diagonal = -matrix.diagonal(1)
+
+        def eigenvalue(index: int) -> float:
+            return float(eigh(diagonal, off_diagonal, eigvals_only=True, select="i", select_range=(index, index))[0])
+
+        if both:
+            return eigenvalue(1), eigenvalue(n - 1)
+        return eigenvalue(1), float("nan")
     if n <= DENSE:
         mu = 1 - np.linalg.eigvalsh(dense_symmetric(W))
-        mu = np.delete(mu, np.abs(mu).argmin())  # of the constant vector; negative weights allow eigenvalues above 1
+        # Drop the constant vector's eigenvalue. With negative weights, it need not be the largest.
+        mu = np.delete(mu, np.abs(mu).argmin())
         return float(mu[-1]), float(mu[0])
     return solvers.extreme_deficits(matrix, both)
 
 
 def dense_symmetric(W: Tensor) -> np.ndarray:
-    """W as a dense array, exactly symmetric: asymmetric rounding errors are averaged."""
+    """Return (W + Wᵀ)/2 as a dense array, which removes any asymmetry due to rounding."""
     A = W.to_dense().numpy()
     return (A + A.T) / 2
 
 
 def _directed_slem(W: Tensor, matrix: Any, by_rows: bool) -> float:
-    n, walk = W.shape[0], matrix if by_rows else matrix.T.tocsr()
+    n = W.shape[0]
+    walk = matrix if by_rows else matrix.T.tocsr()
     start = x = np.random.RandomState(0).standard_normal(n)
     for _ in range((n - 1).bit_length()):
         x = walk @ x
@@ -226,7 +245,7 @@ def _directed_slem(W: Tensor, matrix: Any, by_rows: bool) -> float:
         values, vectors = eigs(deflated, k=1, which="LM", v0=start, tol=1e-9, maxiter=1000, ncv=40)
     except ArpackNoConvergence as error:
         raise ValueError(
-            f"The second modulus of this directed W on {n} workers did not converge in 1000 restarts of Arnoldi. Use at "
+            f"The Arnoldi iteration for the SLEM of this directed W on {n} workers did not converge in 1000 restarts. Use at "
             f"most {DENSE} workers, for which there is a dense solver."
         ) from error
     image = deflated.matvec(vectors[:, 0].real) + 1j * deflated.matvec(vectors[:, 0].imag)

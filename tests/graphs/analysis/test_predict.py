@@ -160,7 +160,7 @@ def test_effective_neighbours_of_any_matrix_against_the_series(n, gamma, seed):
         (lambda: consensus_bound(metropolis(ring(4)), torch.ones(4), 1.5), "rounds is 1.5"),
         (lambda: consensus_bound(uniform(star(5)), torch.ones(5), 3), "column 0 of W sums to 2.2"),
         (lambda: consensus_bound(DE_BRUIJN, torch.arange(4.0), 3), "W Wᵀ is not Wᵀ W"),
-        (lambda: return_times(metropolis(from_edges([(0, 1), (2, 3)]))), "hear nobody outside"),  # 2 each, not 4
+        (lambda: return_times(metropolis(from_edges([(0, 1), (2, 3)]))), "from nobody outside"),  # 2 each, not 4
         (lambda: predict_consensus(metropolis(ring(4)), torch.ones(8), 1), "one row per worker"),
     ],
 )
@@ -211,7 +211,7 @@ def test_walks_of_graphs():
     assert [round(float(p), 3) for p in stationary(uniform(star(5)))] == [0.385, 0.154, 0.154, 0.154, 0.154]
     assert torch.allclose(stationary(torch.tensor([[1.0, 0], [0.5, 0.5]])), torch.tensor([1.0, 0], dtype=torch.float64))
     lost = torch.tensor([[0.9, 0.1, 0, 0], [0.2, 0.8, 0, 0], [0, 0, 0.6, 0.4], [0, 0, 0.3, 0.7]])
-    with pytest.raises(Incompatible, match="2 groups of workers hear nobody outside.*as between workers 0 and 2"):
+    with pytest.raises(Incompatible, match="2 groups of workers receive from nobody outside.*between workers 0 and 2"):
         stationary(lost)
     with pytest.raises(Incompatible, match="2 groups of workers send to nobody outside"):
         stationary(lost.T)

@@ -164,12 +164,12 @@ def test_published_rates_on_random_isotropic_quadratics(topology, eta, rate):
     [
         (
             lambda W: quadratic_fixed_point(W, torch.ones(8), 0.1),
-            r"b has shape \(8,\). It needs one optimum per worker",
+            r"b must have one optimum per worker.*got \(8,\)",
         ),
-        (lambda W: stability_limit(W, "atc", 0), "h is 0. The curvature must be positive"),
-        (lambda W: quadratic_fixed_point(W, torch.ones(4), 2.5), "no limit, as its rate is 1.5"),
-        (lambda W: isotropic_rate(W, math.nan, 10), "eta is nan"),
-        (lambda W: isotropic_rate(W, 0.1, 0), "ζ.* at least 1"),
+        (lambda W: stability_limit(W, "atc", 0), "The curvature h must be positive, got 0"),
+        (lambda W: quadratic_fixed_point(W, torch.ones(4), 2.5), "does not converge.*its rate is 1.5"),
+        (lambda W: isotropic_rate(W, math.nan, 10), "got eta=nan"),
+        (lambda W: isotropic_rate(W, 0.1, 0), "zeta .* at least 1"),
     ],
 )
 def test_bad_numbers_are_named(call, message):
@@ -201,7 +201,7 @@ def test_choco_gamma_is_near_the_best_and_below_the_cliff():
     assert _choco_rate(mu, 0.01, 0.0145) < 1 < _choco_rate(mu, 0.01, 0.0175)
     assert choco_gamma(W, 1.0) == 1
     assert choco_gamma(metropolis(ring(1)), 0.1) == 1
-    with pytest.raises(ValueError, match="delta is 0"):
+    with pytest.raises(ValueError, match="delta must .*got 0"):
         choco_gamma(W, 0)
     with pytest.raises(Incompatible, match="workers never agree, whatever γ is"):
         choco_gamma(torch.eye(4), 0.1)
@@ -294,7 +294,7 @@ def test_spectrum_at_scale():
         (torch.eye(3), "strongly connected: no. The graph has 3 components"),
         (metropolis(ring(4), self_term=False), "aperiodic: no (bipartite)"),
         (uniform(ring(3, directed=True)) * 2 - torch.eye(3, dtype=torch.float64).to_sparse(), "period 3"),
-        (uniform(star(5)), "Worker 0 counts 1.92 times its share"),
+        (uniform(star(5)), "Worker 0 has 1.92 times the weight"),
         (uniform(star(5)).t(), "push-sum algorithms"),
         (uniform(exponential(8)), "CHOCO and D² need a symmetric W"),
         (metropolis(ring(9)), "D² and exact diffusion are safe"),

@@ -35,7 +35,7 @@ def test_a_target_that_a_pilot_missed_is_out_of_reach_of_sparser_graphs():
 def test_no_law_promises_fewer_rounds_on_a_sparser_graph():
     law = rounds_law([(complete(12), 50), (ring(12), 40)])
     assert law(graphs.path(12)) == 50
-    with pytest.raises(ValueError, match="on graphs that mix unlike well"):
+    with pytest.raises(ValueError, match="on graphs with different mixing rates"):
         rounds_law([(graphs.one_peer_exponential(8), 50), (graphs.from_edges([], n=8), 80)])
 
 

@@ -73,7 +73,7 @@ def test_an_eigenvalue_beyond_one_is_found_on_a_band_too():
 
 def test_no_convergence_is_an_error_that_says_what_is_known(monkeypatch):
     monkeypatch.setattr(solvers, "STEPS", 30)
-    with pytest.raises(ValueError, match="has not converged in 30 steps.*All that is known is 1 − λ₂ ≤"):
+    with pytest.raises(ValueError, match="has not converged in 30 steps.*The best bound found is 1 − λ₂ ≤"):
         solvers.extreme_deficits(csr(graphs.metropolis(graphs.torus(60, 60))))
 
 
