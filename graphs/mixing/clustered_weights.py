@@ -1,4 +1,4 @@
-"""Weights of two levels: a matrix for the workers of a cluster, and one for the clusters."""
+"""Hierarchical mixing weights, built from one matrix within the clusters and one between them."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -12,7 +12,7 @@ __all__ = ["two_level"]
 
 
 def two_level(W_inner: Any, W_outer: Any) -> Tensor:
-    """Hierarchical weights: W_inner mixes within each cluster, and W_outer between the clusters' first workers.
+    """Build a hierarchical mixing matrix: `W_inner` mixes within each cluster, `W_outer` between the clusters' first workers.
 
     .. math:: W = \\mathrm{diag}(W^{(1)}, …, W^{(c)}) + θ \\, P (W_\\mathrm{outer} − I) P^⊤
 
@@ -36,18 +36,18 @@ def two_level(W_inner: Any, W_outer: Any) -> Tensor:
     """
     outer = checked(W_outer)
     c = outer.shape[0]
-    several = isinstance(W_inner, Sequence) and not any(isinstance(W, Sequence) for W in W_inner)
-    blocks = [checked(W) for W in W_inner] if several else [checked(W_inner)] * c
+    one_per_cluster = isinstance(W_inner, Sequence) and not any(isinstance(W, Sequence) for W in W_inner)
+    blocks = [checked(W) for W in W_inner] if one_per_cluster else [checked(W_inner)] * c
     if len(blocks) != c:
         raise ValueError(
-            f"There are {len(blocks)} inner matrices, and W_outer mixes {c} clusters. Each cluster has one. Give {c}, or one "
-            "for all."
+            f"Got {len(blocks)} inner matrices, but W_outer mixes {c} clusters. Pass one matrix per cluster, or a single "
+            "matrix for all of them."
         )
     sizes = torch.tensor([len(W) for W in blocks])
-    first = sizes.cumsum(0) - sizes
+    first_workers = sizes.cumsum(0) - sizes
     parts = [entries(W) for W in blocks]
     rows, columns, weights = (torch.cat(part) for part in zip(*parts))
-    shift = first.repeat_interleave(torch.tensor([len(i) for i, _, _ in parts]))
+    shift = first_workers.repeat_interleave(torch.tensor([len(i) for i, _, _ in parts]))
     self_weight = torch.stack([W.to_dense()[0, 0] for W in blocks])
     i, j, outer_weights = entries(outer)
     outgoing = 1 - outer.to_dense().diagonal()
@@ -56,12 +56,11 @@ def two_level(W_inner: Any, W_outer: Any) -> Tensor:
     if theta == 0:
         k = int(limits.argmin())
         raise ValueError(
-            f"The first worker of cluster {k} has the self weight {float(self_weight[k]):g}, and what the clusters exchange is "
-            "taken from it. It must be positive. Use graphs.lazy(W_inner)."
+            f"The first worker of cluster {k} must have a positive self weight, got {float(self_weight[k]):g}. The weights "
+            "between clusters are subtracted from it. Use graphs.lazy(W_inner)."
         )
     clusters = torch.arange(c)
-    rows = torch.cat([rows + shift, first[i], first[clusters]])
-    columns = torch.cat([columns + shift, first[j], first[clusters]])
-    return matrix(
-        rows, columns, torch.cat([weights, theta * outer_weights, torch.full((c,), -theta).double()]), int(sizes.sum())
-    )
+    rows = torch.cat([rows + shift, first_workers[i], first_workers[clusters]])
+    columns = torch.cat([columns + shift, first_workers[j], first_workers[clusters]])
+    values = torch.cat([weights, theta * outer_weights, torch.full((c,), -theta).double()])
+    return matrix(rows, columns, values, int(sizes.sum()))

@@ -13,11 +13,11 @@ from graphs.topology import Topology, undirected
 
 __all__ = ["fdla"]
 
-LARGEST = 1000  # workers
+LARGEST = 1000  # the largest number of workers that `fdla` accepts
 
 
 def fdla(topology: Topology, method: str = "smooth") -> Tensor:
-    """The weights of fastest distributed linear averaging (FDLA), which may be negative.
+    """Compute the symmetric weights that mix fastest on a graph (fastest distributed linear averaging). They may be negative.
 
     W = I − Σ_e w_e L_e is doubly stochastic, and its edge weights w minimize max(λ₂, −λₙ).
 
@@ -36,37 +36,40 @@ def fdla(topology: Topology, method: str = "smooth") -> Tensor:
     undirected(topology, "fdla")
     n = topology.n
     if n > LARGEST or not topology.connected:
-        reason = f"n is {n}, beyond {LARGEST}" if n > LARGEST else f"{len(topology.components)} components"
+        actual = f"{n} workers" if n > LARGEST else f"{len(topology.components)} components"
         raise ValueError(
-            f"{reason}. fdla needs a connected graph of at most {LARGEST} workers. graphs.metropolis takes any."
+            f"fdla needs a connected graph of at most {LARGEST} workers, got {actual}. Use graphs.metropolis instead."
         )
     if n <= 2:
         return metropolis(topology)
     i, j = topology.edge_index[:, topology.source < topology.target]
     if method == "smooth":
-        w = _smooth(topology, i, j)
+        w = _solve_smoothed(topology, i, j)
     elif method == "exact":
-        w = _exact(n, i.numpy(), j.numpy())
+        w = _solve_sdp(n, i.numpy(), j.numpy())
     else:
-        raise ValueError(f"method is {method!r}. It must be 'smooth' or 'exact'.")
+        raise ValueError(f"method must be 'smooth' or 'exact', got {method!r}.")
     weights = torch.zeros(n, n, dtype=torch.float64)
     weights[i, j] = weights[j, i] = w
     return with_self_weights(topology, weights[topology.target, topology.source])
 
 
-def _smooth(topology: Topology, i: Tensor, j: Tensor) -> Tensor:
+def _solve_smoothed(topology: Topology, i: Tensor, j: Tensor) -> Tensor:
+    """Find the weights of the edges (i, j) by L-BFGS on increasingly tight smooth approximations of the SLEM."""
     n = topology.n
-    eye, J = torch.eye(n, dtype=torch.float64), torch.full((n, n), 1 / n, dtype=torch.float64)
-    best_value, best_w = np.inf, torch.zeros(len(i), dtype=torch.float64)
+    eye = torch.eye(n, dtype=torch.float64)
+    J = torch.full((n, n), 1 / n, dtype=torch.float64)
+    best_value = np.inf
+    best_w = torch.zeros(len(i), dtype=torch.float64)
 
-    def spectral(w: Tensor) -> tuple[Tensor, Tensor]:
+    def eigendecompose(w: Tensor) -> tuple[Tensor, Tensor]:
         L = torch.zeros(n, n, dtype=torch.float64)
         L[i, j] = L[j, i] = -w
         L.diagonal().copy_(-L.sum(1))
         return torch.linalg.eigh(eye - L - J)
 
     starts = [rule(topology).to_dense()[i, j].clone() for rule in (metropolis, best_constant)]
-    w = min(starts, key=lambda start: float(spectral(start)[0].abs().max())).requires_grad_(True)
+    w = min(starts, key=lambda start: float(eigendecompose(start)[0].abs().max())).requires_grad_(True)
     for beta in (30.0, 100.0, 300.0, 1e3, 3e3, 1e4, 3e4):
         optimizer = torch.optim.LBFGS(
             [w], max_iter=60, history_size=30, line_search_fn="strong_wolfe", tolerance_grad=1e-9
@@ -74,27 +77,32 @@ def _smooth(topology: Topology, i: Tensor, j: Tensor) -> Tensor:
 
         def closure(beta: float = beta, optimizer: torch.optim.LBFGS = optimizer) -> Tensor:
             nonlocal best_value, best_w
-            values, V = spectral(w.detach())
-            top = float(values.abs().max())
-            if top < best_value:
-                best_value, best_w = top, w.detach().clone()
-            up, down = torch.exp(beta * (values - top)), torch.exp(beta * (-values - top))
+            values, V = eigendecompose(w.detach())
+            slem = float(values.abs().max())
+            if slem < best_value:
+                best_value = slem
+                best_w = w.detach().clone()
+            up = torch.exp(beta * (values - slem))
+            down = torch.exp(beta * (-values - slem))
             total = up.sum() + down.sum()
             # the gradient of a smooth spectral function needs no distinct eigenvalues
             G = (V * ((up - down) / total)) @ V.T
             w.grad = -(G[i, i] + G[j, j] - 2 * G[i, j])
-            return top + total.log() / beta
+            return slem + total.log() / beta
 
         optimizer.step(closure)
         w.data.copy_(best_w)
     return best_w
 
 
-def _exact(n: int, i: np.ndarray, j: np.ndarray) -> Tensor:
-    """The weights w of the smallest s for which s·I ± (I − J − Σ w_e L_e) are positive semidefinite (interior-point method)."""
+def _solve_sdp(n: int, i: np.ndarray, j: np.ndarray) -> Tensor:
+    """Find the optimal edge weights w by solving a semidefinite program with an interior-point method.
+
+    It minimizes s such that both s·I ± (I − J − Σ w_e L_e) are positive semidefinite.
+    """
     if find_spec("clarabel") is None:
         raise ValueError(
-            "fdla(method='exact') needs the package clarabel, which is not installed. Run pip install clarabel, or give "
+            "fdla(method='exact') needs the package clarabel, which is not installed. Run pip install clarabel, or pass "
             "method='smooth'."
         )
     from scipy.sparse import csc_array, hstack, vstack
@@ -105,12 +113,13 @@ def _exact(n: int, i: np.ndarray, j: np.ndarray) -> Tensor:
     order = np.lexsort((rows, columns))  # Clarabel stacks the upper triangle by columns
     rows, columns = rows[order], columns[order]
     scale = np.where(rows == columns, 1.0, np.sqrt(2.0))
-    place = np.zeros((n, n), dtype=np.int64)
-    place[rows, columns] = np.arange(len(rows))
-    m, size = len(i), len(rows)
+    position = np.zeros((n, n), dtype=np.int64)
+    position[rows, columns] = np.arange(len(rows))
+    m = len(i)
+    size = len(rows)
     low, high = np.minimum(i, j), np.maximum(i, j)
     # svec(L_e) by columns of w; svec(I) for s
-    r = np.concatenate([place[i, i], place[j, j], place[low, high]])
+    r = np.concatenate([position[i, i], position[j, j], position[low, high]])
     c = np.concatenate([np.arange(m)] * 3)
     v = np.concatenate([np.ones(2 * m), np.full(m, -np.sqrt(2.0))])
     L = csc_array((v, (r, c)), shape=(size, m))

@@ -1,4 +1,4 @@
-"""MATCHA: random matchings within a budget of links, important links more often (Wang et al. 2019, arXiv 1905.09435)."""
+"""MATCHA: random matchings under a communication budget that favour important links (Wang et al. 2019, arXiv 1905.09435)."""
 
 import math
 from functools import partial
@@ -27,7 +27,9 @@ class Matcha(NamedTuple):
 
 
 def matcha_plan(topology: Topology, budget: float) -> Matcha:
-    """MATCHA's matchings, activation probabilities p (maximal λ₂(Σ p_j L_j) under Σ p_j ≤ budget·M), α and ρ.
+    """Compute MATCHA's matchings, their activation probabilities p, the mixing step α and the contraction ρ.
+
+    p maximizes λ₂(Σ p_j L_j) subject to Σ p_j ≤ budget·M, where M is the number of matchings.
 
     ρ = ‖I − 2αL̄ + α²(L̄² + 2L̃) − J‖₂ with L̄ = Σ p_j L_j, L̃ = Σ p_j(1 − p_j)L_j, minimal in α. E‖x − x̄‖²
     shrinks by ρ per round. Source: Wang et al. 2019, arXiv 1905.09435.
@@ -42,84 +44,100 @@ def matcha_plan(topology: Topology, budget: float) -> Matcha:
     undirected(topology, "matcha")
     if not 1e-4 <= budget <= 1:
         raise ValueError(
-            f"budget is {budget!r}. It is the share of links used, from 0.0001 to 1. 1 uses every link every round."
+            f"budget must be between 0.0001 and 1, got {budget!r}. It is the mean fraction of links that are used per round."
         )
     if not topology.connected:
         raise ValueError(
             f"The graph has {len(topology.components)} components. MATCHA needs a connected graph. Add edges."
         )
     n = topology.n
-    groups = _coloured(topology)
-    if not groups:
+    matchings = _split_into_matchings(topology)
+    if not matchings:
         return Matcha([], np.empty(0), 0.0, 0.0)
-    L, count = _laplacians(groups, n), len(groups)
+    L = _laplacians(matchings, n)
+    count = len(matchings)
 
     def smoothed(p: np.ndarray, beta: float) -> tuple[float, np.ndarray]:
         values, V = np.linalg.eigh(np.tensordot(p, L, 1))
-        share = np.exp(-beta * (values[1:] - values[1]))
-        value = values[1] - math.log(share.sum()) / beta
-        G = (V[:, 1:] * (share / share.sum())) @ V[:, 1:].T
+        softmin = np.exp(-beta * (values[1:] - values[1]))
+        value = values[1] - math.log(softmin.sum()) / beta
+        G = (V[:, 1:] * (softmin / softmin.sum())) @ V[:, 1:].T
         return -value, -np.einsum("cij,ij->c", L, G)
 
     p = best_p = np.full(count, budget)
     if budget < 1:
-        total = {"type": "ineq", "fun": lambda p: budget * count - p.sum(), "jac": lambda p: -np.ones(count)}
+        budget_constraint = {
+            "type": "ineq",
+            "fun": lambda p: budget * count - p.sum(),
+            "jac": lambda p: -np.ones(count),
+        }
         for beta in (10.0, 100.0, 1000.0):
             solution: Any = minimize(
-                smoothed, p, args=(beta,), jac=True, method="SLSQP", bounds=[(0, 1)] * count, constraints=[total]
+                smoothed,
+                p,
+                args=(beta,),
+                jac=True,
+                method="SLSQP",
+                bounds=[(0, 1)] * count,
+                constraints=[budget_constraint],
             )
             p = np.clip(solution.x, 0, 1)
             best_p = max(best_p, p, key=lambda p: np.linalg.eigvalsh(np.tensordot(p, L, 1))[1])
-        p = best_p.round(6)  # eigensolvers differ in the last digits, and all machines must draw the same
-    mean, spread = np.tensordot(p, L, 1), np.tensordot(p * (1 - p), L, 1)
+        p = best_p.round(6)  # eigensolvers differ in the last digits, and all machines must draw the same matchings
+    mean = np.tensordot(p, L, 1)
+    variance = np.tensordot(p * (1 - p), L, 1)
     J = np.full((n, n), 1 / n)
 
     def rho(alpha: float) -> float:
-        return float(np.linalg.eigvalsh(_second(mean, spread, alpha) - J).max())
+        return float(np.linalg.eigvalsh(_second_moment(mean, variance, alpha) - J).max())
 
-    top = float(np.linalg.eigvalsh(mean)[-1])
-    best: Any = minimize_scalar(rho, bounds=(0, 2 / top), method="bounded", options={"xatol": 1e-10})
+    lambda_max = float(np.linalg.eigvalsh(mean)[-1])
+    best: Any = minimize_scalar(rho, bounds=(0, 2 / lambda_max), method="bounded", options={"xatol": 1e-10})
     alpha = round(float(best.x), 6)
-    return Matcha(groups, p, alpha, rho(alpha))
+    return Matcha(matchings, p, alpha, rho(alpha))
 
 
-def _laplacians(groups: list[np.ndarray], n: int) -> np.ndarray:
-    L = np.zeros((len(groups), n, n))
-    for c, pairs in enumerate(groups):
+def _laplacians(matchings: list[np.ndarray], n: int) -> np.ndarray:
+    L = np.zeros((len(matchings), n, n))
+    for c, pairs in enumerate(matchings):
         i, j = pairs.T
         L[c, i, j] = L[c, j, i] = -1
         L[c, i, i] = L[c, j, j] = 1
     return L
 
 
-def _second(mean: np.ndarray, spread: np.ndarray, alpha: float) -> np.ndarray:
-    return np.eye(len(mean)) - 2 * alpha * mean + alpha**2 * (mean @ mean + 2 * spread)
+def _second_moment(mean: np.ndarray, variance: np.ndarray, alpha: float) -> np.ndarray:
+    return np.eye(len(mean)) - 2 * alpha * mean + alpha**2 * (mean @ mean + 2 * variance)
 
 
-def _coloured(topology: Topology) -> list[np.ndarray]:
-    """The edges, split into matchings: a tournament for a complete graph, else a colouring of the line graph."""
+def _split_into_matchings(topology: Topology) -> list[np.ndarray]:
+    """Split the edges into matchings: by a round-robin tournament for a complete graph, else by greedy edge colouring."""
     import networkx as nx
 
     n = topology.n
     if n > 2 and topology.messages == n * (n - 1):
         return tournament(n)
     edges = [tuple(edge) for edge in edges_of(topology).tolist()]
-    line = nx.Graph()
-    line.add_nodes_from(edges)
+    line_graph = nx.Graph()
+    line_graph.add_nodes_from(edges)
     edges_at: dict[int, list[tuple[int, int]]] = {}
     for edge in edges:
         for end in edge:
-            line.add_edges_from((edge, other) for other in edges_at.get(end, ()))
+            line_graph.add_edges_from((edge, other) for other in edges_at.get(end, ()))
             edges_at.setdefault(end, []).append(edge)
-    colour = nx.greedy_color(line, strategy="DSATUR")
-    groups = [[e for e in edges if colour[e] == c] for c in range(1 + max(colour.values(), default=-1))]
-    return [np.array(group, dtype=np.int64) for group in groups]
+    colour = nx.greedy_color(line_graph, strategy="DSATUR")
+    matchings = [[e for e in edges if colour[e] == c] for c in range(1 + max(colour.values(), default=-1))]
+    return [np.array(group, dtype=np.int64) for group in matchings]
 
 
 def tournament(n: int) -> list[np.ndarray]:
-    """All pairs of n players in the fewest rounds: one player stays, the others rotate. If n is odd, one rests."""
+    """Return the pairs of each round of a round-robin tournament of n players, in as few rounds as possible.
+
+    One player stays in place while the others rotate. If n is odd, one player sits out each round.
+    """
     seats = n + n % 2
-    k, turn = np.arange(seats // 2), np.arange(seats - 1)[:, None]
+    k = np.arange(seats // 2)
+    turn = np.arange(seats - 1)[:, None]
     first = np.where(k == 0, seats - 1, (turn + k) % (seats - 1))
     second = (turn - k) % (seats - 1)
     rounds = np.sort(np.stack([first, second], 2), 2)
@@ -127,17 +145,18 @@ def tournament(n: int) -> list[np.ndarray]:
 
 
 def matcha(topology: Topology, budget: float = 0.5, seed: int = 0) -> Schedule:
-    """MATCHA: each round, every matching of the graph is active with its own probability. W = I − α Σ_active L_j is symmetric.
+    """Build the MATCHA schedule, which in each round activates every matching of the graph with a separate probability.
 
-    On average `budget` of the links are used, important ones more often; see `matcha_plan`. Doubly stochastic. W
-    changes every round, so CHOCO's running sum does not apply.
+    On average, a fraction `budget` of the links is used, and important links more often; see `matcha_plan`. W = I − α Σ_active
+    L_j is symmetric and doubly stochastic. It changes every round, so CHOCO's running sum does not apply.
 
     >>> from graphs import contraction, ring
     >>> round(contraction(matcha(ring(8), 0.25)) ** 2, 4)
     0.9111
     """
-    plan, n = matcha_plan(topology, budget), topology.n
-    # so many rounds that every matching which counts is seen
+    plan = matcha_plan(topology, budget)
+    n = topology.n
+    # The horizon is long enough to contain every matching whose probability is not negligible.
     rarest = float(plan.p[plan.p > budget / 10].min(initial=1.0))
     horizon = max(64, math.ceil((math.log(len(plan.p) + 1) + 5) / rarest))
     period = 1 if (plan.p == 1).all() else None
@@ -149,7 +168,9 @@ def _matcha_round(n: int, plan: Matcha, seed: int, k: int) -> Tensor:
     chosen = [pairs for pairs, on in zip(plan.matchings, active) if on]
     total = torch.zeros(n, dtype=torch.float64)
     pairs = np.concatenate(chosen) if chosen else np.empty((0, 2), dtype=np.int64)
-    i, j, diagonal = torch.from_numpy(pairs[:, 0].copy()), torch.from_numpy(pairs[:, 1].copy()), torch.arange(n)
+    i = torch.from_numpy(pairs[:, 0].copy())
+    j = torch.from_numpy(pairs[:, 1].copy())
+    diagonal = torch.arange(n)
     weights = torch.full((len(pairs),), plan.alpha, dtype=torch.float64)
     total.index_add_(0, i, weights).index_add_(0, j, weights)
     return matrix(torch.cat([i, j, diagonal]), torch.cat([j, i, diagonal]), torch.cat([weights, weights, 1 - total]), n)
@@ -157,5 +178,5 @@ def _matcha_round(n: int, plan: Matcha, seed: int, k: int) -> Tensor:
 
 def _matcha_moment(n: int, plan: Matcha) -> Tensor:
     L = _laplacians(plan.matchings, n)
-    second = _second(np.tensordot(plan.p, L, 1), np.tensordot(plan.p * (1 - plan.p), L, 1), plan.alpha)
+    second = _second_moment(np.tensordot(plan.p, L, 1), np.tensordot(plan.p * (1 - plan.p), L, 1), plan.alpha)
     return centred(torch.from_numpy(second))

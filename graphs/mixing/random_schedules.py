@@ -24,24 +24,24 @@ from graphs.topology import Topology, undirected
 __all__ = ["epidemic", "equidyn", "matchings", "pairwise", "participation", "random_circle"]
 
 
-def _pairs(n: int, pairs: np.ndarray, weight: float = 0.5) -> Tensor:
-    """W = I − weight·Σ L_e over disjoint pairs (E, 2)."""
+def _matching_matrix(n: int, pairs: np.ndarray, weight: float = 0.5) -> Tensor:
+    """Return W = I − weight·Σ L_e, in which the disjoint `pairs` of shape (E, 2) mix."""
     return from_edge_weights(pairs, torch.full((len(pairs),), weight, dtype=torch.float64), n)
 
 
 def edges_of(topology: Topology) -> np.ndarray:
-    """(E, 2) each undirected edge once."""
+    """Return the edges of an undirected graph as an (E, 2) array that lists each edge once."""
     i, j = topology.edge_index.numpy()
     return np.stack([i, j], 1)[i < j]
 
 
 def centred(M: Tensor) -> Tensor:
-    """M − 11ᵀ/n."""
+    """Subtract the averaging matrix 11ᵀ/n from M."""
     return M - 1 / M.shape[0]
 
 
 def matchings(topology: Topology, seed: int = 0) -> Schedule:
-    """Each round, the pairs of a random maximal matching average their models.
+    """Build a schedule in which the pairs of a new random maximal matching average their models in each round.
 
     At most one message per worker and round. Symmetric, doubly stochastic.
 
@@ -56,22 +56,23 @@ def matchings(topology: Topology, seed: int = 0) -> Schedule:
 
 def _matchings_round(n: int, edges: np.ndarray, seed: int, k: int) -> Tensor:
     priority = stream_of_round(seed, k).permutation(len(edges))
-    remaining, chosen = np.arange(len(edges)), []
+    remaining = np.arange(len(edges))
+    chosen = []
     while len(remaining):
-        # take each edge whose priority comes before that of all edges at its ends, and drop those
+        # Take each edge that precedes all adjacent edges in priority, and drop the adjacent ones.
         best = np.full(n, len(edges))
         np.minimum.at(best, edges[remaining, 0], priority[remaining])
         np.minimum.at(best, edges[remaining, 1], priority[remaining])
         taken = (best[edges[remaining, 0]] == priority[remaining]) & (best[edges[remaining, 1]] == priority[remaining])
         chosen.append(remaining[taken])
-        busy = np.zeros(n, dtype=bool)
-        busy[edges[remaining[taken]].ravel()] = True
-        remaining = remaining[~(busy[edges[remaining, 0]] | busy[edges[remaining, 1]])]
-    return _pairs(n, edges[np.concatenate(chosen)] if chosen else edges[:0])
+        matched = np.zeros(n, dtype=bool)
+        matched[edges[remaining[taken]].ravel()] = True
+        remaining = remaining[~(matched[edges[remaining, 0]] | matched[edges[remaining, 1]])]
+    return _matching_matrix(n, edges[np.concatenate(chosen)] if chosen else edges[:0])
 
 
 def pairwise(topology: Topology, seed: int = 0) -> Schedule:
-    """Randomized gossip: each round, the two ends of one uniformly drawn edge average their models.
+    """Build the randomized gossip schedule: in each round, the two ends of one uniformly drawn edge average their models.
 
     E‖x − x̄‖² shrinks by ρ = 1 − λ₂(L)/(2m) per round on m edges. Source: Boyd et al. 2006.
 
@@ -81,14 +82,17 @@ def pairwise(topology: Topology, seed: int = 0) -> Schedule:
     """
     undirected(topology, "pairwise")
     edges = edges_of(topology)
-    # a round touches one edge: the properties need many rounds to see them all
+    # A round uses one edge, so the property checks need many rounds to see all edges.
     horizon = max(64, math.ceil(len(edges) * (math.log(len(edges) + 1) + 5)))
-    make, moment = partial(_pairwise_round, topology.n, edges, seed), partial(_pairwise_moment, topology)
+    make = partial(_pairwise_round, topology.n, edges, seed)
+    moment = partial(_pairwise_moment, topology)
     return Schedule(topology.n, make, None, horizon, moment)
 
 
 def _pairwise_round(n: int, edges: np.ndarray, seed: int, k: int) -> Tensor:
-    return _pairs(n, edges[[stream_of_round(seed, k).randint(len(edges))]] if len(edges) else edges)
+    if len(edges):
+        edges = edges[[stream_of_round(seed, k).randint(len(edges))]]
+    return _matching_matrix(n, edges)
 
 
 def _pairwise_moment(topology: Topology) -> Tensor:
@@ -97,7 +101,7 @@ def _pairwise_moment(topology: Topology) -> Tensor:
 
 
 def participation(topology: Topology, count: int, seed: int = 0) -> Schedule:
-    """Partial participation: each round, `count` random workers mix along the edges between them.
+    """Build a partial participation schedule: in each round, `count` random workers mix along the edges between them.
 
     The participants mix with Metropolis weights, so W is symmetric and doubly stochastic. On `complete(n)` they take their exact
     average, like the sampled clients of FedAvg (McMahan et al. 2017, arXiv 1602.05629), and E‖x − x̄‖² shrinks by 1 − (count −
@@ -108,9 +112,10 @@ def participation(topology: Topology, count: int, seed: int = 0) -> Schedule:
     0.8
     """
     undirected(topology, "participation")
-    n, count = topology.n, whole("count", count, min(2, topology.n))
+    n = topology.n
+    count = whole("count", count, min(2, topology.n))
     if count > n:
-        raise ValueError(f"count is {count} and n is {n}. At most all workers take part. Choose at most n.")
+        raise ValueError(f"count must be at most the number of workers, {n}, got {count}.")
     edges = edges_of(topology)
     frequency = count * (count - 1) / max(1, n * (n - 1))  # how often both ends of an edge take part
     horizon = max(64, math.ceil((math.log(len(edges) + 1) + 5) / (frequency or 1)))
@@ -132,15 +137,15 @@ def _participation_moment(n: int, count: int) -> Tensor:
 
 
 def random_circle(n: int, peers: int = 2, seed: int = 0) -> Schedule:
-    """Each round, the workers stand on a circle in a new random order, and each averages with its nearest `peers`.
+    """Build a schedule that puts the workers on a new random ring each round, where each averages with its `peers` nearest.
 
     All weights are 1/(peers + 1). With an odd number, the last peer is the opposite worker, so `peers=1` gives random pairs. If n
     is odd too, one worker lacks that peer and keeps its weight. Symmetric, doubly stochastic. E‖x − x̄‖² shrinks by
     (‖W‖²_F − 1)/(n − 1) per round. Source: Cagnasso et al. 2026, arXiv 2606.11081 and 2611.23053.
 
     Args:
-        n: workers.
-        peers: messages per worker and round. From n − 1 on, every round is the exact average.
+        n: the number of workers.
+        peers: messages per worker and round. With n − 1 or more, every round computes the exact average.
         seed: shared by all workers.
 
     >>> import graphs
@@ -170,7 +175,7 @@ def _circle_moment(n: int, peers: int) -> Tensor:
 
 
 def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
-    """Epidemic Learning: each round has a new random graph with s messages per worker.
+    """Build the Epidemic Learning schedule, which draws a new random graph with s messages per worker in each round.
 
     The default is the paper's oracle variant: a random s-regular undirected graph with symmetric weights 1/(s+1). E‖x − x̄‖² then
     shrinks by (1/(s+1))(1 − s/(n−1)) per round. In the local variant, every worker draws s others and sends to them, and each
@@ -178,8 +183,8 @@ def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
     mean from before the round shrinks by (1/s)(1 − (1 − s/(n−1))ⁿ) − 1/(n−1). Source: de Vos et al. 2023, arXiv 2310.01972.
 
     Args:
-        n: workers.
-        s: messages per worker, below n; n·s even for the oracle.
+        n: the number of workers.
+        s: messages per worker, less than n. For the oracle variant, n·s must be even.
         seed: shared by all workers.
         local: use the variant without a coordinator.
 
@@ -187,12 +192,13 @@ def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
     >>> round(contraction(epidemic(32, 7)) ** 2, 5), round(contraction(epidemic(16, 2, local=True)) ** 2, 5)
     (0.09677, 0.38268)
     """
-    n, s = worker_count(n), whole("s", s, 0 if n == 1 else 1)
+    n = worker_count(n)
+    s = whole("s", s, 0 if n == 1 else 1)
     if s >= n and n > 1:
-        raise ValueError(f"s is {s} and n is {n}. A worker sends to at most {n - 1} others.")
+        raise ValueError(f"s must be less than n={n}, because a worker can send to at most {n - 1} others, got {s}.")
     if not local and n * s % 2:
         raise ValueError(
-            f"n is {n} and s is {s}. No {s}-regular graph has an odd n·s. Choose s={s + 1 if s + 1 < n else s - 1}."
+            f"n·s must be even for an s-regular graph to exist, got n={n} and s={s}. Choose s={s + 1 if s + 1 < n else s - 1}."
         )
     if local:
         check_memory(f"Drawing the peers of n={n} workers", 16 * n * n, "Use fewer workers, or local=False")
@@ -204,25 +210,31 @@ def _epidemic_round(n: int, s: int, seed: int, local: bool, k: int) -> Tensor:
     random = stream_of_round(seed, k)
     if not local or n == 1:
         return uniform(random_regular(n, s if n > 1 else 0, int(random.randint(2**31)), allow_disconnected=True))
-    # s distinct others for each worker, by the ranks of random numbers; its own rank is last
+    # Each worker sends to the s workers with the smallest random keys. Its own key is the largest.
     keys = random.random_sample((n, n))
     np.fill_diagonal(keys, 2.0)
     target = torch.from_numpy(np.argpartition(keys, s - 1, axis=1)[:, :s].astype(np.int64)).flatten()
-    rows, columns = torch.cat([target, i]), torch.cat([i.repeat_interleave(s), i])
-    share = 1 / torch.bincount(rows, minlength=n).double()
-    return matrix(rows, columns, share[rows], n)
+    rows = torch.cat([target, i])
+    columns = torch.cat([i.repeat_interleave(s), i])
+    row_weights = 1 / torch.bincount(rows, minlength=n).double()
+    return matrix(rows, columns, row_weights[rows], n)
 
 
 def _epidemic_moment(n: int, s: int, local: bool) -> Tensor:
     if n == 1:
         return torch.zeros(1, 1, dtype=torch.float64)
     q = s / (n - 1)
-    beta = (1 - (1 - q) ** n) / s - 1 / (n - 1) if local else (1 - q) / (s + 1)
+    if local:
+        beta = (1 - (1 - q) ** n) / s - 1 / (n - 1)
+    else:
+        beta = (1 - q) / (s + 1)
     return beta * centred(torch.eye(n, dtype=torch.float64))
 
 
 def equidyn(n: int, eta: float = 0.5, seed: int = 0, directed: bool = True) -> Schedule:
-    """EquiDyn: in each round, every worker sends one message at a new random offset a. W = (1 − η)I + ηW^(a).
+    """Build the EquiDyn schedule: in each round, every worker sends one message to the peer at a common random offset a.
+
+    The mixing matrix is W = (1 − η)I + ηW^(a).
 
     In the directed form (OD), i receives from i + a with weight η(n−1)/n. E‖x − x̄‖² then shrinks by A² + B² − 2AB/(n−1), where A
     = 1 − η + η/n and B = η(n−1)/n. In the undirected form (OU), i and i + a are matched greedily from a random start, and
@@ -234,8 +246,9 @@ def equidyn(n: int, eta: float = 0.5, seed: int = 0, directed: bool = True) -> S
     """
     n = worker_count(n)
     if not 0 < number("eta", eta) <= 1:
-        raise ValueError(f"eta is {eta!r}. It must lie in (0, 1]. At 1/2 the schedule mixes fastest.")
-    self_weight, weight = 1 - eta + eta / n, eta * (n - 1) / n
+        raise ValueError(f"eta must lie in (0, 1], got {eta!r}. The schedule mixes fastest at 1/2.")
+    self_weight = 1 - eta + eta / n
+    weight = eta * (n - 1) / n
     moment = partial(_equidyn_moment, n, self_weight, weight) if directed and n > 1 else None
     return Schedule(n, partial(_equidyn_round, n, self_weight, weight, seed, directed), None, 64, moment)
 
@@ -249,16 +262,18 @@ def _equidyn_round(n: int, self_weight: float, weight: float, seed: int, directe
     if directed:
         values = torch.tensor([self_weight, weight], dtype=torch.float64).repeat_interleave(n)
         return matrix(torch.cat([i, i]), torch.cat([i, (i + a) % n]), values, n)
-    start, free, pairs = int(random.randint(n)), [True] * n, []
+    start = int(random.randint(n))
+    free = [True] * n
+    pairs = []
     for step in range(n):
         u, v = (start + step) % n, (start + step + a) % n
         if u != v and free[u] and free[v]:
             free[u] = free[v] = False
             pairs.append((u, v))
-    return _pairs(n, np.array(pairs, dtype=np.int64).reshape(-1, 2), weight)
+    return _matching_matrix(n, np.array(pairs, dtype=np.int64).reshape(-1, 2), weight)
 
 
 def _equidyn_moment(n: int, self_weight: float, weight: float) -> Tensor:
     eye = torch.eye(n, dtype=torch.float64)
-    around = (torch.ones_like(eye) - eye) / max(1, n - 1)
-    return centred((self_weight**2 + weight**2) * eye + 2 * self_weight * weight * around)
+    mean_shift = (torch.ones_like(eye) - eye) / max(1, n - 1)
+    return centred((self_weight**2 + weight**2) * eye + 2 * self_weight * weight * mean_shift)

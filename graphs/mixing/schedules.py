@@ -1,4 +1,4 @@
-"""A schedule answers "what was W at round k?": a pure function of k with a period and computed properties."""
+"""`Schedule`: the mixing matrix W as a pure function of the round, with its period and its computed properties."""
 
 import hashlib
 import operator
@@ -30,7 +30,7 @@ from graphs.topology import Topology
 
 __all__ = ["Schedule", "as_schedule", "cycle", "static"]
 
-CACHED = 64  # matrices that a schedule without a period keeps
+CACHED = 64  # the number of matrices that a schedule without a period caches
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,15 +38,16 @@ class Schedule:
     """W as a function of the round: `schedule(k)` is the mixing matrix of round k, (n, n) float64, dense or sparse COO.
 
     Args:
-        n: workers.
-        make: k → W. Pure: called again with the same k it gives the same matrix.
+        n: the number of workers.
+        make: returns the W of round k. It must return the same matrix whenever it is called with the same k.
         period: schedule(k) is the same tensor object as schedule(k + period); None if the rounds never repeat.
         horizon: how many rounds the properties examine if there is no period.
-        moment: () → E[Wᵀ(I − J)W], (n, n), of the product W of a random sweep, if a closed form is known; for `contraction`.
+        moment: returns E[Wᵀ(I − J)W] of shape (n, n) in closed form, where W is the product over a random sweep. It is
+            optional, and used by `contraction`.
         sweep: how many successive rounds depend on each other if there is no period. Sweeps are drawn independently.
 
     The properties are computed from the matrices of one period (or of the first `horizon` rounds) and cached. `offence(name)`
-    says where one does not hold. Tolerance 1e-6, see `graphs.properties`. The schedules of this package can be pickled.
+    describes a violation. The tolerance is 1e-6; see `graphs.properties`. The schedules of this package can be pickled.
 
     >>> from graphs import metropolis, ring
     >>> s = static(metropolis(ring(4)))
@@ -75,11 +76,11 @@ class Schedule:
             made = self.make(k)
             W = self._copies.of(checked(made))  # `make` may overwrite its result in the next round
             if getattr(made, "dtype", None) != torch.float64:
-                W = without_drift(W)  # of a user's function, whose weights may be float32
+                W = without_drift(W)  # a user-defined function may return float32 weights
             if W.shape != (self.n, self.n):
                 raise ValueError(
-                    f"The schedule's W({k}) has shape {tuple(W.shape)}, and n is {self.n}. W has a row and a column for each "
-                    "worker. Change make or n."
+                    f"make({k}) must return a matrix of shape ({self.n}, {self.n}) for a schedule with n={self.n}, got "
+                    f"{tuple(W.shape)}."
                 )
             if self.period is None and len(self._matrices) >= CACHED:
                 self._matrices.pop(next(iter(self._matrices)))
@@ -87,7 +88,7 @@ class Schedule:
         return W
 
     def __getstate__(self) -> dict[str, Any]:
-        # the receiving process makes the matrices again
+        # Cached matrices are not pickled, because `make` can rebuild them.
         return {name: value for name, value in vars(self).items() if name != "_copies"} | {"_matrices": {}}
 
     @cached_property
@@ -101,7 +102,7 @@ class Schedule:
 
     @cached_property
     def digest(self) -> str:
-        """A hash of the matrices of `rounds`, at most 256: equal for schedules that mix alike.
+        """A hash of the mixing matrices of `rounds` (at most the first 256), for checking whether two schedules are equal.
 
         >>> from graphs import metropolis, path, ring
         >>> ring(4).n == path(4).n, static(metropolis(ring(4))).digest == static(metropolis(path(4))).digest
@@ -113,9 +114,10 @@ class Schedule:
         return digest.hexdigest()
 
     def offence(self, name: str) -> str | None:
-        """None if the property holds. Otherwise a sentence that names the round, the row, column or entry, and its value.
+        """Return a description of how the schedule violates the property `name`, or None if the property holds.
 
-        Properties: those of `graphs.properties.offence`, "static" and "contractive".
+        The description names the round, the row, column or entry, and its value. `name` is "static", "contractive" or one of the
+        properties of `graphs.properties.offence`.
 
         >>> static(torch.tensor([[0.9, 0.3], [0.1, 0.7]])).offence("doubly_stochastic")
         'row 0 of W(0) sums to 1.2, not 1'
@@ -126,9 +128,10 @@ class Schedule:
                 if self.period is None and self.n > 1:  # a later round may differ, as when links fail rarely
                     problem = problem or "its rounds never repeat"
             elif name == "contractive":
-                problem = self._not_contractive()
+                problem = self._explain_no_contraction()
             else:
-                problem = next(filter(None, (offence(self(k), name, f"W({k})") for k in self.rounds)), None)
+                violations = (offence(self(k), name, f"W({k})") for k in self.rounds)
+                problem = next(filter(None, violations), None)
             self._offences[name] = problem
         return self._offences[name]
 
@@ -138,32 +141,32 @@ class Schedule:
 
     @property
     def row_stochastic(self) -> bool:
-        """Every W leaves a constant as it is: rows sum to one."""
+        """Whether the rows of every W sum to one, so that mixing leaves a constant vector unchanged."""
         return self.offence("row_stochastic") is None
 
     @property
     def column_stochastic(self) -> bool:
-        """Every W preserves the sum: columns sum to one."""
+        """Whether the columns of every W sum to one, so that mixing preserves the sum over workers."""
         return self.offence("column_stochastic") is None
 
     @property
     def doubly_stochastic(self) -> bool:
-        """Rows and columns sum to one: the average is preserved, and workers that agree stay as they are."""
+        """Whether the rows and columns of every W sum to one, so that mixing preserves both a consensus and the average."""
         return self.offence("doubly_stochastic") is None
 
     @property
     def symmetric(self) -> bool:
-        """Every W equals its transpose."""
+        """Whether every W equals its transpose."""
         return self.offence("symmetric") is None
 
     @property
     def nonnegative(self) -> bool:
-        """No W has a negative weight."""
+        """Whether all weights of every W are nonnegative."""
         return self.offence("nonnegative") is None
 
     @property
     def static(self) -> bool:
-        """All rounds use the same W. False without a period."""
+        """Whether all rounds use the same W. It is False for a schedule without a period."""
         return self.offence("static") is None
 
     @property
@@ -176,11 +179,14 @@ class Schedule:
         return self.offence("contractive") is None
 
     def map(self, change: Callable[[Tensor], Tensor]) -> "Schedule":
-        """The schedule of change(W) for the W of every round, with the same period."""
+        """Return a schedule with the same period in which each round's W is replaced by `change(W)`."""
         return Schedule(self.n, partial(_mapped, self, change), self.period, self.horizon, sweep=self.sweep)
 
     def product(self, rounds: int | None = None, first: int = 0) -> Tensor:
-        """W(L−1) ⋯ W(1) W(0), dense (n, n): the effect of L rounds; by default the rounds that the properties examine."""
+        """Return the dense product W(first + rounds − 1) ⋯ W(first), the combined effect of consecutive rounds.
+
+        `rounds` defaults to one period, or to `horizon` if there is no period.
+        """
         P = torch.eye(self.n, dtype=torch.float64)
         for k in range(len(self.rounds) if rounds is None else rounds):
             P = self(first + k) @ P
@@ -188,7 +194,9 @@ class Schedule:
 
     @cached_property
     def exact_after(self) -> int | None:
-        """The fewest rounds from 0 whose product is exactly 11ᵀ/n (to 1e-12), or None: finite-time averaging.
+        """The number of rounds after which every worker holds the exact average, or None if that does not happen.
+
+        It is the fewest rounds, starting at round 0, whose product is 11ᵀ/n to within 1e-12.
 
         The product is tested on four random vectors, which any other matrix averages only with probability zero. The test covers
         one period, and at least ⌈log₂ n⌉ rounds, because a static W can be exact after that many (de Bruijn graphs). The result
@@ -200,43 +208,47 @@ class Schedule:
         """
         x = torch.from_numpy(np.random.RandomState(0).standard_normal((self.n, 4)))
         mean = x.mean(0)
-        if self.n == 1 or self.period is None:
-            return 0 if self.n == 1 else None
+        if self.n == 1:
+            return 0
+        if self.period is None:
+            return None
         for k in range(max(self.period, (self.n - 1).bit_length())):
             x = self(k) @ x
             if float((x - mean).abs().max()) < 1e-12:
                 return k + 1
         return None
 
-    def _not_contractive(self) -> str | None:
-        """Why repeating the period does not remove every disagreement, or None if it does."""
+    def _explain_no_contraction(self) -> str | None:
+        """Return the reason why repeating the period does not lead to consensus, or None if it does."""
         if self.n == 1:
             return None
         if not self.nonnegative:
             from graphs.analysis.spectral import slem
 
             rate = slem(self.product() if len(self.rounds) > 1 else self(0))
-            problem = f"the second largest modulus over {_rounds(self.rounds)} is {rate:.10g}, not below 1"
+            problem = f"the second largest modulus over {_format_rounds(self.rounds)} is {rate:.10g}, not below 1"
             return None if rate < 1 else problem
         patterns = [without_rounding(csr(self(k))).sign() for k in self.rounds]
-        union, k = sum(patterns[1:], patterns[0]), self.horizon
+        union = sum(patterns[1:], patterns[0])
+        k = self.horizon
         while self.period is None and k < 1024 and not strongly_connected(union):
-            union, k = union + without_rounding(csr(self(k))), k + 1  # a random schedule may use a link rarely
+            union = union + without_rounding(csr(self(k)))  # a random schedule may use a link rarely
+            k += 1
         if not strongly_connected(union):
-            return f"the union of {_rounds(self.rounds)} does not connect the {self.n} workers"
+            return f"the union of {_format_rounds(self.rounds)} does not connect the {self.n} workers"
         if all(bool((pattern.diagonal() > 0).all()) for pattern in patterns):
             return None
         product = patterns[0]
         for pattern in patterns[1:]:
             product = (pattern @ product).sign()
         if not strongly_connected(product):
-            return f"the product of {_rounds(self.rounds)} does not connect the {self.n} workers"
+            return f"the product of {_format_rounds(self.rounds)} does not connect the {self.n} workers"
         if not aperiodic(product):
-            return "the walk is periodic (bipartite, or a cycle without self weights), which graphs.lazy(W) = (W + I)/2 mends"
+            return "the walk is periodic (bipartite, or a cycle without self weights), which graphs.lazy(W) = (W + I)/2 fixes"
         return None
 
 
-def _rounds(rounds: range) -> str:
+def _format_rounds(rounds: range) -> str:
     return f"{len(rounds)} round{'s' if len(rounds) > 1 else ''}"
 
 
@@ -249,11 +261,11 @@ def _equal(A: Tensor, B: Tensor) -> bool:
 
 
 def static(W: Any) -> Schedule:
-    """The same W in every round.
+    """Build a schedule that uses the same W in every round.
 
     Args:
-        W: (n, n), a tensor (dense or sparse), array or scipy sparse matrix; `ValueError` unless square, floating and
-            finite. Kept as float64.
+        W: an (n, n) tensor (dense or sparse), array or scipy sparse matrix. It is stored as float64. Raises `ValueError`
+            unless it is square, floating-point and finite.
 
     >>> static(torch.eye(3)).offence("contractive")
     'the union of 1 round does not connect the 3 workers'
@@ -262,7 +274,7 @@ def static(W: Any) -> Schedule:
 
 
 def cycle(matrices: Sequence[Any]) -> Schedule:
-    """These matrices in turn, repeated; the period is their number.
+    """Build a schedule that cycles through `matrices`, one per round.
 
     >>> from graphs import metropolis, path, ring
     >>> s = cycle([metropolis(ring(4)), metropolis(path(4))])
@@ -271,10 +283,10 @@ def cycle(matrices: Sequence[Any]) -> Schedule:
     """
     Ws = [without_drift(checked(W)).clone() for W in matrices]  # later changes of the caller's tensors have no effect
     if not Ws:
-        raise ValueError("cycle([]) has no rounds. Give at least one mixing matrix.")
+        raise ValueError("cycle needs at least one mixing matrix, got none.")
     sizes = {W.shape[0] for W in Ws}
     if len(sizes) > 1:
-        raise ValueError(f"The matrices of a cycle have sizes {sorted(sizes)}. All must mix the same n workers.")
+        raise ValueError(f"All matrices of a cycle must have the same size, got sizes {sorted(sizes)}.")
     return Schedule(Ws[0].shape[0], partial(operator.getitem, tuple(Ws)), len(Ws), _matrices=dict(enumerate(Ws)))
 
 
@@ -296,19 +308,22 @@ def as_schedule(mixing: Any) -> Schedule:
         if isinstance(mixing, (Tensor, np.ndarray, list, tuple)) or hasattr(mixing, "tocoo"):
             return static(mixing)
         raise ValueError(
-            f"{mixing!r} cannot mix. Give a Topology (graphs.ring(8), from_networkx(…)), a square matrix or a Schedule."
+            "mixing must be a Topology (such as graphs.ring(8) or from_networkx(…)), a square matrix or a Schedule, got "
+            f"{mixing!r}."
         )
     if not mixing.directed or mixing.regular:
-        # Not the topology's own weights: a checkpoint of such a run can only go on with the W that it was made with.
+        # Stored weights are not the default, because a checkpoint can resume only with the W that it was made with.
         rule = uniform if mixing.directed else metropolis
         W = rule(mixing)
         warn_of_unused_weights(mixing, W, rule.__name__)
         return static(W)
     if can_mix(mixing):
         return static(given(mixing))
-    ins, outs = mixing.in_degree, mixing.out_degree
+    in_degree = mixing.in_degree
+    out_degree = mixing.out_degree
     raise Incompatible(
-        f"The directed graph has in-degrees {int(ins.min())} to {int(ins.max())} and out-degrees {int(outs.min())} to "
-        f"{int(outs.max())}. No weights on it suit every algorithm. Pass graphs.push(topology) to a push-sum "
-        "algorithm (SGP), or graphs.uniform(topology) where row sums suffice."
+        f"The directed graph has in-degrees {int(in_degree.min())} to {int(in_degree.max())} and out-degrees "
+        f"{int(out_degree.min())} to {int(out_degree.max())}. An irregular directed graph has no default weights, because none "
+        "suit every algorithm. Pass graphs.push(topology) to a push-sum algorithm (SGP), or graphs.uniform(topology) to one "
+        "that needs only a row-stochastic W."
     )

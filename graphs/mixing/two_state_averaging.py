@@ -11,16 +11,20 @@ __all__ = ["ceca", "one_peer_ceca"]
 
 
 def stages(n: int) -> list[tuple[bool, int]]:
-    """(digit, e) of each round of CECA for n workers."""
-    e, rounds = 0, []
-    for digit in f"{n - 1:b}" if n > 1 else "":
+    """Return a pair (digit, e) for each round of CECA: the next binary digit of n − 1, and the value of the digits before it."""
+    e = 0
+    rounds = []
+    digits = f"{n - 1:b}" if n > 1 else ""
+    for digit in digits:
         rounds.append((digit == "1", e))
         e = 2 * e + int(digit)
     return rounds
 
 
 def ceca(n: int) -> list[Tensor]:
-    """The rounds of CECA-2P as mixing matrices of two states: (2n, 2n) sparse, acting on the stack of x (n rows) and x̂ (n rows).
+    """Return the mixing matrix of each round of CECA-2P, which averages exactly by keeping two states per worker.
+
+    Each matrix is sparse, has shape (2n, 2n), and acts on the stack of x (n rows) and x̂ (n rows).
 
     With the binary digits of n − 1, highest first, and e = 0 at the start: digit 1 sends x to i + e + 1,
 
@@ -44,22 +48,23 @@ def ceca(n: int) -> list[Tensor]:
     (3, [2.5, 2.5, 2.5, 2.5, 2.5, 2.5])
     """
     n = worker_count(n)
-    i, rounds = torch.arange(n, device="cpu"), []
+    i = torch.arange(n, device="cpu")
+    rounds = []
     for digit, e in stages(n):
         sent = (i - e - 1) % n if digit else n + (i - e) % n  # the row of the stack that arrives at i
-        new, old = (e + 1) / (2 * e + 1), e / (2 * e + 1)
-        x_own, x_sent, hat_own, hat_sent = (0.5, 0.5, old, new) if digit else (new, old, 0.5, 0.5)
+        new = (e + 1) / (2 * e + 1)
+        old = e / (2 * e + 1)
+        # the weights of (x, message) in the new x, and of (x̂, message) in the new x̂
+        coefficients = [0.5, 0.5, old, new] if digit else [new, old, 0.5, 0.5]
         rows = torch.cat([i, i, n + i, n + i])
         columns = torch.cat([i, sent, n + i, sent])
-        weights = torch.tensor([x_own, x_sent, hat_own, hat_sent], dtype=torch.float64, device="cpu").repeat_interleave(
-            n
-        )
+        weights = torch.tensor(coefficients, dtype=torch.float64, device="cpu").repeat_interleave(n)
         rounds.append(matrix(rows, columns, weights, 2 * n))
     return rounds
 
 
 def one_peer_ceca(n: int) -> Schedule:
-    """The one-peer schedule that `gossip.CECA` needs, with a period of ⌈log₂ n⌉ rounds.
+    """Build the one-peer schedule that `gossip.CECA` needs, with a period of ⌈log₂ n⌉ rounds.
 
     W holds the weights of x; the algorithm knows those of its second state. With that state, averaging is exact for every n.
     Without it, averaging is approximate unless n is a power of two, when this is `one_peer_exponential`.
@@ -69,7 +74,8 @@ def one_peer_ceca(n: int) -> Schedule:
     (3, True, [0.5, 0.0, 0.0, 0.5, 0.0, 0.0])
     """
     n = worker_count(n)
-    i, rounds = torch.arange(n, device="cpu"), []
+    i = torch.arange(n, device="cpu")
+    rounds = []
     for digit, e in stages(n):
         weight = 0.5 if digit else e / (2 * e + 1)
         weights = torch.tensor([1 - weight, weight], dtype=torch.float64, device="cpu").repeat_interleave(n)

@@ -25,25 +25,29 @@ __all__ = [
 
 
 def with_self_weights(topology: Topology, weights: Tensor, symmetric: bool = True) -> Tensor:
-    """W with weights[e] on message e, and self weights that complete each row sum to 1.
+    """Build W from one weight per directed edge, and add self weights that make each row sum to 1.
 
-    If both directions of an edge weigh the same (`symmetric`), edges keep their order, by source, which saves a sort.
+    `symmetric` promises that both directions of an edge have the same weight. The edges then stay ordered by source, which saves
+    a sort.
     """
     receiver, sender = topology.edge_index if symmetric else topology.edge_index.flip(0)
     self_weights = 1 - torch.zeros(topology.n, dtype=torch.float64, device="cpu").index_add_(0, receiver, weights)
     i = torch.arange(topology.n, device="cpu")
-    rows, columns = torch.cat([receiver, i]), torch.cat([sender, i])
+    rows = torch.cat([receiver, i])
+    columns = torch.cat([sender, i])
     return matrix(rows, columns, torch.cat([weights, self_weights]), topology.n)
 
 
 def _coordinates(topology: Topology) -> tuple[Tensor, Tensor]:
-    """Rows and columns of the messages, and of the diagonal."""
+    """Return the row and column indices of W's entries: first those of the edges, then those of the diagonal."""
     i = torch.arange(topology.n, device="cpu")
     return torch.cat([topology.target, i]), torch.cat([topology.source, i])
 
 
 def metropolis(topology: Topology, *, self_term: bool = True) -> Tensor:
-    """Metropolis–Hastings: W_ij = 1/(1 + max(d_i, d_j)) on edges, W_ii = 1 − Σ_j W_ij. Symmetric, doubly stochastic.
+    """Return the Metropolis–Hastings mixing matrix, which is symmetric and doubly stochastic.
+
+    W_ij = 1/(1 + max(d_i, d_j)) on edges, and W_ii = 1 − Σ_j W_ij.
 
     A worker needs to know only its own degree and those of its neighbours. Every self weight is at least 1/(1 + d_i), so
     W is aperiodic, and it contracts exactly when the graph is connected.
@@ -68,40 +72,40 @@ def metropolis(topology: Topology, *, self_term: bool = True) -> Tensor:
 
 
 def uniform(topology: Topology) -> Tensor:
-    """Equal weights for a worker and its d_i in-neighbours: W_ij = 1/(d_i + 1).
+    """Return the mixing matrix in which a worker weights itself and its d_i in-neighbours equally: W_ij = 1/(d_i + 1).
 
-    Always row stochastic. Doubly stochastic when the graph is regular; on an irregular one the average is *not*
-    preserved (on a star of five the hub's data count 2.5 times as much as another's), and algorithms that need it refuse this W:
-    use `metropolis` there, or `push` with a push-sum algorithm.
+    W is always row stochastic, and doubly stochastic if the graph is regular. On an irregular graph the average is *not*
+    preserved (on a star of five, the hub's data count 2.5 times as much as a leaf's), and algorithms that rely on it reject this
+    W. Use `metropolis` there, or `push` with a push-sum algorithm.
 
     >>> from graphs import ring
     >>> uniform(ring(4, directed=True)).to_dense()[0].tolist()
     [0.5, 0.0, 0.0, 0.5]
     """
-    share = 1 / (checked_topology(topology, "uniform").in_degree + 1).double()
+    row_weights = 1 / (checked_topology(topology, "uniform").in_degree + 1).double()
     rows, columns = _coordinates(topology)
-    return matrix(rows, columns, share[rows], topology.n)
+    return matrix(rows, columns, row_weights[rows], topology.n)
 
 
 def max_degree(topology: Topology) -> Tensor:
-    """Maximum-degree weights, W = I − L/(d_max + 1). They equal the Metropolis weights on a regular graph.
+    """Return the maximum-degree weights, W = I − L/(d_max + 1). They equal the Metropolis weights on a regular graph.
 
     >>> from graphs import grid, slem
     >>> round(slem(max_degree(grid(4, 4))), 6)
     0.882843
     """
     undirected(topology, "max_degree")
-    share = 1 / (float(topology.degree.max()) + 1)
-    return with_self_weights(topology, torch.full((topology.messages,), share, dtype=torch.float64, device="cpu"))
+    weight = 1 / (float(topology.degree.max()) + 1)
+    return with_self_weights(topology, torch.full((topology.messages,), weight, dtype=torch.float64, device="cpu"))
 
 
 def best_constant(topology: Topology) -> Tensor:
-    """The best constant edge weight: W = I − αL with α = 2/(λ₂(L) + λ_max(L)).
+    """Return the fastest mixing matrix that gives all edges the same weight: W = I − αL with α = 2/(λ₂(L) + λ_max(L)).
 
     W is symmetric, and its SLEM is (λ_max − λ₂)/(λ_max + λ₂).
 
-    Self weights may be negative (a star's hub). On edge-transitive graphs no symmetric W is faster. Needs a connected
-    graph (`ValueError`). Source: Xiao, Boyd 2004.
+    Self weights may be negative, as at the hub of a star. On edge-transitive graphs no symmetric W is faster. Raises
+    `ValueError` if the graph is disconnected. Source: Xiao, Boyd 2004.
 
     >>> from graphs import grid, slem
     >>> round(slem(best_constant(grid(4, 4))), 6)
@@ -119,16 +123,17 @@ def best_constant(topology: Topology) -> Tensor:
     return with_self_weights(topology, torch.full((topology.messages,), alpha, dtype=torch.float64, device="cpu"))
 
 
-def _blend(W: Tensor, omega: float) -> Tensor:
-    """(1 − ω)I + ωW."""
-    n, i = W.shape[0], torch.arange(W.shape[0], device="cpu")
+def _blend_with_identity(W: Tensor, omega: float) -> Tensor:
+    """Return the sparse matrix (1 − ω)I + ωW."""
+    n = W.shape[0]
+    i = torch.arange(W.shape[0], device="cpu")
     rows, columns, values = entries(W)
     diagonal = torch.full((n,), 1 - omega, dtype=torch.float64, device="cpu")
     return matrix(torch.cat([rows, i]), torch.cat([columns, i]), torch.cat([omega * values, diagonal]), n)
 
 
 def lazy(W: Any) -> Any:
-    """The lazy matrix (W + I)/2. A symmetric W then has no negative eigenvalues, and mixes about half as fast.
+    """Return the lazy matrix (W + I)/2. A symmetric W then has no negative eigenvalues, and mixes about half as fast.
 
     Makes a periodic walk aperiodic, and D² stable. The result is sparse. For a schedule, every round is changed.
 
@@ -136,11 +141,11 @@ def lazy(W: Any) -> Any:
     >>> round(slem(lazy(metropolis(ring(4), self_term=False))), 6)
     0.5
     """
-    return W.map(lazy) if hasattr(W, "map") else _blend(checked(W), 0.5)
+    return W.map(lazy) if hasattr(W, "map") else _blend_with_identity(checked(W), 0.5)
 
 
 def over_relaxed(W: Any, omega: float | None = None) -> Tensor:
-    """Over-relaxation, (1 − ω)I + ωW. By default ω = 2/((1 − λ₂) + (1 − λₙ)), which is the best for a symmetric W.
+    """Return the over-relaxed matrix (1 − ω)I + ωW. The default ω = 2/((1 − λ₂) + (1 − λₙ)) is optimal for a symmetric W.
 
     >>> from graphs import ring, slem
     >>> round(slem(over_relaxed(metropolis(ring(8)))), 6), round(2 / (1 - 0.804738 + 1 + 1 / 3), 4)
@@ -159,13 +164,15 @@ def over_relaxed(W: Any, omega: float | None = None) -> Tensor:
         omega = 2 / total if W.shape[0] > 1 else 1.0
     if not omega > 0:
         raise ValueError(
-            f"omega is {omega!r}. It must be positive. 1 leaves W as it is, and the best value is a little larger."
+            f"omega must be positive, got {omega!r}. A value of 1 leaves W unchanged, and the best value is a little larger."
         )
-    return _blend(W, omega)
+    return _blend_with_identity(W, omega)
 
 
 def push(topology: Topology, shares: Any = None) -> Tensor:
-    """Column stochastic: each sender splits its mass equally, W_ij = 1/(out-degree(j) + 1). For push-sum (SGP).
+    """Return column stochastic weights for push-sum (SGP). By default, a sender splits its mass equally.
+
+    Then W_ij = 1/(out-degree(j) + 1).
 
     Args:
         topology: directed or not.
@@ -182,19 +189,18 @@ def push(topology: Topology, shares: Any = None) -> Tensor:
     s = torch.ones(topology.messages, device="cpu") if shares is None else torch.as_tensor(shares, device="cpu")
     if s.shape != (topology.messages,) or not bool(((s > 0) & s.isfinite()).all()):
         raise ValueError(
-            f"shares are {reprlib.repr(s.tolist())} of shape {tuple(s.shape)}. They are positive weights per destination. Give "
-            f"one for each of the {topology.messages} messages."
+            f"shares must have one finite positive weight for each of the {topology.messages} directed edges, got "
+            f"{reprlib.repr(s.tolist())} of shape {tuple(s.shape)}."
         )
-    s = torch.cat(
-        [s.double(), torch.ones(topology.n, dtype=torch.float64, device="cpu")]
-    )  # the last n are what senders keep
+    self_shares = torch.ones(topology.n, dtype=torch.float64, device="cpu")
+    s = torch.cat([s.double(), self_shares])
     rows, columns = _coordinates(topology)
     mass = torch.zeros(topology.n, dtype=torch.float64, device="cpu").index_add_(0, columns, s)
     return matrix(rows, columns, s / mass[columns], topology.n)
 
 
 def pull(topology: Topology) -> Tensor:
-    """Row stochastic weights, the counterpart of `push`. They are the same as `uniform`.
+    """Return row stochastic weights, the counterpart of `push`. They are the same as those of `uniform`.
 
     >>> from graphs import path
     >>> pull(path(3)).to_dense().round(decimals=2).tolist()
@@ -204,7 +210,7 @@ def pull(topology: Topology) -> Tensor:
 
 
 def by_samples(topology: Topology, counts: Any) -> Tensor:
-    """Row stochastic weights with which all workers agree on the mean weighted by sample counts, Σ m_i x_i / Σ m_i.
+    """Return row stochastic weights under which gossip converges to the mean weighted by sample counts, Σ m_i x_i / Σ m_i.
 
     W_ij = min(1/(d_i + 1), (m_j/m_i)/(d_j + 1)), which is the Metropolis–Hastings chain with stationary distribution m/Σm. Equal
     counts give `metropolis`, and otherwise W is not doubly stochastic. A worker without samples receives from its neighbours, but
@@ -212,7 +218,7 @@ def by_samples(topology: Topology, counts: Any) -> Tensor:
 
     Args:
         topology: undirected.
-        counts: (n,) numbers m, not negative and not all 0.
+        counts: each worker's number of samples m_i, shape (n,). They must be nonnegative and not all 0.
 
     >>> from graphs import path, stationary
     >>> stationary(by_samples(path(3), [10, 20, 70])).round(decimals=6).tolist()
@@ -222,19 +228,22 @@ def by_samples(topology: Topology, counts: Any) -> Tensor:
     m = torch.as_tensor(counts, dtype=torch.float64, device="cpu")
     if m.shape != (topology.n,) or not bool(((m >= 0) & m.isfinite()).all()) or not bool(m.any()):
         raise ValueError(
-            f"counts are {reprlib.repr(m.tolist())} of shape {tuple(m.shape)}. Each of the {topology.n} workers needs one, and "
-            "some must be positive. Give the numbers of samples."
+            f"counts must have one finite sample count >= 0 for each of the {topology.n} workers, not all zero, got "
+            f"{reprlib.repr(m.tolist())} of shape {tuple(m.shape)}."
         )
-    i, j, d = topology.target, topology.source, topology.degree.double()
-    ratio = torch.where(m[i] == m[j], 1.0, m[j] / m[i])  # also of two workers without samples
+    i = topology.target
+    j = topology.source
+    d = topology.degree.double()
+    ratio = torch.where(m[i] == m[j], 1.0, m[j] / m[i])  # avoids 0/0 between two workers without samples
     return with_self_weights(topology, torch.minimum(1 / (d[i] + 1), ratio / (d[j] + 1)), symmetric=False)
 
 
 def sinkhorn(topology: Topology) -> Tensor:
-    """The doubly stochastic W = diag(r) (A + I) diag(c), by Sinkhorn–Knopp: also for directed graphs. Symmetric if A is.
+    """Return doubly stochastic weights for a directed or undirected graph, by Sinkhorn–Knopp scaling.
 
-    Among doubly stochastic matrices on these edges, the one of greatest entropy. A directed graph must be strongly
-    connected in each of its pieces (every edge on a cycle), else no such matrix keeps all edges: `Incompatible`.
+    W = diag(r) (A + I) diag(c) is symmetric if A is. It has the greatest entropy among the doubly stochastic matrices on these
+    edges. Every edge of a directed graph must lie on a cycle, so that each piece of the graph is strongly connected. Otherwise
+    no such matrix keeps all edges, and `Incompatible` is raised.
 
     >>> from graphs import from_edges
     >>> from graphs.properties import offence
@@ -247,7 +256,8 @@ def sinkhorn(topology: Topology) -> Tensor:
     if bool(across.any()):
         i, j = topology.edge_index[:, across][:, 0].tolist()
         raise Incompatible(
-            f"The edge {i} → {j} lies on no cycle, so its weight tends to zero. Use graphs.push or pull."
+            f"The edge {i} → {j} lies on no cycle, so Sinkhorn scaling drives its weight to zero. Use graphs.push or "
+            "graphs.pull."
         )
     n = topology.n
     rows, columns = _coordinates(topology)

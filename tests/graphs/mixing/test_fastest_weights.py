@@ -60,7 +60,7 @@ def test_small_graphs_and_errors():
     assert slem(fdla(complete(4))) < 1e-3
     with pytest.raises(ValueError, match="2 components"):
         fdla(from_edges([(0, 1), (2, 3)]))
-    with pytest.raises(ValueError, match="method is"):
+    with pytest.raises(ValueError, match="method must be"):
         fdla(ring(4), "fast")
-    with pytest.raises(ValueError, match="beyond 1000"):
+    with pytest.raises(ValueError, match="at most 1000 workers, got 1001 workers"):
         fdla(ring(1001))

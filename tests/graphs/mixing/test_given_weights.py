@@ -71,8 +71,8 @@ def test_printed_thirds_are_thirds(tmp_path, third, recwarn):
 @pytest.mark.parametrize(
     ("topology", "words"),
     [
-        (graphs.karate(), "no weights of its own"),
-        (graphs.from_adjacency([[0, 1], [1, 0]]), "no weights of its own"),
+        (graphs.karate(), "no stored weights"),
+        (graphs.from_adjacency([[0, 1], [1, 0]]), "no stored weights"),
         (graphs.from_adjacency(RING - np.diag([0, 0, 0.3, 0])), "worker 2 sum to 0.7"),
         (graphs.from_networkx(nx.karate_club_graph()), "worker 33 sum to 48"),
     ],
@@ -92,7 +92,7 @@ def test_the_default_rule_says_that_it_ignores_the_weights():
     with pytest.warns(UserWarning, match=r"weights are not used.*metropolis.*weights=given.*graphs\.given"):
         np.testing.assert_allclose(after_a_round(topology), (RING > 0) / 3)
     np.testing.assert_allclose(after_a_round(graphs.given(topology)), RING)
-    with pytest.warns(UserWarning, match="not used.*no mixing matrix: those of worker 0 sum to 0.9"):
+    with pytest.warns(UserWarning, match="not used.*do not form a mixing matrix: the weights of worker 0 sum to 0.9"):
         graphs.as_schedule(graphs.from_adjacency(0.9 * RING))
     for quiet in (graphs.from_adjacency((RING > 0) / 3), graphs.from_networkx(nx.karate_club_graph())):
         assert graphs.as_schedule(quiet).digest == graphs.static(graphs.metropolis(quiet)).digest

@@ -243,13 +243,13 @@ def test_one_worker_and_no_edges():
 
 def test_errors():
     for make, message in [
-        (lambda: epidemic(5, 3), "No 3-regular graph"),
+        (lambda: epidemic(5, 3), "n·s must be even.*got n=5 and s=3"),
         (lambda: epidemic(5, 5), "at most 4 others"),
-        (lambda: participation(ring(5), 6), "At most all workers"),
+        (lambda: participation(ring(5), 6), "count must be at most the number of workers"),
         (lambda: participation(ring(5), 1), "at least 2"),
-        (lambda: equidyn(5, 0.0), "eta is 0"),
-        (lambda: matcha(ring(4), 1.5), "budget is 1.5"),
-        (lambda: matcha(ring(4), 1e-7), "budget is 1e-07"),
+        (lambda: equidyn(5, 0.0), "eta must .*got 0"),
+        (lambda: matcha(ring(4), 1.5), "budget must .*got 1.5"),
+        (lambda: matcha(ring(4), 1e-7), "budget must .*got 1e-07"),
         (lambda: matcha(from_edges([(0, 1)], n=3)), "2 components"),
         (lambda: matchings(ring(4, directed=True)), "has no reverse"),
     ]:

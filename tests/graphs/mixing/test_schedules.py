@@ -241,7 +241,7 @@ def test_as_schedule_chooses_weights_or_refuses():
     assert as_schedule(s) is s
     with pytest.raises(Incompatible, match="graphs.push"):
         as_schedule(from_edges([(0, 1), (1, 2), (2, 0), (0, 2)], directed=True))
-    with pytest.raises(ValueError, match="cannot mix"):
+    with pytest.raises(ValueError, match="mixing must be a Topology"):
         as_schedule("ring")
 
 
@@ -294,7 +294,7 @@ def test_what_is_written_into_a_matrix_later_has_no_part_in_its_schedule():
 
 def test_a_schedule_of_ones_own():
     assert Schedule(2, lambda k: np.full((2, 2), 0.5)).doubly_stochastic
-    with pytest.raises(ValueError, match=r"W\(0\) has shape \(3, 3\), and n is 4"):
+    with pytest.raises(ValueError, match=r"make\(0\) must return .* n=4, got \(3, 3\)"):
         Schedule(4, lambda k: torch.eye(3))(0)
     with pytest.raises(ValueError, match="is no mixing matrix.*graphs.metropolis"):
         Schedule(4, lambda k: ring(4))(0)
@@ -303,7 +303,7 @@ def test_a_schedule_of_ones_own():
 
 
 def test_cycle_errors():
-    with pytest.raises(ValueError, match="no rounds"):
+    with pytest.raises(ValueError, match="at least one mixing matrix"):
         cycle([])
     with pytest.raises(ValueError, match="sizes \\[2, 3\\]"):
         cycle([torch.eye(2), torch.eye(3)])

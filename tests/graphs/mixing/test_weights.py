@@ -160,7 +160,7 @@ def test_over_relaxation():  # algorithms.md 5.1: ring of 8, 1.30839
     best = slem(over_relaxed(W))
     assert best < min(slem(over_relaxed(W, 1.2)), slem(over_relaxed(W, 1.4)), slem(W))
     assert abs(slem(over_relaxed(W, 1.0)) - slem(W)) < 1e-14
-    with pytest.raises(ValueError, match="omega is 0"):
+    with pytest.raises(ValueError, match="omega must be positive, got 0"):
         over_relaxed(W, 0)
     for stuck in (torch.eye(3), torch.tensor([[1.2, -0.2], [-0.2, 1.2]])):
         with pytest.raises(ValueError, match="no omega makes this W contract"):
@@ -224,9 +224,9 @@ def test_a_worker_without_samples_hears_the_others_and_counts_for_nothing():
 
 def test_sample_counts_are_checked():
     for counts in ([1, 2], [0, 0, 0], [1, -1, 2]):
-        with pytest.raises(ValueError, match="Each of the 3 workers needs one, and some must be positive"):
+        with pytest.raises(ValueError, match="for each of the 3 workers, not all zero"):
             by_samples(ring(3), counts)
-    with pytest.raises(ValueError, match=r"counts are \[1.0, inf, 2.0\]"):
+    with pytest.raises(ValueError, match=r"counts must .*got \[1.0, inf, 2.0\]"):
         by_samples(ring(3), [1, math.inf, 2])
     assert math.isclose(float(push(star(4)).to_dense()[1, 0]), 0.25)
 
@@ -238,7 +238,7 @@ def test_shares_set_what_a_sender_gives_to_each_destination():
     assert W[:, 0].tolist() == pytest.approx([0.2, 0.6, 0.2])  # 1 kept, 3 to worker 1, 1 to worker 2
     assert torch.equal(push(t, torch.ones(4)).to_dense(), push(t).to_dense())
     for shares in ([1, 2], [1, 1, 0, 1], [1, 1, math.inf, 1]):
-        with pytest.raises(ValueError, match="positive weights per destination"):
+        with pytest.raises(ValueError, match="shares must have one finite positive weight"):
             push(t, shares)
 
 
@@ -261,7 +261,7 @@ def test_two_levels_keep_what_both_are(inner):
 
 def test_two_levels_need_a_matrix_for_each_cluster():
     for few in (0, 2):
-        with pytest.raises(ValueError, match=f"{few} inner matrices, and W_outer mixes 3 clusters"):
+        with pytest.raises(ValueError, match=f"{few} inner matrices, but W_outer mixes 3 clusters"):
             two_level([metropolis(ring(3))] * few, metropolis(ring(3)))
-    with pytest.raises(ValueError, match="first worker of cluster 1 has the self weight 0"):
+    with pytest.raises(ValueError, match="first worker of cluster 1 must have a positive self weight, got 0"):
         two_level([metropolis(ring(4)), metropolis(ring(4), self_term=False)], metropolis(path(2)))

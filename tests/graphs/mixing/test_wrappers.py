@@ -113,7 +113,7 @@ def test_drop_loses_the_stated_share_and_nothing_at_zero():
     assert torch.equal(drop(0.0, W)(5).to_dense(), W.to_dense())
     assert torch.equal(s(7).to_dense(), drop(0.25, W, seed=1)(7).to_dense())
     assert not torch.equal(s(7).to_dense(), drop(0.25, W, seed=2)(7).to_dense())
-    with pytest.raises(ValueError, match="p is 1"):
+    with pytest.raises(ValueError, match="p must lie in .*got 1"):
         drop(1.0, W)
     with pytest.raises(ValueError, match="p is tensor.* must be a number"):
         drop(W, 0.1)
