@@ -1,4 +1,4 @@
-"""Studies: fixed questions with their commands, tables and figures."""
+"""Studies, each a command that answers a fixed question with tables and figures, and the helpers that they share."""
 
 import contextlib
 import inspect
@@ -21,25 +21,34 @@ from experiments.record.keys import higher_is_better
 from experiments.result import Result
 from experiments.tuning.trials import Trials, add_trial, make_key, read_trials
 
-SEEDS, TUNING = (0, 1, 2), 100  # of the runs that are reported, and of those that tune
+SEEDS = (0, 1, 2)  # the seeds of reported runs
+TUNING = 100  # the seed of tuning runs
 Options = dict[str, Any]
 
 
 def command(main: Callable[..., object]) -> None:
-    """Run a study with the words of its command, which are refused if `main` takes none; --help prints the study's docstring."""
-    words = sys.argv[1:]
-    takes = inspect.signature(main).parameters
+    """Call a study's `main` with the command-line arguments, and exit.
 
-    def act() -> None:
-        if words and not takes:
-            raise ValueError(f"{words[0]} has no effect, as this study takes no options. Leave it out.")
-        main(words) if takes else main()
+    Arguments are an error if `main` has no parameters. --help prints the docstring of the study's module.
+    """
+    arguments = sys.argv[1:]
+    takes_arguments = bool(inspect.signature(main).parameters)
 
-    sys.exit(run_command(sys.modules["__main__"].__doc__ or "", words or ["all"], print, act))
+    def run_study() -> None:
+        if takes_arguments:
+            main(arguments)
+        elif arguments:
+            raise ValueError(f"This study takes no options, got {arguments[0]}.")
+        else:
+            main()
+
+    usage = sys.modules["__main__"].__doc__ or ""
+    # Without the placeholder, `run_command` would print the usage instead of running a study that has no arguments.
+    sys.exit(run_command(usage, arguments or ["all"], print, run_study))
 
 
 def parse_choices(option: str, text: str, known: Collection[str]) -> list[str]:
-    """The distinct names in the value of an option such as `only=a,b`; all known ones if it is empty.
+    """Parse the value of an option such as `only=a,b` into distinct names from `known`. An empty value selects them all.
 
     >>> parse_choices("only", "b,a,b", ["a", "b", "c"]), parse_choices("only", "", ["a", "b"])
     (['b', 'a'], ['a', 'b'])
@@ -51,17 +60,21 @@ def parse_choices(option: str, text: str, known: Collection[str]) -> list[str]:
 
 
 def sweep(study: str, overrides: list[str]) -> Path:
-    """Run the sweep that `study=…` defines, with these overrides; its folder under runs/. Exits like a sweep that has failed."""
+    """Run the sweep that `study=…` defines in a subprocess, and return its folder under runs/.
+
+    If the sweep fails, this process exits with the same code.
+    """
     folder = Path("runs") / study / time.strftime("%Y-%m-%d_%H-%M-%S")
     arguments = ["-m", "experiments.train", "-m", f"study={study}", f"hydra.sweep.dir={folder}", *overrides]
     print("$ python", *arguments, flush=True)
-    if code := subprocess.run([sys.executable, *arguments], check=False).returncode:
-        sys.exit(code)
+    process = subprocess.run([sys.executable, *arguments], check=False)
+    if process.returncode:
+        sys.exit(process.returncode)
     return folder
 
 
 def compared(study: str, folder: Path, table: Callable[[Comparison], str] = Comparison.table, **options: Any) -> None:
-    """Print the table of a sweep's records and draw its figure beside them; the options are those of `compare`."""
+    """Print a table that compares the runs in `folder`, and save their figure there. `options` are passed to `compare`."""
     comparison = compare(folder, **options)
     print(f"\n{study}\n{table(comparison)}")
     print("\n".join(comparison.notes))
@@ -72,7 +85,10 @@ def compared(study: str, folder: Path, table: Callable[[Comparison], str] = Comp
 
 
 def titled(comparison: Comparison, columns: Mapping[str, str]) -> str:
-    """A table for the guide: {title: column of the comparison}, and the learning rates."""
+    """Format a comparison as a Markdown table for the manual, with the learning rate as its last column.
+
+    `columns` maps each column's title to its key in the comparison.
+    """
     lines = [["", *columns, "η"], ["---", *["---:"] * (len(columns) + 1)]]
     for row in comparison.rows:
         lr = comparison.members[row["label"]][0].config["optimizer"]["lr"]
@@ -81,51 +97,65 @@ def titled(comparison: Comparison, columns: Mapping[str, str]) -> str:
 
 
 def remembered(memory: Path, point: str, compute: Callable[[], Any], configs: Sequence[Mapping[str, Any]] = ()) -> Any:
-    """What `compute` returns, or what the file `memory` (JSON lines) has of this point: a study that was interrupted goes on.
+    """Return `compute()`, cached under the key `point` in the JSON lines file `memory`, so that a study can be resumed.
 
-    A point that depends on the user's options gives the `configs` of its runs, and is found by their identity.
+    If the result depends on the user's options, pass the `configs` of its runs. Their identity becomes part of the key.
     """
     if configs:
-        trials, key = Trials(memory), make_key([point], configs)
+        trials = Trials(memory)
+        key = make_key([point], configs)
         if key not in trials:
             trials.add(key, compute())
         return trials.get(key)
-    if point in (known := read_trials(memory)):
-        return known[point]
-    found = compute()
-    add_trial(memory, point, found)
-    return found
+    cached = read_trials(memory)
+    if point in cached:
+        return cached[point]
+    result = compute()
+    add_trial(memory, point, result)
+    return result
 
 
 def find_place(parent: Path, name: str, config: Mapping[str, Any]) -> Path:
-    """The folder for the runs of a setting, with a subfolder for each seed: one that has the run of this config, or a new one."""
-    for place in sorted(parent.glob(f"{name}-{'[0-9a-f]' * 8}")):
+    """Return the folder under `parent` that already holds a run of `config`, or else the path for a new one.
+
+    Such a folder holds the runs of one setting, with a subfolder for each seed.
+    """
+    for folder in sorted(parent.glob(f"{name}-{'[0-9a-f]' * 8}")):
         with contextlib.suppress(OSError, ValueError):
-            record = records.read(place / str(config["seed"]))
+            record = records.read(folder / str(config["seed"]))
             if not any(find_changes(record.config, read_origin(record.header), config)):
-                return place
+                return folder
     return parent / f"{name}-{compute_identity(config, size=4)}"
 
 
 def run_once(folder: Path, run: Callable[[], object]) -> None:
-    """Call `run`, which records into `folder`, unless that holds a finished run."""
+    """Call `run`, which writes its record into `folder`, unless the folder already holds a finished run."""
     if not any(records.read(found).status["status"] in records.RESULTS for found in records.find(folder)):
-        shutil.rmtree(folder, ignore_errors=True)  # of a run that was interrupted
+        shutil.rmtree(folder, ignore_errors=True)  # an interrupted run may have left files
         run()
 
 
 def climbed(value: Callable[[float], float], start: float) -> float:
-    """The option at which halving and doubling it stop helping; the same search for every method, without an edge.
+    """Find a local maximizer of `value` by halving and doubling its argument, from `start`, until neither helps.
+
+    Every method gets this same search, which has no fixed grid. Halving stops at a thousandth of `start`.
 
     >>> climbed(lambda lr: -abs(lr - 1.9), 0.5)
     2.0
     """
-    found = {start: value(start)}
-    while (here := max(found, key=lambda x: (found[x], -x))) / 2 not in found and here > start / 1000:
-        found[here / 2] = value(here / 2)
-    while (here := max(found, key=lambda x: (found[x], -x))) * 2 not in found:
-        found[here * 2] = value(here * 2)
-    return here
+    scores = {start: value(start)}
+
+    def find_best() -> float:
+        return max(scores, key=lambda x: (scores[x], -x))  # ties go to the smaller argument
+
+    best = start
+    while best / 2 not in scores and best > start / 1000:
+        scores[best / 2] = value(best / 2)
+        best = find_best()
+    while best * 2 not in scores:
+        scores[best * 2] = value(best * 2)
+        best = find_best()
+    return best
 
 
 def search_best_first(
@@ -134,7 +164,9 @@ def search_best_first(
     neighbours: Callable[[Options], Iterable[Options]],
     trials: int,
 ) -> Options:
-    """The best of so many trials: the starts, and then always a new neighbour of the best options that have one.
+    """Maximize `value` by best-first search with at most `trials` evaluations, and return the best options.
+
+    It tries `starts` first. Each later trial is an untried neighbour of the best options that still have one.
 
     >>> scaled = lambda options: [{"lr": options["lr"] * factor} for factor in (0.5, 2)]
     >>> [search_best_first(lambda o: -abs(o["lr"] - 9), [{"lr": 1.0}], scaled, trials)["lr"] for trials in (4, 9)]
@@ -145,7 +177,8 @@ def search_best_first(
     while len(tried) < trials:
         ranked = (tried[i] for i in sorted(range(len(tried)), key=lambda i: -values[i]))
         candidates = chain(starts, chain.from_iterable(map(neighbours, ranked)))
-        if (options := next((each for each in candidates if each not in tried), None)) is None:
+        options = next((candidate for candidate in candidates if candidate not in tried), None)
+        if options is None:
             break
         tried.append(options)
         values.append(value(options))
@@ -153,17 +186,17 @@ def search_best_first(
 
 
 def tuned(folder: Path, run: Callable[[float, int, Path | None], Result], metric: str, lr: float) -> None:
-    """Search a method's learning rate, from `lr` on, then record its runs with it under `folder`.
+    """Tune a method's learning rate, starting at `lr`, and then record one run per seed with the best rate under `folder`.
 
-    `run(lr, seed, where)` trains and records; `where` is None for a trial. What has run is kept, and not run again.
+    `run(lr, seed, run_folder)` trains and records; `run_folder` is None for a tuning trial. Finished runs are not repeated.
     """
 
-    def reached(lr: float) -> float:
-        found = run(lr, TUNING, None)
-        if found.status != "done":
+    def score(lr: float) -> float:
+        result = run(lr, TUNING, None)
+        if result.status != "done":
             return -math.inf
-        return found[metric] if higher_is_better(metric) else -found[metric]
+        return result[metric] if higher_is_better(metric) else -result[metric]
 
-    best = climbed(lambda lr: remembered(folder / "tuning.jsonl", f"{lr:g}", lambda: reached(lr)), lr)
+    best_lr = climbed(lambda lr: remembered(folder / "tuning.jsonl", f"{lr:g}", lambda: score(lr)), lr)
     for seed in SEEDS:
-        run_once(folder / str(seed), partial(run, best, seed, folder / str(seed)))
+        run_once(folder / str(seed), partial(run, best_lr, seed, folder / str(seed)))

@@ -1,4 +1,4 @@
-"""Published and closed-form results beside what this toolkit finds: `gossip-sgd studies [NAME …] [--fast]`."""
+"""`gossip-sgd studies [NAME …] [--fast]`: recomputes published and closed-form results, and compares the values."""
 
 import argparse
 import sys
@@ -31,8 +31,9 @@ HEAD = (
 
 
 def cells(outcome: Outcome) -> tuple[str, ...]:
-    """A row of the table."""
-    claim, verdict = outcome.claim, "yes" if outcome.agrees else "NO"
+    """Format an outcome as the cells of one table row."""
+    claim = outcome.claim
+    verdict = "yes" if outcome.agrees else "NO"
     numbers = (f"{claim.published:.6g}", f"{outcome.found:.6g}", f"{outcome.difference:.1e}")
     return (
         claim.source,
@@ -47,31 +48,35 @@ def cells(outcome: Outcome) -> tuple[str, ...]:
 
 
 def printed(outcomes: Iterable[Outcome], markdown: bool) -> list[Outcome]:
-    """Print each row as soon as it is there."""
+    """Print the table, each row as soon as its outcome has been computed, and return the outcomes."""
     done = []
-    print(
-        (f"{PAGE}\n| " + " | ".join(HEAD) + " |\n" + "|---" * len(HEAD) + "|") if markdown else line(HEAD), flush=True
-    )
+    if markdown:
+        print(f"{PAGE}\n| " + " | ".join(HEAD) + " |\n" + "|---" * len(HEAD) + "|", flush=True)
+    else:
+        print(line(HEAD), flush=True)
     for outcome in outcomes:
         row = cells(outcome)
-        print("| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" if markdown else line(row), flush=True)
+        if markdown:
+            print("| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |", flush=True)
+        else:
+            print(line(row), flush=True)
         done.append(outcome)
     return done
 
 
 def line(row: Iterable[str]) -> str:
-    """Columns of fixed width, numbers to the right."""
+    """Format a table row as fixed-width columns, with the numbers aligned to the right."""
     widths = (47, 45, 45, 17, 12, 12, 10, 6, 7, 0)
     return "  ".join(f"{cell:<{w}}" if k < 4 else f"{cell:>{w}}" for k, (cell, w) in enumerate(zip(row, widths)))
 
 
 def main(arguments: list[str]) -> int:
-    """Run the named groups, or all; the exit status is 1 if a result does not agree."""
-    documents = {name: (import_module(f"{published.__name__}.{name}").__doc__ or "").splitlines()[0] for name in NAMES}
+    """Recompute the named groups of results, or all groups. Return the exit code, which is 1 if any result disagrees."""
+    summaries = {name: (import_module(f"{published.__name__}.{name}").__doc__ or "").splitlines()[0] for name in NAMES}
     parser = argparse.ArgumentParser(
         prog="gossip-sgd studies",
         description="Recompute published and closed-form results, and print them beside the expected values.",
-        epilog="groups:\n" + "\n".join(f"  {name:<16} {text}" for name, text in documents.items()),
+        epilog="groups:\n" + "\n".join(f"  {name:<16} {text}" for name, text in summaries.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="groups of results (default: all)")
@@ -81,8 +86,12 @@ def main(arguments: list[str]) -> int:
     for name in options.names:
         if name not in NAMES:
             parser.error(f"there is no group {name!r}. The groups are {', '.join(NAMES)}.")
-    claims = [c for name in options.names or NAMES for c in import_module(f"{published.__name__}.{name}").CLAIMS]
-    done = printed(checked(c for c in claims if not (options.fast and c.slow)), options.markdown)
+    claims = []
+    for name in options.names or NAMES:
+        claims += import_module(f"{published.__name__}.{name}").CLAIMS
+    if options.fast:
+        claims = [claim for claim in claims if not claim.slow]
+    done = printed(checked(claims), options.markdown)
     agreeing = sum(outcome.agrees for outcome in done)
     print(f"\n{agreeing} of {len(done)} results agree, in {sum(o.seconds for o in done):.0f} s.")
     origins = Counter(outcome.claim.origin for outcome in done)

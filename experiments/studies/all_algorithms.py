@@ -38,11 +38,11 @@ from experiments.studies import SEEDS, TUNING, Options, command, ranking, rememb
 from experiments.studies.ranking import BUDGETS, MODELS, STEPS, Score
 
 N = 16
-MAX_ROUNDS = 100_000  # in which a method must have spent its bytes
-TRIALS = 10  # runs that tune an algorithm for a graph and a budget
-MOMENTA = {0.0: 1.0, 0.5: 0.5, 0.9: 0.125}  # each with the share of the learning rate at which its search starts
-STAGES = 20  # in which the learning rate falls while the gradients are spent
-LEAST_RATE = 0.01  # as a share of the first; some algorithms divide by the learning rate
+MAX_ROUNDS = 100_000  # a method must spend its byte budget within this number of rounds
+TRIALS = 10  # tuning runs per algorithm, graph and budget
+MOMENTA = {0.0: 1.0, 0.5: 0.5, 0.9: 0.125}  # momentum → factor for the learning rate at which its search starts
+STAGES = 20  # the number of times that the learning rate drops under the gradient budget
+LEAST_RATE = 0.01  # a floor, as a fraction of the initial learning rate, because some algorithms divide by it
 FOLDER = Path("runs/all_algorithms")
 GRAPHS = {
     "none": graphs.as_schedule(graphs.complete(N)),  # for algorithms that average over all workers
@@ -65,11 +65,11 @@ class Search:
 
     Attributes:
         start: start values of tuned fields, besides lr = 1.6 and gamma = 1. "outer" is the outer optimizer's learning rate.
-        choices: the candidates of tuned fields that are no numbers. The compressor's are by default the signs of `COMPRESSORS`.
-        momentum: the field of an algorithm that has momentum of its own, in place of the local optimizer's.
-        local_steps: per round.
-        gradients: how many all workers together use in a step.
-        sparing: other start values when bytes are the budget, for options that trade bytes for gradients.
+        choices: the candidates for non-numeric fields. The compressor defaults to "sign" of `COMPRESSORS`.
+        momentum: the name of the algorithm's built-in momentum field, which is tuned instead of the local optimizer's.
+        local_steps: the number of local steps per round.
+        gradients: the number of gradients that all workers together compute in one step.
+        sparing: start values under the byte budget, for options that trade bytes for gradients.
     """
 
     start: Mapping[str, float] = dataclasses.field(default_factory=dict)
@@ -105,12 +105,9 @@ SEARCHES: dict[type[gossip.Algorithm], Search] = {
     gossip.SparseLoCo: Search({"lr": 0.8, "outer": 1.0}, {"compressor": ("top 1/32", "sign")}, local_steps=5),
     gossip.Walkman: Search({"lr": 0.2}, gradients=1),
 }
-ELSEWHERE = {
-    gossip.PrivateSGD,
-    gossip.Decor,
-    gossip.RobustGossip,
-}  # their accuracy depends on their noise or their rule
-# one of each kind that accepts that graph
+# These are left out, because their accuracy depends on their noise or their aggregation rule.
+ELSEWHERE = {gossip.PrivateSGD, gossip.Decor, gossip.RobustGossip}
+# One algorithm of each family that accepts the one-peer graph also runs on it.
 ALSO_ONE_PEER = {gossip.DPSGD, gossip.MomentumTracking, gossip.MoniquaSGD, gossip.NoLoCo}
 UNTUNED = {gossip.CompressedAllReduce, gossip.CorrectedChoco, gossip.FedAvg, gossip.GASLoC, gossip.SPICE}
 ALSO_ACCELERATED = (gossip.DPSGD, gossip.GradientTracking)
@@ -123,7 +120,7 @@ NAMES = sorted(
 
 
 class Method(NamedTuple):
-    """An algorithm on a graph of `GRAPHS` and a data set. A name is that of a class, then "-flag" for each flag that is set."""
+    """An algorithm on a graph of `GRAPHS` and a data set. `name` is the class name, plus "-flag" for each enabled flag."""
 
     name: str
     graph: str
@@ -131,33 +128,35 @@ class Method(NamedTuple):
 
     @property
     def algorithm(self) -> Any:
-        """The class."""
+        """The algorithm's class."""
         return getattr(gossip, self.name.partition("-")[0])
 
     @property
     def search(self) -> Search:
-        """How it is run and tuned."""
+        """The settings with which this algorithm is run and tuned."""
         if self.name.endswith("-accelerated"):
             return ACCELERATED
         return SEARCHES.get(self.algorithm, Search())
 
     def starts(self, budget: str = "gradients") -> list[Options]:
-        """The first trials, one for each momentum."""
+        """Return the options of the first tuning trials, one for each momentum."""
         fields = {field.name for field in dataclasses.fields(self.algorithm)}
         start: Options = {"lr": 1.6, "momentum": 0.0}
-        if self.algorithm.compression_is_optional:  # their papers have none
+        if self.algorithm.compression_is_optional:  # the papers of these algorithms do not compress
             fields -= {"gamma", "compressor"}
         start |= {key: value for key, value in (("gamma", 1.0), ("compressor", "sign")) if key in fields}
         start |= {key: first for key, (first, *_) in self.search.choices.items()}
-        start |= {**self.search.start, **(self.search.sparing if budget == "bytes" else {})}
-        return [start | {"lr": start["lr"] * share, "momentum": momentum} for momentum, share in MOMENTA.items()]
+        start.update(self.search.start)
+        if budget == "bytes":
+            start.update(self.search.sparing)
+        return [start | {"lr": start["lr"] * factor, "momentum": momentum} for momentum, factor in MOMENTA.items()]
 
     def neighbours(self, options: Options) -> Iterator[Options]:
-        """The valid options that differ in one: a number is doubled or halved, or another choice is made."""
+        """Yield the valid settings that differ from `options` by doubling, halving or switching one option."""
         changes: list[Options]
         for key, value in options.items():
             if key == "momentum":
-                changes = [{key: m, "lr": options["lr"] * share / MOMENTA[value]} for m, share in MOMENTA.items()]
+                changes = [{key: m, "lr": options["lr"] * factor / MOMENTA[value]} for m, factor in MOMENTA.items()]
             elif isinstance(value, str):
                 changes = [{key: choice} for choice in self.search.choices.get(key, ())]
             else:
@@ -165,14 +164,14 @@ class Method(NamedTuple):
             for change in changes:
                 try:
                     self.made(**options | change)
-                except ValueError:  # beyond its range
+                except ValueError:  # the value is out of range
                     continue
                 yield options | change
 
     def made(
         self, lr: float, momentum: float = 0.0, left: Callable[[], float] = lambda: 1.0, **options: Any
     ) -> gossip.Algorithm:
-        """The algorithm with these options. Its learning rate is `lr` times the share of the budget that is `left()`."""
+        """Build the algorithm. Its learning rate is `lr` times `left()`, the fraction of the budget that remains."""
         options |= dict.fromkeys(self.name.split("-")[1:], True)
         if "compressor" in options:
             options["compressor"] = COMPRESSORS[options["compressor"]]
@@ -181,33 +180,50 @@ class Method(NamedTuple):
         if "outer" in options:
             options["outer"] = partial(self.algorithm.outer, lr=options["outer"])
         if self.search.momentum:
-            options[self.search.momentum], momentum = momentum, 0.0
+            options[self.search.momentum] = momentum
+            momentum = 0.0
         decay = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: max(left(), LEAST_RATE))
         optimizer = gossip.scheduled(partial(torch.optim.SGD, lr=lr, momentum=momentum), decay)
         return self.algorithm(optimizer=optimizer, **options)
 
     def train(self, task: Supervised, budget: str, seed: int, options: Mapping[str, Any]) -> gossip.Record:
-        """The last round within the budget. Bytes are read from the meter."""
-        steps, spent, last = self.search.local_steps, 0.0, None
-        rounds = STEPS * N // (steps * self.search.gradients) if budget == "gradients" else MAX_ROUNDS
-        algorithm, every = self.made(left=lambda: 1 - spent, **options), max(1, N // self.search.gradients)
+        """Train until the budget is spent, and return the record of the last round within it. Bytes are read from the meter."""
+        steps = self.search.local_steps
+        spent = 0.0
+        last = None
+        algorithm = self.made(left=lambda: 1 - spent, **options)
         if budget == "gradients":
+            rounds = STEPS * N // (steps * self.search.gradients)
             every = max(1, rounds // STAGES)
+        else:
+            rounds = MAX_ROUNDS
+            every = max(1, N // self.search.gradients)
         for record in gossip.simulate(
             task, algorithm, GRAPHS[self.graph], rounds, every=every, local_steps=steps, seed=seed
         ):
-            spent = record.round / rounds if budget == "gradients" else record.bits / (MODELS * N * 32 * task.layout.d)
+            if budget == "gradients":
+                spent = record.round / rounds
+            else:
+                spent = record.bits / (MODELS * N * 32 * task.layout.d)
             if spent > 1:
                 break
             last = record
         if last is None:
-            raise ValueError(f"One round of {self.name} sends more than {MODELS} models. Exchange less.")
+            raise ValueError(
+                f"The first round of {self.name} already exceeds the byte budget of {MODELS} models per worker. Choose "
+                "options that send less per round."
+            )
         if last.round == MAX_ROUNDS:
-            raise RuntimeError(f"{self.name} has not spent its bytes after {MAX_ROUNDS} rounds. Compress less.")
+            raise RuntimeError(
+                f"{self.name} has not used up its byte budget after {MAX_ROUNDS} rounds. Use weaker compression."
+            )
         return last
 
     def run(self, budget: str, seed: int, options: Mapping[str, Any]) -> dict[str, float] | None:
-        """Accuracy of the workers' models and of their average in percent, and gradients per worker; None if the run failed."""
+        """Train with one seed, or load the cached result, and return the final metrics. Return None if the run failed.
+
+        The metrics are the accuracies in percent of the workers' models and of their average, and the gradients per worker.
+        """
 
         def compute() -> dict[str, float] | None:
             torch.set_num_threads(1)
@@ -229,22 +245,26 @@ class Method(NamedTuple):
         return remembered(FOLDER / "runs.jsonl", f"{' '.join(self)} {budget} {seed} {options}", compute)
 
     def tuned(self, budget: str) -> Options:
-        """The best options of `TRIALS` runs with the tuning seed."""
+        """Return the best options found in `TRIALS` runs with the tuning seed."""
 
         def accuracy(options: Options) -> float:
             # θ must bound the distances of other seeds as well, so it needs a margin
-            end = self.run(budget, TUNING, options | ({"theta": options["theta"] / 2} if "theta" in options else {}))
-            return end["workers"] if end else -math.inf
+            margin = {"theta": options["theta"] / 2} if "theta" in options else {}
+            metrics = self.run(budget, TUNING, options | margin)
+            return metrics["workers"] if metrics else -math.inf
 
         return search_best_first(accuracy, self.starts(budget), self.neighbours, TRIALS)
 
     def score(self, budget: str, options: Options) -> Score:
-        """The reported seeds with these options."""
+        """Run with `options` on each reported seed, and return the results as a `Score`."""
         return Score(self.name, self.graph, budget, options, [self.run(budget, seed, options) for seed in SEEDS])
 
 
 def problem(data: str, seed: int) -> Supervised:
-    """32 hidden units: 2,410 parameters for digits, 6,634 for Fashion-MNIST. The tuning seed is tested on the training data."""
+    """Build the study's task: an MLP with 32 hidden units on a Dirichlet(0.1) split of the data set.
+
+    It has 2,410 parameters for digits, and 6,634 for Fashion-MNIST. The tuning seed is evaluated on the training data.
+    """
     train, test = samples(data)
     if seed == TUNING:
         test = train
@@ -254,7 +274,7 @@ def problem(data: str, seed: int) -> Supervised:
 
 @cache
 def samples(data: str) -> Any:
-    """Digits; of Fashion-MNIST 6,000 images to train and 2,000 for the test, 14×14 pixels each."""
+    """Load the training and test sets: all of digits, or 6,000 and 2,000 Fashion-MNIST images of 14×14 pixels."""
     if data == "digits":
         return digits.load()
     return tuple(
@@ -264,9 +284,13 @@ def samples(data: str) -> Any:
 
 
 def methods(name: str, data: str) -> list[Method]:
-    """The algorithm on the ring, or else on the first graph that it accepts; on "none" if it uses no graph."""
+    """Return a `Method` for each graph on which the study runs the algorithm `name`.
 
-    def fits(graph: str) -> bool:
+    The graph is the ring, or else the first one that the algorithm accepts, or "none" if it uses no graph. Algorithms in
+    `ALSO_ONE_PEER` also run on the one-peer graph.
+    """
+
+    def accepts(graph: str) -> bool:
         method = Method(name, graph, data)
         algorithm = method.made(**method.starts()[0])
         try:
@@ -277,30 +301,33 @@ def methods(name: str, data: str) -> list[Method]:
 
     if Method(name, "none", data).algorithm.averages_all:
         return [Method(name, "none", data)]
-    first = next(filter(fits, ("ring", "one-peer", "tree", "CECA")))
-    found = [Method(name, first, data)]
+    first_graph = next(filter(accepts, ("ring", "one-peer", "tree", "CECA")))
+    selected = [Method(name, first_graph, data)]
     if name in {cls.__name__ for cls in ALSO_ONE_PEER}:
-        found.append(Method(name, "one-peer", data))
-    return found
+        selected.append(Method(name, "one-peer", data))
+    return selected
 
 
 def scores(name: str, data: str) -> list[Score]:
-    """An algorithm's row: its tuned score for each graph and budget."""
+    """Tune and run an algorithm, and return its score for each graph and budget."""
     return [method.score(budget, method.tuned(budget)) for method in methods(name, data) for budget in BUDGETS]
 
 
 def main(words: list[str]) -> None:
-    """Compute the named rows or all, print the table, and write scores and figure."""
+    """Run the named algorithms, or all, then print the table and save the scores and the figure."""
     data = "fashion" if "fashion" in words else "digits"
-    names = [word for word in dict.fromkeys(words) if word != data] or NAMES
+    names = [argument for argument in dict.fromkeys(words) if argument != data] or NAMES
     if unknown := [name for name in names if name not in NAMES]:
-        raise ValueError(f"{unknown[0]} is not in this study. Give digits or fashion, and any of {', '.join(NAMES)}.")
-    found = [score for score in ranking.load(data) if score.algorithm not in names]
+        raise ValueError(
+            f"{unknown[0]} is not in this study. Pass a data set (digits or fashion), and any of the algorithms "
+            f"{', '.join(NAMES)}."
+        )
+    results = [score for score in ranking.load(data) if score.algorithm not in names]
     for row in parallel_map(scores, names, [data] * len(names), unit="algorithm"):
-        found += row
-    print(ranking.table(found))
-    ranking.save(found, FOLDER / f"{data}.jsonl")
-    ranking.figure(found).savefig(FOLDER / f"{data}.png", dpi=150)
+        results += row
+    print(ranking.table(results))
+    ranking.save(results, FOLDER / f"{data}.jsonl")
+    ranking.figure(results).savefig(FOLDER / f"{data}.png", dpi=150)
     print(f"scores: {FOLDER / data}.jsonl\nfigure: {FOLDER / data}.png")
 
 

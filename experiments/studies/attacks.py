@@ -26,49 +26,56 @@ from experiments.studies import command, remembered
 from gossip import attacks
 from gossip.robust import RULES
 
-MEMORY, SEEDS, ROUNDS = Path("runs/attacks/ends.jsonl"), (0,), 100
-TOLERANCE = 3.0  # points below gossip without attackers, beyond which a rule has failed
+MEMORY = Path("runs/attacks/ends.jsonl")
+SEEDS = (0,)
+ROUNDS = 100
+TOLERANCE = 3.0  # a rule has failed if its accuracy is more than 3 points below that of gossip without attackers
 SGD = partial(torch.optim.SGD, lr=0.4)
-ATTACKS = {  # of these workers
+ATTACKS = {  # each is called with the ids of the attackers
     "nobody": None,
     "sign flip": attacks.SignFlip,
     "label flip": attacks.LabelFlip,
     "noise": attacks.Noise,
     "inner product": attacks.InnerProduct,
-    "a little is enough": partial(
-        attacks.ALittleIsEnough, z=10.0
-    ),  # as in the papers' runs; the formula's z does no harm here
+    # z is as in the papers' experiments, because the z of the formula does no harm here.
+    "a little is enough": partial(attacks.ALittleIsEnough, z=10.0),
     "dissensus": attacks.Dissensus,
     "mimic": attacks.Mimic,
 }
-RING, FEW = graphs.ring(12), (0, 6)
-REGULAR, MANY = graphs.random_regular(20, 8), (0, 5, 10, 15)
+RING = graphs.ring(12)
+FEW = (0, 6)
+REGULAR = graphs.random_regular(20, 8)
+MANY = (0, 5, 10, 15)
 
 
 def most(topology: graphs.Topology, attackers: Sequence[int]) -> int:
-    """The largest number of attackers among an honest worker's neighbours."""
+    """Return the largest number of attackers among an honest worker's neighbours."""
     honest = set(range(topology.n)) - set(attackers)
     return max(len(set(topology.neighbours(i)) & set(attackers)) for i in honest)
 
 
 def methods(byzantine: int) -> dict[str, gossip.Algorithm]:
-    """Every rule, two of them after nearest-neighbour mixing too, and clipping at a fixed radius."""
+    """Return the defences by name: every robust rule, two of them also after nearest-neighbour mixing, and ClippedGossip."""
     robust = partial(gossip.RobustGossip, SGD, byzantine=byzantine)
-    found: dict[str, gossip.Algorithm] = {name.replace("_", " "): robust(rule=name) for name in RULES}
-    found |= {
+    defences: dict[str, gossip.Algorithm] = {name.replace("_", " "): robust(rule=name) for name in RULES}
+    defences |= {
         f"{name.replace('_', ' ')}, premixed": robust(rule=name, premix=True) for name in ("mean", "trimmed_mean")
     }
-    return found | {"ClippedGossip": gossip.ClippedGossip(SGD, tau=0.2)}
+    return defences | {"ClippedGossip": gossip.ClippedGossip(SGD, tau=0.2)}
 
 
 def accuracy(
     point: str, algorithm: gossip.Algorithm, topology: graphs.Topology, attack: attacks.Attack | None
 ) -> float:
-    """Of the average of the honest workers' models in percent; the mean over seeds, NaN if one diverged."""
+    """Train under an attack, and return the accuracy in percent of the average of the honest workers' models.
+
+    The result is the mean over seeds, or NaN if a run diverged. It is cached under the key `point`.
+    """
 
     def compute() -> float:
         torch.set_num_threads(1)
-        bad, ends = () if attack is None else attack.workers, []
+        attackers = () if attack is None else attack.workers
+        accuracies = []
         for seed in SEEDS:
             task = digits(topology.n, iid, partial(models.mlp, hidden=[32]), seed=seed)
             run = gossip.simulate(task, algorithm, topology, ROUNDS, every=ROUNDS, seed=seed, attack=attack)
@@ -76,31 +83,38 @@ def accuracy(
                 last = next(run)
             except ValueError:  # models that are not finite
                 return math.nan
-            honest = last.x[[i for i in range(topology.n) if i not in bad]]
-            ends.append(100 * float(task.evaluate(honest.mean(0, keepdim=True))["accuracy"]))
-        return sum(ends) / len(ends)
+            honest = last.x[[i for i in range(topology.n) if i not in attackers]]
+            accuracies.append(100 * float(task.evaluate(honest.mean(0, keepdim=True))["accuracy"]))
+        return sum(accuracies) / len(accuracies)
 
     return remembered(MEMORY, point, compute)
 
 
 def table(topology: graphs.Topology, rows: Mapping[str, gossip.Algorithm], attackers: tuple[int, ...]) -> str:
-    """A row for each rule, a column for each attack; bold where the rule fails."""
+    """Run every rule against every attack, and return a Markdown table of accuracies in which failures are bold."""
     cells: list[tuple[Any, ...]] = [
         (f"{topology.n}, {rule}, {name}", algorithm, topology, attack and attack(attackers))
         for rule, algorithm in rows.items()
         for name, attack in ATTACKS.items()
     ]
-    found = list(parallel_map(accuracy, *zip(*cells), unit="cell"))
-    words = [f"{a:.1f}" if a >= found[0] - TOLERANCE else f"**{a:.1f}**".replace("nan", "diverged") for a in found]
+    accuracies = list(parallel_map(accuracy, *zip(*cells), unit="cell"))
+    texts = []
+    for value in accuracies:
+        if value >= accuracies[0] - TOLERANCE:
+            texts.append(f"{value:.1f}")
+        elif math.isnan(value):
+            texts.append("**diverged**")
+        else:
+            texts.append(f"**{value:.1f}**")
     lines = [f"| rule | {' | '.join(ATTACKS)} |", "|---" + "|---:" * len(ATTACKS) + "|"]
     lines += [
-        f"| {rule} | {' | '.join(words[k * len(ATTACKS) : (k + 1) * len(ATTACKS)])} |" for k, rule in enumerate(rows)
+        f"| {rule} | {' | '.join(texts[k * len(ATTACKS) : (k + 1) * len(ATTACKS)])} |" for k, rule in enumerate(rows)
     ]
     return "\n".join(lines)
 
 
 def main() -> None:
-    """Print both tables."""
+    """Print the tables for the ring and for the random regular graph."""
     ring: dict[str, gossip.Algorithm] = {"mean": gossip.DPSGD(SGD), "ClippedGossip": gossip.ClippedGossip(SGD, tau=0.2)}
     print(f"ring of 12, workers 0 and 6 attack\n\n{table(RING, ring, FEW)}\n", flush=True)
     f = most(REGULAR, MANY)

@@ -1,4 +1,4 @@
-"""Where the code of CHOCO-SGD's authors (epfml/ChocoSGD) differs from this library: the parts of `study=choco_authors`."""
+"""Variants of CHOCO-SGD and its compressors that match the authors' code (epfml/ChocoSGD), for `study=choco_authors`."""
 
 import math
 from dataclasses import dataclass
@@ -29,7 +29,9 @@ class Choco(gossip.Choco):
 
 
 def rounded_down(ratio: float, d: int) -> int:
-    """k = max(1, ⌊ratio · d⌋). The authors give the share that is dropped, whose rounding error lowers some k by one.
+    """Return the number of elements that the authors' code keeps, k = max(1, ⌊ratio · d⌋).
+
+    The authors specify the fraction that is dropped, whose rounding error sometimes lowers k by one.
 
     >>> rounded_down(0.01, 2560), rounded_down(0.1, 640), rounded_down(0.01, 16)
     (25, 63, 1)
@@ -61,7 +63,7 @@ class RandK(gossip.RandK):
 
 @dataclass(frozen=True)
 class Levels(Payload):
-    """Signed whole numbers (m, d), and the value (m, 1) of the number 1."""
+    """A quantized message: signed integer `codes` of shape (m, d), and their scale `unit` of shape (m, 1)."""
 
     codes: Tensor
     unit: Tensor
@@ -80,7 +82,7 @@ class Levels(Payload):
 class QSGD:
     """QSGD with s = 2^bits − 1 levels on either side of zero and one norm, divided by τ = 1 + min(d / s², √d / s).
 
-    The authors do not count the sign. A number is sent in bits + 1 bits up to 7 `bits`, in 16 up to 15, and else in 32.
+    The authors do not count the sign bit. An element takes `bits` + 1 bits if `bits` ≤ 7, 16 if `bits` ≤ 15, and otherwise 32.
 
     >>> q = QSGD(8)(torch.tensor([[3.0, -4.0]]), rng.key(0, "doc", torch.arange(1)))
     >>> q.dense().round(decimals=1), q.bits
@@ -91,30 +93,35 @@ class QSGD:
 
     def __post_init__(self) -> None:
         if whole("bits", self.bits, 1) > 16:
-            raise ValueError(f"bits={self.bits} is above 16, the most in the authors' table. Give 2, 4, 8 or 16.")
+            raise ValueError(f"bits must be at most 16, got {self.bits}. The authors' table uses 2, 4, 8 and 16.")
 
     @property
     def levels(self) -> int:
-        """s."""
+        """The number s of quantization levels on either side of zero."""
         return 2**self.bits - 1
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Payload:
         """Compress each row of (m, d); `key` (m,) is required."""
-        x, s = checked_rows(x), self.levels
-        key, delta = checked_key(key, x, "QSGD"), self.delta(x.shape[1])
+        x = checked_rows(x)
+        s = self.levels
+        key = checked_key(key, x, "QSGD")
+        delta = self.delta(x.shape[1])
         if self.bits < 8:
             return quantised(x, key, s, 2, shrink=1 / delta)
         refuse_in(x)
         unit = x.norm(dim=1, keepdim=True) / s
-        codes = (
-            (x / unit).nan_to_num_(0).add_(rng.uniform(key, x.shape[1], x.dtype).to(x.device)).floor_().clamp_(-s, s)
-        )
+        scaled = (x / unit).nan_to_num_(0)
+        noise = rng.uniform(key, x.shape[1], x.dtype).to(x.device)
+        codes = scaled.add_(noise).floor_().clamp_(-s, s)
         return Levels(codes.to(torch.int16 if self.bits < 16 else torch.int32), unit * delta)
 
     def delta(self, d: int) -> float:
-        """δ = 1 / τ."""
+        """Return the compressor's contraction δ = 1 / τ for vectors of d elements."""
         return 1 / (1 + min(d / self.levels**2, math.sqrt(d) / self.levels))
 
     def surrogate(self, d: int) -> Surrogate:
-        """For `gamma=auto`: that of the library's QSGD, with at most its 127 levels. Fewer levels lose more, so γ errs low."""
+        """Return the model of the compression error that `gamma=auto` uses, which is taken from `gossip.QSGD`.
+
+        That class has at most 127 levels. Fewer levels have a larger error, so γ errs on the low side.
+        """
         return gossip.QSGD(min(self.levels, 127), rescaled=True).surrogate(d)

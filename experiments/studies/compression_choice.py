@@ -1,4 +1,4 @@
-"""Which compressor and γ to give CHOCO: signs, 2 to 4 bits and top-k, beside D-PSGD without compression.
+"""Compares compressors (signs, 2 to 4 bits, top-k) and step sizes γ for CHOCO with uncompressed D-PSGD.
 
     python -m experiments.studies.compression_choice
 
@@ -28,7 +28,11 @@ from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import fashion
 from experiments.studies import SEEDS, TUNING, climbed, command, remembered
 
-N, STEPS, WARMUP, BATCH, HELD_OUT = 8, 240, 20, 16, 10_000
+N = 8
+STEPS = 240
+WARMUP = 20
+BATCH = 16
+HELD_OUT = 10_000
 MEMORY = Path("runs/compression_choice/scores.jsonl")
 
 
@@ -48,18 +52,20 @@ class Convolution(nn.Linear):
 
 
 def cnn() -> nn.Module:
-    """Two convolutions of 4 × 4 with 12 and 48 channels, and a linear layer."""
+    """Build a CNN with two 4 × 4 convolutions of 12 and 48 channels, and a linear layer."""
     layers = Convolution(1, 12, 4), nn.ReLU(), Convolution(12, 48, 4), nn.ReLU()
     return nn.Sequential(nn.Unflatten(1, (14, 14, 1)), *layers, nn.Flatten(), nn.Linear(2 * 2 * 48, 10))
 
 
 class Transformer(nn.Module):
-    """One block with one head and LayerNorm, on four patches of 7 × 7."""
+    """A vision transformer with one block, one attention head and LayerNorm, on four patches of 7 × 7 pixels."""
 
     def __init__(self, width: int = 32) -> None:
         super().__init__()
-        self.patch, self.position = nn.Linear(49, width), nn.Parameter(0.02 * torch.randn(4, width))
-        self.qkv, self.out = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width)), nn.Linear(width, width)
+        self.patch = nn.Linear(49, width)
+        self.position = nn.Parameter(0.02 * torch.randn(4, width))
+        self.qkv = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width))
+        self.out = nn.Linear(width, width)
         self.mlp = nn.Sequential(
             nn.LayerNorm(width), nn.Linear(width, 2 * width), nn.ReLU(), nn.Linear(2 * width, width)
         )
@@ -77,20 +83,21 @@ MODELS: dict[str, Callable[[], nn.Module]] = {
     "CNN": cnn,
     "transformer": Transformer,
 }
-OPTIMIZERS = {"momentum": (partial(torch.optim.SGD, momentum=0.9), 0.08), "Adam": (torch.optim.Adam, 0.008)}  # first lr
+# name → (optimizer, the learning rate at which tuning starts)
+OPTIMIZERS = {"momentum": (partial(torch.optim.SGD, momentum=0.9), 0.08), "Adam": (torch.optim.Adam, 0.008)}
 SPLITS = {"even": iid, "skewed": partial(dirichlet, alpha=0.1, min_size=100)}
 REPORTED = {"even": SEEDS[:1], "skewed": SEEDS}  # on the even split, seeds differ little
 
 
 class Setting(NamedTuple):
-    """CHOCO's options; without a compressor, D-PSGD."""
+    """CHOCO's compressor and consensus step size. A setting without them stands for D-PSGD."""
 
     compressor: Any = None
     gamma: float | None = None
 
 
 EXACT = Setting()
-METHODS = {  # and their candidates
+METHODS = {  # name → the settings that tuning chooses from
     "D-PSGD": [EXACT],
     "signs, one scale": [Setting(gossip.Sign(), 0.5)],
     "signs in blocks": [Setting(gossip.Sign(bucket=256), gamma) for gamma in (0.5, 0.8, 1.0)],
@@ -107,7 +114,7 @@ METHODS = {  # and their candidates
 
 
 class Case(NamedTuple):
-    """Keys of `MODELS`, `OPTIMIZERS` and `SPLITS`."""
+    """A training problem, given by keys of `MODELS`, `OPTIMIZERS` and `SPLITS`."""
 
     model: str
     optimizer: str
@@ -116,7 +123,7 @@ class Case(NamedTuple):
 
 @cache
 def images() -> list[tuple[Tensor, Tensor]]:
-    """The training and the test samples, 196 standardised pixels each."""
+    """Load the training and test sets of Fashion-MNIST, with 196 standardised pixels per image."""
     return [
         ((functional.avg_pool2d(x.view(-1, 1, 28, 28) / 255, 2).flatten(1) - 0.29) / 0.33, y) for x, y in fashion.load()
     ]
@@ -124,14 +131,15 @@ def images() -> list[tuple[Tensor, Tensor]]:
 
 @lru_cache(maxsize=3)
 def task_of(model: str, split: str, seed: int) -> Supervised:
-    """The task; for the seed of tuning, it is tested on held-out training samples."""
+    """Build the task for a model and a data split. The tuning seed is evaluated on held-out training samples."""
     (x, y), test = images()
-    test = (x[:HELD_OUT], y[:HELD_OUT]) if seed == TUNING else test
+    if seed == TUNING:
+        test = (x[:HELD_OUT], y[:HELD_OUT])
     return Supervised(MODELS[model], (x[HELD_OUT:], y[HELD_OUT:]), test, SPLITS[split], N, BATCH, seed)
 
 
 def train(case: Case, setting: Setting, lr: float, seed: int) -> dict[str, float]:
-    """The averaged model's accuracy in %, 0 if the run diverges, and the bits of a message per parameter."""
+    """Train once, and return the averaged model's accuracy in % (0 if it diverges) and a message's bits per parameter."""
     task = task_of(case.model, case.split, seed)
     schedule = partial(
         torch.optim.lr_scheduler.LambdaLR,
@@ -148,26 +156,30 @@ def train(case: Case, setting: Setting, lr: float, seed: int) -> dict[str, float
 
 
 def result(case: Case, setting: Setting, lr: float, seed: int) -> dict[str, float]:
-    """That of `train`, which runs only once for each point."""
+    """Return the result of `train`, cached on disk."""
     return remembered(MEMORY, f"{case} {setting} {lr:g} {seed}", lambda: train(case, setting, lr, seed))
 
 
 @cache
 def tune_lr(model: str, optimizer: str) -> float:
-    """The best learning rate of D-PSGD."""
+    """Find the best learning rate of D-PSGD for a model and an optimizer."""
     return climbed(lambda lr: result(Case(model, optimizer), EXACT, lr, TUNING)["accuracy"], OPTIMIZERS[optimizer][1])
 
 
 def accuracy(case: Case, setting: Setting, seed: int) -> float:
-    """In %, with the tuned learning rate."""
+    """Return the accuracy in % that a setting reaches with the learning rate that was tuned for D-PSGD."""
     return result(case, setting, tune_lr(case.model, case.optimizer), seed)["accuracy"]
 
 
 def choose(candidates: list[Setting]) -> Setting:
-    """The candidate with the best mean accuracy over models and optimizers in tuning. Prints each one's distance to D-PSGD."""
+    """Return the candidate with the best mean accuracy over all models and optimizers, on the tuning seed.
+
+    Prints each candidate's accuracy differences from D-PSGD.
+    """
     if len(candidates) == 1:
         return candidates[0]
-    cases, scores = [Case(*case) for case in product(MODELS, OPTIMIZERS)], {}
+    cases = [Case(*case) for case in product(MODELS, OPTIMIZERS)]
+    scores = {}
     for setting in candidates:
         gaps = [accuracy(case, setting, TUNING) - accuracy(case, EXACT, TUNING) for case in cases]
         scores[setting] = mean(gaps)
@@ -176,12 +188,12 @@ def choose(candidates: list[Setting]) -> Setting:
 
 
 def table(chosen: dict[str, Setting]) -> Iterator[str]:
-    """The lines of a table with a row for each case: the accuracy of D-PSGD, and the others' differences to it."""
+    """Yield the lines of a table with a row for each case: the accuracy of D-PSGD, and the other methods' differences from it."""
     cases = [Case(model, optimizer, split) for split, model, optimizer in product(SPLITS, MODELS, OPTIMIZERS)]
     others = {name: setting for name, setting in chosen.items() if setting != EXACT}
 
-    def reached(some: list[Case], setting: Setting) -> float:
-        return mean(mean(accuracy(case, setting, seed) for seed in REPORTED[case.split]) for case in some)
+    def mean_accuracy(subset: list[Case], setting: Setting) -> float:
+        return mean(mean(accuracy(case, setting, seed) for seed in REPORTED[case.split]) for case in subset)
 
     def line(*cells: str) -> str:
         return f"| {' | '.join(cells)} |"
@@ -193,13 +205,17 @@ def table(chosen: dict[str, Setting]) -> Iterator[str]:
     yield line("γ", "–", *(f"{setting.gamma:g}" for setting in others.values()))
     rows = {", ".join(case): [case] for case in cases}
     rows |= {f"**{model}**": [case for case in cases if case.model == model] for model in MODELS}
-    for name, some in rows.items():
-        exact = reached(some, EXACT)
-        yield line(name, f"{exact:.1f}", *(f"{reached(some, setting) - exact:+.1f}" for setting in others.values()))
+    for name, subset in rows.items():
+        baseline = mean_accuracy(subset, EXACT)
+        yield line(
+            name,
+            f"{baseline:.1f}",
+            *(f"{mean_accuracy(subset, setting) - baseline:+.1f}" for setting in others.values()),
+        )
 
 
 def main() -> None:
-    """Print the tuning, then the table."""
+    """Tune the learning rates and settings, and print the tuning results and the table."""
     torch.set_num_threads(1)
     for model, optimizer in product(MODELS, OPTIMIZERS):
         print(f"{model}, {optimizer}: lr={tune_lr(model, optimizer):g}", flush=True)

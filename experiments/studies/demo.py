@@ -22,17 +22,18 @@ SWEEP = (METHODS, "topology=ring", SEEDS, "evaluate_every=4", "evaluate_workers=
 
 
 def override(defaults: Sequence[str], overrides: Sequence[str]) -> list[str]:
-    """The overrides, after the defaults whose keys they do not set.
+    """Merge two lists of key=value arguments: the `defaults` whose keys are not overridden, followed by `overrides`.
 
     >>> override(["topology=ring", "seed=0,1"], ["seed=7"])
     ['topology=ring', 'seed=7']
     """
-    keys = {word.partition("=")[0] for word in overrides}
-    return [*(word for word in defaults if word.partition("=")[0] not in keys), *overrides]
+    overridden = {argument.partition("=")[0] for argument in overrides}
+    kept = [argument for argument in defaults if argument.partition("=")[0] not in overridden]
+    return [*kept, *overrides]
 
 
 def table(folder: Path) -> None:
-    """The comparison table and the figure."""
+    """Print the table that compares the runs in `folder`, and save their figure."""
     compared(
         "demo",
         folder,
@@ -46,7 +47,7 @@ def table(folder: Path) -> None:
 
 
 def straggler(overrides: list[str]) -> None:
-    """All-reduce, D-PSGD and AD-PSGD in simulated time, with one worker that is ten times slower than the others."""
+    """Compare all-reduce, D-PSGD and AD-PSGD in simulated time, with one worker that is ten times slower than the others."""
     compared(
         "demo_straggler",
         sweep("demo_straggler", override([SEEDS], overrides)),
@@ -61,11 +62,11 @@ def straggler(overrides: list[str]) -> None:
 
 
 def placements(overrides: list[str]) -> float:
-    """D-PSGD in float64, all rows here and spread over four processes: the largest difference of any parameter."""
+    """Run D-PSGD in float64 in one process and in four, and return the largest difference of any parameter between the runs."""
     trajectories = []
     with tempfile.TemporaryDirectory() as temporary:
         for launch in ("here", "blocks"):
-            chosen = [
+            arguments = [
                 "study=demo",
                 "recipe=dpsgd",
                 "dtype=float64",
@@ -74,21 +75,21 @@ def placements(overrides: list[str]) -> float:
                 "progress=false",
                 *overrides,
             ]
-            config = options.make_config(chosen)
+            config = options.make_config(arguments)
             start = time.perf_counter()
             trajectories.append(train.run(config, Path(temporary, launch), keep=True))
             where = "one process" if launch == "here" else "four processes over torch.distributed"
             print(f"float64, {where}: {config['rounds']} rounds in {time.perf_counter() - start:.1f} s", flush=True)
-    here, blocks = trajectories
-    assert here is not None
-    assert blocks is not None
-    assert here.shape == blocks.shape
-    assert bool(here.isfinite().all())
-    return float((here - blocks).abs().max())
+    one_process, four_processes = trajectories
+    assert one_process is not None
+    assert four_processes is not None
+    assert one_process.shape == four_processes.shape
+    assert bool(one_process.isfinite().all())
+    return float((one_process - four_processes).abs().max())
 
 
 def main(overrides: list[str]) -> None:
-    """Sweep, compare, and check the placements."""
+    """Compare the methods with and without a straggler, and check that one and four processes give the same models."""
     torch.set_num_threads(1)
     folder = sweep("demo", override(SWEEP, overrides))
     table(folder)
@@ -96,7 +97,9 @@ def main(overrides: list[str]) -> None:
     gap = placements([o for o in overrides if o.startswith("rounds=")])
     print(f"largest difference between the two trajectories: {gap:.1e}")
     if not gap < 1e-10:
-        sys.exit("error: the placements drifted apart by more than 1e-10, which they must not")
+        sys.exit(
+            "error: the runs in one and in four processes must agree, but their parameters differ by more than 1e-10"
+        )
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ STUDIES = ("arpanet_1969", "geant_2012")
 
 
 def main(overrides: list[str]) -> None:
-    """Sweep and compare, one network after the other."""
+    """Run the sweep on each network, and compare the methods."""
     for study in STUDIES:
         compared(
             study,

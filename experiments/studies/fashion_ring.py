@@ -12,7 +12,7 @@ STUDY = "fashion_ring"
 
 
 def report(folder: Path) -> None:
-    """The table and the figure of the records in a folder."""
+    """Print the table that compares the runs in `folder`, and save their figure there."""
     comparison = compare(
         folder,
         x=["epoch", "megabytes"],
@@ -21,7 +21,7 @@ def report(folder: Path) -> None:
         plot="eval/average/accuracy",
     )
     print(comparison.table(), *comparison.notes, sep="\n")
-    # without the untrained model, beside which the methods would look alike
+    # The y axis leaves out the untrained model, which would make the methods look alike.
     trained = [
         row["eval/average/accuracy"] for runs in comparison.members.values() for run in runs for row in run.rows[1:]
     ]
@@ -33,7 +33,7 @@ def report(folder: Path) -> None:
 
 
 def main(overrides: list[str]) -> None:
-    """Sweep and compare."""
+    """Run the sweep, and compare the methods."""
     report(sweep(STUDY, overrides))
 
 

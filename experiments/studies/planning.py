@@ -1,4 +1,4 @@
-"""Compares the time to the target of the planner's choice with that of the best of all its candidates, on ten networks.
+"""Measures on ten networks how much longer the planner's choice takes to reach the target than the best candidate.
 
 python -m experiments.studies.planning [LAN Gaia …]
 
@@ -27,77 +27,83 @@ from experiments.run_config import RunConfig
 from experiments.studies import command
 from experiments.studies.published import designed_graphs
 
-STEP = 0.01  # seconds
-PLANNED, SWEPT, FRESH = 0, 100, 200  # the first of each search's seeds
+STEP = 0.01  # seconds per local step
+PLANNED = 0  # the first seed of the planner's search
+SWEPT = 100  # the first seed of the search for the best candidate
+FRESH = 200  # the first seed of the final comparison
 SEEDS = 8
 OPTIONS = ("task=digits", "partition.alpha=1", "track=off", "progress=false")
 KEPT = Path("runs/planning.jsonl")
 
 
 def four(slow: float = 1.0, **links: Any) -> tuple[int, gossip.Cost]:
-    """Four hosts; the local steps of one take `slow` times as long."""
+    """Return the size and the cost model of a network of four hosts, one of which computes `slow` times slower."""
     links = dict[str, Any](latency=1e-3, nic=12.5e6) | links
     return 4, gossip.Cost(gossip.work.Slow(gossip.work.Constant(STEP), slow, (1,)), gossip.Links(**links))
 
 
 def known(name: str) -> tuple[int, gossip.Cost]:
-    """A network of Marfoq et al. 2020 (arXiv 2010.12229), with 10 Gbit/s at each host."""
+    """Return the size and the cost model of a network of Marfoq et al. 2020 (arXiv 2010.12229), with 10 Gbit/s per host."""
     links = designed_graphs.links(name)
     return designed_graphs.NETWORKS[name]().n, gossip.Cost(gossip.work.Constant(STEP), links)
 
 
 def networks() -> dict[str, Callable[[], tuple[int, gossip.Cost]]]:
-    """By name: hosts, and what steps and messages take between them."""
-    far, lines = torch.full((4, 4), 0.05), torch.full((4, 4), 12.5e6)
-    far[:2, :2] = far[2:, 2:] = 1e-4
-    lines[0, 2] = lines[2, 0] = 2e5
+    """Return the study's networks by name, each as a function that gives its number of hosts and its cost model."""
+    latencies = torch.full((4, 4), 0.05)
+    bandwidths = torch.full((4, 4), 12.5e6)
+    latencies[:2, :2] = latencies[2:, 2:] = 1e-4
+    bandwidths[0, 2] = bandwidths[2, 0] = 2e5
     return {
         "LAN": lambda: four(latency=1e-4, nic=125e6),
         "slow links": lambda: four(latency=2e-2, nic=1.25e6),
         "asymmetric": lambda: four(nic=1.25e6, nic_in=12.5e6),
         "slow host": lambda: four(slow=5.0),
-        "slow link": lambda: four(bandwidth=lines.tolist()),
-        "two clusters": lambda: four(latency=far.tolist()),
+        "slow link": lambda: four(bandwidth=bandwidths.tolist()),
+        "two clusters": lambda: four(latency=latencies.tolist()),
     } | {name: partial(known, name) for name in ("Gaia", "AWS", "Géant", "Ebone")}
 
 
 class Memory:
-    """Runs a pilot, or finds it in a file: under lockstep its rounds are the same whatever steps and messages cost."""
+    """A file cache of the planner's trial runs. Networks can share it, as synchronous rounds do not depend on the costs."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.known = path, dict[str, tuple[float, Reached]]()
+        self.path = path
+        self.known = dict[str, tuple[float, Reached]]()
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
         for line in path.read_text().splitlines():
-            key, most, found = json.loads(line)
-            self.known[key] = most, Reached(*found)
+            key, max_rounds, reached = json.loads(line)
+            self.known[key] = max_rounds, Reached(*reached)
 
     def __call__(self, config: RunConfig, target: Target, cost: gossip.Cost | None = None) -> Reached:
-        """The pilot of a config."""
-        most, told = config["rounds"], json.dumps([compute_identity({**config, "rounds": 0}), target, repr(cost)])
-        key = hashlib.blake2b(told.encode(), digest_size=12).hexdigest()
-        ran, found = self.known.get(key, (0, Reached()))
-        if found.rounds == math.inf and ran < most:
-            found = pilot(config, target, cost)
-            self.known[key] = most, found
+        """Return when a trial run of `config` reaches the target. It is run only if the cache does not have the answer."""
+        max_rounds = config["rounds"]
+        description = json.dumps([compute_identity({**config, "rounds": 0}), target, repr(cost)])
+        key = hashlib.blake2b(description.encode(), digest_size=12).hexdigest()
+        cached_rounds, reached = self.known.get(key, (0, Reached()))
+        if reached.rounds == math.inf and cached_rounds < max_rounds:
+            reached = pilot(config, target, cost)
+            self.known[key] = max_rounds, reached
             with self.path.open("a") as file:
-                file.write(json.dumps([key, most, found]) + "\n")
-        return found if (1 + AROUND) * found.rounds <= most else Reached()
+                file.write(json.dumps([key, max_rounds, reached]) + "\n")
+        return reached if (1 + AROUND) * reached.rounds <= max_rounds else Reached()
 
 
 def studied(name: str, memory: Memory) -> str:
-    """The line of a network."""
+    """Compare the planner's choice with the best candidate and with D-PSGD on a ring, and return the network's table row."""
     n, cost = networks()[name]()
-    options, search = (*OPTIONS, f"n={n}"), Search(cost, Target(0.9), pilot=memory)
+    options = (*OPTIONS, f"n={n}")
+    search = Search(cost, Target(0.9), pilot=memory)
     search.exact(options)
     candidates = entries(search, options, n)
     choices = [concluded(search, candidates, SEEDS, shown=1).best]
     search.seed = SWEPT
     choices.append(concluded(search, candidates, SEEDS, shown=1).best)
     search.seed = FRESH
-    ring = next(f for f in candidates if f.candidate.name == "D-PSGD, ring")
-    ours, best, naive = (search.again(replace(f, reached=()), SEEDS).seconds for f in (*choices, ring))
-    planned, swept = (f.candidate.name for f in choices)
+    ring = next(entry for entry in candidates if entry.candidate.name == "D-PSGD, ring")
+    ours, best, naive = (search.again(replace(entry, reached=()), SEEDS).seconds for entry in (*choices, ring))
+    planned, swept = (entry.candidate.name for entry in choices)
     return (
         f"| {name} | {n} | {planned} | {choices[0].seconds:.3g} | {ours:.3g} | {max(1.0, ours / best):.2f} | {naive / ours:.2f} "
         f"| {swept if swept != planned else 'the same'} |"
@@ -105,11 +111,11 @@ def studied(name: str, memory: Memory) -> str:
 
 
 def main(names: Sequence[str]) -> None:
-    """Print a line for each network."""
+    """Print a table row for each named network, or for all networks."""
     torch.set_num_threads(1)
     known = networks()
-    if strange := [name for name in names if name not in known]:
-        raise SystemExit(f"error: {strange[0]} is no network here. There are {', '.join(known)}. Choose some of them.")
+    if unknown := [name for name in names if name not in known]:
+        raise SystemExit(f"error: unknown network {unknown[0]!r}. Choose from {', '.join(known)}.")
     print("| network | hosts | choice | s, predicted | s, on other seeds | ÷ best | ring ÷ choice | best |")
     print("|---|---:|---|---:|---:|---:|---:|---|")
     memory = Memory(KEPT)

@@ -26,52 +26,65 @@ from experiments.planning.timed import round_seconds
 from experiments.studies import command
 from experiments.studies.planning import FRESH, KEPT, OPTIONS, SEEDS, Memory
 
-FAR, CLOSE = 2.5, 1.4  # times the fastest: not timed; run with further seeds
-TURNS, SECONDS = 4, 0.1  # how often each is timed, and for how long
+FAR = 2.5  # candidates that are predicted to be slower than the fastest by more than this factor are not timed
+CLOSE = 1.4  # candidates within this factor of the fastest run with further seeds
+TURNS = 4  # the number of times that each candidate is timed
+SECONDS = 0.1  # the duration of each timing
 
 
 def candidates(search: Search, options: Sequence[str], n: int) -> tuple[Found, list[Found]]:
-    """The planner's choice, and all candidates that are not far slower, each with a pilot."""
+    """Return the planner's choice, and all candidates that are at most `FAR` times slower in one trial run."""
     search.exact(options)
-    every = entries(search, options, n)
-    plan = concluded(search, every, SEEDS, shown=1)
-    choice, limit = plan.best, FAR * plan.best.seconds
-    every = [f for f in every if f.bound <= limit]
-    tried = [search.again(replace(f, reached=(), luck=1.0), 1) for f in every]
-    return choice, [f for f in tried if f.seconds <= limit]
+    all_entries = entries(search, options, n)
+    plan = concluded(search, all_entries, SEEDS, shown=1)
+    choice = plan.best
+    limit = FAR * plan.best.seconds
+    all_entries = [entry for entry in all_entries if entry.bound <= limit]
+    tried = [search.again(replace(entry, reached=(), luck=1.0), 1) for entry in all_entries]
+    return choice, [entry for entry in tried if entry.seconds <= limit]
 
 
 def table(search: Search, choice: Found, timed: Sequence[Found]) -> str:
-    """The lines of those that are close to the fastest, and of the choice. `per_round` is measured."""
-    limit, search.seed = CLOSE * min(f.seconds for f in timed), FRESH
-    close = [f for f in timed if f.seconds <= limit or f.candidate == choice.candidate]
-    close = sorted((search.again(replace(f, reached=()), SEEDS) for f in close), key=lambda f: f.seconds)
+    """Format a Markdown table of the planner's choice and the candidates within a factor `CLOSE` of the fastest.
+
+    `per_round` of each entry of `timed` must be a measured time.
+    """
+    limit = CLOSE * min(entry.seconds for entry in timed)
+    search.seed = FRESH
+    close = [entry for entry in timed if entry.seconds <= limit or entry.candidate == choice.candidate]
+    close = sorted(
+        (search.again(replace(entry, reached=()), SEEDS) for entry in close), key=lambda entry: entry.seconds
+    )
     lines = ["| candidate | ms a round | s | ÷ best |", "|---|---:|---:|---:|"]
-    for f in close:
-        name = f"{f.candidate.name} (the choice)" if f.candidate == choice.candidate else f.candidate.name
-        lines.append(f"| {name} | {1e3 * f.per_round:.3g} | {f.seconds:.3g} | {f.seconds / close[0].seconds:.2f} |")
+    for entry in close:
+        name = f"{entry.candidate.name} (the choice)" if entry.candidate == choice.candidate else entry.candidate.name
+        lines.append(
+            f"| {name} | {1e3 * entry.per_round:.3g} | {entry.seconds:.3g} | {entry.seconds / close[0].seconds:.2f} |"
+        )
     return "\n".join(lines)
 
 
 def main(words: Sequence[str]) -> None:
-    """Print the table at rank 0."""
+    """Plan on rank 0, time the candidates on all hosts, and print the table on rank 0."""
     if len(words) != 1 or "RANK" not in os.environ:
         raise SystemExit(
-            "error: this study takes a cost file and runs under torchrun, with a process per host. Write torchrun … -m "
-            "experiments.studies.planning_hosts cost.yaml."
+            "error: this study needs one cost file, and must run under torchrun with one process per host. Usage: torchrun … "
+            "-m experiments.studies.planning_hosts cost.yaml."
         )
     torch.set_num_threads(1)
     transport = gossip.connect(timeout=3600)  # the others wait while rank 0 plans
-    search, choice, near = None, None, list[Found]()
+    search = None
+    choice = None
+    contenders = list[Found]()
     if transport.rank == 0:
         search = Search(read(words[0]), Target(0.9), pilot=Memory(KEPT), exchange=exchange_seconds(words[0]))
-        choice, near = candidates(search, (*OPTIONS, f"n={transport.size}"), transport.size)
-    configs = [f.candidate.config(rounds=10**6) for f in near]
+        choice, contenders = candidates(search, (*OPTIONS, f"n={transport.size}"), transport.size)
+    configs = [entry.candidate.config(rounds=10**6) for entry in contenders]
     times = round_seconds(transport.rank, transport, None, configs, TURNS, SECONDS)
     gossip.disconnect()
     if search is not None and choice is not None:
-        timed = [replace(f, per_round=median(each)) for f, each in zip(near, times)]
-        print(table(search, choice, [f for f in timed if f.seconds < math.inf]))
+        timed = [replace(entry, per_round=median(timings)) for entry, timings in zip(contenders, times)]
+        print(table(search, choice, [entry for entry in timed if entry.seconds < math.inf]))
 
 
 if __name__ == "__main__":

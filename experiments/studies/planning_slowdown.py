@@ -33,7 +33,7 @@ from gossip.planning.profile import heterogeneity, sketch_halves
 from gossip.planning.slowdown import LAW, Lags, Law
 
 KEPT = Path("runs/planning_slowdown.jsonl")
-STEPS = (80, 160, 320, 640)  # of the all-reduce; all others take the last
+STEPS = (80, 160, 320, 640)  # the lengths of the all-reduce runs; all other methods use the last
 MODEL = partial(models.mlp, 196, 10, (64,))
 OPTIMIZERS = {"momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9), "Adam": partial(torch.optim.Adam, lr=3e-3)}
 GRAPHS = {
@@ -46,7 +46,7 @@ GRAPHS = {
 
 
 class Setting(NamedTuple):
-    """Workers, the Dirichlet parameter of their data (None: the same data), the optimizer and the seed."""
+    """A training problem: the number of workers, the Dirichlet α of their data (None for IID), the optimizer and the seed."""
 
     n: int
     alpha: float | None
@@ -55,7 +55,7 @@ class Setting(NamedTuple):
 
 
 class Configuration(NamedTuple):
-    """A choice of the planner."""
+    """A method with its graph and options, as the planner may choose it."""
 
     method: str
     graph: str = ""
@@ -93,13 +93,18 @@ COMPRESSED = [  # in the fitted settings only
 
 
 def runs(setting: Setting) -> list[Configuration]:
-    """What runs in a setting."""
-    return RUNS + COMPRESSED * (setting in FITTED)
+    """Return the configurations that the study runs in a setting."""
+    if setting in FITTED:
+        return RUNS + COMPRESSED
+    return list(RUNS)
 
 
 @cache
 def task(setting: Setting) -> Supervised:
-    """Inputs are scaled so that a sample has the norm of a standardised image of 28 × 28 pixels."""
+    """Build the Fashion-MNIST task of a setting, with images of 14 × 14 pixels.
+
+    Inputs are scaled so that a sample has the norm of a standardised image of 28 × 28 pixels.
+    """
     data = [
         ((functional.avg_pool2d(x.view(-1, 1, 28, 28) / 255, 2).flatten(1) - 0.29) / 0.35 * 2, y)
         for x, y in fashion.load()
@@ -109,13 +114,14 @@ def task(setting: Setting) -> Supervised:
 
 
 def accuracy(setting: Setting, run: Configuration, steps: int = STEPS[-1]) -> float:
-    """Of the average model at the end."""
+    """Return the averaged model's accuracy after training for `steps` steps. The result is cached on disk."""
 
     def simulated() -> float:
         decay = partial(torch.optim.lr_scheduler.CosineAnnealingLR, T_max=steps)
         algorithm: Any = METHODS[run.method].algorithm
         algorithm = replace(algorithm, optimizer=gossip.scheduled(OPTIMIZERS[setting.optimizer], decay))
-        mixing, rounds = GRAPHS[run.graph](setting.n), steps // run.local_steps
+        mixing = GRAPHS[run.graph](setting.n)
+        rounds = steps // run.local_steps
         options: dict[str, Any] = {"local_steps": run.local_steps, "overlap": run.overlap, "seed": setting.seed}
         *_, last = gossip.simulate(task(setting), algorithm, mixing, rounds, every=rounds, **options)
         return float(task(setting).evaluate(last.x.mean(0, keepdim=True))["accuracy"])
@@ -125,14 +131,18 @@ def accuracy(setting: Setting, run: Configuration, steps: int = STEPS[-1]) -> fl
 
 @cache
 def measured(setting: Setting, run: Configuration) -> float:
-    """The slowdown; beyond the runs of the all-reduce, its curve over the logarithm of steps continues straight."""
+    """Return the measured slowdown: the run's steps divided by those that all-reduce needs for the same accuracy.
+
+    The accuracy of all-reduce is interpolated, and extrapolated, linearly in the logarithm of its steps.
+    """
     curve = [accuracy(setting, Configuration("all-reduce"), steps) for steps in STEPS]
-    return STEPS[-1] / math.exp(float(make_interp_spline(curve, np.log(STEPS), k=1)(accuracy(setting, run))))
+    log_steps_at = make_interp_spline(curve, np.log(STEPS), k=1)
+    return STEPS[-1] / math.exp(float(log_steps_at(accuracy(setting, run))))
 
 
 @cache
 def difference(setting: Setting) -> float:
-    """The heterogeneity that `gossip.plan` measures on the first batches."""
+    """Return the data heterogeneity that `gossip.plan` measures on the workers' first batches."""
     model = models.seeded(setting.seed, MODEL)
     batches = zip(*task(setting).batch(torch.arange(setting.n), 0))
     halves: list[Any] = [sketch_halves(model, batch, None) for batch in batches]
@@ -141,25 +151,25 @@ def difference(setting: Setting) -> float:
 
 @cache
 def lags(n: int, run: Configuration) -> Lags:
-    """As the planner computes them."""
+    """Return the `Lags` from which the planner predicts the slowdown of a method on its graph of n workers."""
     return METHODS[run.method].lags(GRAPHS[run.graph](n))
 
 
 def predicted(setting: Setting, run: Configuration, law: Law = LAW) -> float:
-    """The slowdown by a law."""
-    known = lags(setting.n, run), run.local_steps, run.overlap, difference(setting)
-    return METHODS[run.method].slowdown(*known, adaptive=setting.optimizer == "Adam", law=law)
+    """Return the slowdown that the planner predicts with the constants in `law`."""
+    inputs = lags(setting.n, run), run.local_steps, run.overlap, difference(setting)
+    return METHODS[run.method].slowdown(*inputs, adaptive=setting.optimizer == "Adam", law=law)
 
 
 def errors(settings: Sequence[Setting], law: Law = LAW) -> list[float]:
-    """Logarithms of predicted over measured slowdowns."""
+    """Return log(predicted slowdown / measured slowdown) for every run in `settings`."""
     return [
         math.log(predicted(setting, run, law) / measured(setting, run)) for setting in settings for run in runs(setting)
     ]
 
 
 def main() -> None:
-    """Print every slowdown, the errors of the law, and the constants that fit best."""
+    """Print every measured and predicted slowdown, the prediction errors, and the constants that fit best."""
     torch.set_num_threads(1)
     settings = [*FITTED, *OTHER_SIZES]
     print("Slowdowns, measured / predicted\n")
@@ -167,7 +177,7 @@ def main() -> None:
     print("|---" * (1 + len(settings)) + "|")
     print("| heterogeneity |", " | ".join(f"{difference(s):.2f}" for s in settings), "|")
     for run in RUNS + COMPRESSED:
-        name = ", ".join(word for word in (*run[:2], f"H={run.local_steps}", "overlap" * run.overlap) if word)
+        name = ", ".join(part for part in (*run[:2], f"H={run.local_steps}", "overlap" * run.overlap) if part)
         cells = [f"{measured(s, run):.1f} / {predicted(s, run):.1f}" if run in runs(s) else "" for s in settings]
         print(f"| {name} |", " | ".join(cells), "|", flush=True)
     for title, summary in (("median error", median), ("largest error", max)):

@@ -25,7 +25,10 @@ from experiments.data.transformer import GPT
 from experiments.result import Result
 from experiments.studies import TUNING, command, compared, remembered, titled, tuned
 
-N, BATCH, STEPS, EVERY = 8, 8, 300, 50  # the last two in gradient steps
+N = 8
+BATCH = 8
+STEPS = 300  # gradient steps per run
+EVERY = 50  # gradient steps between evaluations
 METHODS: Mapping[str, Mapping[str, Any]] = {
     "dpsgd": {},
     "choco": {"compressor": "sign"},
@@ -38,34 +41,39 @@ OUTER = [
     for beta in (0.01, 0.3, 0.6, 0.9)  # Nesterov's method needs a momentum above 0
 ]
 LR = 0.032  # where the search starts
-METRIC, FOLDER = "eval/average/bits_per_character", Path("runs/shakespeare")
+METRIC = "eval/average/bits_per_character"
+FOLDER = Path("runs/shakespeare")
 
 
 @cache
 def task(seed: int) -> Supervised:
-    """One layer of width 32 that sees 32 characters."""
+    """Build the Shakespeare task, with a transformer of one layer, width 32 and a context of 32 characters."""
     roles = partial(feature_skew.by_column, column="role")
     model = partial(GPT, layers=1, width=32)
     return shakespeare.shakespeare(n=N, partition=roles, model=model, context=32, batch=BATCH, seed=seed)
 
 
 def trained(algorithm: str, lr: float, seed: int, folder: Path | None, **overrides: float) -> Result:
-    """A method with a learning rate; a trial has a third of the steps, and is evaluated at its end only."""
-    chosen: dict[str, Any] = {**METHODS[algorithm], **overrides}
-    local = chosen.get("local_steps", 1)
-    steps, every = (STEPS, EVERY) if folder else (STEPS // 3, STEPS // 3)
+    """Train with an algorithm and a learning rate, and return the result.
+
+    Without a `folder` it is a tuning trial, which has a third of the steps and is evaluated only at its end.
+    """
+    method_options: dict[str, Any] = {**METHODS[algorithm], **overrides}
+    local_steps = method_options.get("local_steps", 1)
+    steps = STEPS if folder else STEPS // 3
+    every = EVERY if folder else steps
     options: dict[str, Any] = {
-        "rounds": steps // local,
-        "evaluate_every": every // local,
+        "rounds": steps // local_steps,
+        "evaluate_every": every // local_steps,
         "seed": seed,
         "progress": False,
-        **chosen,
+        **method_options,
     }
     return experiments.run(task(seed), algorithm=algorithm, optimizer="adam", lr=lr, folder=folder, **options)
 
 
 def outer_trial(outer: Mapping[str, float]) -> float:
-    """Bits per character of DiLoCo with these options of the outer optimizer, on the tuning seed."""
+    """Return the bits per character of a DiLoCo tuning trial with these options of the outer optimizer."""
 
     def compute() -> float:
         result = trained("diloco", LR, TUNING, None, **outer)
@@ -75,7 +83,7 @@ def outer_trial(outer: Mapping[str, float]) -> float:
 
 
 def table(comparison: Comparison) -> str:
-    """With what the last third of the steps has still gained: none of these runs has converged."""
+    """Format the results as a table. It includes the gain over the last third of the steps, as no run has converged."""
     for row in comparison.rows:
         bits = comparison.curves[row["label"]]["megabytes", METRIC].y
         row["gained"] = f"{bits[-1 - STEPS // EVERY // 3] - bits[-1]:.2f}"
@@ -89,7 +97,7 @@ def table(comparison: Comparison) -> str:
 
 
 def main() -> None:
-    """Tune, run and compare."""
+    """Tune and run each method, and compare them."""
     torch.set_num_threads(1)
     outer = min(OUTER, key=outer_trial)
     print("diloco:", *(f"{key}={value:g}" for key, value in outer.items()))

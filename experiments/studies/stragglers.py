@@ -12,11 +12,12 @@ python -m experiments.studies.stragglers [overrides of the sweep, for example se
 
 from experiments.studies import command, compared, sweep
 
-TARGET, STUDY = 0.9, "stragglers"
+TARGET = 0.9
+STUDY = "stragglers"
 
 
 def main(overrides: list[str]) -> None:
-    """Sweep and compare."""
+    """Run the sweep, and compare the methods."""
     compared(
         STUDY,
         sweep(STUDY, overrides),

@@ -22,40 +22,48 @@ from experiments.data.tasks.fashion import fashion
 from experiments.result import Result
 from experiments.studies import command, compared, titled, tuned
 
-N, BATCH, ROUNDS, EVERY = 16, 16, 300, 50
+N = 16
+BATCH = 16
+ROUNDS = 300
+EVERY = 50
 GRAPHS = ("ring", "exponential", "complete")
-METRIC, FOLDER = "eval/mean/accuracy", Path("runs/topologies")
+METRIC = "eval/mean/accuracy"
+FOLDER = Path("runs/topologies")
 
 
 class Convolution(nn.Module):
-    """3×3 with stride 2. `nn.Conv2d` is the same, but the gradients of a model that has it are taken in a loop over workers,
-    which needs three times as long for models as small as this."""
+    """A 3×3 convolution with stride 2, for which the gradients of all workers are computed in one batch.
+
+    `nn.Conv2d` gives the same result, but the gradients of a model that contains it are computed in a loop over workers, which
+    takes three times as long for a model this small.
+    """
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
-        start = nn.Conv2d(inputs, outputs, 3)
-        self.weight, self.bias = start.weight, start.bias
+        conv = nn.Conv2d(inputs, outputs, 3)
+        self.weight = conv.weight
+        self.bias = conv.bias
 
     def forward(self, x: Tensor) -> Tensor:
         return functional.conv2d(x, self.weight, self.bias, stride=2, padding=1)
 
 
 def cnn(classes: int) -> nn.Module:
-    """9,146 parameters for images of 28×28 and 10 classes."""
+    """Build a small CNN with GroupNorm for images of 28×28 pixels. With 10 classes it has 9,146 parameters."""
     layers: list[nn.Module] = [nn.Unflatten(-1, (1, 28, 28))]
-    for a, b in ((1, 8), (8, 16)):
-        layers += [Convolution(a, b), nn.GroupNorm(4, b), nn.ReLU()]
+    for in_channels, out_channels in ((1, 8), (8, 16)):
+        layers += [Convolution(in_channels, out_channels), nn.GroupNorm(4, out_channels), nn.ReLU()]
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(16 * 7 * 7, classes))
 
 
 @cache
 def task(seed: int) -> Supervised:
-    """1,000 of the test images: their accuracies are compared with each other only."""
+    """Build the Fashion-MNIST task. It uses just 1,000 test images, since the accuracies are compared only with each other."""
     return fashion(N, partial(dirichlet, alpha=0.1), cnn, BATCH, seed, test_samples=1000)
 
 
 def trained(graph: str, lr: float, seed: int, folder: Path | None) -> Result:
-    """D-PSGD on a graph; trials are evaluated at their end only."""
+    """Train with D-PSGD on a graph. Without a `folder` it is a tuning trial, which is evaluated only at its end."""
     every = EVERY if folder else ROUNDS
     options: dict[str, Any] = {
         "rounds": ROUNDS,
@@ -67,7 +75,7 @@ def trained(graph: str, lr: float, seed: int, folder: Path | None) -> Result:
 
 
 def main() -> None:
-    """Tune, run and compare."""
+    """Tune and run D-PSGD on each graph, and compare the graphs."""
     torch.set_num_threads(1)
     for graph in GRAPHS:
         tuned(FOLDER / graph, partial(trained, graph), METRIC, lr=0.1)

@@ -21,56 +21,61 @@ from experiments.tune import methods
 from experiments.tuning.halving import measured
 
 DEMO = "study=demo"
-STEPS, GRAPHS, SEEDS = 300, ("ring", "torus"), (100, 101)
+STEPS = 300
+GRAPHS = ("ring", "torus")
+SEEDS = (100, 101)
 MEMORY = Path("runs/tune/scores.jsonl")
 
 
 def config(overrides: Sequence[str]) -> RunConfig:
-    """Of a run on digits split by Dirichlet(0.1) over 16 workers."""
+    """Compose the demo's config with `overrides`. It trains on digits, split by Dirichlet(0.1) over 16 workers."""
     return options.make_config([DEMO, *overrides])
 
 
 def _list_cases(overrides: Sequence[str]) -> list[list[str]]:
-    """The further options of each run: one of the demo's graphs, unless the overrides choose a graph."""
-    own = any(o.startswith("topology=") for o in overrides) or config(overrides)["topology"] != config([])["topology"]
-    return [[]] if own else [[f"topology={graph}"] for graph in GRAPHS]
+    """Return the extra overrides of each run: one run per graph of the demo, unless `overrides` already choose a graph."""
+    names_graph = any(override.startswith("topology=") for override in overrides)
+    if names_graph or config(overrides)["topology"] != config([])["topology"]:
+        return [[]]
+    return [[f"topology={graph}"] for graph in GRAPHS]
 
 
 def score(overrides: Sequence[str]) -> float:
-    """Mean over workers' accuracy, over the graphs and the seeds; 0 if a run diverges."""
-    total, rounds = 0.0, max(1, STEPS // config(overrides)["local_steps"])
+    """Return the workers' mean accuracy, averaged over the graphs and the seeds, or 0 if a run diverges."""
+    total = 0.0
+    rounds = max(1, STEPS // config(overrides)["local_steps"])
     cases = _list_cases(overrides)
     for case in cases:
-        reached = measured([DEMO, *overrides, *case], rounds, SEEDS, "eval/mean/accuracy")
-        if math.isnan(reached):
+        accuracy = measured([DEMO, *overrides, *case], rounds, SEEDS, "eval/mean/accuracy")
+        if math.isnan(accuracy):
             return 0.0
-        total += reached
+        total += accuracy
     return total / len(cases)
 
 
 def tuned(overrides: Sequence[str]) -> dict[str, float]:
-    """The best value of each option, printed as they are tried."""
+    """Tune the learning rate and then γ, if the algorithm uses it, and return the best values. Prints each trial."""
     start = config(overrides)
-    found = {"optimizer.lr": float(start["optimizer"]["lr"])}
+    best = {"optimizer.lr": float(start["optimizer"]["lr"])}
     # without its optional compressor, an algorithm has no use for γ
-    is_plain = optional_compressor.applies_to(start) and start["compressor"] == IDENTITY
-    if "gamma" in start["algorithm"] and not is_plain:
-        found["algorithm.gamma"] = start["algorithm"]["gamma"] or 0.5
-    for key, begin in list(found.items()):
+    is_uncompressed = optional_compressor.applies_to(start) and start["compressor"] == IDENTITY
+    if "gamma" in start["algorithm"] and not is_uncompressed:
+        best["algorithm.gamma"] = start["algorithm"]["gamma"] or 0.5
+    for key, initial in list(best.items()):
 
         def value(option: float, key: str = key) -> float:
-            point = [*overrides, *(f"{k}={v:g}" for k, v in (found | {key: option}).items())]
+            point = [*overrides, *(f"{k}={v:g}" for k, v in (best | {key: option}).items())]
             configs = [config([*point, *case]) for case in _list_cases(point)]
-            reached = remembered(MEMORY, " ".join(point), lambda: score(point), configs)
-            print(f"{key}={option:g}: {reached:.4f}", flush=True)
-            return reached
+            accuracy = remembered(MEMORY, " ".join(point), lambda: score(point), configs)
+            print(f"{key}={option:g}: {accuracy:.4f}", flush=True)
+            return accuracy
 
-        found[key] = climbed(value, begin)
-    return found
+        best[key] = climbed(value, initial)
+    return best
 
 
 def main(overrides: list[str]) -> None:
-    """Print every point, and the best of each recipe."""
+    """Tune each recipe, and print every trial and the best values."""
     torch.set_num_threads(1)
     for recipe in methods(overrides).values():
         print(*recipe, flush=True)

@@ -13,18 +13,17 @@ python -m experiments.studies.frontier only=choco,diloco     some of the entries
 python -m experiments.studies.frontier algorithm=mine.py:Mine topology=hypercube tune=algorithm.beta
                                                              your method, beside the stored results of the others
 
-With algorithm=…, further options of `gossip-sgd train` belong to that method. Without it, they change the protocol for all.
+With algorithm=…, further options of `gossip-sgd train` apply only to that method. Without it, they apply to all methods.
 
 tune=KEY,…      The options to tune besides the learning rate. Every method gets the same number of trials.
 name=…          The name of your method in the tables.
 split=skewed    Runs only this split of the images: skewed or even.
 jobs=0          The number of processes. 0 starts one per core.
-out=FOLDER      The folder for the trials, records and results (default: runs/frontier). Give it again to resume the study.
+out=FOLDER      The folder for the trials, records and results (default: runs/frontier). Reuse it to resume the study.
 """
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from experiments.config.options import make_config, parse_count, split_options
 from experiments.record.settings import find_differences
@@ -35,7 +34,7 @@ from experiments.studies.frontier import measuring, scores
 from experiments.studies.frontier.entries import BENCHMARKS, Benchmark, Entry
 
 OWN = {"benchmark": "images", "only": "", "tune": "", "name": "", "split": "", "jobs": "0", "out": "runs/frontier"}
-# What an entry may choose. All other options are the protocol's, and the same for all.
+# The options that an entry may choose. The protocol fixes all others, for every entry.
 FREE = {
     "algorithm",
     "compressor",
@@ -53,62 +52,69 @@ FREE |= {"local_steps", "local_epochs", "rounds", "evaluate_every", "final_avera
 
 def main(words: list[str]) -> None:
     """Tune and run the entries, print a table for each split, and write the figure."""
-    own, options = split_options(words, OWN)
-    if own["benchmark"] not in BENCHMARKS:
-        raise ValueError(f"benchmark={own['benchmark']} is unknown. Choose one of {', '.join(BENCHMARKS)}.")
-    benchmark = BENCHMARKS[own["benchmark"]]
-    splits = parse_choices("split", own["split"], benchmark.splits)
-    jobs = parse_count("jobs", own["jobs"], "2", least=0)
-    method = next((word.partition("=")[2] for word in options if word.startswith(("algorithm=", "recipe="))), None)
-    if method is None and (own["tune"] or own["name"]):
+    arguments, options = split_options(words, OWN)
+    if arguments["benchmark"] not in BENCHMARKS:
+        raise ValueError(f"benchmark must be one of {', '.join(BENCHMARKS)}, got {arguments['benchmark']!r}.")
+    benchmark = BENCHMARKS[arguments["benchmark"]]
+    splits = parse_choices("split", arguments["split"], benchmark.splits)
+    jobs = parse_count("jobs", arguments["jobs"], "2", least=0)
+    method = next(
+        (option.partition("=")[2] for option in options if option.startswith(("algorithm=", "recipe="))), None
+    )
+    if method is None and (arguments["tune"] or arguments["name"]):
+        raise ValueError("tune=… and name=… cannot be used without algorithm=…, because they describe a custom method.")
+    if method is not None and arguments["only"]:
         raise ValueError(
-            "tune=… or name=… without algorithm=…. They describe a method of your own. Add it, or leave them out."
-        )
-    if method is not None and own["only"]:
-        raise ValueError(
-            "only=… with algorithm=…. Your method is run alone, beside stored results. Leave one of them out."
+            "only=… cannot be combined with algorithm=…. A custom method runs alone, and is compared with the stored results."
         )
     if method is None:
-        known = {**benchmark.entries, **benchmark.further} if own["only"] else benchmark.entries
-        entries = {key: known[key] for key in parse_choices("only", own["only"], known)}
-        common, stored = options, []
+        known = {**benchmark.entries, **benchmark.further} if arguments["only"] else benchmark.entries
+        entries = {key: known[key] for key in parse_choices("only", arguments["only"], known)}
+        common = options
+        stored = []
     else:
-        entry = Entry(
-            own["name"] or method.rpartition(":")[2], tuple(options), tuple(filter(None, own["tune"].split(",")))
-        )
-        entries, common, stored = {"own": entry}, [], _rivals(benchmark, entry, splits)
-    for entry in entries.values():  # what is wrong is said before anything runs
-        measuring.start_of(entry, first := measuring.options_of(entry, splits[0], common))
-        build(make_config(first))
-    folder = Path(own["out"])
+        name = arguments["name"] or method.rpartition(":")[2]
+        tuned_keys = tuple(filter(None, arguments["tune"].split(",")))
+        entry = Entry(name, tuple(options), tuned_keys)
+        entries = {"own": entry}
+        common = []
+        stored = _rivals(benchmark, entry, splits)
+    for entry in entries.values():  # report invalid options before anything runs
+        entry_options = measuring.options_of(entry, splits[0], common)
+        measuring.start_of(entry, entry_options)
+        build(make_config(entry_options))
+    folder = Path(arguments["out"])
     todo = [
         (key, entry, split, common, folder)
         for split in splits
         for key, entry in entries.items()
-        if own["only"] or entry.runs_on(split)
+        if arguments["only"] or entry.runs_on(split)
     ]
-    run: Any = map if jobs == 1 else lambda *arguments: parallel_map(*arguments, unit="entry", processes=jobs)
-    found = [*stored, *run(measuring.score, *zip(*todo))]
+    if jobs == 1:
+        computed = (measuring.score(*job) for job in todo)
+    else:
+        computed = parallel_map(measuring.score, *zip(*todo), unit="entry", processes=jobs)
+    results = [*stored, *computed]
     for split in splits:
-        print(f"\n{own['benchmark']}, {split}\n{scores.table(found, split)}")
+        print(f"\n{arguments['benchmark']}, {split}\n{scores.table(results, split)}")
     print("\n± is the standard error over the seeds. Bold: no other entry is both as cheap and better.")
-    scores.save(found, folder / scores.file_of(benchmark))
-    scores.figure(found).savefig(picture := folder / f"{benchmark.study}.png", dpi=130)
+    scores.save(results, folder / scores.file_of(benchmark))
+    picture = folder / f"{benchmark.study}.png"
+    scores.figure(results).savefig(picture, dpi=130)
     print(f"figure: {picture}")
 
 
 def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[scores.Score]:
-    """The stored scores, unless the entry changes the protocol, so that they would be no fair comparison."""
-    protocol, own = (
-        make_config(measuring.options_of(e, splits[0], ())) for e in (benchmark.entries["allreduce"], entry)
-    )
+    """Return the stored scores to compare `entry` with, or none if its options change the benchmark's protocol."""
+    protocol = make_config(measuring.options_of(benchmark.entries["allreduce"], splits[0], ()))
+    custom = make_config(measuring.options_of(entry, splits[0], ()))
     free = {*FREE, *benchmark.free, measuring.RATE, "code"}
     changed = [
         key
-        for key in find_differences(protocol, own)
+        for key in find_differences(protocol, custom)
         if not (free & {key, key.partition(".")[0]} or key.endswith(".device"))
     ]
-    if abs(own["rounds"] * own["local_steps"] - protocol["rounds"]) >= own["local_steps"]:
+    if abs(custom["rounds"] * custom["local_steps"] - protocol["rounds"]) >= custom["local_steps"]:
         changed.append("rounds")
     given = [option.partition("=")[0] for option in entry.options]
     changed.sort(key=lambda key: key not in given)  # `rounds=48` also changes `epochs`, which the user has not named
@@ -117,7 +123,7 @@ def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[s
         return []
     stored = [score for score in scores.load_stored(benchmark) if score.split in splits]
     if any(score.name == entry.name for score in stored):
-        raise ValueError(f"name={entry.name} is that of another entry. Each needs its own. Give another name.")
+        raise ValueError(f"name={entry.name} is already used by a stored entry. Choose another name.")
     return stored
 
 

@@ -5,16 +5,16 @@ from typing import NamedTuple
 
 from experiments.studies import SEEDS
 
-SKEWED_SEEDS = tuple(range(20, 30))  # skewed splits differ by more than a point, so that three seeds mislead
+SKEWED_SEEDS = tuple(range(20, 30))  # accuracy varies by over a point between skewed splits, so three seeds are too few
 
 
 class Entry(NamedTuple):
-    """A method with its options of `gossip-sgd train`.
+    """A method in the benchmark, defined by options of `gossip-sgd train`.
 
     Attributes:
         tuned: the options that are tuned besides the learning rate.
         splits: the splits on which it runs unless `only=` names it; all if empty.
-        fixed: it runs with its options as they are, without tuning.
+        fixed: whether it runs with its options as they are, without tuning.
     """
 
     name: str
@@ -24,7 +24,7 @@ class Entry(NamedTuple):
     fixed: bool = False
 
     def runs_on(self, split: str) -> bool:
-        """Whether the benchmark has this entry on a split."""
+        """Return whether this entry runs on the data split by default."""
         return not self.splits or split in self.splits
 
 
@@ -34,8 +34,9 @@ class Benchmark(NamedTuple):
     Attributes:
         study: the config of the protocol.
         metric: "accuracy", which is reported in percent, or "loss".
-        trials: of each entry on each split.
-        splits, networks: the options of each. Methods are tuned on the first network, that of the protocol.
+        trials: the number of tuning trials per entry and split.
+        splits, networks: the overrides that select each data split and each network. Methods are tuned on the first
+            network, which is the protocol's default.
         free: the options of the optimizer that an entry may choose, besides the learning rate.
         further: entries without stored results, which run only if `only=` names them.
     """
@@ -56,7 +57,7 @@ class Benchmark(NamedTuple):
 
 
 def seeds_of(split: str) -> tuple[int, ...]:
-    """The seeds of the reported runs."""
+    """Return the seeds of the reported runs on a data split."""
     return SKEWED_SEEDS if split == "skewed" else SEEDS
 
 
@@ -94,7 +95,7 @@ _ON_SKEWED_IMAGES = {
         "optimizer.lr=0.15 algorithm.outer.lr=1.5 algorithm.outer.momentum=0.85",
         "algorithm.outer.lr",
     ),
-    # What an all-reduce reaches in less time. Tuning on one seed doubles their learning rate, which diverges on other seeds.
+    # All-reduce baselines that take less time. Tuning on one seed doubles their learning rate, which diverges on other seeds.
     "allreduce_2_epochs": _entry(
         "all-reduce, 2 epochs, double batch", "algorithm=allreduce epochs=2 accumulate=2 optimizer.lr=0.16"
     )._replace(fixed=True),
@@ -184,5 +185,5 @@ BENCHMARKS = {
 
 
 def benchmark_of(split: str) -> Benchmark:
-    """The benchmark that has this split."""
+    """Return the benchmark to which a data split belongs."""
     return next(benchmark for benchmark in BENCHMARKS.values() if split in benchmark.splits)

@@ -34,12 +34,12 @@ _METRICS = {
 
 
 class FinalValues(NamedTuple):
-    """The end of a run; all NaN if it diverged.
+    """The metrics at the end of a run. All are NaN if it diverged.
 
     Attributes:
         average, workers: the benchmark's metric on the test set, for the averaged model and as the mean of the workers.
         bits: sent by a worker to all its neighbours, per parameter and batch.
-        seconds: simulated.
+        seconds: the simulated duration.
     """
 
     average: float
@@ -49,7 +49,7 @@ class FinalValues(NamedTuple):
 
 
 class Score(NamedTuple):
-    """What an entry reaches on a split: its tuned options, and its runs with each seed on each network."""
+    """An entry's result on a data split: its tuned options, and its runs with each seed on each network."""
 
     name: str
     split: str
@@ -57,32 +57,41 @@ class Score(NamedTuple):
     runs: dict[str, list[FinalValues]]
 
     def quality(self, network: str = "WAN", of: str = "average") -> Stat:
-        """Mean and standard error over the seeds."""
+        """Return the mean and standard error over seeds of the final metric. `of` is "average" or "workers"."""
         return Stat.over(getattr(run, of) for run in self.runs[network])
 
     def point(self, cost: str) -> tuple[float, float]:
-        """The mean of a cost, "bits" or the seconds on a network, and the mean quality for it. NaN if a run diverged."""
-        runs = self.runs["WAN" if cost == "bits" else cost]
-        return fmean(run.bits if cost == "bits" else run.seconds for run in runs), fmean(run.average for run in runs)
+        """Return the mean cost and the mean quality over seeds, which are NaN if a run diverged.
+
+        `cost` is "bits", or the name of a network for the seconds on it.
+        """
+        if cost == "bits":
+            runs = self.runs["WAN"]
+            mean_cost = fmean(run.bits for run in runs)
+        else:
+            runs = self.runs[cost]
+            mean_cost = fmean(run.seconds for run in runs)
+        return mean_cost, fmean(run.average for run in runs)
 
 
 def file_of(benchmark: Benchmark) -> str:
-    """The name of the file with a benchmark's scores."""
+    """Return the name of the file that holds a benchmark's scores."""
     return f"{benchmark.study.replace('frontier', 'scores')}.jsonl"
 
 
 def load_stored(benchmark: Benchmark) -> list[Score]:
-    """The scores that come with the package."""
+    """Load the benchmark's scores that ship with the package."""
     return load(Path(__file__).with_name(file_of(benchmark)))
 
 
 def load(path: Path) -> list[Score]:
-    """The scores in a file."""
-    lines = map(json.loads, path.read_text(encoding="utf-8").splitlines())
-    return [
-        Score(**line | {"runs": {k: [FinalValues(*run) for run in v] for k, v in line["runs"].items()}})
-        for line in lines
-    ]
+    """Read scores from a JSON lines file."""
+    scores = []
+    for line in path.read_text(encoding="utf-8").splitlines():
+        fields = json.loads(line)
+        fields["runs"] = {network: [FinalValues(*run) for run in runs] for network, runs in fields["runs"].items()}
+        scores.append(Score(**fields))
+    return scores
 
 
 def save(scores: Sequence[Score], path: Path) -> None:
@@ -91,7 +100,7 @@ def save(scores: Sequence[Score], path: Path) -> None:
 
 
 def front(scores: Sequence[Score], cost: str) -> list[str]:
-    """The entries that no other of the same split beats in both quality and this cost."""
+    """Return the names of the entries on the Pareto front of quality against `cost`. All scores must be of one split."""
     return undominated({score.name: score.point(cost) for score in scores}, benchmark_of(scores[0].split).sign > 0)
 
 
@@ -100,25 +109,36 @@ def _costs(split: str) -> list[str]:
 
 
 def _ranked(scores: Sequence[Score], split: str) -> list[Score]:
-    """The scores of a split, the best first and those that diverged last."""
+    """Return the scores of a split, sorted with the best first and those that diverged last."""
     sign = benchmark_of(split).sign
-    return sorted(
-        (score for score in scores if score.split == split),
-        key=lambda score: -sign * mean if math.isfinite(mean := score.quality().mean) else math.inf,
-    )
+
+    def sort_key(score: Score) -> float:
+        mean = score.quality().mean
+        return -sign * mean if math.isfinite(mean) else math.inf
+
+    return sorted((score for score in scores if score.split == split), key=sort_key)
 
 
 def table(scores: Sequence[Score], split: str) -> str:
-    """Markdown, the best entry first. A cost is bold if no other entry is both as cheap and better."""
-    scores, costs, unit = _ranked(scores, split), _costs(split), _METRICS[benchmark_of(split).metric][0]
+    """Format a split's scores as a Markdown table, best first. A cost is bold if no other entry is both as cheap and better."""
+    scores = _ranked(scores, split)
+    costs = _costs(split)
+    unit = _METRICS[benchmark_of(split).metric][0]
     fronts = {cost: front(scores, cost) for cost in costs}
 
     def cell(score: Score, cost: str) -> str:
         value, quality = score.point(cost)
-        text = "–" if value != value else f"{value:.3g}" if value < 100 else f"{value:.0f}"
-        text = f"**{text}**" if score.name in fronts[cost] else text
-        own = f"{quality:.1f} %" if unit == "%" else f"{quality:.3f}"
-        return f"{text} ({own})" if abs(quality - score.point("WAN")[1]) > 1e-4 else text
+        if math.isnan(value):
+            text = "–"
+        elif value < 100:
+            text = f"{value:.3g}"
+        else:
+            text = f"{value:.0f}"
+        if score.name in fronts[cost]:
+            text = f"**{text}**"
+        if abs(quality - score.point("WAN")[1]) > 1e-4:  # the quality columns show only the WAN
+            text += f" ({quality:.1f} %)" if unit == "%" else f" ({quality:.3f})"
+        return text
 
     head = ["method", f"averaged model, {unit}", f"workers, {unit}", "bits", *(f"{c}, s" for c in costs[1:]), "tuned"]
     rows = [head, ["---", *["---:"] * (len(head) - 2), "---"]]
@@ -130,33 +150,41 @@ def table(scores: Sequence[Score], split: str) -> str:
 
 
 def figure(scores: Sequence[Score]) -> "Figure":
-    """A row of panels for each split of a benchmark, and a column for each cost. The line joins the unbeaten entries."""
+    """Plot quality against cost, with a row of panels per data split and a column per cost. A line marks the Pareto front."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
     from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-    splits, names = (list(dict.fromkeys(getattr(score, key) for score in scores)) for key in ("split", "name"))
-    benchmark, costs = benchmark_of(splits[0]), _costs(splits[0])
-    _, label, behind = _METRICS[benchmark.metric]
-    styles, markers = assign_styles(names), "osD^vP*Xph<>dH8"
-    drawn = Figure(figsize=(12, 1.2 + 3 * len(splits)), layout="constrained")
-    FigureCanvasAgg(drawn)
-    panels: Any = drawn.subplots(len(splits), len(costs), sharex="col", sharey="row", squeeze=False)
+    splits = list(dict.fromkeys(score.split for score in scores))
+    names = list(dict.fromkeys(score.name for score in scores))
+    benchmark = benchmark_of(splits[0])
+    costs = _costs(splits[0])
+    _, label, max_gap = _METRICS[benchmark.metric]
+    styles = assign_styles(names)
+    markers = "osD^vP*Xph<>dH8"
+    fig = Figure(figsize=(12, 1.2 + 3 * len(splits)), layout="constrained")
+    FigureCanvasAgg(fig)
+    panels: Any = fig.subplots(len(splits), len(costs), sharex="col", sharey="row", squeeze=False)
     for row, split in zip(panels, splits):
         shown = {score.name: score for score in scores if score.split == split}
         # An entry far behind would squeeze all others together.
-        edge = _ranked(scores, split)[0].quality().mean - benchmark.sign * behind
+        cutoff = _ranked(scores, split)[0].quality().mean - benchmark.sign * max_gap
         clamp, arrow = (max, "↓") if benchmark.sign > 0 else (min, "↑")
         for panel, cost in zip(row, costs):
             line = sorted(shown[name].point(cost) for name in front(list(shown.values()), cost))
-            panel.plot([x for x, _ in line], [clamp(y, edge) for _, y in line], color="0.7", drawstyle="steps-post")
+            panel.plot([x for x, _ in line], [clamp(y, cutoff) for _, y in line], color="0.7", drawstyle="steps-post")
             for name, score in shown.items():
-                (x, y), error = score.point(cost), score.quality("WAN" if cost == "bits" else cost).error
-                look = {"color": styles[name][0], "marker": markers[names.index(name) % len(markers)], "linestyle": ""}
-                beyond = benchmark.sign * (edge - y) > 0
-                panel.errorbar(x, clamp(y, edge), None if beyond else error, label=name.replace("$", r"\$"), **look)
-                if beyond:
-                    panel.annotate(f"{arrow} {y:.2g}", (x, edge), xytext=(6, 2), textcoords="offset points", fontsize=8)
+                x, y = score.point(cost)
+                error = score.quality("WAN" if cost == "bits" else cost).error
+                style = {"color": styles[name][0], "marker": markers[names.index(name) % len(markers)], "linestyle": ""}
+                is_clipped = benchmark.sign * (cutoff - y) > 0
+                panel.errorbar(
+                    x, clamp(y, cutoff), None if is_clipped else error, label=name.replace("$", r"\$"), **style
+                )
+                if is_clipped:
+                    panel.annotate(
+                        f"{arrow} {y:.2g}", (x, cutoff), xytext=(6, 2), textcoords="offset points", fontsize=8
+                    )
             panel.set(xscale="log", xlabel=_AXES[cost])
             panel.xaxis.set_major_locator(LogLocator(subs=(1,) if cost == "bits" else (1, 2, 5)))
             panel.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
@@ -165,5 +193,5 @@ def figure(scores: Sequence[Score]) -> "Figure":
             panel.label_outer()
         row[0].set_ylabel(f"{split} data\n{label}" if len(benchmark.splits) > 1 else label)
     handles = {name: handle for row in panels for handle, name in zip(*row[0].get_legend_handles_labels())}
-    drawn.legend(handles.values(), handles, loc="outside lower center", ncols=4, frameon=False)
-    return drawn
+    fig.legend(handles.values(), handles, loc="outside lower center", ncols=4, frameon=False)
+    return fig

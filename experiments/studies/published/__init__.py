@@ -1,1 +1,1 @@
-"""Published and closed-form results, each beside the number that this toolkit finds: `gossip-sgd studies`."""
+"""The published and closed-form results that `gossip-sgd studies` recomputes with this toolkit."""

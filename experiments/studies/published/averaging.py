@@ -1,5 +1,6 @@
 """Exact averaging in finitely many rounds, and how fast gossip averages with compressed messages."""
 
+from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -18,7 +19,7 @@ OFF = {6: 0.216506, 12: 0.209129, 33: 0.031108}  # ‖W_τ … W_1 − J‖₂ o
 
 
 def rounds_to_the_average(schedule: graphs.Schedule, limit: int = 40) -> int:
-    """After how many rounds the product of the matrices is 11ᵀ/n."""
+    """Return the number of rounds after which the schedule has averaged exactly, capped at `limit`."""
     product = torch.eye(schedule.n, dtype=torch.float64)
     for k in range(limit):
         product = schedule(k).to_dense() @ product
@@ -28,7 +29,7 @@ def rounds_to_the_average(schedule: graphs.Schedule, limit: int = 40) -> int:
 
 
 def error_after_a_period(n: int) -> float:
-    """‖W_τ … W_1 − J‖₂ of the one-peer exponential graph."""
+    """Return ‖W_τ … W_1 − J‖₂, the distance of one period of the one-peer exponential graph from exact averaging."""
     schedule = graphs.one_peer_exponential(n)
     product = torch.eye(n, dtype=torch.float64)
     for k in range(schedule.period or 0):
@@ -37,7 +38,7 @@ def error_after_a_period(n: int) -> float:
 
 
 def ceca(n: int) -> float:
-    """Rounds of CECA-2P after which both states hold the average; infinite if they do not."""
+    """Return the number of rounds of CECA-2P on n workers, or infinity if their models x are not the exact average afterwards."""
     state = torch.eye(n, dtype=torch.float64).repeat(2, 1)
     matrices = graphs.ceca(n)
     for W in matrices:
@@ -46,12 +47,13 @@ def ceca(n: int) -> float:
 
 
 def unit_rows(n: int = 25, d: int = 2000) -> torch.Tensor:
-    """Gaussian rows of norm 1."""
+    """Return n Gaussian vectors of d elements from a fixed seed, each scaled to norm 1."""
     x = np.random.default_rng(0).standard_normal((n, d))
     return torch.tensor(x / np.linalg.norm(x, axis=1, keepdims=True))
 
 
-CHOCO = {  # compressor, γ, rounds, (1/n) Σ ‖x_i − x̄‖² then; random ones within what their draws decide
+# setting → (compressor, γ, rounds, final (1/n) Σ ‖x_i − x̄‖², a relative tolerance that allows for random draws)
+CHOCO = {
     "no compression": (None, 1.0, 100, 1.18e-3, 0.005),
     "QSGD, 8 bits, γ = 1": (gossip.QSGD(127, rescaled=True), 1.0, 100, 1.18e-3, 0.01),
     "QSGD, 16 levels, γ = 0.34": (gossip.QSGD(16, rescaled=True), 0.34, 400, 2.5e-4, 0.1),
@@ -61,7 +63,7 @@ CHOCO = {  # compressor, γ, rounds, (1/n) Σ ‖x_i − x̄‖² then; random o
 
 
 def distance(setting: str) -> float:
-    """What is left of the distance to the mean on a ring of 25."""
+    """Return the consensus distance that remains after gossip on a ring of 25 workers, with a setting of `CHOCO`."""
     compressor, gamma, rounds, *_ = CHOCO[setting]
     x = gossip.consensus(unit_rows(), graphs.ring(25), rounds, compressor=compressor, gamma=gamma, force=True)
     assert isinstance(x, torch.Tensor)
@@ -69,14 +71,16 @@ def distance(setting: str) -> float:
 
 
 def settings(which: int) -> dict[str, float]:
-    """The published lengths of one construction."""
+    """Return the expected rounds to the exact average by setting, for Base-(k+1) (`which=0`) or Simple Base-(k+1) (1)."""
     return {f"{n} workers, at most {k} neighbours": float(lengths[which]) for (n, k), lengths in LENGTHS.items()}
 
 
-def length(make: object, setting: str) -> float:
-    """Rounds to the exact average of `make(n, k)`."""
+def length(make: Callable[[int, int], graphs.Schedule], setting: str) -> float:
+    """Return the rounds that the schedule `make(n, k)` needs to average exactly, with n and k parsed from `setting`."""
     words = setting.split()
-    return rounds_to_the_average(make(int(words[0]), int(words[4])))  # type: ignore[operator]
+    n = int(words[0])
+    k = int(words[4])
+    return rounds_to_the_average(make(n, k))
 
 
 CLAIMS: list[Claim] = [

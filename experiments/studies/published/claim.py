@@ -1,4 +1,4 @@
-"""A published or closed-form result beside what this toolkit computes for it."""
+"""`Claim`: a published or closed-form value, and the function that recomputes it with this toolkit."""
 
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -22,11 +22,11 @@ class Claim(NamedTuple):
         setting: graph, sizes and options.
         quantity: what the number is.
         published: the expected number.
-        ours: computes it here.
-        within: relative difference up to which the two agree; what the printed digits or the sampling allow.
-        slow: takes more than some seconds, so `fast` leaves it out.
-        remark: what is known of a difference.
-        at_most: whether a smaller number agrees too, as of a better solution of the same problem.
+        ours: a function that computes the number with this toolkit.
+        within: the relative tolerance, which follows from the printed digits or the sampling error.
+        slow: whether it takes more than a few seconds, so that `--fast` skips it.
+        remark: an explanation of a known difference.
+        at_most: whether a smaller number agrees too, because it is a better solution of the same problem.
         origin: where the expected number is from: `PAPER`, `CODE`, `FORMULA` or `SPECIFICATION`.
     """
 
@@ -43,7 +43,7 @@ class Claim(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A claim with the number found here and the seconds that it took of a core."""
+    """A claim, its recomputed value, and the CPU seconds that the computation took."""
 
     claim: Claim
     found: float
@@ -51,18 +51,18 @@ class Outcome(NamedTuple):
 
     @property
     def difference(self) -> float:
-        """Relative; absolute where the published number is 0."""
+        """The relative error of the recomputed value, or the absolute error if the expected value is 0."""
         return abs(self.found - self.claim.published) / (abs(self.claim.published) or 1.0)
 
     @property
     def agrees(self) -> bool:
-        """Whether the difference is at most `within`."""
+        """Whether the recomputed value is within the claim's tolerance, or is smaller and the claim has `at_most` set."""
         better = self.claim.at_most and self.found <= self.claim.published
         return better or self.difference <= self.claim.within  # NaN does not agree
 
 
 def checked(claims: Iterable[Claim]) -> Iterator[Outcome]:
-    """Compute each claim, one after the other, on one thread."""
+    """Recompute the claims one by one on a single thread, and yield their outcomes."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -77,7 +77,7 @@ def checked(claims: Iterable[Claim]) -> Iterator[Outcome]:
 def each(
     source: str, quantity: str, published: dict[str, float], compute: Callable[[str], float], **options: object
 ) -> list[Claim]:
-    """Claims of one source that differ by their setting only: `compute(setting)` gives each.
+    """Build one claim per setting in `published`, all from one source. `compute(setting)` recomputes the value.
 
     >>> [claim] = each("closed form", "square", {"3": 9.0}, lambda setting: float(setting) ** 2)
     >>> claim.setting, claim.published == claim.ours()

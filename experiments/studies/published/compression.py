@@ -1,4 +1,4 @@
-"""How much compressors lose: closed forms of E‖C(x) − x‖² / ‖x‖² against many draws on Gaussian rows."""
+"""The compression error E‖C(x) − x‖² / ‖x‖²: closed forms against the mean of many draws on Gaussian vectors."""
 
 import math
 
@@ -13,24 +13,24 @@ D = 2000
 
 
 def rows(count: int = 400) -> Tensor:
-    """The same Gaussian vector again and again: what differs is what the compressor draws."""
+    """Return `count` copies of one Gaussian vector, so that only the compressor's randomness differs between them."""
     return torch.randn(D, dtype=torch.float64, generator=torch.Generator().manual_seed(0)).expand(count, D).clone()
 
 
 def lost(compressor: gossip.Compressor, x: Tensor) -> float:
-    """The mean relative squared error."""
+    """Return the compressor's relative squared error ‖C(x) − x‖² / ‖x‖² over all rows of x."""
     dense = compressor(x.clone(), rng.key(0, "published", torch.arange(len(x)))).dense()
     return float((dense - x).square().sum() / x.square().sum())
 
 
 def ternary(x: Tensor) -> float:
-    """TernGrad: max|x| ‖x‖₁ / ‖x‖₂² − 1."""
+    """Return TernGrad's expected relative squared error on the first row of x: max|x| ‖x‖₁ / ‖x‖₂² − 1."""
     row = x[0].abs()
     return float(row.max() * row.sum() / row.square().sum() - 1)
 
 
 def signs(x: Tensor) -> float:
-    """Signs times the mean magnitude: 1 − ‖x‖₁² / (d ‖x‖₂²)."""
+    """Return the relative squared error of signs times the mean magnitude, on the first row of x: 1 − ‖x‖₁² / (d ‖x‖₂²)."""
     return float(1 - x[0].abs().sum() ** 2 / (D * x[0].square().sum()))
 
 

@@ -24,7 +24,7 @@ TASKS = {
     "Sent140": (19_269_416 / 8, 0.0098),
 }
 METHODS = ("star", "spanning tree", "bottleneck tree", "ring", "MATCHA, lines", "MATCHA, pairs")
-ROUNDS = 200  # of MATCHA
+ROUNDS = 200  # the number of rounds over which MATCHA's time is averaged
 
 FAST: dict[str, tuple[float, ...]] = {  # milliseconds at 10 Gbit/s per host
     "iNaturalist, Gaia": (390.9, 138.1, 138.1, 118.1, 227.4, 227.4),
@@ -51,55 +51,67 @@ REMARKS = {
 
 
 def links(network: str, nic: float = 1.25e9) -> graphs.Links:
-    """The links of the papers: 4 ms and 0.0085 ms a km, lines of 1 Gbit/s, which a way over h of them has an h-th of."""
+    """Build the papers' model of the latencies and bandwidths in a network.
+
+    The latency is 4 ms plus 0.0085 ms per km. A physical link has 1 Gbit/s, and a path over h links gets 1/h of that.
+    """
     return graphs.fibre(NETWORKS[network](), 125e6, nic=nic, speed=1e3 / 0.0085, start=4e-3, shared=True)
 
 
 def matcha(base: graphs.Topology, on: graphs.Links, bytes: float, compute: float) -> float:
-    """Mean seconds of MATCHA's rounds that send at all, if everybody waits for the slowest exchange."""
-    schedule, delays, seconds = graphs.matcha(base, 0.5), Delays(on, base.n, bytes, compute, pipelined=True), []
+    """Return the mean seconds of MATCHA's rounds that send any message, if all workers wait for the slowest exchange."""
+    schedule = graphs.matcha(base, 0.5)
+    delays = Delays(on, base.n, bytes, compute, pipelined=True)
+    seconds = []
     for k in range(ROUNDS):
         i, j, _ = entries(schedule(k))
-        if bool((i != j).any()):
-            seconds.append(delays(j[i != j].numpy(), i[i != j].numpy())[2].max())
+        sent = i != j
+        if bool(sent.any()):
+            _, _, arc_seconds = delays(j[sent].numpy(), i[sent].numpy())
+            seconds.append(arc_seconds.max())
     return float(np.mean(seconds))
 
 
 def milliseconds(method: str, setting: str, nic: float) -> float:
-    """A round of one method for one row of the tables."""
+    """Return a method's milliseconds per round in `setting`, a "task, network" row of the papers' tables."""
     task, network = setting.split(", ")
-    (bytes, compute), on = TASKS[task], links(network, nic)
+    bytes, compute = TASKS[task]
+    network_links = links(network, nic)
     if method == "star":
-        return 1e3 * graphs.server_time(on, bytes, compute)
+        return 1e3 * graphs.server_time(network_links, bytes, compute)
     if method.startswith("MATCHA"):
-        base = NETWORKS[network]() if method.endswith("lines") else graphs.complete(on.n or 0)
-        return 1e3 * matcha(base, on, bytes, compute)
+        base = NETWORKS[network]() if method.endswith("lines") else graphs.complete(network_links.n or 0)
+        return 1e3 * matcha(base, network_links, bytes, compute)
     options: dict[str, Any] = {} if method == "spanning tree" else {"pipelined": True}
-    graph = getattr(graphs.design, method.replace(" ", "_"))(on, bytes, compute, **options)
-    return 1e3 * graphs.cycle_time(graph, on, bytes, compute, pipelined=True)
+    graph = getattr(graphs.design, method.replace(" ", "_"))(network_links, bytes, compute, **options)
+    return 1e3 * graphs.cycle_time(graph, network_links, bytes, compute, pipelined=True)
 
 
 def rows(table: dict[str, tuple[float, ...]], nic: float, source: str, origin: str) -> list[Claim]:
-    """A claim for each number of a table."""
+    """Build a claim for each cell of a table of published cycle times."""
     claims = []
     for setting, numbers in table.items():
         for method, published in zip(METHODS, numbers):
             remark = REMARKS.get((setting, method), "")
-            digits = 0.1 / published
-            within = 0.04 if method.startswith("MATCHA") else 0.02 if remark else digits
-            better = method in ("bottleneck tree", "ring")
-            place = f"{setting}, {8 * nic / 1e9:g} Gbit/s"
+            if method.startswith("MATCHA"):
+                within = 0.04
+            elif remark:
+                within = 0.02
+            else:
+                within = 0.1 / published  # the tables have one decimal
+            smaller_agrees = method in ("bottleneck tree", "ring")
+            label = f"{setting}, {8 * nic / 1e9:g} Gbit/s"
             ours = partial(milliseconds, method, setting, nic)
             claims.append(
                 Claim(
                     source,
-                    place,
+                    label,
                     f"ms a round, {method}",
                     published,
                     ours,
                     within,
                     remark=remark,
-                    at_most=better,
+                    at_most=smaller_agrees,
                     origin=origin,
                 )
             )

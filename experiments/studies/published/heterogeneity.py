@@ -17,28 +17,31 @@ SOURCE = "RelaySGD, arXiv 2110.04175, figure 7"
 
 
 class Quadratics(NamedTuple):
-    """f(x) = (1/n) Σ_i ‖A_i x − b_i‖²; A (n, d, d), b (n, d, 1); workers step along half of its gradient."""
+    """The least-squares problem f(x) = (1/n) Σ_i ‖A_i x − b_i‖², with A of shape (n, d, d) and b of shape (n, d, 1)."""
 
     A: Tensor
     b: Tensor
 
     def gradient(self, x: Tensor, workers: Tensor, step: int) -> Tensor:
-        """A_iᵀ (A_i x_i − b_i)."""
+        """Return each worker's step direction A_iᵀ (A_i x_i − b_i), which is half the gradient of its term of f."""
         return (self.A.mT @ (self.A @ x[..., None] - self.b)).squeeze(-1)
 
     @property
     def optimum(self) -> Tensor:
-        """(d, 1)"""
+        """The minimizer of f, shape (d, 1)."""
         return torch.linalg.solve((self.A.mT @ self.A).sum(0), (self.A.mT @ self.b).sum(0))
 
     def value(self, x: Tensor) -> float:
-        """f at x (d, 1)."""
+        """Evaluate the objective f at x of shape (d, 1)."""
         return float((self.A @ x - self.b).square().sum() / len(self.A))
 
 
 @cache
 def drawn(zeta2: float, n: int, d: int = 10, mu: float = 0.5, r0: float = 1.0, seed: int = 0) -> Quadratics:
-    """The paper's construction: singular values from μ to 1, (1/n) Σ ‖∇f_i(x*)‖² = ζ² to 1e-5, x* at distance r0 of 0."""
+    """Generate the paper's random quadratic problem for n workers, with heterogeneity ζ² = `zeta2`.
+
+    The singular values range from μ to 1, (1/n) Σ ‖∇f_i(x*)‖² equals ζ² to within 1e-5, and ‖x*‖ = r0.
+    """
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         A = torch.randn(n, d, d, dtype=torch.float64)
@@ -51,44 +54,60 @@ def drawn(zeta2: float, n: int, d: int = 10, mu: float = 0.5, r0: float = 1.0, s
         centred = Quadratics(A, A @ offset * scale)
         return centred._replace(b=centred.b - A @ centred.optimum)
 
-    found, low, high, scale = Quadratics(A, torch.zeros(n, d, 1, dtype=torch.float64)), 0.0, None, 1.0
+    problem = Quadratics(A, torch.zeros(n, d, 1, dtype=torch.float64))
+    low = 0.0
+    high = None
+    scale = 1.0
     while zeta2:
-        found = scaled(scale)
-        reached = float((A.mT @ found.b).square().sum() / n)
-        if abs(reached - zeta2) <= 1e-5:
+        problem = scaled(scale)
+        heterogeneity = float((A.mT @ problem.b).square().sum() / n)
+        if abs(heterogeneity - zeta2) <= 1e-5:
             break
-        low, high = (scale, high) if reached < zeta2 else (low, scale)
+        if heterogeneity < zeta2:
+            low = scale
+        else:
+            high = scale
         scale = 2 * scale if high is None else (low + high) / 2
-    return found._replace(b=found.b + A @ (optimum * r0 / optimum.norm()))
+    return problem._replace(b=problem.b + A @ (optimum * r0 / optimum.norm()))
 
 
 def looked_at(rounds: int, points: int) -> set[int]:
-    """The rounds at which the paper looked: up to 1,000, evenly spaced in their logarithm."""
+    """Return the rounds at which the paper evaluates: up to `points` log-spaced rounds from 1 to `rounds`."""
     return set(torch.logspace(0, torch.tensor(float(rounds)).log2().item(), points, base=2).round().int().tolist())
 
 
 def rounds_to(
     algorithm: gossip.Algorithm, mixing: Tensor | graphs.Topology, problem: Quadratics, most: int, plateau: bool = False
 ) -> int:
-    """The first round looked at with f(x̄) − f* < 1e-6; with `plateau` the last three must also agree to 1e-8."""
+    """Return the first evaluated round with f(x̄) − f* < 1e-6, or the limit `most` if there is none.
+
+    With `plateau`, the mean of the last three errors must be below 1e-6, and all three must be within 1e-8 of it.
+    """
     n, d, _ = problem.A.shape
-    best, wanted, errors = problem.value(problem.optimum), looked_at(most, 1000), []
+    minimum = problem.value(problem.optimum)
+    evaluated_rounds = looked_at(most, 1000)
+    errors = []
     run = gossip.simulate(problem.gradient, algorithm, mixing, most, x0=torch.zeros(d, dtype=torch.float64), force=True)
-    with warnings.catch_warnings():  # λ_n = −1/3 on these rings, where D² is on the edge
+    with warnings.catch_warnings():  # λ_n = −1/3 on these rings, which is the stability limit of D²
         warnings.simplefilter("ignore")
         first = next(run)
-    for r in chain([first], run):
-        if r.round not in wanted:
+    for record in chain([first], run):
+        if record.round not in evaluated_rounds:
             continue
-        errors.append(problem.value(r.x.mean(0)[:, None]) - best)
-        last = torch.tensor(errors[-3:], dtype=torch.float64)
-        still = len(last) == 3 and bool((last - last.mean()).abs().max() < 1e-8)
-        if (still and last.mean() < 1e-6) if plateau else errors[-1] < 1e-6:
-            return r.round
+        errors.append(problem.value(record.x.mean(0)[:, None]) - minimum)
+        if plateau:
+            last = torch.tensor(errors[-3:], dtype=torch.float64)
+            is_flat = len(last) == 3 and bool((last - last.mean()).abs().max() < 1e-8)
+            converged = is_flat and last.mean() < 1e-6
+        else:
+            converged = errors[-1] < 1e-6
+        if converged:
+            return record.round
     return most
 
 
-TUNED = {  # method, graph → ζ² → (rounds, η). The paper's tuner notes half of the η that it ran, but for plain gossip.
+# "method, graph" → ζ² → (rounds, η). The paper's tuner logs half of the η that it used, except for plain gossip.
+TUNED = {
     "D-PSGD, ring 32": {0.0: (13, 1.25), 0.1: (1469, 0.0103759765625)},
     "D², ring 32": {0.0: (18, 2 * 0.394287109375), 0.1: (34, 2 * 0.1953125), 10.0: (54, 2 * 0.15625)},
     "gradient tracking, ring 32": {
@@ -101,22 +120,24 @@ TUNED = {  # method, graph → ζ² → (rounds, η). The paper's tuner notes ha
 
 
 def algorithm(method: str, eta: float) -> gossip.Algorithm:
-    """With a learning rate."""
-    made = {"D-PSGD": gossip.DPSGD, "gradient tracking": gossip.GradientTracking, "RelaySGD": gossip.RelaySGD}
-    made |= {"all-reduce": gossip.AllReduce, "D²": partial(gossip.ExactDiffusion, lazy=False)}
-    return made[method.partition(",")[0]](sgd(eta))
+    """Build the algorithm named in a label such as "D², ring 32", with learning rate `eta`."""
+    factories = {"D-PSGD": gossip.DPSGD, "gradient tracking": gossip.GradientTracking, "RelaySGD": gossip.RelaySGD}
+    factories |= {"all-reduce": gossip.AllReduce, "D²": partial(gossip.ExactDiffusion, lazy=False)}
+    return factories[method.partition(",")[0]](sgd(eta))
 
 
 def graph(method: str) -> Tensor | graphs.Topology:
-    """The last word names it and its workers; weights of a ring are 1/3."""
+    """Build the graph named in a label such as "D², ring 32". A ring has weights of 1/3."""
     kind, n = method.partition(", ")[2].split()
     return graphs.path(int(n)) if kind == "path" else graphs.metropolis(graphs.ring(int(n)))
 
 
 def ours(method: str, zeta2: float) -> float:
-    """Rounds with the published learning rate."""
-    plain, made = method.startswith("D-PSGD"), algorithm(method, TUNED[method][zeta2][1])
-    return rounds_to(made, graph(method), drawn(zeta2, 32), 70_000 if plain else 10_000, plateau=plain)
+    """Return the rounds that a method needs for an error of 1e-6 on 32 workers, with the published learning rate."""
+    is_dpsgd = method.startswith("D-PSGD")
+    _, eta = TUNED[method][zeta2]
+    max_rounds = 70_000 if is_dpsgd else 10_000
+    return rounds_to(algorithm(method, eta), graph(method), drawn(zeta2, 32), max_rounds, plateau=is_dpsgd)
 
 
 LARGER = {  # figure 2, ζ² = 1, start at distance 100: method, graph and n → (rounds, η)
@@ -132,12 +153,13 @@ LARGER = {  # figure 2, ζ² = 1, start at distance 100: method, graph and n →
 
 
 def by_size(method: str) -> float:
-    """Rounds with the published learning rate on fewer workers."""
+    """Return the rounds that a method needs for an error of 1e-6 on 6 or 12 workers, with the published learning rate."""
     problem = drawn(1.0, int(method.split()[-1]), r0=100.0)
     return rounds_to(algorithm(method, LARGER[method][1]), graph(method), problem, 20_000)
 
 
-WEIGHTS = {  # appendix, d = 100, μ = 0.01, x* at distance 10: method and neighbours' weight → error at the last look, round 995
+# appendix, d = 100, μ = 0.01, x* at distance 10: method and neighbours' weight → error at the last evaluation, round 995
+WEIGHTS = {
     "gradient tracking, weight 0.1": 0.00168282786158969,
     "gradient tracking, weight 0.001": 0.03344400074250542,
     "D², weight 0.001": 0.000566180754674,
@@ -145,10 +167,12 @@ WEIGHTS = {  # appendix, d = 100, μ = 0.01, x* at distance 10: method and neigh
 
 
 def by_weight(setting: str) -> float:
-    """f(x̄) − f* after 995 rounds with η = 0.1."""
-    problem, x0 = drawn(1.0, 32, 100, 0.01, 10.0, 3), torch.zeros(100, dtype=torch.float64)
-    third, own = graphs.metropolis(graphs.ring(32)).to_dense(), torch.eye(32, dtype=torch.float64)
-    mixing = own + 3 * float(setting.split()[-1]) * (third - own)
+    """Return f(x̄) − f* after 995 rounds with η = 0.1, on a ring with the edge weight that `setting` names."""
+    problem = drawn(1.0, 32, 100, 0.01, 10.0, 3)
+    x0 = torch.zeros(100, dtype=torch.float64)
+    ring = graphs.metropolis(graphs.ring(32)).to_dense()
+    identity = torch.eye(32, dtype=torch.float64)
+    mixing = identity + 3 * float(setting.split()[-1]) * (ring - identity)
     run = gossip.simulate(problem.gradient, algorithm(setting, 0.1), mixing, 995, x0=x0, every=995)
     return problem.value(next(run).x.mean(0)[:, None]) - problem.value(problem.optimum)
 

@@ -15,23 +15,27 @@ DELTA = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]], dtype=torch.f
 
 
 def two_quadratics(x: Tensor, *_: object) -> Tensor:
-    """h = (1, 3), b = (1, −1); in the second coordinate twice that b."""
-    h, b = torch.tensor([[1.0], [3.0]]).to(x), torch.tensor([[1.0, 2.0], [-1.0, -2.0]]).to(x)
+    """Return the gradients h_i (x − b_i) of two workers, with h = (1, 3) and b = (1, −1). A second coordinate has 2b."""
+    h = torch.tensor([[1.0], [3.0]]).to(x)
+    b = torch.tensor([[1.0, 2.0], [-1.0, -2.0]]).to(x)
     return h * (x - b[:, : x.shape[1]])
 
 
 def streaming(overlap: int) -> float:
-    """φ₁ of two fragments of one coordinate after 8 steps."""
+    """Return the first outer parameter φ₁ after 8 steps of Streaming DiLoCo, with two fragments of one coordinate each."""
     net = gossip.Network(graphs.as_schedule(graphs.complete(2)))
     algorithm = gossip.DiLoCo(sgd(0.1), fragments=2, alpha=0.0)
-    first = algorithm.init(torch.tensor([[5.0, -2.0]], dtype=torch.float64).repeat(2, 1), net)
-    run = gossip.lockstep(algorithm, lambda x, t: two_quadratics(x), net, first, 4, local_steps=2, overlap=overlap)
+    initial_state = algorithm.init(torch.tensor([[5.0, -2.0]], dtype=torch.float64).repeat(2, 1), net)
+    run = gossip.lockstep(
+        algorithm, lambda x, t: two_quadratics(x), net, initial_state, 4, local_steps=2, overlap=overlap
+    )
     return float([state.phi[0, 0].clone() for _, state in run][-1])
 
 
 def overlapped_limit() -> float:
-    """Where Streaming DiLoCo comes to rest with 4 local steps, of which a message is in flight during one."""
-    algorithm, x0 = gossip.DiLoCo(sgd(0.1), alpha=0.0), torch.tensor([5.0], dtype=torch.float64)
+    """Return the limit of Streaming DiLoCo with 4 local steps per round, one of which overlaps with communication."""
+    algorithm = gossip.DiLoCo(sgd(0.1), alpha=0.0)
+    x0 = torch.tensor([5.0], dtype=torch.float64)
     run = gossip.simulate(
         two_quadratics, algorithm, graphs.complete(2), 200, x0=x0, every=200, local_steps=4, overlap=1
     )
@@ -39,19 +43,20 @@ def overlapped_limit() -> float:
 
 
 def pairs(n: int, k: int) -> Tensor:
-    """All workers in random pairs."""
+    """Return the mixing matrix of round k, in which all n workers average in random pairs."""
     order = torch.randperm(n, generator=torch.Generator().manual_seed(k)).view(2, -1)
-    i, j = torch.cat([order[0], order[1]]).repeat(2), torch.cat([order[0], order[1], order[1], order[0]])
+    i = torch.cat([order[0], order[1]]).repeat(2)
+    j = torch.cat([order[0], order[1], order[1], order[0]])
     half = torch.full((2 * n,), 0.5, dtype=torch.float64)
     return torch.sparse_coo_tensor(torch.stack([i, j]), half, (n, n), check_invariants=True)
 
 
 def noloco(momentum: float, n: int = 600) -> float:
-    """By how much the mean square of disagreement changes in a round."""
+    """Return the factor by which NoLoCo changes the consensus distance per round, with random pairs and zero gradients."""
     outer = partial(torch.optim.SGD, lr=0.7, momentum=momentum)
     x0 = torch.randn(n, 20, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     schedule = graphs.Schedule(n, partial(pairs, n), None)
-    with warnings.catch_warnings(action="ignore"):  # one of them is beyond the limit that NoLoCo accepts
+    with warnings.catch_warnings(action="ignore"):  # one of the tested momenta is beyond the limit that NoLoCo accepts
         run = gossip.simulate(
             lambda x, *_: torch.zeros_like(x), gossip.NoLoCo(outer=outer), schedule, 40, x0=x0, force=True
         )
@@ -60,17 +65,20 @@ def noloco(momentum: float, n: int = 600) -> float:
 
 
 def third_round(algorithm: gossip.Algorithm, g: Tensor, coordinate: int) -> float:
-    """A coordinate of two workers' model after three rounds with the same gradients."""
+    """Return one coordinate of worker 0's model after two workers have run three rounds with the constant gradients `g`."""
     run = gossip.simulate(lambda *_: g, algorithm, graphs.complete(2), 3, x0=torch.zeros(4, dtype=torch.float64))
     return float(list(run)[-1].x[0, coordinate])
 
 
 def walking(algorithm: gossip.Algorithm, rounds: int, mixing: Tensor, worker: int = 0) -> float:
-    """A model that walks over four quadratics, h = (1, 3, 2, 5), b = (1, −1, 2, 0), as a worker sees it."""
+    """Run a random-walk algorithm on four scalar quadratics, and return the model of `worker`.
+
+    The curvatures are h = (1, 3, 2, 5), and the optima are b = (1, −1, 2, 0).
+    """
     h, b = (torch.tensor(v, dtype=torch.float64)[:, None] for v in ([1, 3, 2, 5], [1, -1, 2, 0]))
     net = gossip.Network(graphs.static(mixing))
-    first = algorithm.init(torch.zeros(4, 1, dtype=torch.float64), net)
-    *_, (_, state) = gossip.lockstep(algorithm, lambda x, t: h * (x - b), net, first, rounds)
+    initial_state = algorithm.init(torch.zeros(4, 1, dtype=torch.float64), net)
+    *_, (_, state) = gossip.lockstep(algorithm, lambda x, t: h * (x - b), net, initial_state, rounds)
     return float(algorithm.params(state)[worker])
 
 

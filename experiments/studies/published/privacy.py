@@ -10,13 +10,16 @@ from gossip import privacy
 
 
 def correlated(exchanged: bool) -> float:
-    """The variance of a worker's coordinate after a step without gradient on a ring of 8."""
-    algorithm, net = (
-        gossip.Decor(sgd(1.0), clip=1.0, sigma=0.0, correlated=1.0),
-        gossip.Network(graphs.as_schedule(graphs.ring(8))),
-    )
+    """Return the variance of DECOR's correlated noise after one step on a ring of 8, before or after the exchange.
+
+    The gradients are zero, so it is the variance of a worker's coordinate.
+    """
+    algorithm = gossip.Decor(sgd(1.0), clip=1.0, sigma=0.0, correlated=1.0)
+    net = gossip.Network(graphs.as_schedule(graphs.ring(8)))
     state = algorithm.compute(algorithm.init(torch.zeros(8, 100_000, dtype=torch.float64), net), torch.zeros_like)
-    return float((algorithm.communicate(state, net) if exchanged else state).x.var())
+    if exchanged:
+        state = algorithm.communicate(state, net)
+    return float(state.x.var())
 
 
 CLAIMS: list[Claim] = [

@@ -15,35 +15,40 @@ Make = Callable[[gossip.OptimizerFactory], gossip.Algorithm]
 
 
 def sgd(lr: float) -> gossip.OptimizerFactory:
-    """Plain steps."""
+    """Return a factory for plain SGD with learning rate `lr`."""
     return partial(torch.optim.SGD, lr=lr)
 
 
 def stability_limit(
     make: Make, W: Tensor = RING, *, overlap: bool = False, top: float = 4.0, rounds: int = 3000
 ) -> float:
-    """The largest step η h with which models stay where they belong, by bisection; b = 0, random start."""
+    """Find by bisection the largest η h at which the algorithm does not diverge, with b = 0 and a random start."""
     x0 = torch.randn(len(W), 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     low, high = 0.0, top
     while high - low > 2e-3 * high:
         eta = (low + high) / 2
         run = gossip.simulate(lambda x, *_: x, make(sgd(eta)), W, rounds, x0=x0, every=100, overlap=overlap)
-        grown = any(not float(r.x.abs().max()) < 100 for r in run)
-        low, high = (low, eta) if grown else (eta, high)
+        diverged = any(not float(r.x.abs().max()) < 100 for r in run)
+        if diverged:
+            high = eta
+        else:
+            low = eta
     return low
 
 
 def noise_floor(overlap: bool, rounds: int = 3000) -> float:
-    """The stationary variance of a worker's coordinate, η = 0.1, gradient noise of variance 1."""
-    generator, found = torch.Generator().manual_seed(0), []
+    """Measure the stationary variance of a worker's coordinate under D-PSGD, with η = 0.1 and gradient noise of variance 1."""
+    generator = torch.Generator().manual_seed(0)
+    variances = []
 
     def gradient(x: Tensor, workers: Tensor, step: int) -> Tensor:
         return x + torch.randn(x.shape, dtype=x.dtype, generator=generator)
 
     x0 = torch.zeros(2000, dtype=torch.float64)
-    for r in gossip.simulate(gradient, gossip.DPSGD(sgd(0.1)), RING, rounds, x0=x0, every=20, overlap=overlap):
-        found += [float(r.x.square().mean())] if r.round > 200 else []
-    return sum(found) / len(found)
+    for record in gossip.simulate(gradient, gossip.DPSGD(sgd(0.1)), RING, rounds, x0=x0, every=20, overlap=overlap):
+        if record.round > 200:
+            variances.append(float(record.x.square().mean()))
+    return sum(variances) / len(variances)
 
 
 def end(
@@ -56,7 +61,7 @@ def end(
     local_steps: int = 1,
     start: float = 0.0,
 ) -> Tensor:
-    """Where the workers (n, 1) are after some rounds; h and b of each."""
+    """Return the workers' models, shape (n, 1), after `rounds` rounds on quadratics with curvatures `h` and optima `b`."""
     curvature, optimum = (torch.tensor(values, dtype=torch.float64)[:, None] for values in (h, b))
     x0 = torch.tensor([start], dtype=torch.float64)
     options = {"x0": x0, "every": rounds, "local_steps": local_steps}
@@ -65,13 +70,17 @@ def end(
 
 
 def two_workers(algorithm: gossip.Algorithm, local_steps: int, rounds: int, start: float = 0.0) -> float:
-    """Worker 0 of two whose optima and curvatures differ."""
+    """Train two workers whose optima and curvatures differ, and return the final model of worker 0."""
     return float(end(algorithm, graphs.complete(2), [1, 3], [1, -1], rounds, local_steps=local_steps, start=start)[0])
 
 
 def local_exact_diffusion() -> Tensor:
-    """Ten rounds on a ring of 8 with h = (1, 2, 3, 1, 2, 3, 1, 2), b_i = i, whose optimum is 3.6."""
-    h, b = [1, 2, 3, 1, 2, 3, 1, 2], list(range(8))
+    """Return the models after ten rounds of exact diffusion with five local steps on a ring of 8.
+
+    The problem has h = (1, 2, 3, 1, 2, 3, 1, 2) and b_i = i, so its optimum is 3.6.
+    """
+    h = [1, 2, 3, 1, 2, 3, 1, 2]
+    b = list(range(8))
     return end(gossip.ExactDiffusion(sgd(0.05)), graphs.ring(8), h, b, 10, local_steps=5)
 
 
@@ -86,13 +95,13 @@ LIMITS = {  # method on a ring of 16 → (algorithm, overlapped, limit of η h)
 
 
 def limit(setting: str) -> float:
-    """By simulation."""
+    """Find by simulation the largest stable η h of the method that `setting` names."""
     make, overlap, _ = LIMITS[setting.removeprefix("ring 16, ")]
     return stability_limit(make, overlap=overlap)
 
 
 def local_sgd_limit(steps: int, eta: float = 0.1) -> float:
-    """Σ a_i b_i / Σ a_i with a_i = 1 − (1 − η h_i)^τ."""
+    """Return the closed-form limit of local SGD on two workers: Σ a_i b_i / Σ a_i with a_i = 1 − (1 − η h_i)^steps."""
     a = [1 - (1 - eta * h) ** steps for h in (1, 3)]
     return (a[0] - a[1]) / sum(a)
 

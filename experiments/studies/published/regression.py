@@ -1,7 +1,7 @@
 """Logistic regression on digits, split over a ring of 9 by label: full gradients, f(x̄) − f* after some rounds.
 
-Rows of unit norm, y = 1 for digits from 5 on, f_i(x) = mean log(1 + exp(−y aᵀx)) + ‖x‖²/(2 m). The reference values are of an
-independent implementation in NumPy.
+Samples have unit norm, y = 1 for the digits 5 to 9, and f_i(x) = mean log(1 + exp(−y aᵀx)) + ‖x‖²/(2 m). The reference values
+come from an independent implementation in NumPy.
 """
 
 from functools import cache, partial
@@ -17,31 +17,38 @@ from experiments.studies.published.claim import SPECIFICATION, Claim, each
 from experiments.studies.published.quadratics import sgd
 from gossip import rng
 
-WORKERS, OPTIMUM = 9, 0.41145583490230064  # the least mean of the nine local losses
-POOLED = 0.4116724563226499  # the least loss of all samples together
+WORKERS = 9
+OPTIMUM = 0.41145583490230064  # the minimum of the mean of the nine local losses
+POOLED = 0.4116724563226499  # the minimum of the loss over all samples together
 
 
 class Digits(NamedTuple):
-    """a (9, 205, 64): samples times their labels ±1; weight (9, 205): 1 over a worker's number of samples, 0 for padding."""
+    """The logistic regression problem, split over nine workers.
+
+    Attributes:
+        a: (9, 205, 64), the samples multiplied by their labels ±1.
+        weight: (9, 205), 1 over the worker's number of samples, and 0 for padding.
+        m: the total number of samples.
+    """
 
     a: Tensor
     weight: Tensor
     m: int
 
     def gradient(self, x: Tensor, workers: Tensor, step: int) -> Tensor:
-        """Full gradients (9, 64)."""
-        pull = torch.sigmoid(-(self.a @ x[..., None]).squeeze(-1)) * self.weight
-        return x / self.m - (pull[:, None] @ self.a).squeeze(1)
+        """Return each worker's full-batch gradient, shape (9, 64)."""
+        residuals = torch.sigmoid(-(self.a @ x[..., None]).squeeze(-1)) * self.weight
+        return x / self.m - (residuals[:, None] @ self.a).squeeze(1)
 
     def loss(self, x: Tensor) -> float:
-        """The mean of the local losses at x (64,)."""
-        each = (functional.softplus(-(self.a @ x)) * self.weight).sum(1)
-        return float(each.mean() + x.square().sum() / (2 * self.m))
+        """Return the mean of the workers' losses at x of shape (64,)."""
+        local_losses = (functional.softplus(-(self.a @ x)) * self.weight).sum(1)
+        return float(local_losses.mean() + x.square().sum() / (2 * self.m))
 
 
 @cache
 def digits() -> Digits:
-    """The samples sorted by y and cut into nine parts, the last one a little larger."""
+    """Load digits, sort the samples by their binary label, and split them over nine workers. The last gets a few more."""
     from sklearn.datasets import load_digits
 
     data, target = load_digits(return_X_y=True)
@@ -56,8 +63,9 @@ def digits() -> Digits:
 
 
 def suboptimality(algorithm: gossip.Algorithm, overlap: bool, rounds: int) -> float:
-    """f(x̄) − f* after some rounds from 0."""
-    task, x0 = digits(), torch.zeros(64, dtype=torch.float64)
+    """Return f(x̄) − f* after `rounds` rounds with full gradients, starting from x = 0."""
+    task = digits()
+    x0 = torch.zeros(64, dtype=torch.float64)
     run = gossip.simulate(task.gradient, algorithm, graphs.ring(WORKERS), rounds, x0=x0, every=rounds, overlap=overlap)
     return task.loss(list(run)[-1].x.mean(0)) - OPTIMUM
 
@@ -88,26 +96,29 @@ CLAIMS: list[Claim] = [
 
 
 def stochastic(setting: str, seeds: int = 5) -> float:
-    """f(x̄) − f* after ten epochs of single samples with η_t = 0.3 m/(t + 64), the mean over seeds."""
-    task, size = digits(), digits().m // WORKERS
+    """Return f(x̄) − f* after ten epochs with batch size 1 and η_t = 0.3 m/(t + 64), as a mean over seeds."""
+    task = digits()
+    size = digits().m // WORKERS
     samples = torch.cat([task.a[i][task.weight[i] > 0] for i in range(WORKERS)])
-    algorithm = {"D-PSGD": gossip.DPSGD, "top-6": partial(gossip.Choco, compressor=gossip.TopK(6 / 64), gamma=0.4)}
-    ends = []
+    factories = {"D-PSGD": gossip.DPSGD, "top-6": partial(gossip.Choco, compressor=gossip.TopK(6 / 64), gamma=0.4)}
+    errors = []
     for seed in range(seeds):
         shuffled = torch.randperm(task.m, generator=torch.Generator().manual_seed(seed))
-        parts = samples[shuffled if "shuffled" in setting else slice(None)][: size * WORKERS].view(WORKERS, size, -1)
+        ordered = samples[shuffled] if "shuffled" in setting else samples
+        parts = ordered[: size * WORKERS].view(WORKERS, size, -1)
 
         def gradient(x: Tensor, workers: Tensor, step: int, parts: Tensor = parts, seed: int = seed) -> Tensor:
-            drawn = (rng.uniform(rng.key(seed, "sample", step, workers), 1)[:, 0] * size).long()
-            a = parts[workers, drawn]
+            indices = (rng.uniform(rng.key(seed, "sample", step, workers), 1)[:, 0] * size).long()
+            a = parts[workers, indices]
             return x / task.m - a * torch.sigmoid(-(a * x).sum(1, keepdim=True))
 
         decay = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda t: 0.3 * task.m / (t + 64))
-        method = algorithm["top-6" if "top-6" in setting else "D-PSGD"](gossip.scheduled(sgd(1.0), decay))
-        x0, rounds = torch.zeros(64, dtype=torch.float64), 10 * size
+        method = factories["top-6" if "top-6" in setting else "D-PSGD"](gossip.scheduled(sgd(1.0), decay))
+        x0 = torch.zeros(64, dtype=torch.float64)
+        rounds = 10 * size
         x = next(gossip.simulate(gradient, method, graphs.ring(WORKERS), rounds, x0=x0, every=rounds)).x.mean(0)
-        ends.append(float(functional.softplus(-(samples @ x)).mean() + x.square().sum() / (2 * task.m)) - POOLED)
-    return sum(ends) / len(ends)
+        errors.append(float(functional.softplus(-(samples @ x)).mean() + x.square().sum() / (2 * task.m)) - POOLED)
+    return sum(errors) / len(errors)
 
 
 CLAIMS += each(

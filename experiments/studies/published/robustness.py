@@ -1,4 +1,4 @@
-"""Robust rules against independent computations: on five points of the plane, and on a bridge between two pairs."""
+"""Robust aggregation rules against independent computations: on five points in the plane, and on a graph with a bridge."""
 
 from functools import partial
 
@@ -36,7 +36,11 @@ BRIDGE = {  # rule, weight of the bridge, of an attacker, ε → mean square dis
 
 
 def across(rule: str, bridge: float, attacker: float, epsilon: float) -> float:
-    """Two pairs of workers at 0 and at 200, and at either end of the bridge between them an attacker that pulls apart."""
+    """Return the honest workers' mean squared distance from their initial average, after 100 rounds under attack.
+
+    Two pairs of workers start at 0 and at 200, and are joined by an edge of weight `bridge`. At each end of that edge, a
+    dissensus attacker with the edge weight `attacker` pulls the pairs apart.
+    """
     W = torch.zeros(6, 6, dtype=torch.float64)
     for i, j, weight in ((0, 1, 1 / 3), (1, 2, bridge), (2, 3, 1 / 3), (1, 4, attacker), (2, 5, attacker)):
         W[i, j] = W[j, i] = weight
@@ -50,7 +54,7 @@ def across(rule: str, bridge: float, attacker: float, epsilon: float) -> float:
 
 
 def after_a_round(algorithm: gossip.Algorithm) -> float:
-    """The second coordinate of worker 0."""
+    """Return the second coordinate of worker 0 after five workers have aggregated `POINTS` for one round."""
     run = gossip.simulate(lambda x, *_: torch.zeros_like(x), algorithm, graphs.complete(5), 1, x0=POINTS)
     return float(next(run).x[0, 1])
 

@@ -36,9 +36,10 @@ MATCHA = {"ring 8, budget 0.5": (0.5, 0.783905), "ring 8, budget 0.25": (0.25, 0
 
 
 def epidemic(setting: str, rounds: int = 1000) -> float:
-    """The mean of ‖W x − x̄‖² / ‖x − x̄‖² over random rounds and random x."""
+    """Estimate the contraction of Epidemic Learning: the mean of ‖W x − x̄‖² / ‖x − x̄‖² over random rounds and random x."""
     n, s = EPIDEMIC[setting]
-    schedule, generator = graphs.epidemic(n, s), torch.Generator().manual_seed(0)
+    schedule = graphs.epidemic(n, s)
+    generator = torch.Generator().manual_seed(0)
     ratios = []
     for k in range(rounds):
         x = torch.randn(n, 8, dtype=torch.float64, generator=generator)

@@ -7,12 +7,13 @@ import graphs
 from experiments.studies.published.claim import FORMULA, Claim
 from gossip.clocks.asynchronous.events import EventQueue, Graph
 
-N, BYTES = 16, 102.4e6  # workers, the float32 parameters of ResNet-50
+N = 16  # workers
+BYTES = 102.4e6  # the float32 parameters of ResNet-50
 LINKS = {"0.1 ms, 10 Gbit/s": (1e-4, 1.25e9), "5 ms, 10 Gbit/s": (5e-3, 1.25e9)}  # latency, bytes a second
 
 
 def speed_up(factor: float) -> float:
-    """Gradients of AD-PSGD in the time of one round in lockstep, per worker; one worker is `factor` times slower."""
+    """Return AD-PSGD's gradient throughput relative to synchronous rounds, if one worker is `factor` times slower."""
     work = gossip.work.Slow(gossip.work.Constant(), factor=factor, workers=(0,))
     queue = EventQueue(Graph(graphs.as_schedule(graphs.complete(N))), gossip.Cost(work))
     seconds = 40 * factor
@@ -22,7 +23,7 @@ def speed_up(factor: float) -> float:
 
 
 def seconds(method: str, setting: str) -> float:
-    """What a round takes whose local steps are free."""
+    """Return the simulated seconds per round of a method whose local steps take no time."""
     latency, bandwidth = LINKS[setting]
     cost = gossip.Cost(gossip.work.Constant(0.0), gossip.Links(latency, nic=bandwidth))
     mixing = graphs.one_peer_exponential(N) if method == "one-peer" else graphs.ring(N)
@@ -30,7 +31,7 @@ def seconds(method: str, setting: str) -> float:
 
 
 def formula(method: str, setting: str) -> float:
-    """The closed form."""
+    """Return a method's seconds of communication per round, by the closed form."""
     if method == "all-reduce":
         return gossip.cost.all_reduce_seconds(N, BYTES, *LINKS[setting])
     return gossip.cost.gossip_seconds(2 if method == "ring" else 1, BYTES, *LINKS[setting])

@@ -1,6 +1,6 @@
 """The scores of `experiments.studies.all_algorithms`: their files, table and figure.
 
-`digits.jsonl` in this folder is output of that study, and supplies the rows that a run with some names leaves out.
+`digits.jsonl` in this folder is output of that study. If only some algorithms are run, it supplies the rows of the others.
 """
 
 import json
@@ -14,7 +14,8 @@ from experiments.comparison.statistics import Stat
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-STEPS, MODELS = 100, 20  # a worker's budgets: gradients, and bytes in models
+STEPS = 100  # a worker's budget of gradients
+MODELS = 20  # a worker's budget of bytes, in multiples of the model size
 BUDGETS = {"gradients": f"{STEPS} gradients", "bytes": f"bytes of {MODELS} models"}
 _SYMBOLS = {
     "lr": "η",
@@ -37,7 +38,7 @@ _STYLES = {
 
 
 class Score(NamedTuple):
-    """What an algorithm reaches on a graph with a budget: its tuned options, and each seed's result (None if it failed)."""
+    """An algorithm's result for one graph and budget: its tuned options, and each seed's metrics (None if the run failed)."""
 
     algorithm: str
     graph: str
@@ -46,12 +47,12 @@ class Score(NamedTuple):
     runs: list[dict[str, float] | None]
 
     def mean(self, key: str = "workers") -> float:
-        """The mean over the runs that finished."""
+        """Return the mean of the metric `key` over the runs that finished, or NaN if none did."""
         values = [run[key] for run in self.runs if run]
         return sum(values) / len(values) if values else math.nan
 
     def cell(self) -> str:
-        """The workers' accuracy. Failed runs are counted, and are not part of the mean.
+        """Format the workers' accuracy as a table cell. Failed runs are counted, and are not part of the mean.
 
         >>> Score("DPSGD", "ring", "bytes", {}, [{"workers": 88.0}, None, {"workers": 92.0}]).cell()
         '90.0 ± 2.0 (1 of 3 failed)'
@@ -63,12 +64,12 @@ class Score(NamedTuple):
         return f"{accuracy} ({failed} of {len(self.runs)} failed)" if failed else str(accuracy)
 
     def settings(self) -> str:
-        """The tuned options in the papers' letters."""
+        """Format the tuned options with the symbols that the papers use, such as η for the learning rate."""
         return ", ".join(v if isinstance(v, str) else f"{_SYMBOLS.get(k, k)} {v:g}" for k, v in self.options.items())
 
 
 def load(data: str) -> list[Score]:
-    """The stored scores for a data set. Only "digits" has any."""
+    """Load the stored scores for a data set. Only "digits" has any."""
     path = Path(__file__).with_name(f"{data}.jsonl")
     lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
     return [Score(**json.loads(line)) for line in lines]
@@ -80,41 +81,40 @@ def save(scores: Sequence[Score], path: Path) -> None:
 
 
 def _ranked(scores: Sequence[Score]) -> list[Score]:
-    """The scores at equal gradients, best first."""
-    first = [score for score in scores if score.budget == "gradients"]
-    return sorted(first, key=lambda s: (-s.mean() if any(s.runs) else 0, s.algorithm, s.graph))
+    """Return the scores under the gradient budget, best first."""
+    at_gradients = [score for score in scores if score.budget == "gradients"]
+    return sorted(at_gradients, key=lambda s: (-s.mean() if any(s.runs) else 0, s.algorithm, s.graph))
 
 
 def table(scores: Sequence[Score]) -> str:
-    """Markdown, with a row for each algorithm and graph."""
+    """Format the scores as a Markdown table, with a row for each algorithm and graph."""
     at_bytes = {(score.algorithm, score.graph): score for score in scores if score.budget == "bytes"}
     rows = [["algorithm", "graph", BUDGETS["gradients"], "tuned", BUDGETS["bytes"], "gradients used", "tuned"]]
     rows.append(["---", "---", "---:", "---", "---:", "---:", "---"])
-    for a in _ranked(scores):
-        b = at_bytes[a.algorithm, a.graph]
-        rows.append(
-            [a.algorithm, a.graph, a.cell(), a.settings(), b.cell(), f"{b.mean('gradients'):.0f}", b.settings()]
-        )
+    for score in _ranked(scores):
+        byte_score = at_bytes[score.algorithm, score.graph]
+        byte_cells = [byte_score.cell(), f"{byte_score.mean('gradients'):.0f}", byte_score.settings()]
+        rows.append([score.algorithm, score.graph, score.cell(), score.settings(), *byte_cells])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
 def figure(scores: Sequence[Score]) -> "Figure":
-    """A line for each algorithm, a panel for each budget: workers' models filled, the average model hollow."""
+    """Plot each algorithm's accuracy, with a panel per budget. Filled markers are the workers, hollow ones the averaged model."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
     names = list(dict.fromkeys(score.algorithm for score in _ranked(scores)))
-    drawn = Figure(figsize=(10, 1.2 + 0.22 * len(names)), layout="constrained")
-    FigureCanvasAgg(drawn)
-    panels = drawn.subplots(1, 2, sharey=True)
+    fig = Figure(figsize=(10, 1.2 + 0.22 * len(names)), layout="constrained")
+    FigureCanvasAgg(fig)
+    panels = fig.subplots(1, 2, sharey=True)
     for panel, (budget, title) in zip(panels, BUDGETS.items()):
         for graph, (marker, color) in _STYLES.items():
             shown = [score for score in scores if (score.graph, score.budget) == (graph, budget)]
-            lines = [names.index(score.algorithm) for score in shown]
-            panel.plot([s.mean("average") for s in shown], lines, marker, color=color, mfc="none", alpha=0.6)
+            positions = [names.index(score.algorithm) for score in shown]
+            panel.plot([s.mean("average") for s in shown], positions, marker, color=color, mfc="none", alpha=0.6)
             panel.plot(
                 [s.mean() for s in shown],
-                lines,
+                positions,
                 marker,
                 color=color,
                 label=graph.replace("none", "no graph") if shown else None,
@@ -125,5 +125,5 @@ def figure(scores: Sequence[Score]) -> "Figure":
         panel.set_axisbelow(True)
     panels[0].set_ylim(len(names), -1)
     title = "filled: mean accuracy of the workers; hollow: accuracy of the averaged model"
-    drawn.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, title=title)
-    return drawn
+    fig.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, title=title)
+    return fig
