@@ -13,7 +13,7 @@ def small(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["DPSGD", "Choco", "RandomWalk", "SparseLoCo"])
-def test_both_budgets_are_spent(name):
+def test_training_uses_up_byte_and_gradient_budgets(name):
     method, task = study.Method(name, "ring", "digits"), study.problem("digits", 0)
     options = method.starts()[0]
     last, budget = method.train(task, "bytes", 0, options), 2 * study.N * 32 * task.layout.d
@@ -21,19 +21,19 @@ def test_both_budgets_are_spent(name):
     assert method.train(task, "gradients", 0, options).round == {"RandomWalk": 80, "SparseLoCo": 1}.get(name, 5)
 
 
-def test_an_aborted_run_is_no_accuracy_of_zero():
+def test_aborted_run_is_reported_as_failed():
     score = study.Method("MoniquaSGD", "ring", "digits").score("gradients", {"lr": 0.8, "theta": 1e-4})
     assert score.cell() == "failed"
 
 
-def test_a_first_round_beyond_the_budget_does_not_count():
+def test_run_fails_if_first_round_exceeds_byte_budget():
     method, options = study.Method("DPSGD-accelerated", "ring", "digits"), {"lr": 0.4, "gossip_steps": 8}
     assert method.run("gradients", 0, options)["gradients"] == 5
     assert method.run("bytes", 0, options) is None
 
 
 @pytest.mark.parametrize("name", ["AllReduce", "DecentLaM", "SparseLoCo"])
-def test_all_get_as_many_trials_and_every_momentum(name, monkeypatch):
+def test_tuning_gives_each_algorithm_equal_trials_and_all_momenta(name, monkeypatch):
     trials = []
     monkeypatch.setattr(study.Method, "run", lambda self, budget, seed, options: trials.append((seed, options)))
     study.methods(name, "digits")[0].tuned("bytes")
@@ -59,7 +59,7 @@ def test_every_method_has_stored_scores():
     assert {("AllReduce", "none"), ("PowerSGD", "none"), ("DPSGD", "ring")} <= rows
 
 
-def test_a_single_row_joins_the_stored_ones(monkeypatch, tmp_path, capsys):
+def test_rerunning_one_algorithm_replaces_only_its_table_row(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(study, "parallel_map", lambda function, *arguments, unit: map(function, *arguments))
     study.main(["EXTRA"])
     changed = set(capsys.readouterr().out.splitlines()) ^ set(ranking.table(ranking.load("digits")).splitlines())

@@ -35,14 +35,14 @@ def sweep_in_this_process(monkeypatch, tmp_path):
     ],
     ids=["stragglers", "distances", "where_gossip_wins"],
 )
-def test_a_sweep_on_digits(study, options, label, figures, tmp_path, monkeypatch, capsys):
+def test_sweep_study_prints_table_and_saves_figures(study, options, label, figures, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(study, "TARGET", 0.3)
     study.main([*SHORT, *options])
     assert label in capsys.readouterr().out
     assert {path.stem for path in tmp_path.glob("runs/*/*/*.png")} == figures
 
 
-def test_tune(monkeypatch, capsys):
+def test_tune_study_prints_best_learning_rate(monkeypatch, capsys):
     monkeypatch.setattr(tune, "STEPS", 2)
     monkeypatch.setattr(tune, "SEEDS", (100,))
     tune.main(["recipe=dpsgd", "topology=ring", "n=4"])
@@ -51,7 +51,7 @@ def test_tune(monkeypatch, capsys):
 
 @pytest.mark.integration
 @pytest.mark.data
-def test_fashion_ring(tmp_path):
+def test_fashion_ring_study_saves_figure(tmp_path):
     require("fashion")
     fashion_ring.main(["recipe=dpsgd", "seed=0", "rounds=2", "n=3", "+task.test_samples=32", "progress=false"])
     assert any(tmp_path.glob("runs/fashion_ring/*/fashion_ring.png"))
@@ -59,7 +59,7 @@ def test_fashion_ring(tmp_path):
 
 @pytest.mark.data
 @pytest.mark.slow
-def test_shakespeare(tmp_path, monkeypatch, capsys):
+def test_shakespeare_study_prints_table_and_saves_figure(tmp_path, monkeypatch, capsys):
     require("shakespeare")
     small = {"STEPS": 30, "EVERY": 10, "OUTER": shakespeare.OUTER[:1], "METHODS": {"diloco": {"local_steps": 10}}}
     for name, value in small.items():

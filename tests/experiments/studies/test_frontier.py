@@ -35,7 +35,7 @@ def small(monkeypatch):
 
 
 @pytest.mark.parametrize("key", ENTRIES)
-def test_every_entry_has_the_same_means(key):
+def test_image_entries_share_training_protocol(key):
     config = compose_config(measuring.options_of(ENTRIES[key], "skewed", ()))
     if key == "diloco_4bit":
         assert (config.optimizer.momentum, config.algorithm.outer.momentum) == (0, 0.85)
@@ -89,7 +89,7 @@ def test_stored_results_are_shown_only_under_their_protocol(small, option, fair,
         (["algorithm=choco", "tune=algorithm.gamma"], "Add algorithm.gamma=0.5"),
     ],
 )
-def test_mistakes_are_refused_before_anything_runs(small, words, told, tmp_path):
+def test_invalid_options_raise_before_any_run(small, words, told, tmp_path):
     with pytest.raises(ValueError, match=told):
         study.main([*words, f"out={tmp_path}/out"])
     assert not (tmp_path / "out").exists()
@@ -108,7 +108,7 @@ def test_the_stored_results_are_complete(benchmark):
 
 
 @pytest.mark.parametrize("key", LANGUAGE.entries | LANGUAGE.further)
-def test_every_entry_of_the_language_model_has_the_same_means(key):
+def test_language_entries_share_training_protocol(key):
     config = compose_config(measuring.options_of((LANGUAGE.entries | LANGUAGE.further)[key], "roles", ()))
     assert (config.tokens, config.warmup_steps, config.clip) == (640 * config.n * config.batch * 32, 32, 1)
     assert 640 % config.local_steps == 0
@@ -132,7 +132,7 @@ def test_the_language_model_is_tuned_towards_the_lowest_loss(tmp_path, capsys):
     assert (tmp_path / "out/frontier_language.png").exists()
 
 
-def test_a_lower_loss_is_better():
+def test_pareto_front_and_table_prefer_lower_loss():
     def score(name, loss, bits):
         return scores.Score(
             name, "roles", {}, {n: [scores.FinalValues(loss, loss, bits, 1.0)] for n in LANGUAGE.networks}
@@ -143,7 +143,7 @@ def test_a_lower_loss_is_better():
     assert [line.split()[1] for line in scores.table(found, "roles").splitlines()[2:]] == ["exact", "cheap", "worse"]
 
 
-def test_the_table_marks_the_front():
+def test_table_prints_pareto_front_in_bold():
     def score(name, accuracy, bits):
         return scores.Score(
             name, "even", {}, {n: [scores.FinalValues(accuracy, accuracy, bits, 1.0)] for n in NETWORKS}

@@ -10,7 +10,7 @@ from experiments.studies.published import designed_graphs, heterogeneity, robust
 from experiments.studies.published.claim import Claim, checked
 
 
-def test_a_result_that_differs_is_said_and_ends_with_1(capsys, monkeypatch):
+def test_disagreeing_result_is_reported_with_exit_code_1(capsys, monkeypatch):
     claims = [Claim("paper", "ring", "gap", 2.0, partial(float, value), 0.1) for value in (2.1, 2.3, math.nan)]
     assert [outcome.agrees for outcome in checked(claims)] == [True, False, False]
     shorter = [
@@ -24,7 +24,7 @@ def test_a_result_that_differs_is_said_and_ends_with_1(capsys, monkeypatch):
     assert said.count(" NO ") == 2
 
 
-def test_unknown_names_are_refused_with_those_there_are(capsys):
+def test_unknown_group_error_lists_valid_groups(capsys):
     with pytest.raises(SystemExit):
         command.main(["nonsense"])
     assert "there is no group 'nonsense'. The groups are averaging" in capsys.readouterr().err
@@ -50,7 +50,7 @@ def test_all_fast_results_agree(capsys):
     assert len(capsys.readouterr().out.splitlines()) > 80
 
 
-def test_a_value_of_the_own_specification_is_not_credited_to_the_paper(capsys, monkeypatch):
+def test_origin_column_separates_project_reference_values_from_published_ones(capsys, monkeypatch):
     monkeypatch.setattr(robustness, "CLAIMS", robustness.CLAIMS[:1])
     assert command.main(["robustness", "--markdown"]) == 0
     assert "| own specification |" in capsys.readouterr().out

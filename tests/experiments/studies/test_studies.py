@@ -9,7 +9,7 @@ class Ended(dict):
     status = "done"
 
 
-def test_a_method_is_tuned_once_and_only_what_is_missing_runs_again(tmp_path):
+def test_tuned_caches_trials_and_reruns_only_unfinished_seeds(tmp_path):
     ran = []
 
     def run(lr, seed, folder):

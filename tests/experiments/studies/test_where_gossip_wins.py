@@ -9,13 +9,13 @@ from tests.support.configs import config
 
 
 @pytest.mark.parametrize("place", ["LAN", "WAN"])
-def test_places_are_those_of_the_configs(place):
+def test_lan_and_wan_markers_match_cost_configs(place):
     links = config(f"cost={place.lower()}")["cost"]["links"]
     assert study.PLACES[place] == (links["latency"], links["nic"])
 
 
 @pytest.mark.parametrize("bytes", [400, 38_400, 4_000_000])
-def test_the_baseline_is_at_least_as_fast_as_every_way(bytes):
+def test_baseline_time_is_a_tight_lower_bound_on_fastest_all_reduce(bytes):
     ratios = []
     for latency, rate in study.PLACES.values():
         cost = gossip.Cost(gossip.work.Constant(study.WORK), gossip.Links(latency, nic=rate))

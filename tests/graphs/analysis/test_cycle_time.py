@@ -69,7 +69,7 @@ def test_howard_and_karp_agree(whole):
         assert (late[j] >= late[i] + D[i, j] - tau - 1e-11).all()  # the certificate: no circuit is longer
 
 
-def test_the_timeline_settles_into_the_cycle_time():
+def test_simulated_round_time_converges_to_cycle_time():
     """Exactly, where no two messages share a card: there the timeline is the same max-plus system."""
     draw = np.random.default_rng(1)
     for more in ({}, {"per_message": 0.01}, {"handshake": True}, {"handshake": True, "per_message": 0.01}):
@@ -81,7 +81,7 @@ def test_the_timeline_settles_into_the_cycle_time():
 
 
 @pytest.mark.slow
-def test_the_timeline_settles_into_the_cycle_time_where_all_messages_meet_at_the_cards():
+def test_simulated_round_time_matches_cycle_time_with_shared_nics():
     for graph in (graphs.ring(6), graphs.star(6), graphs.ring(5, directed=True)):
         for more in ({}, {"crowding": 0.2}, {"burst": 5.0}, {"nic_in": 7.0}):
             links = Links(0.05, 30.0, **({"nic": 10.0} | more))
@@ -99,7 +99,7 @@ def test_the_timeline_is_never_slower_than_the_cycle_time():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("network", designed_graphs.NETWORKS)
-def test_designed_graphs_take_what_their_cycle_time_says(network):
+def test_cycle_time_of_designed_graphs_matches_simulation(network):
     """On the networks of the literature; at 100 Mbit/s, messages in a spanning tree do not all meet at the cards."""
     bytes, compute = designed_graphs.TASKS["iNaturalist"]
     for nic, exact in ((1.25e9, ("spanning_tree", "bottleneck_tree")), (12.5e6, ())):
@@ -111,7 +111,7 @@ def test_designed_graphs_take_what_their_cycle_time_says(network):
             assert name not in exact or found == pytest.approx(tau, abs=1e-9)
 
 
-def test_a_schedule_has_the_cycle_time_of_its_period():
+def test_cycle_time_of_periodic_schedule_matches_simulation():
     draw = np.random.default_rng(3)
     schedule, links, compute = graphs.one_peer_exponential(6), some_links(draw, 6), draw.uniform(0, 0.2, 6)
     timeline = gossip.Timeline(gossip.Cost(gossip.work.Constant(tuple(compute)), links), 6)
@@ -130,7 +130,7 @@ def delay(links, bytes, compute, i, j):
     return compute[i] + links.message(i, j, bytes)
 
 
-def test_closed_forms():
+def test_cycle_time_matches_closed_forms_on_ring_tree_and_pair():
     draw, n, M = np.random.default_rng(4), 7, 3.0
     links, c = some_links(draw, n), draw.uniform(0, 0.1, n)
     d = [[delay(links, M, c, i, j) for j in range(n)] for i in range(n)]
@@ -145,7 +145,7 @@ def test_closed_forms():
 
 
 @pytest.mark.parametrize("pipelined", [True, False])
-def test_invariants(pipelined):
+def test_cycle_time_obeys_bounds_scaling_symmetry_and_monotonicity(pipelined):
     draw, M = np.random.default_rng(5), 3.0
     for _ in range(8):
         n = int(draw.integers(3, 9))
@@ -181,7 +181,7 @@ def test_invariants(pipelined):
             assert not less.connected or tau(less) <= here + 1e-12
 
 
-def test_a_message_that_waits_for_the_last_one_makes_rounds_longer():
+def test_slow_link_determines_cycle_time_without_pipelining():
     links = Links(0.001, [[1, 1, 1], [1, 1, 1], [0.1, 1, 1]])  # 2 → 0 takes 10 s
     circle = graphs.ring(3, directed=True)
     assert cycle_time(circle, links, 1.0, pipelined=True) == pytest.approx(4.001)
@@ -203,30 +203,30 @@ def test_a_message_that_waits_for_the_last_one_makes_rounds_longer():
         (lambda: Links(nic=(1.0, 0.0)), r"nic=\(1.0, 0.0\)"),
     ],
 )
-def test_wrong_input_is_named(call, said):
+def test_cycle_time_and_links_reject_invalid_arguments(call, said):
     with pytest.raises(ValueError, match=said):
         call()
 
 
-def test_a_number_of_any_kind_serves_all_links():
+def test_links_accept_torch_and_numpy_scalars():
     links = Links(latency=torch.tensor(0.5), bandwidth=np.float32(4.0))
     assert (links.message(0, 1, 2), links.n) == (1.0, None)
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_map_in_two_parts_has_no_links_between_them(shared):
+def test_fibre_has_no_links_between_disconnected_components(shared):
     parts = graphs.from_edges([(0, 1), (2, 3)], lengths=[100, 200])
     links = graphs.fibre(parts, 1e6, shared=shared)
     assert links.message(2, 3, 1e6) == pytest.approx(1.001)
     assert links.message(1, 2, 0) == math.inf
 
 
-def test_every_host_that_is_named_has_a_card():
+def test_links_require_a_nic_bandwidth_for_every_host():
     with pytest.raises(ValueError, match="nic has 1 cards, and hosts name host 1"):
         Links(hosts=[0, 0, 1], nic=[1e6])
 
 
-def test_a_handshake_needs_a_way_back():
+def test_handshake_requires_reverse_links():
     inf, ring = math.inf, graphs.ring(3, directed=True)
     one_way = [[0, 1, inf], [inf, 0, 1], [1, inf, 0]]
     assert cycle_time(ring, Links(one_way), 0) == 1
@@ -235,7 +235,7 @@ def test_a_handshake_needs_a_way_back():
 
 
 @pytest.mark.parametrize("more", [{}, {"handshake": True}, {"handshake": True, "per_message": 0.01}])
-def test_a_host_that_averages_for_all_takes_as_long_as_in_the_simulation(more):
+def test_server_time_matches_simulation(more):
     links = some_links(np.random.default_rng(1), 5, **more)
     timeline = Timeline(gossip.Cost(gossip.work.Constant(0.3), links), n=5)
     timeline.round(0, graphs.metropolis(graphs.complete(5)), Sent(2.0, steps=0))

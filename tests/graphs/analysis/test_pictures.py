@@ -48,7 +48,7 @@ def _close():
     "topology",
     [ring(1), ring(8), star(32), torus(8, 16), exponential(8), geant(), germany50(), from_edges([(0, 1)], n=4)],
 )
-def test_labels_touch_neither_each_other_nor_leave_their_dot(topology):
+def test_draw_places_labels_without_overlap(topology):
     ax = draw(topology, labels=True)
     ax.figure.canvas.draw()
     boxes = [text.get_window_extent() for text in ax.texts if text.get_text()]
@@ -58,7 +58,7 @@ def test_labels_touch_neither_each_other_nor_leave_their_dot(topology):
             assert a.x0 >= b.x1 - 1 or b.x0 >= a.x1 - 1 or a.y0 >= b.y1 - 1 or b.y0 >= a.y1 - 1
 
 
-def test_arrows_only_where_one_way_and_negative_weights_stand_out():
+def test_draw_uses_arrows_for_one_way_edges_and_marks_negative_weights():
     assert len(draw(exponential(8)).patches) == 16  # ±4 is the same edge both ways
     assert not draw(ring(8)).patches
     W = metropolis(ring(3)).to_dense()
@@ -71,7 +71,7 @@ def test_arrows_only_where_one_way_and_negative_weights_stand_out():
     assert len(one_way.patches) == 5
 
 
-def test_spectrum_and_consensus_draw_what_they_say():
+def test_spectrum_and_consensus_plots_have_expected_data_and_labels():
     ax = plot_spectrum({"ring": metropolis(ring(8)), "path": metropolis(path(8))})
     assert [text.get_text() for text in ax.get_legend().get_texts()] == ["ring: SLEM 0.8047", "path: SLEM 0.9493"]
     assert plot_spectrum(uniform(exponential(8))).get_xlabel() == "real part"
@@ -98,14 +98,14 @@ def test_zeros_are_drawn_and_marked_on_the_logarithmic_axis():  # PLOT-02
         assert all(1e-17 < floor <= y for line in ax.lines for y in line.get_ydata())
 
 
-def test_eigenvalues_beyond_one_are_inside_the_axes_and_sizes_must_agree():
+def test_spectrum_plot_fits_large_eigenvalues_and_draw_rejects_size_mismatch():
     ax = plot_spectrum(torch.tensor([[2.0, -1.0], [-1.0, 2.0]]))
     assert ax.get_ylim()[1] > 3
     with pytest.raises(ValueError, match="W mixes 8 workers and the topology has 4"):
         draw(ring(4), metropolis(ring(8)))
 
 
-def test_the_command_prints_a_sheet_and_saves_the_figure(tmp_path, capsys):
+def test_graphs_command_prints_report_and_saves_figure(tmp_path, capsys):
     figure = tmp_path / "ring.png"
     assert main(["ring", "n=16", "--figure", str(figure)]) == 0
     out = capsys.readouterr().out
@@ -126,7 +126,7 @@ def test_many_pictures_raise_no_warning(make):
     plt.close("all")
 
 
-def test_the_curves_of_the_command_are_measured_beside_predicted(tmp_path, monkeypatch):
+def test_graphs_command_plots_measured_curves_that_match_predictions(tmp_path, monkeypatch):
     figures: list = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: figures.append(figure))
     assert main(["compare", "ring", "one_peer_exponential", "equidyn", "n=8"]) == 0
@@ -140,7 +140,7 @@ def test_the_curves_of_the_command_are_measured_beside_predicted(tmp_path, monke
         )
 
 
-def test_the_command_speaks_json(capsys):
+def test_graphs_command_prints_json(capsys):
     assert main(["geant", "--json"]) == 0
     row = json.loads(capsys.readouterr().out)
     assert row["workers"] == 37
@@ -168,7 +168,7 @@ def test_the_command_speaks_json(capsys):
         (["slem"], "slem"),
     ],
 )
-def test_the_command_refuses_in_one_line(words, message, capsys):
+def test_graphs_command_reports_invalid_arguments_in_one_line(words, message, capsys):
     assert main(words) == 2
     out = capsys.readouterr().out
     assert message in out
@@ -181,7 +181,7 @@ def test_a_figure_that_cannot_be_saved_is_an_error_in_one_line(tmp_path, capsys)
     assert "error: [Errno 2] No such file" in capsys.readouterr().out
 
 
-def test_files_of_every_kind(tmp_path):
+def test_from_file_reads_supported_formats_and_rejects_malformed_files(tmp_path):
     t = from_edges([(0, 1), (1, 2), (2, 3)], lengths=[1.0, 2.5, 3.0])
     (tmp_path / "a.txt").write_text("# km\n0 1 1.0\n1,2,2.5\n\n2\t3\t3\n")
     assert from_file(tmp_path / "a.txt") == t

@@ -53,7 +53,7 @@ def relay_tree(n):
     return from_edges([(0, 1)] + [(w, c) for w in range(1, n) for c in (2 * w, 2 * w + 1) if c < n])
 
 
-def test_published_trajectory():
+def test_predict_consensus_matches_reference_trajectory():
     W, x = metropolis(ring(16)), torch.arange(16, dtype=torch.float64)
     curve = predict_consensus(W, x, 100)
     for t, value in {1: 14.8055556, 10: 4.680283131, 50: 0.0718947847, 100: 0.000393456031}.items():
@@ -75,7 +75,7 @@ def test_prediction_equals_the_spectrum_and_stays_under_the_bound(n, p, seed):
     assert bool((curve <= bound + 1e-12).all())
 
 
-def test_small_distances_keep_their_digits():
+def test_predict_consensus_stays_accurate_for_tiny_distances():
     W, x = metropolis(ring(8)), torch.arange(8.0) + 1e6
     curve = predict_consensus(W, x, 400)
     assert abs(float(curve[400] / curve[399]) / slem(W) ** 2 - 1) < 1e-6
@@ -85,7 +85,7 @@ def test_small_distances_keep_their_digits():
 
 
 @pytest.mark.parametrize("eps", [0.5, 1e-1, 1e-3])
-def test_mixing_time_is_the_first_power_that_is_close(eps):
+def test_mixing_time_is_first_power_within_eps_of_limit(eps):
     cases = [metropolis(ring(7)), metropolis(star(6)), uniform(exponential(6)), uniform(star(5)), uniform(star(5)).t()]
     directed = from_edges([(0, 1), (1, 2), (2, 0), (0, 2), (2, 3), (3, 0)], directed=True)
     for W in [*cases, uniform(directed)]:
@@ -96,7 +96,7 @@ def test_mixing_time_is_the_first_power_that_is_close(eps):
         assert t == 1 or np.linalg.norm(np.linalg.matrix_power(A, t - 1) - limit, 2) > eps
 
 
-def test_mixing_time_at_the_edges():
+def test_mixing_time_handles_trivial_graphs_and_rejects_zero_eps():
     assert mixing_time(metropolis(ring(1))) == 0
     assert mixing_time(metropolis(complete(5)), 1e-9) == 1
     assert mixing_time(torch.eye(3)) == math.inf
@@ -104,7 +104,7 @@ def test_mixing_time_at_the_edges():
         mixing_time(metropolis(ring(4)), 0)
 
 
-def test_contraction_of_periods():
+def test_contraction_of_periodic_schedule_is_root_of_product_slem():
     assert contraction(metropolis(ring(16))) == slem(metropolis(ring(16)))
     assert contraction(one_peer_exponential(16)) == 0
     assert contraction(ring(1)) == 0
@@ -164,12 +164,12 @@ def test_effective_neighbours_of_any_matrix_against_the_series(n, gamma, seed):
         (lambda: predict_consensus(metropolis(ring(4)), torch.ones(8), 1), "one row per worker"),
     ],
 )
-def test_what_has_no_answer_is_refused(call, message):
+def test_predictions_reject_invalid_arguments_and_unsuitable_matrices(call, message):
     with pytest.raises(ValueError, match=message):
         call()
 
 
-def test_effective_neighbours_at_the_edges():
+def test_effective_neighbours_handles_limit_cases_and_rejects_invalid_input():
     assert effective_neighbours(metropolis(ring(1)), 0.5) == pytest.approx(1)
     assert effective_neighbours(torch.eye(4), 0.9) == pytest.approx(1)
     assert effective_neighbours(metropolis(complete(7)), 0.3) == pytest.approx(7)
@@ -183,7 +183,7 @@ def test_effective_neighbours_at_the_edges():
 
 
 @given(st.integers(2, 8), st.integers(0, 999))
-def test_walks_against_their_definitions(n, seed):
+def test_random_walk_statistics_match_their_definitions(n, seed):
     A = np.random.RandomState(seed).rand(n, n) + 0.01
     A /= A.sum(1, keepdims=True)
     pi = stationary(A).numpy()
@@ -201,7 +201,7 @@ def test_walks_against_their_definitions(n, seed):
     assert abs(kemeny_constant(torch.tensor(A).T) - K[0]) < 1e-8
 
 
-def test_walks_of_graphs():
+def test_stationary_and_kemeny_constant_on_known_and_disconnected_graphs():
     g = nx.petersen_graph()
     W = nx.to_numpy_array(g) / 3
     assert abs(kemeny_constant(W) - nx.kemeny_constant(g)) < 1e-9
@@ -236,7 +236,7 @@ def test_stationary_weights_are_never_negative():
     assert found > 50
 
 
-def test_workers_whose_messages_do_not_reach_all_are_named():  # SPEC-14
+def test_not_strongly_connected_graph_has_zero_stationary_weights_and_is_reported():  # SPEC-14
     t = from_edges([(0, 1), (1, 2), (2, 1)], directed=True)
     assert stationary(uniform(t)).tolist() == [1, 0, 0]
     assert return_times(uniform(t)).tolist() == [1, math.inf, math.inf]

@@ -50,7 +50,7 @@ def one_round(W, x, b, eta, h, order):
 
 @pytest.mark.parametrize("order", ["atc", "awc", "cta"])
 @pytest.mark.parametrize("topology", [ring(8), star(6), path(5), torus(3, 4), ring(1), complete(3)])
-def test_fixed_point_and_rate_are_where_the_rounds_go(topology, order):
+def test_quadratic_fixed_point_and_rate_match_iteration(topology, order):
     W, eta, h = metropolis(topology), 0.15, 1.3
     b = torch.tensor(np.random.RandomState(0).standard_normal((topology.n, 2)))
     x = quadratic_fixed_point(W, b, eta, h, order)
@@ -100,7 +100,7 @@ POLYNOMIALS = {  # z² + p z + q of each mode l at e = ηh, algorithms.md 1.5 to
 
 @pytest.mark.parametrize("method", POLYNOMIALS)
 @pytest.mark.parametrize("topology", [ring(16), ring(9), torus(2, 4), star(7), path(6), hypercube(3)])
-def test_stability_limits_are_where_the_roots_leave_the_circle(method, topology):
+def test_stability_limit_is_where_characteristic_roots_leave_unit_circle(method, topology):
     W = metropolis(topology)
     values = spectrum(W).tolist()
 
@@ -172,7 +172,7 @@ def test_published_rates_on_random_isotropic_quadratics(topology, eta, rate):
         (lambda W: isotropic_rate(W, 0.1, 0), "zeta .* at least 1"),
     ],
 )
-def test_bad_numbers_are_named(call, message):
+def test_quadratic_closed_forms_reject_invalid_arguments(call, message):
     with pytest.raises(ValueError, match=message):
         call(metropolis(ring(4)))
 
@@ -188,7 +188,7 @@ def choco_gossip(W, gamma, share, rounds, seed=0, d=400):
     return np.square(x - x.mean(0)).mean() / start
 
 
-def test_choco_gamma_is_near_the_best_and_below_the_cliff():
+def test_choco_gamma_is_nearly_optimal_and_stable():
     W = metropolis(ring(25))
     gamma = choco_gamma(W, 0.05)
     here = choco_gossip(W, gamma, 0.05, 1000)
@@ -215,7 +215,7 @@ def test_algebraic_connectivity_against_the_dense_solver(graph):  # SPEC-02
     assert abs(algebraic_connectivity(from_networkx(graph)) - values[1]) < 1e-10
 
 
-def test_algebraic_connectivity_in_bounded_time():  # SPEC-01
+def test_algebraic_connectivity_handles_large_irregular_and_degenerate_graphs():  # SPEC-01
     assert algebraic_connectivity(from_edges([(1, 2), (2, 3), (3, 4), (5, 3), (6, 2), (0, 1)])) > 0
     assert algebraic_connectivity(random_regular(100, 5)) > 0.5
     big = path(2000)
@@ -233,7 +233,7 @@ def test_laplacian_of_an_isolated_worker_is_a_zero_row():  # SPEC-18
 
 
 @given(st.integers(2, 20))
-def test_fiedler_vector_is_the_same_twice_and_an_eigenvector(n):  # SPEC-12
+def test_fiedler_vector_is_a_deterministic_unit_eigenvector(n):  # SPEC-12
     for t in (ring(n), path(n), star(n), complete(n)):
         v = fiedler_vector(t)
         value = algebraic_connectivity(t)
@@ -243,7 +243,7 @@ def test_fiedler_vector_is_the_same_twice_and_an_eigenvector(n):  # SPEC-12
         assert torch.equal(v, fiedler_vector(t))
 
 
-def test_fiedler_vector_of_large_graphs_and_its_errors():
+def test_fiedler_vector_handles_long_path_and_rejects_disconnected_graph():
     v = fiedler_vector(path(4000))
     cosine = torch.cos(math.pi * (torch.arange(4000, dtype=torch.float64) + 0.5) / 4000)
     assert abs(abs(float(v @ cosine / cosine.norm())) - 1) < 1e-9
@@ -251,7 +251,7 @@ def test_fiedler_vector_of_large_graphs_and_its_errors():
         fiedler_vector(from_edges([(0, 1)], n=3))
 
 
-def test_extremes_name_the_one_that_dominates():
+def test_extremes_returns_signed_eigenvalues_and_the_dominant_one():
     assert extremes(metropolis(path(9))).dominant == "second"
     mesh = extremes(metropolis(from_networkx(nx.convert_node_labels_to_integers(nx.grid_2d_graph(2, 4)))))
     assert abs(mesh.last + 0.384) < 1e-3  # SPEC-21
@@ -281,7 +281,7 @@ def test_spectrum_against_the_dense_solver(n, seed):
         assert abs(complex(values.sum()) - complex(W.to_dense().trace())) < 1e-9
 
 
-def test_spectrum_at_scale():
+def test_spectrum_above_5000_workers_requires_translation_symmetry():
     assert len(spectrum(metropolis(ring(20_000)))) == 20_000
     with pytest.raises(ValueError, match="up to 5000"):
         spectrum(metropolis(star(6000)))
@@ -302,5 +302,5 @@ def test_spectrum_at_scale():
         (torch.tensor([[1.5, -0.5], [-0.5, 1.5]]), "does not shrink. Use a smaller omega"),
     ],
 )
-def test_advice_says_what_matters(W, said):
+def test_advise_reports_key_property_of_each_matrix(W, said):
     assert said in advise(W)

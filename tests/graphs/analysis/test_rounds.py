@@ -16,7 +16,7 @@ TERMS = {
 
 
 @pytest.mark.parametrize("by", list(TERMS))
-def test_three_pilots_tell_which_law_holds(by):
+def test_rounds_law_recovers_formula_and_constants_from_three_runs(by):
     W = {name: metropolis(t) for name, t in (("all", complete(12)), ("ring", ring(12)), ("torus", torus(3, 4)))}
     law = rounds_law([(one, 30 + 7 * TERMS[by](one)) for one in W.values()])
     assert (law.by, law.a, law.b) == (by, pytest.approx(30), pytest.approx(7))
@@ -24,7 +24,7 @@ def test_three_pilots_tell_which_law_holds(by):
     assert law(other) == pytest.approx(30 + 7 * TERMS[by](metropolis(other)))
 
 
-def test_a_target_that_a_pilot_missed_is_out_of_reach_of_sparser_graphs():
+def test_rounds_law_predicts_infinity_for_graphs_no_faster_than_a_failed_run():
     law = rounds_law([(complete(12), 30), (torus(3, 4), 50), (ring(12), math.inf)])
     assert law(ring(12)) == law(graphs.path(12)) == math.inf
     assert math.isfinite(law(graphs.exponential(12)))
@@ -32,14 +32,14 @@ def test_a_target_that_a_pilot_missed_is_out_of_reach_of_sparser_graphs():
         rounds_law([(complete(12), 30), (ring(12), math.inf)])
 
 
-def test_no_law_promises_fewer_rounds_on_a_sparser_graph():
+def test_rounds_law_never_predicts_fewer_rounds_on_sparser_graph():
     law = rounds_law([(complete(12), 50), (ring(12), 40)])
     assert law(graphs.path(12)) == 50
     with pytest.raises(ValueError, match="on graphs with different mixing rates"):
         rounds_law([(graphs.one_peer_exponential(8), 50), (graphs.from_edges([], n=8), 80)])
 
 
-def test_the_best_number_of_local_steps_is_the_best_of_all():
+def test_best_local_steps_matches_exhaustive_search():
     for A, B, c, m in ((900, 4, 0.01, 0.16), (100, 50, 0.1, 0.01), (5000, 1, 0.001, 2.0), (100, 1, 0.1, 0.0)):
         H, seconds = best_local_steps(A, B, c, m)
         every = [(c + m / h) * (A + B * h) for h in range(1, 5000)]

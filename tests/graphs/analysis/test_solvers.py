@@ -35,7 +35,7 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_both_ends_against_the_dense_solver(shape):
+def test_extreme_eigenvalues_match_dense_solver(shape):
     W = graphs.metropolis(relabelled(SHAPES[shape]))
     values = np.linalg.eigvalsh(W.to_dense().numpy())
     near, far = solvers.extreme_deficits(csr(W))
@@ -53,12 +53,12 @@ def test_second_vector_against_the_dense_solver(shape):
     assert abs(np.linalg.norm(v) - 1) < 1e-12
 
 
-def test_narrow_bands_serve_long_graphs_and_lanczos_wide_ones():
+def test_banded_solver_is_chosen_for_ring_but_not_for_random_regular_graph():
     assert solvers._band(csr(graphs.metropolis(relabelled(graphs.ring(5000))))) is not None
     assert solvers._band(csr(graphs.metropolis(graphs.random_regular(5000, 4)))) is None
 
 
-def test_an_eigenvalue_beyond_one_is_found_on_a_band_too():
+def test_extreme_deficits_finds_eigenvalue_above_one_in_banded_matrix():
     W = 1.5 * graphs.metropolis(relabelled(graphs.ring(400))).to_dense() - 0.5 * torch.eye(400, dtype=torch.float64)
     W[0, 0] += 1.2
     W[0, 1] -= 1.2
@@ -71,14 +71,14 @@ def test_an_eigenvalue_beyond_one_is_found_on_a_band_too():
     assert abs(far - (1 - values[0])) < 1e-4
 
 
-def test_no_convergence_is_an_error_that_says_what_is_known(monkeypatch):
+def test_lanczos_raises_with_best_bound_when_not_converged(monkeypatch):
     monkeypatch.setattr(solvers, "STEPS", 30)
     with pytest.raises(ValueError, match="has not converged in 30 steps.*The best bound found is 1 − λ₂ ≤"):
         solvers.extreme_deficits(csr(graphs.metropolis(graphs.torus(60, 60))))
 
 
 @pytest.mark.slow
-def test_a_ring_of_a_million_under_any_numbers_keeps_its_digits():
+def test_gap_of_relabelled_million_worker_ring_is_accurate():
     n = 1_000_000
     W = graphs.metropolis(relabelled(graphs.ring(n)))
     assert abs(graphs.gap(W) / (4 / 3 * math.sin(math.pi / n) ** 2) - 1) < 1e-3

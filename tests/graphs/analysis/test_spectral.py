@@ -106,7 +106,7 @@ def test_published_slem_of_networkx_graphs(graph, value):
     assert abs(nx_slem(graph) - value) < 5.1e-7
 
 
-def test_davis_without_self_term():
+def test_slem_of_davis_graph_without_self_term_matches_reference():
     assert abs(nx_slem(nx.davis_southern_women_graph(), self_term=False) - 0.909666) < 5.1e-7
 
 
@@ -116,7 +116,7 @@ def test_ring_of_25_has_the_gap_of_the_literature():
 
 
 @pytest.mark.parametrize("n", [3, 4, 5, 7, 12, 30])
-def test_closed_forms(n):
+def test_slem_matches_closed_forms_of_standard_graphs(n):
     angle = math.pi / n
     assert abs(slem(uniform(ring(n, directed=True))) - math.cos(angle)) < 1e-13
     largest_ring = max(abs(1 + 2 * math.cos(2 * angle * k)) / 3 for k in range(1, n))
@@ -134,7 +134,7 @@ def test_closed_forms(n):
 
 
 @pytest.mark.parametrize("m", range(1, 8))
-def test_hypercube_closed_form(m):
+def test_slem_of_hypercube_matches_closed_form(m):
     assert abs(slem(metropolis(hypercube(m))) - abs(m - 1) / (m + 1)) < 1e-13
 
 
@@ -171,7 +171,7 @@ def test_directed_walks_against_the_dense_solver(n, seed):
     assert abs(slem(W.T.contiguous()) - slem(W)) < 1e-6
 
 
-def test_one_and_two_workers():
+def test_gap_and_slem_are_exact_for_one_and_two_workers():
     for rule in (metropolis, uniform):
         assert gap(rule(ring(1))) == 1
         assert slem(rule(ring(1))) == 0
@@ -180,7 +180,7 @@ def test_one_and_two_workers():
     assert slem(torch.tensor([[0.0, 1.0], [1.0, 0.0]])) == 1
 
 
-def test_identity_and_mean():  # SPEC-09
+def test_gap_is_zero_for_identity_and_one_for_exact_average():  # SPEC-09
     for n in (2, 5, 40, 2000):
         assert gap(torch.eye(n).to_sparse()) == 0
     for n in (2, 5, 40):
@@ -188,14 +188,14 @@ def test_identity_and_mean():  # SPEC-09
         assert abs(gap(torch.full((n, n), 1 / n, dtype=torch.float64)) - 1) < 1e-13
 
 
-def test_disconnected_is_exactly_zero():
+def test_gap_of_disconnected_graph_is_exactly_zero():
     big = from_networkx(
         nx.disjoint_union(nx.random_regular_graph(4, 2000, seed=1), nx.random_regular_graph(4, 2000, seed=2))
     )
     assert gap(metropolis(big)) == 0
 
 
-def test_bipartite_without_self_weight_is_exactly_zero():  # SPEC-15
+def test_slem_of_periodic_walk_is_exactly_one():  # SPEC-15
     assert slem(metropolis(ring(4), self_term=False)) == 1
     assert slem(uniform(ring(6, directed=True)) * 2 - torch.eye(6, dtype=torch.float64).to_sparse()) == 1
     assert abs(slem(metropolis(ring(5), self_term=False)) - math.cos(math.pi / 5)) < 1e-13
@@ -217,7 +217,7 @@ def test_rounding_asymmetry_keeps_the_symmetric_solver():  # SPEC-16
     assert isinstance(slem(noisy), float)
 
 
-def test_small_and_large_never_reach_the_solver_limits():  # SPEC-10, SPEC-08
+def test_slem_of_tiny_and_medium_rings_is_accurate_without_warnings():  # SPEC-10, SPEC-08
     for n in (2, 3, 4, 5):
         assert abs(slem(metropolis(ring(n))) - brute(metropolis(ring(n)))) < 1e-13
     with warnings.catch_warnings():
@@ -225,13 +225,13 @@ def test_small_and_large_never_reach_the_solver_limits():  # SPEC-10, SPEC-08
         assert abs(slem(metropolis(ring(200))) - (1 + 2 * math.cos(2 * math.pi / 200)) / 3) < 1e-12
 
 
-def test_without_an_eigenvalue_one_there_is_no_gap():
+def test_gap_requires_row_or_column_stochastic_matrix():
     with pytest.raises(Incompatible, match="row 0 of W sums to 2, not 1"):
         gap(torch.eye(3) * 2)
     assert 0 < gap(uniform(star(5)).t()) < 1  # column stochastic is fine
 
 
-def test_a_topology_or_a_schedule_is_no_matrix():
+def test_slem_and_gap_reject_topologies_and_schedules():
     with pytest.raises(ValueError, match=r"Use graphs.metropolis\(topology\)"):
         slem(ring(4))
     with pytest.raises(ValueError, match="graphs.contraction"):
@@ -251,14 +251,14 @@ def test_negative_weights_can_diverge():
 
 
 @pytest.mark.parametrize("n", [2000, 10_000, 100_000, pytest.param(1_000_000, marks=pytest.mark.slow)])
-def test_rings_keep_their_relative_digits(n):  # SPEC-05
+def test_gap_of_large_ring_has_small_relative_error(n):  # SPEC-05
     truth = 4 / 3 * math.sin(math.pi / n) ** 2
     with at_most_lines(50_000):
         assert abs(gap(metropolis(ring(n))) / truth - 1) < 1e-9
 
 
 @pytest.mark.parametrize("n", [2000, 10_000, 100_000])
-def test_paths_keep_their_relative_digits(n):
+def test_gap_of_long_path_has_small_relative_error(n):
     truth = 4 / 3 * math.sin(math.pi / (2 * n)) ** 2
     assert abs(gap(metropolis(path(n))) / truth - 1) < 1e-3
 
@@ -287,7 +287,7 @@ def test_lanczos_agrees_with_the_dense_solver(monkeypatch):
         assert abs(slem(W) - max(values[-2], -values[0])) < 1e-9
 
 
-def test_both_ends_are_looked_at_beyond_the_dense_solver(monkeypatch):
+def test_sparse_slem_finds_dominant_negative_eigenvalue(monkeypatch):
     monkeypatch.setattr(tools, "DENSE", 100)
     t = from_networkx(nx.random_regular_graph(5, 600, seed=0))
     W = 1.6 * metropolis(t) - 0.6 * torch.eye(600, dtype=torch.float64).to_sparse()
@@ -296,7 +296,7 @@ def test_both_ends_are_looked_at_beyond_the_dense_solver(monkeypatch):
     assert abs(slem(W) + values[0]) < 1e-9
 
 
-def test_directed_beyond_the_dense_solver(monkeypatch):
+def test_arnoldi_slem_of_directed_graph_matches_dense_solver(monkeypatch):
     i = np.arange(400)
     far = (i * 7 + 3) % 401 % 400  # irregular, so that no symmetry helps
     pairs = {(a, b) for a, b in zip([*i, *i], [*((i + 1) % 400), *far]) if a != b}
@@ -307,12 +307,12 @@ def test_directed_beyond_the_dense_solver(monkeypatch):
     assert abs(slem(W) - dense) < 1e-8
 
 
-def test_two_runs_give_the_same_bits():  # SPEC-12
+def test_sparse_gap_is_bitwise_reproducible():  # SPEC-12
     W = metropolis(random_regular(3000, 4, seed=1))
     assert gap(W) == gap(W)
 
 
-def test_one_round_of_one_peer_has_no_gap_of_its_own():
+def test_only_first_round_of_one_peer_exponential_contracts_alone():
     s = one_peer_exponential(8)
     assert slem(s(0)) < 1
     assert slem(s(1)) == 1

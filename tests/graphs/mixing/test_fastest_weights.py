@@ -39,7 +39,7 @@ OPTIMA = {  # by Clarabel; path and star in closed form; ring, star, grid 8x5 al
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=pytest.mark.slow) if n[:2] in ("ka", "ge", "wa") else n for n in OPTIMA]
 )
-def test_within_5e_4_of_the_optimum(name):
+def test_fdla_slem_is_within_5e_4_of_optimum(name):
     topology, optimum = OPTIMA[name]
     W = fdla(topology)
     assert offence(W, "symmetric") is None
@@ -49,12 +49,12 @@ def test_within_5e_4_of_the_optimum(name):
 
 @pytest.mark.skipif(find_spec("clarabel") is None, reason="needs clarabel")
 @pytest.mark.parametrize("name", ["path 20", "barbell 20", "grid 5x5"])
-def test_the_exact_program(name):
+def test_fdla_exact_method_reaches_optimal_slem(name):
     topology, optimum = OPTIMA[name]
     assert abs(slem(fdla(topology, "exact")) - optimum) < 1e-6
 
 
-def test_small_graphs_and_errors():
+def test_fdla_handles_tiny_graphs_and_rejects_invalid_arguments():
     assert fdla(ring(1)).to_dense().tolist() == [[1.0]]
     assert slem(fdla(ring(2))) < 1e-12
     assert slem(fdla(complete(4))) < 1e-3

@@ -24,14 +24,14 @@ PUBLISHED = [
 
 
 @pytest.mark.parametrize(("k", "n", "base", "simple"), PUBLISHED)
-def test_published_lengths(k, n, base, simple):
+def test_base_graph_periods_match_published_values(k, n, base, simple):
     assert base_graph(n, k).period == base
     assert simple_base_graph(n, k).period == simple
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 @pytest.mark.parametrize("make", [base_graph, simple_base_graph])
-def test_exact_for_every_n_with_at_most_k_neighbours(make, k):
+def test_base_graphs_average_exactly_with_at_most_k_neighbours(make, k):
     for n in range(1, 42):
         s = make(n, k)
         assert s.exact_after == (0 if n == 1 else s.exact_after)
@@ -48,7 +48,7 @@ def test_exact_for_every_n_with_at_most_k_neighbours(make, k):
 
 
 @pytest.mark.slow
-def test_exact_for_all_n_to_a_hundred():
+def test_base_graph_averages_exactly_for_all_n_below_100():
     for k in (1, 2, 3, 4):
         for n in range(1, 100):
             assert float((base_graph(n, k).product() - 1 / n).abs().max()) < 1e-13
@@ -57,7 +57,7 @@ def test_exact_for_all_n_to_a_hundred():
 @pytest.mark.parametrize(
     ("n", "p", "rounds"), [(9, 2, 2), (27, 2, 3), (16, 3, 2), (64, 3, 3), (25, 4, 2), (8, 1, 3), (1, 1, 0)]
 )
-def test_p_peer_hypercube(n, p, rounds):
+def test_p_peer_hypercube_averages_exactly_in_log_n_rounds(n, p, rounds):
     s = p_peer_hypercube(n, p)
     assert s.exact_after == rounds
     assert s.symmetric
@@ -74,7 +74,7 @@ def test_one_peer_hypercube_is_xor():
             p_peer_hypercube(n)
 
 
-def test_phone_book_calls_in_the_published_order():
+def test_phone_book_sends_to_peers_in_published_order():
     s = phone_book(8)
     sent = [int((s(k) @ torch.eye(8, dtype=torch.float64)[0]).nonzero().flatten()[-1]) for k in range(5)]
     assert sent == [1, 7, 2, 6, 4]

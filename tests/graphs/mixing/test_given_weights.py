@@ -33,7 +33,7 @@ def dense(topology):
 
 
 @pytest.mark.parametrize("name", WRITERS)
-def test_a_matrix_in_a_file_is_given_back(tmp_path, name):
+def test_given_recovers_matrix_from_each_file_format(tmp_path, name):
     fastest = graphs.best_constant(graphs.star(5)).to_dense().numpy()  # with a negative self weight
     for W in (RING, PULL, PULL.T, fastest, np.array([[0.9, 0.1], [0.1, 0.9]])):
         WRITERS[name](tmp_path / name, np.ascontiguousarray(W))
@@ -41,7 +41,7 @@ def test_a_matrix_in_a_file_is_given_back(tmp_path, name):
 
 
 @pytest.mark.parametrize("loops", [False, True])
-def test_weights_of_edges_in_a_file_are_given_back(tmp_path, loops):
+def test_given_recovers_edge_weights_from_each_file_format(tmp_path, loops):
     graph = nx.from_numpy_array(RING if loops else RING - np.diag(RING.diagonal()))
     nx.to_pandas_edgelist(graph).to_csv(tmp_path / "a.csv")
     nx.write_edgelist(graph, tmp_path / "a.edgelist")
@@ -60,7 +60,7 @@ def test_each_direction_of_an_edge_may_have_its_own_weight():
 
 
 @pytest.mark.parametrize("third", ["0.33", "0.333", "0.3334", "1/3"])
-def test_printed_thirds_are_thirds(tmp_path, third, recwarn):
+def test_given_corrects_rounded_weights_with_warning(tmp_path, third, recwarn):
     (tmp_path / "W.txt").write_text("\n".join(" ".join(third if w else "0" for w in row) for row in RING))
     W = graphs.static(graphs.given(graphs.from_file(tmp_path / "W.txt")))
     assert W.doubly_stochastic
@@ -77,12 +77,12 @@ def test_printed_thirds_are_thirds(tmp_path, third, recwarn):
         (graphs.from_networkx(nx.karate_club_graph()), "worker 33 sum to 48"),
     ],
 )
-def test_what_is_no_mixing_matrix_is_refused(topology, words):
+def test_given_rejects_missing_or_non_stochastic_weights(topology, words):
     with pytest.raises(ValueError, match=words):
         graphs.given(topology)
 
 
-def test_the_default_rule_says_that_it_ignores_the_weights():
+def test_default_rule_warns_when_it_ignores_stored_weights():
     topology, x = graphs.from_adjacency(RING), torch.eye(4, dtype=torch.float64)
 
     def after_a_round(mixing):
@@ -100,7 +100,7 @@ def test_the_default_rule_says_that_it_ignores_the_weights():
 
 
 @pytest.mark.parametrize("W", [RING, PULL, PULL.T])
-def test_edge_weight_of_pyg_in_both_directions(W):
+def test_weights_round_trip_through_pyg_edge_weight(W):
     topology = graphs.from_adjacency(W)
     data, x = topology.to_data(), torch.arange(8, dtype=torch.float64).view(4, 2)
     from torch_geometric.nn import SimpleConv
@@ -110,7 +110,7 @@ def test_edge_weight_of_pyg_in_both_directions(W):
     np.testing.assert_allclose(dense(graphs.from_data(data)), W, atol=1e-7)
 
 
-def test_any_weights_go_to_pyg_with_the_lengths():
+def test_to_data_exports_explicit_weights_and_keeps_lengths():
     topology = graphs.from_edges([(0, 1), (1, 2)], lengths=[5, 7])
     assert "edge_weight" not in topology.to_data()
     back = graphs.from_data(topology.to_data(graphs.metropolis(topology)))

@@ -42,7 +42,7 @@ SYMMETRIC = {
 
 
 @pytest.mark.parametrize("name", SYMMETRIC)
-def test_symmetric_schedules(name):
+def test_undirected_random_schedules_are_symmetric_stochastic_and_contractive(name):
     s = SYMMETRIC[name]
     assert s.period is None
     assert s.symmetric
@@ -52,7 +52,7 @@ def test_symmetric_schedules(name):
     assert s.exact_after is None
 
 
-def test_directed_schedules_say_what_they_are():
+def test_directed_random_schedules_report_correct_properties():
     od, local = equidyn(12, 0.5, seed=1), epidemic(12, 3, seed=1, local=True)
     assert od.doubly_stochastic
     assert not od.symmetric
@@ -63,7 +63,7 @@ def test_directed_schedules_say_what_they_are():
 
 
 @pytest.mark.parametrize("name", SYMMETRIC)
-def test_every_worker_draws_the_same_round_whenever_it_asks(name):  # GRAPH-24
+def test_random_schedule_is_a_pure_function_of_the_round(name):  # GRAPH-24
     s = SYMMETRIC[name]
     late = s(1000)
     rounds = [s(k).to_dense() for k in range(80)]
@@ -73,7 +73,7 @@ def test_every_worker_draws_the_same_round_whenever_it_asks(name):  # GRAPH-24
     assert s(2**40).shape == (12, 12)
 
 
-def test_senders_and_receivers_agree_and_workers_differ():  # GRAPH-24
+def test_local_epidemic_workers_each_send_once_to_varied_peers():  # GRAPH-24
     W = epidemic(8, 1, seed=0, local=True)(0).to_dense()
     off = (W > 0) & ~torch.eye(8, dtype=torch.bool)
     assert off.sum(0).tolist() == [1] * 8  # every worker sends once
@@ -102,14 +102,14 @@ def shrink(schedule, rounds=750, seed=0):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("local", [False, True])
-def test_epidemic_contraction_is_what_happens(local):
+def test_epidemic_contraction_matches_simulation(local):
     s = epidemic(16, 2, seed=5, local=local)
     assert abs(shrink(s, 500) - contraction(s) ** 2) < 0.01
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 6, 7])
 @pytest.mark.parametrize("peers", [1, 2, 3, 4, 5, 6, 9])
-def test_each_worker_of_a_random_circle_has_its_peers(n, peers):
+def test_random_circle_has_requested_degree_and_equal_weights(n, peers):
     circle, q = random_circle(n, peers), min(peers, n - 1)
     W = circle(5).to_dense()
     others = W - W.diag().diag()
@@ -128,7 +128,7 @@ def test_the_peers_of_a_random_circle_are_the_nearest():
 
 
 @pytest.mark.parametrize(("n", "peers"), [(8, 2), (7, 3)])
-def test_the_contraction_of_a_random_circle_is_what_happens(n, peers):
+def test_random_circle_contraction_matches_simulation(n, peers):
     circle = random_circle(n, peers)
     assert abs(shrink(circle, 400) - contraction(circle) ** 2) < 0.02
 
@@ -150,7 +150,7 @@ def test_ou_equidyn_is_a_matching_along_one_offset():
         assert len(offsets) == 1
 
 
-def test_pairwise_contraction():
+def test_pairwise_contraction_and_mean_matrix_match_closed_forms():
     assert abs(contraction(pairwise(ring(16))) ** 2 - 0.99524) < 5e-6
     assert abs(contraction(pairwise(complete(4))) ** 2 - 2 / 3) < 1e-12
     s = pairwise(star(5), seed=1)
@@ -167,7 +167,7 @@ def test_pairwise_contraction():
 @pytest.mark.parametrize(
     ("budget", "alpha", "rho"), [(1.0, 0.4361, 0.55431), (0.5, 0.607, 0.78395), (0.25, 0.607, 0.91105)]
 )
-def test_published_matcha(budget, alpha, rho):
+def test_matcha_alpha_and_rho_match_reference_values(budget, alpha, rho):
     plan = matcha_plan(ring(8), budget)
     assert abs(plan.alpha - alpha) < 1.5e-3 * alpha
     assert abs(plan.rho - rho) < 5e-5  # the sheet rounds α before ρ
@@ -198,19 +198,19 @@ def test_matcha_plans_are_feasible_and_beat_equal_probabilities(topology):
     assert 0 < plan.rho < 1
 
 
-def test_the_rounding_of_an_eigensolver_is_not_in_the_plan():
+def test_matcha_plan_is_rounded_to_six_decimals():
     # one and two threads of OpenBLAS differed by 3e-11, and so the processes of a run in the digest of their schedule
     plan = matcha_plan(geant(), 0.5)
     assert plan.alpha == round(plan.alpha, 6)
     assert np.array_equal(plan.p, plan.p.round(6))
 
 
-def test_a_link_that_is_used_rarely_connects_all_the_same():
+def test_schedules_with_rarely_used_links_are_contractive():
     assert matcha(star(8), 0.05).contractive
     assert matchings(star(24)).contractive  # one edge a round
 
 
-def test_matcha_at_full_budget_is_one_matrix():
+def test_matcha_at_full_budget_is_static():
     s = matcha(torus(3, 4), 1.0)
     assert s.static
     assert s.contractive
@@ -226,7 +226,7 @@ def test_matchings_are_maximal():
         assert set(W.diagonal().tolist()) <= {0.5, 1.0}
 
 
-def test_one_worker_and_no_edges():
+def test_random_schedules_handle_single_worker_and_edgeless_graph():
     for s in (
         matchings(ring(1)),
         pairwise(ring(1)),
@@ -241,7 +241,7 @@ def test_one_worker_and_no_edges():
     assert not matchings(from_edges([], n=3)).contractive
 
 
-def test_errors():
+def test_random_schedules_reject_invalid_arguments():
     for make, message in [
         (lambda: epidemic(5, 3), "n·s must be even.*got n=5 and s=3"),
         (lambda: epidemic(5, 5), "at most 4 others"),
@@ -258,7 +258,7 @@ def test_errors():
     assert math.isclose(contraction(equidyn(2, 0.5)), 0.5)
 
 
-def test_those_that_take_part_average_and_the_others_rest():
+def test_participation_averages_sampled_workers_and_leaves_others_unchanged():
     """On a complete graph a round is the exact average of `count` workers, and FedAvg's contraction is what happens."""
     s, x = participation(complete(12), 5, seed=3), torch.arange(12.0, dtype=torch.float64)[:, None]
     shrunk = []

@@ -56,7 +56,7 @@ def walks(draw):
 
 
 @given(walks())
-def test_contractive_is_what_the_powers_of_the_product_do(matrices):
+def test_contractive_matches_brute_force_matrix_powers(matrices):
     s = cycle(matrices)
     assert s.row_stochastic
     assert s.contractive == brute_contractive(s)
@@ -73,7 +73,7 @@ def test_properties_against_the_dense_definition(matrices, flip):
     assert s.static == all((dense[0] == W).all() for W in dense)
 
 
-def test_same_object_within_the_period():
+def test_periodic_schedule_returns_same_tensor_in_every_period():
     s = one_peer_exponential(8)
     assert s.period == 3
     for k in range(7):
@@ -84,7 +84,7 @@ def test_same_object_within_the_period():
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 6, 8, 12, 16, 33])
-def test_one_peer_exponential(n):
+def test_one_peer_exponential_sends_at_power_of_two_offsets(n):
     s = one_peer_exponential(n)
     assert s.n == n
     assert s.doubly_stochastic
@@ -104,7 +104,7 @@ def test_one_peer_exponential(n):
 
 
 @pytest.mark.parametrize(("n", "distance"), [(6, 0.216506), (12, 0.209129), (33, 0.031108)])
-def test_one_peer_exponential_is_not_exact_elsewhere(n, distance):  # algorithms 5.5
+def test_one_peer_exponential_is_inexact_unless_n_is_power_of_two(n, distance):  # algorithms 5.5
     P = one_peer_exponential(n).product()
     assert abs(float(torch.linalg.matrix_norm(P - 1 / n, 2)) - distance) < 1e-6
 
@@ -132,7 +132,7 @@ def test_offence_names_the_round_and_the_value():
         s.offence("nice")
 
 
-def test_rows_may_be_normalised_in_float32_and_coarser_rounding_is_told_from_wrong_weights():
+def test_row_stochastic_tolerates_float32_and_hints_at_coarser_rounding():
     W = np.random.RandomState(0).rand(100, 100).astype(np.float32)
     W /= W.sum(1, keepdims=True)
     assert np.abs(W.astype(np.float64).sum(1) - 1).max() > 1e-7
@@ -141,7 +141,7 @@ def test_rows_may_be_normalised_in_float32_and_coarser_rounding_is_told_from_wro
         assert str(static(coarse).offence("row_stochastic")).endswith("(rounding: normalise the weights in float64)")
 
 
-def test_negative_and_zero_weights_are_named():  # GRAPH-16
+def test_negative_weights_are_reported_and_stored_zeros_are_not_edges():  # GRAPH-16
     W = tensor([[1.5, -0.5, 0], [-0.5, 1.0, 0.5], [0, 0.5, 0.5]])
     s = static(W)
     assert s.doubly_stochastic
@@ -161,7 +161,7 @@ def test_over_relaxed_weights_may_be_negative_and_contract():
     assert faster.contractive
 
 
-def test_why_a_schedule_stands_still():
+def test_non_contractive_schedule_reports_disconnection_or_periodicity():
     assert "does not connect the 4 workers" in static(torch.eye(4, dtype=torch.float64)).offence("contractive")
     bipartite = static(metropolis(ring(4), self_term=False))
     assert "periodic" in bipartite.offence("contractive")
@@ -173,7 +173,7 @@ def test_why_a_schedule_stands_still():
 
 
 @pytest.mark.parametrize("dust", [1e-17, -1e-17])
-def test_rounding_connects_nobody(dust):
+def test_rounding_noise_does_not_connect_components(dust):
     W = torch.block_diag(torch.full((2, 2), 0.5), torch.full((2, 2), 0.5)).double()
     W[0, 2] = W[2, 0] = dust
     assert str(static(W).offence("contractive")) == "the union of 1 round does not connect the 4 workers"
@@ -183,7 +183,7 @@ def test_rounding_connects_nobody(dust):
     assert kemeny_constant(W) == math.inf
 
 
-def test_union_over_the_period_counts():
+def test_cycle_of_disconnected_rounds_contracts_if_union_is_connected():
     halves = [metropolis(from_edges([(0, 1), (2, 3)], 4)), metropolis(from_edges([(1, 2), (3, 0)], 4))]
     assert not any(static(W).contractive for W in halves)
     s = cycle(halves)
@@ -191,7 +191,7 @@ def test_union_over_the_period_counts():
     assert s.exact_after == 2
 
 
-def test_one_worker_is_everything():  # GRAPH-04
+def test_single_worker_schedule_has_all_properties():  # GRAPH-04
     for s in (static(torch.ones(1, 1)), one_peer_exponential(1), as_schedule(ring(1))):
         assert s.doubly_stochastic
         assert s.symmetric
@@ -219,13 +219,13 @@ def test_the_function_of_a_schedule_may_return_float32():
         Schedule(3, lambda k: torch.full((3, 3), torch.nan))(0)
 
 
-def test_zeros_that_are_stored_make_no_difference():
+def test_stored_zeros_do_not_affect_digest_or_static():
     W = metropolis(ring(4), self_term=False)
     assert static(W).digest == static(W.to_dense()).digest
     assert cycle([W, W.to_dense()]).static
 
 
-def test_exact_after():
+def test_exact_after_detects_finite_time_averaging_of_static_matrices():
     assert static(metropolis(complete(6))).exact_after == 1
     assert static(metropolis(torus(4, 4))).exact_after is None
     senders = torch.arange(16) // 2 + torch.tensor([[0], [8]])  # de Bruijn: i hears i/2 and i/2 + 8
@@ -234,7 +234,7 @@ def test_exact_after():
     assert slem(de_bruijn) == 0
 
 
-def test_as_schedule_chooses_weights_or_refuses():
+def test_as_schedule_picks_default_weights_and_rejects_unsupported_input():
     assert torch.equal(as_schedule(path(4))(0).to_dense(), metropolis(path(4)).to_dense())
     assert torch.equal(as_schedule(exponential(6))(0).to_dense(), uniform(exponential(6)).to_dense())
     s = one_peer_exponential(4)
@@ -246,7 +246,7 @@ def test_as_schedule_chooses_weights_or_refuses():
 
 
 @pytest.mark.parametrize("kind", ["array", "coo", "csr", "list", "scipy", "float32", "objects", "read-only"])
-def test_matrices_of_every_kind(kind):
+def test_as_schedule_accepts_tensors_arrays_lists_and_sparse_matrices(kind):
     dense = metropolis(star(4)).to_dense()
     W = {
         "array": dense.numpy(),
@@ -279,12 +279,12 @@ def test_matrices_of_every_kind(kind):
         ("ring", "'ring' is not a mixing matrix"),
     ],
 )
-def test_bad_matrices_are_named(W, message):
+def test_static_rejects_invalid_matrices(W, message):
     with pytest.raises(ValueError, match=message):
         static(W)
 
 
-def test_what_is_written_into_a_matrix_later_has_no_part_in_its_schedule():
+def test_schedule_is_unaffected_by_later_mutation_of_input_matrix():
     W = torch.full((3, 3), 1 / 3, dtype=torch.float64)
     s, c = static(W), cycle([W, W])
     W.fill_(7)
@@ -292,7 +292,7 @@ def test_what_is_written_into_a_matrix_later_has_no_part_in_its_schedule():
     assert c.doubly_stochastic
 
 
-def test_a_schedule_of_ones_own():
+def test_custom_schedule_validates_matrices_and_period():
     assert Schedule(2, lambda k: np.full((2, 2), 0.5)).doubly_stochastic
     with pytest.raises(ValueError, match=r"make\(0\) must return .* n=4, got \(3, 3\)"):
         Schedule(4, lambda k: torch.eye(3))(0)
@@ -302,14 +302,14 @@ def test_a_schedule_of_ones_own():
         Schedule(4, lambda k: torch.eye(4), 0)
 
 
-def test_cycle_errors():
+def test_cycle_rejects_empty_list_and_mismatched_sizes():
     with pytest.raises(ValueError, match="at least one mixing matrix"):
         cycle([])
     with pytest.raises(ValueError, match="sizes \\[2, 3\\]"):
         cycle([torch.eye(2), torch.eye(3)])
 
 
-def test_a_schedule_without_period_asks_again_for_the_same_matrix():
+def test_aperiodic_schedule_rebuilds_same_matrix_after_cache_eviction():
     def make(k):
         W = torch.eye(3, dtype=torch.float64)
         i, j = np.random.RandomState(k).permutation(3)[:2]

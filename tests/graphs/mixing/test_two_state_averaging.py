@@ -7,7 +7,7 @@ import graphs
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 5, 6, 7, 8, 12, 17, 33, 100])
-def test_it_is_exact_after_the_logarithm(n):
+def test_ceca_averages_exactly_in_log2_n_rounds(n):
     x = torch.rand(n, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(n))
     stack = torch.cat([x, torch.full_like(x, 7.0)])  # x̂ may start anywhere
     rounds = graphs.ceca(n)
@@ -18,7 +18,7 @@ def test_it_is_exact_after_the_logarithm(n):
 
 
 @pytest.mark.parametrize("n", [2, 6, 33])
-def test_every_worker_hears_one_peer_a_round_and_rows_sum_to_one(n):
+def test_ceca_rounds_are_one_peer_and_row_stochastic(n):
     for W in graphs.ceca(n):
         dense = W.to_dense()
         assert torch.allclose(dense.sum(1), torch.ones(2 * n, dtype=torch.float64))
@@ -26,6 +26,6 @@ def test_every_worker_hears_one_peer_a_round_and_rows_sum_to_one(n):
         assert int((workers & ~torch.eye(n, dtype=torch.bool)).sum(1).max()) <= 1
 
 
-def test_a_wrong_n_is_refused():
+def test_ceca_rejects_zero_workers():
     with pytest.raises(ValueError, match="n"):
         graphs.ceca(0)

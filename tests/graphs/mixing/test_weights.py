@@ -65,7 +65,7 @@ def test_uniform_on_circulants_is_doubly_stochastic(n, directed):
     assert offence(W, "doubly_stochastic") is None
 
 
-def test_uniform_is_the_receivers_mean():
+def test_uniform_averages_over_self_and_in_neighbours():
     t = from_edges([(0, 1), (2, 1), (1, 2)], directed=True)  # 1 hears 0 and 2, 2 hears 1, 0 hears nobody
     assert torch.allclose(
         uniform(t).to_dense(),
@@ -95,13 +95,13 @@ def test_metropolis_without_self_term():
     assert W.tolist() == [[0.5, 0.5, 0], [0.5, 0, 0.5], [0, 0.5, 0.5]]
 
 
-def test_a_directed_graph_is_refused_with_its_edge():
+def test_metropolis_rejects_directed_graph_and_names_one_way_edge():
     with pytest.raises(Incompatible, match="the edge 0 → 1 has no reverse. Use graphs.push"):
         metropolis(ring(3, directed=True))
 
 
 @pytest.mark.parametrize("rule", [metropolis, uniform, max_degree, best_constant, sinkhorn, push, pull])
-def test_one_and_two_workers(rule):
+def test_weight_rules_average_exactly_on_one_and_two_workers(rule):
     assert rule(ring(1)).to_dense().tolist() == [[1.0]]
     assert torch.allclose(rule(ring(2)).to_dense(), torch.full((2, 2), 0.5, dtype=torch.float64), atol=1e-14)
 
@@ -134,17 +134,17 @@ def test_symmetric_rules_keep_to_the_edges_and_contract(rule, topology):
     ("a", "b", "degree_slem", "constant_slem"),
     [(4, 4, 0.882843, 0.841983), (5, 5, 0.923607, 0.899721), (8, 8, 0.969552, 0.961201), (8, 5, 0.969552, 0.960031)],
 )
-def test_published_grids(a, b, degree_slem, constant_slem):  # algorithms.md 5.3
+def test_slem_of_constant_weights_on_grids_matches_reference(a, b, degree_slem, constant_slem):  # algorithms.md 5.3
     assert abs(slem(max_degree(grid(a, b))) - degree_slem) < 5.1e-7
     assert abs(slem(best_constant(grid(a, b))) - constant_slem) < 5.1e-7
 
 
-def test_published_davis():
+def test_slem_of_constant_weights_on_davis_graph_matches_reference():
     assert abs(slem(max_degree(davis())) - 0.937867) < 5.1e-7
     assert abs(slem(best_constant(davis())) - 0.891564) < 5.1e-7
 
 
-def test_published_trees():
+def test_slem_of_metropolis_on_trees_matches_reference():
     for n, value in {7: 0.933013, 15: 0.975803, 31: 0.989922}.items():
         assert abs(slem(metropolis(tree(n))) - value) < 5.1e-7
     for n, value in {16: 0.975803, 32: 0.989922}.items():
@@ -153,7 +153,7 @@ def test_published_trees():
         assert abs(slem(metropolis(relay)) - value) < 5.1e-7
 
 
-def test_over_relaxation():  # algorithms.md 5.1: ring of 8, 1.30839
+def test_over_relaxed_picks_best_omega_and_rejects_invalid_input():  # algorithms.md 5.1: ring of 8, 1.30839
     W = metropolis(ring(8))
     ends = extremes(W)
     assert abs(2 / (2 - ends.second - ends.last) - 1.30839) < 5e-6
@@ -187,7 +187,7 @@ def test_best_constant_is_the_best_of_a_line_search():
 
 
 @given(st.integers(2, 9), st.integers(0, 999))
-def test_directed_rules(n, seed):
+def test_push_pull_and_sinkhorn_are_stochastic_on_directed_graphs(n, seed):
     random = torch.Generator().manual_seed(seed)
     extra = torch.randint(0, n, (n, 2), generator=random)
     pairs = {(i, (i + 1) % n) for i in range(n)} | {(int(a), int(b)) for a, b in extra if a != b}
@@ -206,7 +206,7 @@ def test_sinkhorn_refuses_edges_on_no_cycle():
 
 
 @given(st.lists(st.integers(1, 1000), min_size=1, max_size=8))
-def test_sample_counts_set_what_is_agreed_upon(counts):
+def test_by_samples_stationary_distribution_is_proportional_to_counts(counts):
     W = by_samples(ring(len(counts)), counts)
     share = torch.tensor(counts, dtype=torch.float64) / sum(counts)
     assert torch.allclose(stationary(W), share, atol=1e-9)
@@ -214,7 +214,7 @@ def test_sample_counts_set_what_is_agreed_upon(counts):
     assert float(W.to_dense().min()) >= 0
 
 
-def test_a_worker_without_samples_hears_the_others_and_counts_for_nothing():
+def test_worker_without_samples_receives_but_has_zero_stationary_weight():
     counts = torch.tensor([1, 2, 0, 3, 4], dtype=torch.float64)
     W = by_samples(ring(5), counts)
     assert offence(W, "row_stochastic") is None
@@ -231,7 +231,7 @@ def test_sample_counts_are_checked():
     assert math.isclose(float(push(star(4)).to_dense()[1, 0]), 0.25)
 
 
-def test_shares_set_what_a_sender_gives_to_each_destination():
+def test_push_splits_mass_in_proportion_to_shares():
     t = from_edges([(0, 1), (0, 2), (1, 0), (2, 0)], directed=True)
     W = push(t, [3, 1, 2, 1]).to_dense()
     assert W.sum(0).tolist() == pytest.approx([1, 1, 1])
@@ -243,7 +243,7 @@ def test_shares_set_what_a_sender_gives_to_each_destination():
 
 
 @pytest.mark.parametrize("inner", [[ring(4)] * 3, [star(3), ring(5), path(1)]])
-def test_two_levels_keep_what_both_are(inner):
+def test_two_level_preserves_symmetry_and_stochasticity(inner):
     W = two_level([metropolis(t) for t in inner], metropolis(ring(3)))
     assert W.shape[0] == sum(t.n for t in inner)
     assert offence(W, "symmetric") is None
@@ -259,7 +259,7 @@ def test_two_levels_keep_what_both_are(inner):
     assert offence(columns, "column_stochastic") is None
 
 
-def test_two_levels_need_a_matrix_for_each_cluster():
+def test_two_level_rejects_wrong_cluster_count_and_zero_self_weight():
     for few in (0, 2):
         with pytest.raises(ValueError, match=f"{few} inner matrices, but W_outer mixes 3 clusters"):
             two_level([metropolis(ring(3))] * few, metropolis(ring(3)))

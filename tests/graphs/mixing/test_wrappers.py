@@ -73,7 +73,7 @@ def test_every_mixes_in_the_last_of_tau_rounds():
         every(3, drop(0.2, metropolis(ring(8)), 1)),
     ],
 )
-def test_every_schedule_travels_to_another_process(schedule):
+def test_schedules_round_trip_through_pickle(schedule):
     schedule(1)
     copy = pickle.loads(pickle.dumps(schedule))
     assert (copy.n, copy.period, copy.horizon) == (schedule.n, schedule.period, schedule.horizon)
@@ -84,14 +84,14 @@ def test_every_schedule_travels_to_another_process(schedule):
     assert copy(0) is copy(0)
 
 
-def test_lazy_of_a_schedule():
+def test_lazy_applies_to_each_round_of_a_schedule():
     s = lazy(one_peer_exponential(8))
     assert s.period == 3
     assert torch.equal(s(1).to_dense(), (one_peer_exponential(8)(1).to_dense() + EYE) / 2)
     assert s.exact_after is None
 
 
-def test_drop_keeps_the_sums_it_can():
+def test_drop_preserves_row_or_column_stochasticity():
     symmetric = drop(0.3, metropolis(torus(3, 4)), seed=2)
     assert symmetric.doubly_stochastic
     assert symmetric.symmetric
@@ -105,7 +105,7 @@ def test_drop_keeps_the_sums_it_can():
     assert drop(0.3, one_peer_exponential(8)).row_stochastic
 
 
-def test_drop_loses_the_stated_share_and_nothing_at_zero():
+def test_drop_removes_fraction_p_of_messages_reproducibly():
     W = metropolis(ring(8))
     s = drop(0.25, W, seed=1)
     lost = [16 - int((s(k).to_dense().fill_diagonal_(0) > 0).sum()) for k in range(600)]
@@ -119,14 +119,14 @@ def test_drop_loses_the_stated_share_and_nothing_at_zero():
         drop(W, 0.1)
 
 
-def test_rare_losses_are_seen_too():
+def test_schedule_properties_detect_rare_message_drops():
     """CHOCO took W for fixed after 64 rounds without a loss."""
     assert not drop(0.001, ring(8)).static
     assert not any(drop(0.0005, exponential(8), seed=seed).doubly_stochastic for seed in range(3))
     assert drop(0.0, ring(8)).static
 
 
-def test_losses_do_not_follow_the_draws_of_the_schedule():  # SEED-05: streams of the same seed
+def test_drops_are_independent_of_inner_schedule_with_same_seed():  # SEED-05: streams of the same seed
     s = matcha(ring(8), 0.5, seed=0)
     d = drop(0.2, s, seed=0)
     first, lost = 0, 0
@@ -138,7 +138,7 @@ def test_losses_do_not_follow_the_draws_of_the_schedule():  # SEED-05: streams o
     assert abs(lost / first - 0.2) < 0.05
 
 
-def test_the_contraction_under_loss_is_exact():
+def test_contraction_with_dropped_messages_matches_sample_estimate():
     for W in (metropolis(ring(6)), metropolis(star(5)).to_dense()):
         before = W.to_dense().clone()
         s = drop(0.3, W, seed=0)
@@ -159,7 +159,7 @@ def test_the_contraction_under_loss_is_exact():
         every(2, epidemic(6, 2)),
     ],
 )
-def test_the_contraction_of_rounds_that_depend_on_each_other_is_that_of_their_products(s):
+def test_closed_form_contraction_of_sweeps_matches_sample_estimate(s):
     drawn = Schedule(s.n, s.make, None, 150 * s.sweep, sweep=s.sweep)
     assert contraction(drawn) == pytest.approx(contraction(s), rel=0.05)
 
