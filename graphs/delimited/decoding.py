@@ -1,4 +1,4 @@
-"""From a file's bytes to text: compression, encoding and line ends."""
+"""Decodes a file to text, handling compression, encodings and line endings."""
 
 import bz2
 import codecs
@@ -12,19 +12,19 @@ from typing import Any
 from graphs.limits import check_memory
 
 OPENERS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-_COPIES = 6  # of a file in memory while it is parsed
+_COPIES = 6  # parsing takes about this many times the file's size in memory
 
 
 def decode(path: Path, encoding: str | None = None, prefix: str = "") -> tuple[str, str]:
-    """The text of a plain or compressed file with Unix line ends, and its encoding.
+    """Read a plain or compressed file, and return its text with Unix line endings and the name of its encoding.
 
-    Without `encoding`, a byte-order mark decides; then UTF-8, Windows-1252 and Latin-1 are tried. `prefix` stands before the
-    names of options in errors, such as "task.".
+    Without `encoding`, a byte-order mark decides; then UTF-8, Windows-1252 and Latin-1 are tried. `prefix`, such as "task.",
+    is prepended to option names in errors.
     """
-    data = _contents(path)
+    data = _read_bytes(path)
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise ValueError(f"{path} is a workbook or a zip archive, not text. Save it as CSV, or unpack it.")
-    candidates = [encoding] if encoding else _encodings(data)
+    candidates = [encoding] if encoding else _candidate_encodings(data)
     for name in candidates:
         with contextlib.suppress(UnicodeError, LookupError):
             text = data.decode(name).replace("\ufeff", "").replace("\0", "").removesuffix("\x1a")
@@ -32,19 +32,21 @@ def decode(path: Path, encoding: str | None = None, prefix: str = "") -> tuple[s
     raise ValueError(f"{path} cannot be decoded as {candidates[0]}. Save it as UTF-8, or set {prefix}encoding.")
 
 
-def _encodings(data: bytearray) -> list[str]:
+def _candidate_encodings(data: bytearray) -> list[str]:
     if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         return ["UTF-32"]
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return ["UTF-16"]
-    even, odd = data[0:1000:2].count(0), data[1:1000:2].count(0)
-    if abs(even - odd) > min(len(data), 1000) / 4:  # every other byte of mostly Latin text is zero
-        return ["UTF-16-BE" if even > odd else "UTF-16-LE"]
+    even_zeros = data[0:1000:2].count(0)
+    odd_zeros = data[1:1000:2].count(0)
+    if abs(even_zeros - odd_zeros) > min(len(data), 1000) / 4:  # every other byte of mostly Latin text is zero
+        return ["UTF-16-BE" if even_zeros > odd_zeros else "UTF-16-LE"]
     return ["UTF-8", "Windows-1252", "Latin-1"]
 
 
-def _contents(path: Path) -> bytearray:
-    data, size = bytearray(), path.stat().st_size
+def _read_bytes(path: Path) -> bytearray:
+    data = bytearray()
+    size = path.stat().st_size
     with OPENERS.get(path.suffix.lower(), open)(path, "rb") as file:
         try:
             while block := file.read(2**20):

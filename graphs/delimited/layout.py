@@ -1,4 +1,4 @@
-"""Finds the separator of delimited text, and the rows that are no data: comments, titles, header, units and totals."""
+"""Detects the separator of delimited text, and the rows that are not data: comments, titles, header, units and totals."""
 
 import re
 from collections import Counter
@@ -8,11 +8,10 @@ from itertools import islice
 from graphs.delimited.notation import ERRORS, clean, is_number, is_word
 
 Row = list[str]
-HeaderTest = Callable[
-    [Row, Sequence[Row]], bool
-]  # whether a row, among these others, has the names that a reader expects
+# (row, other rows) -> whether the row has the column names that the caller expects
+HeaderTest = Callable[[Row, Sequence[Row]], bool]
 
-HEAD = 200  # rows from which the layout is found
+HEAD = 200  # the number of leading rows from which the layout is detected
 SEPARATORS = {"\t": "tabs", "::": "::", ";": "semicolons", "|": "bars", ",": "commas", " ": "spaces"}  # by preference
 COMMENTS = ("#", "%", "//", "```")
 _TOTAL = re.compile(r"((grand)?totals?|sum|summe|gesamt|mean|average|合计|合計)")
@@ -21,7 +20,7 @@ _NUMBERS = re.compile(rf"{_PLAIN}(?:(?:\s*,\s*|\s+){_PLAIN})+", re.ASCII)
 
 
 def fold(name: str) -> str:
-    """A column's name for comparisons: its letters and digits, in lower case.
+    """Normalise a column name for comparisons, keeping only its letters and digits, in lower case.
 
     >>> fold(" User_ID ")
     'userid'
@@ -30,7 +29,7 @@ def fold(name: str) -> str:
 
 
 def uncommented(line: str) -> str:
-    """A line of a list without its comment, and without the attributes {…} that networkx writes."""
+    """Strip the comment from a line, and the attributes {…} that networkx writes."""
     if line.startswith(tuple(ERRORS)):
         return line
     if line.lstrip().startswith(COMMENTS):
@@ -40,7 +39,7 @@ def uncommented(line: str) -> str:
 
 
 def respaced(line: str, separator: str) -> str:
-    """A line of a list with this separator. Lists of plain numbers may mix commas, tabs and spaces."""
+    """Rewrite a line of plain numbers, which may mix commas, tabs and spaces, to use `separator`. Other lines are unchanged."""
     has_decimal_commas = separator == "\t" and "\t" in line and "," in line
     if has_decimal_commas or line.startswith("\t") or not _NUMBERS.fullmatch(line.strip()):
         return line
@@ -48,14 +47,15 @@ def respaced(line: str, separator: str) -> str:
 
 
 def find_separator(lines: Iterable[str]) -> str:
-    """The separator that gives the most rows of equal width; spaces if no other splits most rows.
+    """Return the separator that gives the most rows of equal width, or a space if no other one splits most rows.
 
     >>> find_separator(["mass, kg;label", "0,25;a"]), find_separator(["A ring, small", "0 1", "1 2"])
     (';', ' ')
     """
     content = (line for line in lines if line.strip() and not re.match(r"\s*([#%]+\s|```)", line))
-    # without quoted text, and without tabs that only align the columns
-    text = re.sub(r"(?<=[,;])\t+", "", re.sub(r'(?<!\w)"[^"]*"', "x", "\n".join(islice(content, HEAD))))
+    text = "\n".join(islice(content, HEAD))
+    text = re.sub(r'(?<!\w)"[^"]*"', "x", text)  # quoted text may contain any separator
+    text = re.sub(r"(?<=[,;])\t+", "", text)  # these tabs only align the columns
     sample = text.split("\n")
 
     def score(separator: str) -> int:
@@ -69,11 +69,13 @@ def find_separator(lines: Iterable[str]) -> str:
     best = max((separator for separator in SEPARATORS if separator != " "), key=score)
     if best == "," and _has_commas_in_names(sample):
         return " "
-    return best if score(best) and not (best == "\t" and _is_spaced(sample)) else " "
+    if not score(best) or (best == "\t" and _mixes_tabs_and_spaces(sample)):
+        return " "
+    return best
 
 
 def _has_commas_in_names(lines: Sequence[str]) -> bool:
-    """Whether each line has two names and then numbers, all separated by spaces, and its commas stand inside the names.
+    """Return whether each line is two names followed by numbers, separated by spaces, with commas only inside the names.
 
     >>> _has_commas_in_names(["Lyon,+France Graz,+Austria 4"]), _has_commas_in_names(["rack 1,rack 2"])
     (True, False)
@@ -88,8 +90,11 @@ def _has_commas_in_names(lines: Sequence[str]) -> bool:
     return has_numbers and all(map(is_word, parts)) and any("," in row[0] and "," in row[1] for row in rows)
 
 
-def _is_spaced(lines: Sequence[str]) -> bool:
-    """Whether spaces separate cells as tabs do: all lines have equally many words, and tabs alone leave numbers together."""
+def _mixes_tabs_and_spaces(lines: Sequence[str]) -> bool:
+    """Return whether spaces separate cells in addition to tabs.
+
+    They do if all lines have equally many fields, and splitting at tabs alone would leave several numbers in one cell.
+    """
     if len({len(line.split()) for line in lines}) > 1:
         return False
     cells = (cell.strip() for line in lines for cell in line.split("\t"))
@@ -97,25 +102,25 @@ def _is_spaced(lines: Sequence[str]) -> bool:
 
 
 def filled(row: Row) -> int:
-    """The width of a row without the empty cells at its end."""
+    """Return the number of cells in a row, not counting trailing empty ones."""
     return next((k for k in range(len(row), 0, -1) if row[k - 1].strip()), 0)
 
 
 def usual_width(head: Sequence[Row]) -> int:
-    """The most common width of the lower half of these rows, which has no titles."""
+    """Return the most common row width in the second half of `head`, where no titles are expected."""
     return Counter(map(filled, head[len(head) // 2 :])).most_common(1)[0][0]
 
 
 def find_start(head: Sequence[Row], is_header: HeaderTest | None, table: bool) -> tuple[int, bool]:
-    """The index of the first row below the titles, and whether that row names the columns."""
+    """Return the index of the first row below any title lines, and whether that row is a header."""
     width = usual_width(head)
-    named = [
+    header_rows = [
         k
         for k, row in enumerate(head)
         if is_header and len(row) >= max(2, width - 1) and is_header(row, _other_rows(head, k, table))
     ]
-    if named and not any(filled(row) >= width and not any(map(is_word, row)) for row in head[: named[0]]):
-        return named[0], True
+    if header_rows and not any(filled(row) >= width and not any(map(is_word, row)) for row in head[: header_rows[0]]):
+        return header_rows[0], True
     if table:
         full = (k for k, row in enumerate(head) if filled(row) >= max(2, width - 1))
         return next(full, 0), True
@@ -130,17 +135,18 @@ def find_start(head: Sequence[Row], is_header: HeaderTest | None, table: bool) -
             return first - has_names, has_names
     start = next((k for k, row in enumerate(head) if filled(row) > 1 or not is_word(row[0])), 0)
     above = _above_numbers(head[start], head[start + 1 :])
-    return start, any(is_word(cell) for k, cell in above.items() if k > 1) and not any(map(is_number, head[start]))
+    has_names = any(is_word(cell) for k, cell in above.items() if k > 1) and not any(map(is_number, head[start]))
+    return start, has_names
 
 
 def _other_rows(head: Sequence[Row], k: int, table: bool) -> list[Row]:
-    """The rows that would be data if row k were no header. In a list, those above it count, too, if they are as wide."""
+    """Return the rows to compare header candidate `k` with: those below it, and unless `table`, equally wide ones above."""
     above = [] if table else [row for row in head[:k] if len(row) == len(head[k])]
     return [*head[k + 1 :], *above]
 
 
 def is_units(row: Row, below: Sequence[Row]) -> bool:
-    """Whether the row under the header holds units: words above the columns of numbers, and no value of another column."""
+    """Return whether the row under the header holds units: it has text above numeric columns, and no text that recurs below."""
     if any(re.search(r"(?<![\w^])\d", cell) for cell in row):
         return False
     if not "".join(row).strip("-[]() "):
@@ -150,12 +156,12 @@ def is_units(row: Row, below: Sequence[Row]) -> bool:
 
 
 def is_total(row: Row) -> bool:
-    """Whether a row has a word such as Total, and besides it only numbers."""
+    """Return whether a row is a summary, whose only text is a label such as Total."""
     words = [cell for cell in row if is_word(cell)]
     return len(words) == 1 and bool(_TOTAL.fullmatch(fold(words[0])))
 
 
 def _above_numbers(row: Row, below: Sequence[Row]) -> dict[int, str]:
-    """The cells of a row in those columns that hold numbers in the next rows."""
+    """Return {column: cell of `row`} for the columns that are numeric in the next rows."""
     columns = ([other[k] for other in below[:10] if k < len(other)] for k in range(len(row)))
     return {k: row[k] for k, cells in enumerate(columns) if any(map(is_number, cells)) and not any(map(is_word, cells))}

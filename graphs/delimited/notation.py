@@ -1,4 +1,4 @@
-"""Numbers as people and spreadsheets write them: 1,234.50, 1.234,50, (12), −7 €, and marks for a missing value."""
+"""Parses numbers as people and spreadsheets write them, such as 1,234.50, 1.234,50, (12) and −7 €, and missing values."""
 
 import contextlib
 import math
@@ -10,7 +10,7 @@ import numpy as np
 
 ERRORS = ["#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"]  # of spreadsheets
 BLANK = frozenset({"", "?", *ERRORS})  # missing in any column
-# Missing among numbers only: among words, NA may be a continent and - a class.
+# These mean a missing value only in numeric columns. In a text column, NA may be a continent and - a class.
 _MISSING = {mark.lower() for mark in BLANK} | {"-", "--", "–", "—", ".", "..", "...", "\\n"}
 _MISSING |= {"na", "n/a", "n.a.", "#na", "<na>", "nan", "-nan", "null", "none", "nil", "missing"}
 _MISSING |= {"#n/a n/a", "1.#ind", "-1.#ind", "1.#qnan", "-1.#qnan"}
@@ -25,33 +25,36 @@ _UNIT = re.compile(r"[%$€£¥]|(?<=\d) (?:[^\W\d]|[°/]){1,6}$")
 
 
 def clean(cell: str) -> str:
-    """A cell without spaces at its ends and in one form of Unicode, in which full-width digits are plain ones."""
+    """Strip a cell and normalise it to Unicode NFKC, which turns full-width digits into plain ones."""
     return unicodedata.normalize("NFKC", cell).strip()
 
 
 def is_missing(cell: str) -> bool:
-    """Whether a cell in a column of numbers stands for no value."""
+    """Return whether a cell of a numeric column marks a missing value."""
     return cell.strip().lower() in _MISSING
 
 
 def parse(cell: str, decimal: str = ".") -> float | None:
-    """The number in a cell with this decimal mark, without its unit; NaN if it is missing, None if it is text.
+    """Parse a cell as a number with the given decimal mark, ignoring its unit. Return NaN if missing, and None for text.
 
     >>> parse("1,234.5"), parse("1.234,5 €", ","), parse("(12)"), parse("?"), parse("0,100")
     (1234.5, 1234.5, -12.0, nan, None)
     """
     if is_missing(cell):
         return math.nan
-    text, sign = _UNIT.sub("", clean(cell), count=1).replace("−", "-").strip(), 1
+    text = _UNIT.sub("", clean(cell), count=1).replace("−", "-").strip()
+    sign = 1
     if negative := re.fullmatch(r"-(.+)|(.+)-|\((.+)\)", text):
-        text, sign = negative[negative.lastindex or 0], -1
+        text = negative[negative.lastindex or 0]
+        sign = -1
     if not _NUMBER[decimal].fullmatch(text.removeprefix("+")):
         return None
-    return sign * float(re.sub("[, '’]" if decimal == "." else "[. '’]", "", text).replace(",", "."))
+    thousands_separators = "[, '’]" if decimal == "." else "[. '’]"
+    return sign * float(re.sub(thousands_separators, "", text).replace(",", "."))
 
 
 def floats(cells: Sequence[str], decimal: str) -> np.ndarray:
-    """Bare numbers and missing values as float64, much faster than by `parse`. Raises `ValueError` for any other cell.
+    """Parse plain numbers and missing values to float64, much faster than `parse`. Raises `ValueError` for any other cell.
 
     >>> floats(["1,5", "NA"], ",").tolist()
     [1.5, nan]
@@ -62,28 +65,29 @@ def floats(cells: Sequence[str], decimal: str) -> np.ndarray:
 
 
 def unit(cell: str) -> str:
-    """The unit beside a number, such as % or kg, or an empty string."""
+    """Return the unit written next to a number, such as % or kg, or an empty string."""
     found = _UNIT.search(clean(cell))
     return found[0].strip() if found else ""
 
 
 def is_number(cell: str) -> bool:
-    """Whether a cell is a number with either decimal mark."""
+    """Return whether a cell is a number, with a decimal point or a decimal comma."""
     return not is_missing(cell) and any(parse(cell, decimal) is not None for decimal in ".,")
 
 
 def is_word(cell: str) -> bool:
-    """Whether a cell is neither a number nor missing."""
+    """Return whether a cell is text, that is, neither a number nor a missing value."""
     return all(parse(cell, decimal) is None for decimal in ".,")
 
 
 def readings(cells: Iterable[str], marks: str = ".,") -> dict[str, dict[str, float]]:
-    """For each decimal mark with which all cells are numbers or missing: the value of each distinct cell.
+    """Parse the cells with each decimal mark, and return {mark: {cell: value}} for the marks with which all of them parse.
 
     >>> readings(["1,250", "7"])
     {'.': {'1,250': 1250.0, '7': 7.0}, ',': {'1,250': 1.25, '7': 7.0}}
     """
-    distinct, found = dict.fromkeys(cells), {}
+    distinct = dict.fromkeys(cells)
+    found = {}
     for mark in marks:
         values = {}
         for cell in distinct:

@@ -1,4 +1,4 @@
-"""Reads delimited text into a sheet: finds its header, and leaves out the rows that are no data."""
+"""Reads delimited text into a `Sheet`, detecting the header and skipping rows that are not data."""
 
 import csv
 import re
@@ -26,7 +26,7 @@ def read(
     encoding: str | None = None,
     columns: Sequence[str] | None = None,
 ) -> Sheet:
-    """Read delimited text with Python's `csv` parser. Options that are None are found from the file.
+    """Read delimited text with Python's `csv` parser. Options that are None are detected from the file.
 
     The encoding is UTF-8, UTF-16 or that of a byte-order mark, and otherwise Windows-1252. The decimal mark is found for each
     column. Blank lines, comments (#, %), titles above the header, a row of units, repeated headers and a final row named Total
@@ -36,14 +36,14 @@ def read(
     Empty cells, question marks, the NULL of database dumps and the error codes of spreadsheets are missing values. Among
     numbers, so are NA, null and a dash.
 
-    A row with too many cells is refused. A row with too few cells is taken to lack its last ones, or is left out with a warning
-    if that reading is doubtful.
+    A row with too many cells raises ValueError. A row with too few cells is assumed to lack its last ones, or is skipped with
+    a warning if that is doubtful.
 
     Args:
         path: a text file, which may be compressed (.gz, .bz2, .xz).
-        is_header: recognises the header by its names; what stands above it is skipped.
+        is_header: recognises the header by its names. Lines above the header are skipped.
         table: whether the file is a table, which has a header and free text. Else it is a list, in which # starts a comment.
-        prefix: what stands before the names of options in errors.
+        prefix: prepended to option names in errors, such as "task.".
         separator: comma, semicolon, tab, space, bar, or the characters themselves.
         decimal: point or comma.
         header: whether the first row below the titles names the columns.
@@ -59,17 +59,17 @@ def read(
     """
     marks = {None: None, "point": ".", "comma": ",", ".": ".", ",": ","}
     if decimal not in marks:
-        raise ValueError(f"{prefix}decimal={decimal!r} is no decimal mark. Give point or comma.")
+        raise ValueError(f"{prefix}decimal must be point or comma, got {decimal!r}")
     text, encoding = decode(path, encoding, prefix)
     raw = text.split("\n")
     del text
-    if hint := re.match(r'"?sep=(.)', raw[0], re.IGNORECASE):  # Excel's
-        raw[0], separator = "", separator or hint[1]
+    if hint := re.match(r'"?sep=(.)', raw[0], re.IGNORECASE):  # Excel's way to declare the separator
+        raw[0] = ""
+        separator = separator or hint[1]
     lines = raw if table else [layout.uncommented(line) for line in raw]
     separator = separator or layout.find_separator(lines)
-    separator = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "space": " ", "bar": "|"}.get(
-        separator, separator
-    )
+    aliases = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "space": " ", "bar": "|"}
+    separator = aliases.get(separator, separator)
     sheet = Sheet(path, separator, marks[decimal], prefix)
     sheet.notes.append(f"{encoding}, separated by {layout.SEPARATORS.get(separator, separator)}")
     if not table:
@@ -81,26 +81,19 @@ def read(
         _restore_header(raw, lines, separator, is_header)
     remarks: Remarks = defaultdict(list)
     try:
-        _fill(
-            sheet,
-            split_rows(lines, separator, remarks, table),
-            is_header,
-            header,
-            table,
-            remarks,
-            _is_numbered_by_r(lines),
-        )
+        rows = split_rows(lines, separator, remarks, table)
+        _fill_sheet(sheet, rows, is_header, header, table, remarks, _is_numbered_by_r(lines))
     except csv.Error as error:
         raise ValueError(f'{path}, {error}. Close it, and write "" for a quote inside quoted text.') from None
-    _note(sheet, remarks)
+    _report_remarks(sheet, remarks)
     if not table:
         sheet.attributes = {row: raw[k - 1].partition("{")[2] for row, k in enumerate(sheet.lines) if "{" in raw[k - 1]}
     sheet.rename(columns)
     return sheet
 
 
-def _note(sheet: Sheet, remarks: Remarks) -> None:
-    """Add the remarks to the sheet's notes, and warn of rows that are lost."""
+def _report_remarks(sheet: Sheet, remarks: Remarks) -> None:
+    """Add the remarks to the sheet's notes, and warn about short rows that were skipped."""
     for remark, numbers in remarks.items():
         more = f" and {len(numbers) - 3} more" if len(numbers) > 3 else ""
         lines = f"line {', '.join(map(str, numbers[:3]))}{more}"
@@ -109,13 +102,13 @@ def _note(sheet: Sheet, remarks: Remarks) -> None:
         if remark == ragged.UNPLACED:
             sheet.warn(
                 lines,
-                f"a row with fewer than {sheet.width} cells is left out, as it does not show which cell is missing. Write ? "
+                f"a row with fewer than {sheet.width} cells is left out, because it is unclear which cell is missing. Write ? "
                 f"for a missing value, or set {sheet.prefix}separator.",
             )
 
 
 def _restore_header(raw: list[str], lines: list[str], separator: str, is_header: layout.HeaderTest) -> None:
-    """Put back a header that is written as a comment right above the data, as `numpy.savetxt` does."""
+    """Restore a header that is written as a comment right above the data, as `numpy.savetxt` does."""
     first = next((k for k, line in enumerate(lines) if line.strip()), 0)
     if first:
         comment = raw[first - 1].lstrip("#% ")
@@ -124,7 +117,7 @@ def _restore_header(raw: list[str], lines: list[str], separator: str, is_header:
             lines[first - 1] = comment
 
 
-def _fill(
+def _fill_sheet(
     sheet: Sheet,
     rows: Iterator[tuple[int, Row]],
     is_header: layout.HeaderTest | None,
@@ -133,57 +126,63 @@ def _fill(
     remarks: Remarks,
     numbered_by_r: bool,
 ) -> None:
-    """Find the header in the first rows, and pack the data below it."""
+    """Find the header in the first rows, and store the data below it in `sheet`."""
     head: list[tuple[int, Row]] = []
     room = layout.HEAD
     while room and (row := next(rows, None)):
         head.append(row)
-        room -= not row[1][0].startswith(("# ", "% ", "##"))
+        if not row[1][0].startswith(("# ", "% ", "##")):  # comments do not count towards the limit
+            room -= 1
     if not head:
         return
     cells = [row for _, row in head]
-    start, named = layout.find_start(cells, None if header is False else is_header, table)
+    start, has_header = layout.find_start(cells, None if header is False else is_header, table)
     if sheet.separator == "\t" and ragged.is_aligned_by_tabs(cells[start:]):
         sheet.notes.append("repeated tabs read as one")
-        head, cells = [(number, ragged.without_gaps(row)) for number, row in head], [*map(ragged.without_gaps, cells)]
+        head = [(number, ragged.without_gaps(row)) for number, row in head]
+        cells = [ragged.without_gaps(row) for row in cells]
         rows = ((number, ragged.without_gaps(row)) for number, row in rows)
     sheet.titles = head[:start]
     remarks["title skipped"] = [number for number, _ in sheet.titles]
-    if named if header is None else header:
+    if header is not None:
+        has_header = header
+    if has_header:
         sheet.header_line, sheet.names = head[start]
         start += 1
         if start < len(head) and layout.is_units(cells[start], cells[start + 1 :]):
-            sheet.units, remarks["units"] = cells[start], [head[start][0]]
+            sheet.units = cells[start]
+            remarks["units"] = [head[start][0]]
             start += 1
     sheet.notes.append(f"header in line {sheet.header_line}" if sheet.names else "no header")
     widest = max(map(len, cells[start:]), default=0)  # in a list, the last cell of a line is optional
     width = len(sheet.names) or (ragged.common_width(cells[start:]) if table else widest)
-    data = _data(chain(head[start:], rows), sheet.names, width, table, remarks)
+    data = _data_rows(chain(head[start:], rows), sheet.names, width, table, remarks)
     first = list(islice(data, layout.HEAD))
-    # In a list, a cell more than the header has may be a length. Row names are those of a square matrix, or R's numbers.
+    # In a list, an extra cell may be an edge length. So row names are assumed only for a square matrix or R's row numbers.
     is_matrix = width > 2 and len(first) == min(width, layout.HEAD) and not (is_header and is_header(sheet.names, []))
     if (table or is_matrix or numbered_by_r) and sheet.names and _has_row_names([row for _, row in first], width):
-        sheet.names, width = ["", *sheet.names], width + 1
+        sheet.names = ["", *sheet.names]
+        width += 1
     body = [row for _, row in first]
-    _pack(sheet, ragged.straighten(chain(first, data), body, width, sheet.separator, table, remarks), width)
+    _store_columns(sheet, ragged.straighten(chain(first, data), body, width, sheet.separator, table, remarks), width)
 
 
 def _is_numbered_by_r(lines: Sequence[str]) -> bool:
-    """Whether the lines below the first start with "1", "2", … and white space, as those of R's write.table."""
+    """Return whether the lines below the first start with "1", "2", … and white space, as R's write.table writes them."""
     rows = [line for line in lines[1 : layout.HEAD] if line.strip()]
     return len(rows) > 1 and all(line.split()[0] == f'"{number}"' for number, line in enumerate(rows, 1))
 
 
 def _has_row_names(body: Sequence[Row], width: int) -> bool:
-    """Whether each row starts with a name of its own for which the header has no cell, as R writes tables."""
+    """Return whether each row starts with a unique name that has no header cell, as in tables written by R."""
     longer = all(len(row) == width + 1 for row in body) and 2 * sum(filled(row) > width for row in body) > len(body)
     return longer and len({row[0] for row in body}) == len(body)
 
 
-def _data(
+def _data_rows(
     rows: Iterator[tuple[int, Row]], names: Row, width: int, table: bool, remarks: Remarks
 ) -> Iterator[tuple[int, Row]]:
-    """The rows without comments, rules, repeated headers, and the totals and footnotes at the end."""
+    """Yield the data rows, skipping comments, horizontal rules, repeated headers, and trailing totals and footnotes."""
     repeated = names if any(map(notation.is_word, names)) else None
     last: list[tuple[int, Row]] = []  # held back, as they may be the footer
     seen: set[str] = set()
@@ -206,21 +205,22 @@ def _data(
         number, row = last[-1]
         word = next(filter(notation.is_word, row), None)
         is_value = word is None or word in seen or any(word in other for _, other in last[:-1])
-        if is_value or not (layout.is_total(row) or (table and filled(row) == 1 and (width > 2 or len(row) < width))):
+        is_footnote = table and filled(row) == 1 and (width > 2 or len(row) < width)
+        if is_value or not (layout.is_total(row) or is_footnote):
             break
         remarks[f"footer {word!r:.30} skipped"].append(number)
         last.pop()
     yield from last
 
 
-def _pack(sheet: Sheet, rows: Iterator[tuple[int, Row]], width: int) -> None:
+def _store_columns(sheet: Sheet, rows: Iterator[tuple[int, Row]], width: int) -> None:
     """Store the rows by column, without the columns that have neither a name nor a value."""
     parts: list[list[str]] = [[] for _ in range(width)]
     while block := list(islice(rows, layout.HEAD)):
         for number, row in block:
             if len(row) > width and filled(row) > width:
                 raise ValueError(
-                    f"{sheet.path}, line {number} has {filled(row)} cells, and the file has {width} columns. Put text that "
+                    f"{sheet.path}, line {number} has {filled(row)} cells, but the file has {width} columns. Put text that "
                     f"contains {sheet.separator!r} in quotes, or set {sheet.prefix}separator or {sheet.prefix}header."
                 )
             if len(row) < width:
@@ -230,7 +230,8 @@ def _pack(sheet: Sheet, rows: Iterator[tuple[int, Row]], width: int) -> None:
             part.append("\0".join(cells))
     packed = ["\0".join(part) for part in parts]
     used = [k for k in range(width) if (sheet.names and sheet.names[k].strip()) or packed[k].strip("\0 \t")]
-    used = list(range(used[0], used[-1] + 1)) if used and not sheet.names else used  # positions matter without names
+    if used and not sheet.names:  # unnamed columns are identified by position, so keep empty ones in the middle
+        used = list(range(used[0], used[-1] + 1))
     sheet.packed = [packed[k] for k in used]
     sheet.names = [sheet.names[k] for k in used if sheet.names]
     sheet.units = [sheet.units[k] if k < len(sheet.units) else "" for k in used if sheet.units]

@@ -1,4 +1,4 @@
-"""Splits lines into rows of cells, also where quotes are part of the text or mark what is text."""
+"""Splits lines into rows of cells, and tells CSV quoting from quote characters that are part of the text."""
 
 import csv
 import re
@@ -10,14 +10,14 @@ from itertools import chain, islice
 from graphs.delimited.layout import HEAD, Row
 from graphs.delimited.notation import is_word
 
-Remarks = dict[str, list[int]]  # what was noticed, and in which lines
+Remarks = dict[str, list[int]]  # {remark for the report: line numbers}
 QUOTE_AS_TEXT = "quote read as text"
-_END = "\x1f"
+_END = "\x1f"  # a sentinel after the last line, which ends up inside a cell if a quote is never closed
 _NULLS = frozenset({"NA", "NaN", "nan", "NULL", "null", "None", "N/A", "."})
 
 
 def split_rows(lines: Sequence[str], separator: str, remarks: Remarks, table: bool) -> Iterator[tuple[int, Row]]:
-    """The line number and the cells of each row that is not blank. Raises `csv.Error` for a quote that is never closed.
+    """Yield the line number and the cells of each non-blank row. Raises `csv.Error` for a quote that is never closed.
 
     A quote that would join lines which are complete rows is read as text. So are all quotes of a file that has equally many tabs
     in each line, if they would join cells and do not follow the rules of CSV. In a table that quotes all text of a column,
@@ -38,10 +38,12 @@ def split_rows(lines: Sequence[str], separator: str, remarks: Remarks, table: bo
         remarks[QUOTE_AS_TEXT] += stray
         yield from ((number, line.split("\t")) for number, line in enumerate(lines, 1) if line.strip())
         return
-    start, quoted = 0, text.quoted_columns if table else ()
+    start = 0
+    quoted = text.quoted_columns if table else ()
     while start < len(lines):
         for first, end, row in text.records(start):
-            start, unclosed = end, bool(row) and row[-1].endswith(_END)
+            start = end
+            unclosed = bool(row) and row[-1].endswith(_END)
             if (unclosed or end > first + 1) and text.are_rows(first, end, unclosed):
                 remarks[QUOTE_AS_TEXT].append(first + 1)
                 yield first + 1, text.cells(lines[first])
@@ -59,32 +61,37 @@ def split_rows(lines: Sequence[str], separator: str, remarks: Remarks, table: bo
 
 
 class _Text:
-    """The lines of a file, and what its first rows show about the others."""
+    """The lines of a file, with the row width, column types and quoting style inferred from its first rows."""
 
     def __init__(self, lines: Sequence[str], delimiter: str) -> None:
-        self.lines, self.delimiter = lines, delimiter
+        self.lines = lines
+        self.delimiter = delimiter
 
     def records(self, start: int) -> Iterator[tuple[int, int, Row]]:
-        """The index of the first line, that behind the last line, and the cells of each record from this line on."""
+        """Yield (first, end, cells) for each CSV record from line index `start` on. The record spans `lines[first:end]`."""
         rest = (self.lines[k] + "\n" for k in range(start, len(self.lines)))
-        reader, first = csv.reader(chain(rest, [_END]), delimiter=self.delimiter, skipinitialspace=True), start
+        reader = csv.reader(chain(rest, [_END]), delimiter=self.delimiter, skipinitialspace=True)
+        first = start
         for row in reader:
             if first < len(self.lines):
                 yield first, min(start + reader.line_num, len(self.lines)), row
             first = start + reader.line_num
 
     def cells(self, line: str) -> Row:
-        """The cells of a line by itself. A quote that it does not close is text."""
+        """Split a single line into cells. If it has an unclosed quote, treat its quotes as text."""
         row = next(csv.reader([line + "\n"], delimiter=self.delimiter, skipinitialspace=True))
         return line.split(self.delimiter) if row and row[-1].endswith("\n") else row
 
     def raw_cells(self, record: str) -> Row:
-        """The cells of a record with their quotes."""
+        """Split a record into cells, keeping their quotes."""
         mark = re.escape(self.delimiter)
         return [cell.strip() for cell in re.findall(rf'(?:^|{mark}) *("(?:[^"]|"")*+"|[^{mark}]*)', record)]
 
     def find_unquoted_tsv(self) -> list[int]:
-        """The numbers of the lines with a stray quote, if they show that no quote in this file has a meaning, as in GLUE."""
+        """Detect a TSV file that uses no quoting, as in GLUE, and return the numbers of its lines with a stray quote.
+
+        Returns an empty list for any other file.
+        """
         tabs = {line.count("\t") for line in self.lines if line.strip()}
         if len(tabs) > 1 or not any(tabs):
             return []
@@ -105,7 +112,7 @@ class _Text:
         return [] if is_valid else stray
 
     def are_rows(self, first: int, end: int, unclosed: bool) -> bool:
-        """Whether lines that a quote joins are rows by themselves: as wide as the others, with values like theirs."""
+        """Return whether lines joined by a quote are really separate rows, because they have the usual width and values."""
         width, tests = self._pattern
         opening = self.cells(self.lines[first])
         tests = {k: test for k, test in tests.items() if '"' not in "".join(opening[k : k + 1])}
@@ -134,7 +141,7 @@ class _Text:
 
     @cached_property
     def quoted_columns(self) -> frozenset[int]:
-        """The columns whose words all stand in quotes, although some would need none."""
+        """The columns in which all text is quoted, even where CSV does not require it."""
         if not any('"' in line for line in self.lines[:HEAD]):
             return frozenset()
         records = ["\n".join(self.lines[first:end]) for first, end, row in islice(self.records(0), HEAD) if row]

@@ -1,4 +1,4 @@
-"""The columns of delimited text, which know their lines, and the report of how the file was read."""
+"""`Sheet`, the parsed columns of a delimited file with their line numbers, and reports on how files were read."""
 
 import contextlib
 import math
@@ -31,12 +31,12 @@ def reports() -> Iterator[list[str]]:
 
 
 def is_reporting() -> bool:
-    """Whether a block of `reports` is open."""
+    """Return whether a `reports()` context is active."""
     return _REPORTS.get(None) is not None
 
 
 def add_report(text: str) -> None:
-    """Add a line on how a file was read to those that `reports` collects."""
+    """Add a line to the active `reports()` context, if there is one and it does not have that line yet."""
     if text not in (collected := _REPORTS.get([])):
         collected.append(text)
 
@@ -47,9 +47,9 @@ class Sheet:
 
     Attributes:
         path: the file.
-        separator: between cells.
+        separator: the string between cells.
         decimal: the decimal mark, if the user has given it.
-        prefix: what stands before the names of options in errors, such as "task.".
+        prefix: prepended to option names in errors, such as "task.".
         names, units: the cells of the header and of a row of units; empty without one.
         header_line: the line number of the header.
         lines: the line number of each row.
@@ -80,59 +80,61 @@ class Sheet:
         return len(self.packed)
 
     def column(self, k: int) -> list[str]:
-        """The cells of a column, without spaces at their ends."""
+        """Return the cells of column `k`, stripped of surrounding spaces."""
         return list(map(str.strip, self.packed[k].split("\0"))) if self.lines else []
 
     def cell(self, k: int, row: int) -> str:
-        """One of the first cells of a column."""
+        """Return one stripped cell of column `k`. This is meant for the first rows, as it splits the column up to `row`."""
         return self.packed[k].split("\0", row + 1)[row].strip()
 
     def name(self, k: int) -> str:
-        """The name of a column, or its position from 1."""
+        """Return the name of column `k`, or its 1-based position if it has none."""
         return (self.names and self.names[k].strip()) or str(k + 1)
 
     def where(self, row: int) -> str:
-        """The file and the line of a row, for errors."""
+        """Format the path and line number of a row for an error message."""
         return f"{self.path}, line {self.lines[row]}"
 
     def warn(self, place: str, text: str) -> None:
-        """Warn of a guess at a place such as "line 3"."""
+        """Issue a warning that starts with the file's path and a `place` such as "line 3"."""
         warnings.warn(f"{self.path}, {place}: {text}", stacklevel=2)
 
     def rename(self, columns: Sequence[str] | None) -> None:
-        """Give the columns these names, if there are any."""
+        """Replace the column names, unless `columns` is None or the sheet has no rows."""
         if columns is None or not self.lines:
             return
         if isinstance(columns, str) or len(columns) != self.width:
             raise ValueError(
-                f"{self.prefix}columns={columns}, and {self.path} has {self.width} columns. Give a list with a name for each."
+                f"{self.prefix}columns must be a list with one name per column, got {columns}. {self.path} has "
+                f"{self.width} columns."
             )
         self.names = [str(name) for name in columns]
 
     def drop_first_row(self) -> None:
         """Remove the first row, and the columns at the end that only this row fills."""
-        self.lines, self.packed = self.lines[1:], [column.partition("\0")[2] for column in self.packed]
+        self.lines = self.lines[1:]
+        self.packed = [column.partition("\0")[2] for column in self.packed]
         self.attributes = {row - 1: text for row, text in self.attributes.items() if row}
         while self.packed and not self.packed[-1].strip("\0 "):
             self.packed.pop()
 
     @property
     def named(self) -> bool:
-        """Whether the columns have names. The numbers 0, 1, … that pandas writes in their place are none."""
+        """Whether the columns have names other than the default 0, 1, … that pandas writes."""
         names = [name.strip() for name in self.names if name.strip()]
         return names != [str(k) for k in range(len(names))]
 
     def remaining(self, taken: Collection[int] = ()) -> list[int]:
-        """The columns that are not taken and do not number the rows."""
+        """Return the indices of the columns that are neither in `taken` nor a row index."""
         indexed = self.names and self.width > 2
         return [
             k for k in range(self.width) if k not in taken and not (indexed and INDEX.fullmatch(fold(self.names[k])))
         ]
 
     def locate(self, roles: Mapping[str, str]) -> dict[str, int]:
-        """The column of each role, from {role: pattern of folded names}. Roles without a column are left out.
+        """Find columns by name: given {role: regex for the folded name}, return {role: column index} for the roles found.
 
-        Only in a file without names do the roles take the columns in their order.
+        If the file has no column names, the roles are assigned to the columns in order.
         """
         if not self.named:
             return dict(zip(roles, self.remaining())) if len(self.remaining()) <= len(roles) else {}
@@ -151,9 +153,9 @@ class Sheet:
         return found
 
     def numbers(self, k: int) -> np.ndarray | None:
-        """A column as int64, or as float64 with NaN for missing values; None if it holds text.
+        """Parse column `k` as int64, or as float64 with NaN for missing values. Return None if it holds text.
 
-        Raises `ValueError` if a value such as 1,250 has two meanings and the other columns do not settle it.
+        Raises `ValueError` if a value such as 1,250 is ambiguous and the other columns do not determine the decimal mark.
         """
         cells = self.packed[k].split("\0") if self.lines else []
         if "_" not in self.packed[k]:  # Python reads 1_0 as 10
@@ -164,7 +166,7 @@ class Sheet:
         readings = notation.readings(cells, self.decimal or ".,")
         if not readings:
             return None
-        mark = self._settle(k, cells, readings) if len(readings) > 1 else next(iter(readings))
+        mark = self._choose_decimal_mark(k, cells, readings) if len(readings) > 1 else next(iter(readings))
         values = readings[mark]
         if len({notation.unit(cell) for cell, value in values.items() if value and not math.isnan(value)}) > 1:
             return None
@@ -172,36 +174,43 @@ class Sheet:
         return np.array([values[cell] for cell in cells], dtype=np.float64)
 
     def quantity(self, k: int, what: str, units: Dimension | None = None) -> np.ndarray:
-        """A column that must have a number in every row, as float64.
+        """Parse column `k` as float64, and raise `ValueError` unless every row has a number. `what` names it in errors.
 
-        With `units`, the values are converted from the unit that stands beside them, below the column's name or in it.
+        With `units`, the values are converted to the base unit from the unit in the cell, the units row or the column name.
         """
         if units is not None:
-            return self._converted(k, what, units)
-        cells, values = self.column(k), self.numbers(k)
+            return self._to_base_unit(k, what, units)
+        cells = self.column(k)
+        values = self.numbers(k)
         if values is None or np.isnan(values).any():
             row = next((row for row, cell in enumerate(cells) if not notation.is_number(cell)), None)
             if row is None:
-                raise ValueError(f"{self.path}: column {self.name(k)} mixes decimal marks or units. Write all alike.")
-            raise ValueError(
-                f"{self.where(row)}: the {what} {cells[row]!r:.60} is no number. Correct or remove the line."
-                + f" If it holds two cells, set {self.prefix}separator." * bool(re.search(r"\S\s+[\d.]+$", cells[row]))
-            )
+                raise ValueError(
+                    f"{self.path}: column {self.name(k)} mixes decimal marks or units. Use the same in every row."
+                )
+            message = f"{self.where(row)}: the {what} {cells[row]!r:.60} is not a number. Correct or remove the line."
+            if re.search(r"\S\s+[\d.]+$", cells[row]):
+                message += f" If it holds two cells, set {self.prefix}separator."
+            raise ValueError(message)
         return values.astype(np.float64)
 
     def unit(self, k: int, units: Dimension) -> str:
-        """The unit beside the first value of a column, below its name or in it; an empty string if there is none."""
+        """Return the unit of column `k` from its first cell, the units row or its name, or an empty string."""
         return split_cell(self.cell(k, 0))[1] or self._declared_unit(k, units)
 
     def report(self) -> str:
-        """A line on how the file was read, which also goes to `reports`."""
+        """Return a one-line summary of how the file was read, and add it to the active `reports()` context."""
         text = f"{self.path}: {len(self.lines)} rows; {'; '.join(self.notes)}"
         add_report(text)
         return text
 
     def _plain(self, packed: str, cells: list[str]) -> np.ndarray | None:
-        """The fast path: bare numbers and missing values, whose decimal mark is given or shows in the first rows."""
-        mark, other = ",." if "," in packed else ".,"
+        """Try the fast parser for plain numbers and missing values. Return None if it does not apply.
+
+        The decimal mark must be given, or be evident from the first rows.
+        """
+        mark = "," if "," in packed else "."
+        other = "." if mark == "," else ","
         if mark in packed:
             evident = self.decimal == mark or any(notation.parse(cell, other) is None for cell in cells[: layout.HEAD])
             if not evident or self.decimal == other or other in packed:
@@ -221,37 +230,42 @@ class Sheet:
         below = notation.clean(self.units[k]).strip("()[]-") if self.units else ""
         return below or (parse_name(self.names[k], units).unit if self.names else "")
 
-    def _converted(self, k: int, what: str, units: Dimension) -> np.ndarray:
-        """A column in the base unit. Its cells may have different units."""
+    def _to_base_unit(self, k: int, what: str, units: Dimension) -> np.ndarray:
+        """Parse column `k` and convert it to the base unit. Its cells may have different units."""
         declared = self._declared_unit(k, units)
-        sheet, written = self, [declared]
+        sheet = self
+        cell_units = [declared]
         if re.search(r"\d[^\d\0]*[^\d\0\s.,)-]\s*(\0|$)", self.packed[k]):
-            numbers, beside = zip(*map(split_cell, self.column(k)))
+            numbers, suffixes = zip(*map(split_cell, self.column(k)))
             sheet = replace(self, packed=[*self.packed[:k], "\0".join(numbers), *self.packed[k + 1 :]])
-            written = [unit or declared for unit in beside]
-        values, factors = sheet.quantity(k, what), {unit: units.get(unit) if unit else 1.0 for unit in written}
+            cell_units = [unit or declared for unit in suffixes]
+        values = sheet.quantity(k, what)
+        factors = {unit: units.get(unit) if unit else 1.0 for unit in cell_units}
         if unknown := next((unit for unit, factor in factors.items() if factor is None), None):
-            line = self.header_line if unknown == declared and self.header_line else self.lines[written.index(unknown)]
+            line = (
+                self.header_line if unknown == declared and self.header_line else self.lines[cell_units.index(unknown)]
+            )
             raise ValueError(
                 f"{self.path}, line {line}: column {self.name(k)} has the unknown unit {unknown:.40}. The {what} may be in "
-                f"{units.examples}. Write one of these."
+                f"{units.examples}."
             )
-        bare = (row for row, unit in enumerate(written) if not unit and 0 < values[row] < math.inf)
-        if len(factors) > 1 and (row := next(bare, None)) is not None:
-            raise ValueError(f"{self.where(row)}: the {what} has no unit, unlike that of other lines. Add it.")
+        unitless = (row for row, unit in enumerate(cell_units) if not unit and 0 < values[row] < math.inf)
+        if len(factors) > 1 and (row := next(unitless, None)) is not None:
+            raise ValueError(f"{self.where(row)}: the {what} has no unit, but other lines have one. Add the unit.")
         if any(factors):
             self.notes.append(f"column {self.name(k)} is in {' and '.join(filter(None, factors))}")
-        return values * np.array([factors[unit] for unit in written])
+        return values * np.array([factors[unit] for unit in cell_units])
 
     @cached_property
     def _marks(self) -> set[str]:
-        """The decimal marks of the columns that can be read in one way only."""
+        """The decimal marks used by the unambiguous columns."""
         found = (notation.readings(column.split("\0", layout.HEAD)[: layout.HEAD]) for column in self.packed)
         return {mark for readings in found if len(readings) == 1 for mark in readings}
 
-    def _settle(self, k: int, cells: list[str], readings: Mapping[str, Mapping[str, float]]) -> str:
-        """The decimal mark of a column that can be read with both."""
-        point, comma = readings["."], readings[","]
+    def _choose_decimal_mark(self, k: int, cells: list[str], readings: Mapping[str, Mapping[str, float]]) -> str:
+        """Choose the decimal mark of a column that parses with both point and comma. Raises `ValueError` if it is ambiguous."""
+        point = readings["."]
+        comma = readings[","]
         cell = next((cell for cell in point if abs(point[cell] - comma[cell]) > 0), None)
         if cell is None or self._marks == {"."}:
             return "."
@@ -263,5 +277,5 @@ class Sheet:
             return ","
         raise ValueError(
             f"{self.where(cells.index(cell))}: column {self.name(k)} holds {cell}, which may be {point[cell]:g} or "
-            f"{comma[cell]:g}. The other columns do not settle it. Set {self.prefix}decimal=point or {self.prefix}decimal=comma."
+            f"{comma[cell]:g}, depending on the decimal mark. Set {self.prefix}decimal=point or {self.prefix}decimal=comma."
         )

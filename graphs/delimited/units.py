@@ -8,24 +8,24 @@ from typing import NamedTuple
 
 from graphs.delimited.notation import clean
 
-# Words that may stand in the name of a quantity without changing its unit.
+# Words that may occur in a column name without affecting its unit.
 _QUALIFIERS = re.compile(
     "in|of|the|link|edge|line|cable|fib(re|er)|road|geo|net|network|one|way|oneway|propagation|prop|measured|available|total|"
     r"avg|average|mean|median|min|max|p\d\d|value|time|up|down|uplink|downlink|data|bit|tcp|udp"
 )
 _BOUNDARY = re.compile(r"(?<![^\W_])(?=[^\W_])|(?<=[^\W_])(?![^\W_])|(?<=[a-z])(?=[A-Z])")
-_LONGEST_NAME = 80  # characters in which a unit is looked for
+_LONGEST_NAME = 80  # only this many characters of a name are searched for a unit
 
 
 @dataclass(frozen=True)
 class Dimension:
-    """A kind of quantity.
+    """A physical dimension, such as time or length, and its units.
 
     Attributes:
-        get: the factor from a unit to the base unit, or None if the text is no such unit.
+        get: returns the factor from a unit to the base unit, or None for an unknown unit.
         base: the base unit.
         examples: units to suggest in errors.
-        words: the pattern of the words for the quantity itself.
+        words: a regex for names of the quantity, such as latency or delay.
     """
 
     get: Callable[[str], float | None]
@@ -35,7 +35,7 @@ class Dimension:
 
 
 class Label(NamedTuple):
-    """What the name of a column says: its unit, or an empty string, and its words that are not understood."""
+    """A parsed column name: its unit (empty if it has none), and the words that were not recognised."""
 
     unit: str
     unknown: list[str]
@@ -54,8 +54,10 @@ def _bytes_per_second(unit: str) -> float | None:
     per_second = r"[ _]*(?:/|per|p)?[ _]*(?:s|secs?|second)"
     if not (found := re.fullmatch(rf"(?i)({'|'.join(scales)})[ _]?(bits?|bytes?|b)({per_second})?", unit)):
         return None
-    prefix, size, per = found[1], found[2], found[3] or ""
-    if size in "bB":  # the case decides between bits and bytes, so it must have been kept
+    prefix = found[1]
+    size = found[2]
+    per = found[3] or ""
+    if size in "bB":  # only the case tells bits from bytes, so reject a unit that may have been lower-cased
         if not (prefix or per) or (unit.islower() and per.lower() != "ps" and "/" not in per):
             return None
         size = "bit" if size == "b" or per == "PS" else "byte"
@@ -73,7 +75,7 @@ LENGTH = Dimension(_kilometres, "km", "km, m or mi", "length|distance|dist|len")
 
 
 def parse_name(name: str, dimension: Dimension) -> Label:
-    """The unit in a column's name. Text in brackets counts as a unit even if it is not known.
+    """Extract the unit from a column name. Text in brackets counts as a unit even if it is unknown.
 
     >>> parse_name("avgLatency_msec", TIME), parse_name("bw_Mbit_s", RATE).unit, parse_name("delay_ticks", TIME)
     (Label(unit='msec', unknown=[]), 'Mbit_s', Label(unit='', unknown=['ticks']))
@@ -83,8 +85,9 @@ def parse_name(name: str, dimension: Dimension) -> Label:
     spans = [(a, b) for a, b in spans if dimension.get(text[a:b]) is not None]
     start, end = max(spans, key=lambda span: (span[1] - span[0], span[0]), default=(0, 0))
     rest = f"{text[:start]} {text[end:]}"
-    bracketed, inside = re.search(r"[(\[](.+)[)\]]", rest), re.search(r"[(\[][^)\]]*$", text[:start])
-    if bracketed and _unknown_words(bracketed[1]) and (inside or not end):  # such as (10 ms) or (ticks)
+    bracketed = re.search(r"[(\[](.+)[)\]]", rest)
+    unit_in_brackets = re.search(r"[(\[][^)\]]*$", text[:start])
+    if bracketed and _unknown_words(bracketed[1]) and (unit_in_brackets or not end):  # such as (10 ms) or (ticks)
         return Label(re.split(r"[(\[]", text, maxsplit=1)[1].strip(")] "), [])
     if end and re.match(r"[ _]*(/|per(?![a-z]))", text[end:]):  # such as Mbit_per_hour
         return Label(text[start:].strip(")] "), [])
@@ -97,7 +100,7 @@ def _unknown_words(text: str) -> list[str]:
 
 
 def split_cell(cell: str) -> tuple[str, str]:
-    """The number in a cell and the unit that follows it, if any.
+    """Split a cell into its number and the unit that follows it, if any.
 
     >>> split_cell("20ms"), split_cell("1,5 Gbit/s"), split_cell("1e6")
     (('20', 'ms'), ('1,5', 'Gbit/s'), ('1e6', ''))
