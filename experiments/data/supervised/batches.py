@@ -19,17 +19,17 @@ BLANK = -100  # the target of padding; torch's cross_entropy ignores it
 
 
 class Batches:
-    """`batches(workers, step)` is a (m, b) int64 tensor of sample numbers, valid until the next call.
+    """A batch sampler: `batches(workers, step)` returns (m, b) int64 sample indices, valid until the next call.
 
     Args:
-        parts: the sample numbers of each worker.
-        batch: b, samples per step. None is the full batch: each sample of the worker exactly once, in (m, L) rows as long as the
-            largest worker's, padded with −1.
+        parts: the sample indices of each worker.
+        batch: b, the batch size. None selects full batches, with each sample of the worker exactly once. They have the shape
+            (m, L), where L is the size of the largest part, and are padded with −1.
         seed: the run's seed.
 
-    A cache holds two blocks of each worker's stream (a block is a number of whole epochs that holds some batches), so that
-    permutations are drawn for many workers together. Another one holds the batches of the next few steps. No result depends on
-    them.
+    Two blocks of each worker's stream are cached, so that permutations can be drawn for many workers at once. A block consists
+    of enough complete epochs for several batches. The batches of the next few steps are cached as well. Neither cache affects
+    the results.
 
     >>> batches = Batches([torch.arange(6), torch.tensor([7, 8])], batch=3, seed=0)
     >>> everyone = torch.arange(2)
@@ -42,26 +42,29 @@ class Batches:
 
     def __init__(self, parts: Sequence[Tensor], batch: int | None, seed: int) -> None:
         if batch is not None and whole("batch", batch) < 1:
-            raise ValueError(
-                f"batch = {batch} is below 1. It is the number of samples in a step. Give null for all of them."
-            )
-        self.batch, self.seed, self._parts = batch, seed, parts
+            raise ValueError(f"batch must be at least 1, or null for full batches, got {batch}")
+        self.batch = batch
+        self.seed = seed
+        self._parts = parts
         if batch is None:
             self._rows = torch.nn.utils.rnn.pad_sequence(list(parts), batch_first=True, padding_value=-1)
             return
-        # NumPy, as torch takes four times as long for operations on few numbers
+        # This class uses NumPy, because torch takes four times as long on small arrays.
         self._size = np.array([len(p) for p in parts])
-        # Steps that are looked up together; for many workers this saves nothing.
+        # The number of steps to look up at once. With many workers, looking ahead saves nothing.
         self._steps = min(64, max(1, 2**17 // (len(parts) * batch)))
-        self._samples, self._even = torch.cat(list(parts)).numpy(), len(set(self._size.tolist())) == 1
+        self._samples = torch.cat(list(parts)).numpy()
+        self._even = len(set(self._size.tolist())) == 1
         self._begin = self._size.cumsum() - self._size
-        self._epochs = -(-self._steps * batch // self._size)
+        self._epochs = -(-self._steps * batch // self._size)  # per block, rounded up
         self._block = self._size * self._epochs
         self._base = 2 * (self._block.cumsum() - self._block)
         self._stream = np.empty(2 * int(self._block.sum()) + 1, np.int64)  # the last entry takes the padding
-        self._blocks = np.full((len(parts), 2), -1)  # the numbers of the cached blocks
-        # The batches of the next steps, the first of these steps, and the workers.
-        self._next, self._first, self._workers = np.empty((0, 0, batch), np.int64), 0, np.empty(0)
+        self._blocks = np.full((len(parts), 2), -1)  # the indices of the cached blocks
+        # `_next` caches the batches of `_workers`, starting at step `_first`.
+        self._next = np.empty((0, 0, batch), np.int64)
+        self._first = 0
+        self._workers = np.empty(0)
 
     def __call__(self, workers: Tensor, step: int | Tensor) -> Tensor:
         if self.batch is None:
@@ -72,38 +75,48 @@ class Batches:
         if not 0 <= step - self._first < len(self._next) or not np.array_equal(self._workers, rows):
             positions = self._positions(rows, step * self.batch, self._steps * self.batch)
             positions = positions.reshape(len(rows), self._steps, self.batch).swapaxes(0, 1)
-            self._next, self._first, self._workers = self._stream.take(positions), step, rows.copy()
+            self._next = self._stream.take(positions)
+            self._first = step
+            self._workers = rows.copy()
         return torch.from_numpy(self._next[step - self._first])
 
     def permutation(self, worker: int, epoch: int) -> np.ndarray:
-        """The samples of a worker in their order of one epoch."""
+        """Return a worker's sample indices in the order in which `epoch` visits them."""
         size = int(self._size[worker])
         return self._stream.take(self._positions(np.array([worker]), epoch * size, size)[0])
 
     def distinct(self, workers: Tensor, step: int | Tensor) -> Tensor:
-        """(m, b) True for one copy of each sample in a batch. A batch that spans several epochs may repeat samples."""
-        ordered, place = self(workers, step).sort(dim=1, stable=True)
-        first = ordered.diff(dim=1, prepend=ordered[:, :1] - 1) != 0
-        return torch.empty_like(first).scatter_(1, place, first)
+        """Return an (m, b) mask of the first occurrence of each sample. A batch that spans epochs may repeat samples."""
+        ordered, positions = self(workers, step).sort(dim=1, stable=True)
+        is_first = ordered.diff(dim=1, prepend=ordered[:, :1] - 1) != 0
+        return torch.empty_like(is_first).scatter_(1, positions, is_first)
 
     def most_uses(self, begin: Tensor, end: Tensor) -> int:
-        """A bound on the batches that hold any one sample, in each worker's steps from `begin` (n,) to before `end` (n,).
+        """Return an upper bound on the number of batches that contain any one sample.
 
-        A sample is in at most one batch for each step, and for each epoch that these steps touch.
+        Worker i runs the steps in `range(begin[i], end[i])`. It uses a sample at most once per step, and at most once per
+        epoch that these steps overlap.
         """
-        sizes, uses = torch.tensor([len(part) for part in self._parts]), end - begin
+        sizes = torch.tensor([len(part) for part in self._parts])
+        uses = end - begin
         if self.batch is not None:
-            uses = uses.minimum((end * self.batch - 1) // sizes - begin * self.batch // sizes + 1)
+            epochs = (end * self.batch - 1) // sizes - begin * self.batch // sizes + 1
+            uses = uses.minimum(epochs)
         return int(torch.cat(list(self._parts)).bincount(uses.repeat_interleave(sizes).double()).max())
 
     def _positions(self, workers: np.ndarray, first: int | np.ndarray, count: int) -> np.ndarray:
-        """(m, count) positions in the cached stream, for `count` samples from number `first` of each endless stream."""
+        """Return the cache positions (m, count) of each worker's samples from `first` on, and draw any missing blocks."""
         block = self._block[workers]
-        begin, end = first // block, (first + count - 1) // block
-        early, late = (self._blocks[workers, wanted & 1] != wanted for wanted in (begin, end))
-        late &= begin != end
-        if (early | late).any():
-            self._draw(np.concatenate((workers[early], workers[late])), np.concatenate((begin[early], end[late])))
+        begin = first // block
+        end = (first + count - 1) // block
+        lacks_begin = self._blocks[workers, begin & 1] != begin
+        lacks_end = self._blocks[workers, end & 1] != end
+        lacks_end &= begin != end
+        if (lacks_begin | lacks_end).any():
+            self._draw(
+                np.concatenate((workers[lacks_begin], workers[lacks_end])),
+                np.concatenate((begin[lacks_begin], end[lacks_end])),
+            )
         position = (first - begin * block + (begin & 1) * block)[:, None] + np.arange(count)
         length = 2 * block[:, None]  # a ring buffer
         np.subtract(position, length, out=position, where=position >= length)
@@ -111,33 +124,37 @@ class Batches:
         return position
 
     def _draw(self, workers: np.ndarray, block: np.ndarray) -> None:
-        """Fill in a block of each worker: epoch after epoch, its samples sorted by a hash of (worker, epoch, position)."""
-        size, epochs = self._size[workers], self._epochs[workers]
+        """Write one block per worker to the cache. Each epoch is shuffled by sorting on a hash of (worker, epoch, position)."""
+        size = self._size[workers]
+        epochs = self._epochs[workers]
         longest = int(size.max())
         count = longest * int(epochs.sum())
-        # a larger table would not fit the processor's cache, or be mostly padding
+        # Split a table that would not fit the CPU cache, or would be mostly padding.
         if len(workers) > 1 and count > min(2**17, 2 * int((size * epochs).sum())):
             for half in np.array_split(size.argsort(), 2):
                 self._draw(workers[half], block[half])
             return
-        # a row is one epoch of one worker
+        # Each row of the table is one epoch of one worker.
         worker = np.arange(len(workers)).repeat(epochs)
-        within = np.arange(len(worker)) - (epochs.cumsum() - epochs)[worker]
-        owner, length, position = workers[worker], size[worker][:, None], np.arange(longest)
-        epoch = (block * epochs)[worker] + within
+        epoch_in_block = np.arange(len(worker)) - (epochs.cumsum() - epochs)[worker]
+        owner = workers[worker]
+        length = size[worker][:, None]
+        position = np.arange(longest)
+        epoch = (block * epochs)[worker] + epoch_in_block
         key = rng.key(self.seed, "batch", torch.from_numpy(owner), torch.from_numpy(epoch))
-        # 32 bits of hash, and the position in the lowest bits
-        low, packed = longest.bit_length(), rng.successive(self.seed, "order", key, longest).numpy()
+        # Each sort key has 32 bits of hash, followed by the position.
+        position_bits = longest.bit_length()
+        packed = rng.successive(self.seed, "order", key, longest).numpy()
         packed &= (1 << 32) - 1
-        packed <<= low
+        packed <<= position_bits
         packed |= position
         padded = int(size.min()) < longest
         if padded:
             packed[position >= length] = np.iinfo(np.int64).max
         packed.sort()
-        packed &= (1 << low) - 1
+        packed &= (1 << position_bits) - 1
         packed += self._begin[owner][:, None]
-        begin = self._base[owner] + ((block & 1) * self._block[workers])[worker] + within * length[:, 0]
+        begin = self._base[owner] + ((block & 1) * self._block[workers])[worker] + epoch_in_block * length[:, 0]
         if self._even:  # then each row of the stream is an epoch
             self._stream[:-1].reshape(-1, longest)[begin // longest] = self._samples.take(packed)
         else:
@@ -149,7 +166,7 @@ class Batches:
 
 
 class Reshuffled(Batches):
-    """Batches of samples that are dealt anew in each epoch: step t deals the next n · b samples of one common stream.
+    """A batch sampler that redistributes all samples in every epoch: each step takes the next n · b of one shared stream.
 
     >>> batches = Reshuffled(torch.arange(8).split(4), batch=2, seed=0)
     >>> torch.cat([batches(torch.arange(2), step) for step in (0, 1)]).flatten().sort().values.tolist()
@@ -161,15 +178,16 @@ class Reshuffled(Batches):
         self._n = len(parts)
 
     def __call__(self, workers: Tensor, step: int | Tensor) -> Tensor:
-        stream, draw = torch.zeros(1, dtype=torch.int64), super().__call__
-        return torch.cat([draw(stream, place) for place in (step * self._n + workers).tolist()])
+        stream = torch.zeros(1, dtype=torch.int64)
+        draw = super().__call__
+        return torch.cat([draw(stream, shared_step) for shared_step in (step * self._n + workers).tolist()])
 
     def most_uses(self, begin: Tensor, end: Tensor) -> int:
         return super().most_uses(self._n * begin.min()[None], self._n * end.max()[None])
 
 
 def batches_of(partition: Partition, batch: int | None, seed: int) -> Batches:
-    """The batches of a partition's workers."""
+    """Create the batch sampler for a partition."""
     if not partition.reshuffle:
         return Batches(partition.parts, batch, seed)
     return Reshuffled(partition.parts, int(partition.sizes.max()) if batch is None else batch, seed)

@@ -1,4 +1,4 @@
-"""Chooses a task's loss and metrics by trying its model on a few samples, and explains what does not fit."""
+"""Infers a task's loss and metrics from a trial forward pass, and checks that model, loss and data fit together."""
 
 import math
 import warnings
@@ -30,28 +30,31 @@ from gossip.oracle.replica import copied
 
 
 class Trial:
-    """A model's outputs for a batch, in evaluation mode. torch's own errors come late and are hard to read.
+    """A trial forward pass on one batch, in evaluation mode. It reports mismatches earlier and more clearly than torch.
 
     Args:
-        kind: "test " for test samples, in errors.
+        kind: a prefix for "sample" and "targets" in errors, "test " for a test batch.
     """
 
     def __init__(self, model: nn.Module, batch: Batch, kind: str = "") -> None:
-        (inputs, self.targets), self.model, self.kind = mapped(torch.clone, batch), model, kind
+        inputs, self.targets = mapped(torch.clone, batch)
+        self.model = model
+        self.kind = kind
         args, kwargs = arguments(inputs)
-        own = copied(model).eval()
+        replica = copied(model).eval()
         try:
             with torch.no_grad(), torch.random.fork_rng([]), Observer() as self._inside:
-                self.outputs = own(*args, **kwargs)
+                self.outputs = replica(*args, **kwargs)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
+            shape = mapped(lambda t: tuple(t.shape[1:]), inputs)
             raise ValueError(
-                f"the model cannot take a {kind}sample of the shape {mapped(lambda t: tuple(t.shape[1:]), inputs)} "
-                f"({_first_line(error)}). Give the samples the shape that it expects, or another model."
+                f"the model cannot take a {kind}sample of the shape {shape} ({_first_line(error)}). "
+                "Reshape the samples, or use another model."
             ) from error
         self.scores = logits(self.outputs)
 
     def loss(self) -> losses.Loss:
-        """The model's own loss; else the squared error for values, and cross-entropy along the axis that has the classes."""
+        """Choose the default loss: the one the model returns, else squared error for float targets, else cross-entropy."""
         if field(self.outputs, "loss") is not None or not isinstance(self.targets, Tensor):
             return default_loss
         if isinstance(self.scores, Tensor) and not self.scores.ndim:
@@ -62,7 +65,11 @@ class Trial:
         return sequence_cross_entropy if self._class_axis(remedy) == -1 else functional.cross_entropy
 
     def _class_axis(self, remedy: str) -> int | None:
-        """By the shapes. If both fit: 1 for images and convolutions, and the last for an output with `logits`."""
+        """Infer the class axis of the outputs from their shape and that of the targets. Return None if no axis fits.
+
+        If two axes fit, choose 1 for images and convolutions, and the last axis for an output object with `logits`.
+        Otherwise raise a ValueError that suggests `remedy`.
+        """
         axes = class_axes(self.scores, self.targets) if isinstance(self.scores, Tensor) else []
         if len(axes) < 2:
             return axes[0] if axes else None
@@ -72,93 +79,101 @@ class Trial:
         if self.scores is not self.outputs and self.scores.ndim == 3:
             return -1
         raise ValueError(
-            f"the model's outputs {tuple(self.scores.shape)} may have their classes on axis 1 or on the last one. Both fit the "
-            f"targets {tuple(self.targets.shape)}. Give {remedy}."
+            f"cannot tell whether the model's outputs {tuple(self.scores.shape)} have their classes on axis 1 or on the last "
+            f"one, because both fit the targets {tuple(self.targets.shape)}. Pass {remedy}."
         )
 
     def metrics(self, loss: losses.Loss, test: Source) -> dict[str, losses.Metric]:
-        """`accuracy` if the loss classifies, `rmse` and `r2` if outputs are compared with values, else none."""
-        seen = self._inside if loss is default_loss else Observer()
-        self.refuse_unless_taken("loss", loss, seen)
-        functions = {call.function for call in seen.calls}
+        """Choose the default metrics: `accuracy` for classification, `rmse` and `r2` for regression, otherwise none."""
+        observer = self._inside if loss is default_loss else Observer()
+        self.refuse_unless_taken("loss", loss, observer)
+        functions = {call.function for call in observer.calls}
         accuracy: dict[str, losses.Metric] = {"accuracy": (losses.accuracy, losses.same)}
         classifies = bool(functions.difference(DISTANCES))
         if not (isinstance(self.scores, Tensor) and isinstance(self.targets, Tensor)):
             return accuracy if classifies else {}
-        alike = self.scores.numel() == self.targets.numel()
+        same_size = self.scores.numel() == self.targets.numel()
         if classifies:
-            probabilities = (
-                functions == {functional.binary_cross_entropy} and alike and self.targets.is_floating_point()
-            )
-            return accuracy | (losses.of_values(variance_of(test)) if probabilities else {})
-        if alike and (self.targets.is_floating_point() or functions or self.targets.max() > 1):
+            if functions == {functional.binary_cross_entropy} and same_size and self.targets.is_floating_point():
+                return accuracy | losses.of_values(variance_of(test))  # outputs and targets are probabilities
+            return accuracy
+        if same_size and (self.targets.is_floating_point() or functions or self.targets.max() > 1):
             return losses.of_values(variance_of(test))
         if self.targets.is_floating_point():
             return {}
-        return accuracy if alike or self._class_axis("metrics, or a loss that calls torch's cross_entropy") else {}
+        if same_size or self._class_axis("metrics, or a loss that calls torch's cross_entropy"):
+            return accuracy
+        return {}
 
     def refuse_too_few_outputs(self, loss: losses.Loss, classes: int) -> None:
-        """Refuse a model with fewer outputs than the default cross-entropy needs."""
-        axis = 1 if loss is functional.cross_entropy else -1 if loss is sequence_cross_entropy else None
-        if axis and isinstance(self.scores, Tensor) and self.scores.ndim > 1 and self.scores.shape[axis] < classes:
+        """Raise ValueError if the loss is the default cross-entropy and the model has fewer outputs than `classes`."""
+        if loss is functional.cross_entropy:
+            axis = 1
+        elif loss is sequence_cross_entropy:
+            axis = -1
+        else:
+            return
+        if isinstance(self.scores, Tensor) and self.scores.ndim > 1 and self.scores.shape[axis] < classes:
             raise ValueError(
-                f"the model has {self.scores.shape[axis]} outputs, and the targets are classes up to {classes - 1}. "
-                f"Cross-entropy needs one output for each. Let the last layer have {classes}, or give a loss of your own."
+                f"the model has {self.scores.shape[axis]} outputs, but the targets are classes up to {classes - 1}. "
+                f"Cross-entropy needs one output per class. Use a last layer with {classes} outputs, or a custom loss."
             )
 
     def refuse_unless_taken(self, name: str, mean: losses.Loss, seen: Observer | None = None) -> None:
-        """Refuse a loss or metric that fails on this batch."""
+        """Raise ValueError if the loss or metric `mean` fails on this batch or does not return a scalar."""
         if isinstance(self.targets, Tensor) and not self.targets.is_floating_point():
             self.refuse_too_few_outputs(mean, int(self.targets.max()) + 1)
         try:
             with warnings.catch_warnings(action="ignore"), seen or nullcontext():
-                value = (
-                    mean(self.outputs, self.targets)
-                    if mean is default_loss
-                    else applied(mean, self.outputs, self.targets)
-                )
+                if mean is default_loss:
+                    value = mean(self.outputs, self.targets)
+                else:
+                    value = applied(mean, self.outputs, self.targets)
             if value.ndim:
-                raise ValueError(f"it returns {tuple(value.shape)} numbers, and a mean is one")
+                raise ValueError(f"it must return a scalar, got the shape {tuple(value.shape)}")
         except Exception as error:
-            one = isinstance(self.scores, Tensor)
-            what = f"of the shape {tuple(self.scores.shape)}" if one else f"({type(self.outputs).__name__})"
+            if isinstance(self.scores, Tensor):
+                outputs = f"of the shape {tuple(self.scores.shape)}"
+                remedy = f"Convert the targets (class labels must be integers: y.long()), or pass a custom {name}."
+            else:
+                outputs = f"({type(self.outputs).__name__})"
+                remedy = "The model must return one tensor, such as its logits."
             targets = mapped(lambda t: f"of the shape {tuple(t.shape)} and type {t.dtype}", self.targets)
-            remedy = f"Give other targets (classes are whole numbers, y.long()), or a {name} of your own."
             raise ValueError(
-                f"the {name} cannot take outputs {what} and {self.kind}targets {targets} ({_first_line(error)}). "
-                f"{remedy if one else 'Let the model return one tensor, such as its logits.'}"
+                f"the {name} cannot take outputs {outputs} and {self.kind}targets {targets} ({_first_line(error)}). {remedy}"
             ) from error
 
     def refuse_misfit(self, loss: losses.Loss, metrics: Mapping[str, Any]) -> None:
-        """Refuse a loss or metrics that fail on this batch, or that compare each output with every target."""
-        one = isinstance(self.scores, Tensor)
-        if not one and not all(isinstance(metric, tuple) for metric in metrics.values()):
+        """Raise ValueError if the loss or a metric fails on this batch, or broadcasts outputs against targets."""
+        is_tensor = isinstance(self.scores, Tensor)
+        if not is_tensor and not all(isinstance(metric, tuple) for metric in metrics.values()):
             raise ValueError(
-                f"the model returns {type(self.outputs).__name__}. Metrics take one tensor. Let it return only that."
+                f"custom metrics need a model that returns one tensor, but the model returns {type(self.outputs).__name__}"
             )
         for name, metric in {"loss": (loss,), **metrics}.items():
             function = metric[0] if isinstance(metric, tuple) else metric
             if isinstance(metric, tuple) and function is not losses.accuracy:
                 self.refuse_unless_taken(name, function)
-            if one and self.scores.shape[1:] == (1,) and getattr(self.targets, "ndim", 0) == 1:
-                _refuse_broadcasting(name, function, self.targets.dtype)
+            if is_tensor and self.scores.shape[1:] == (1,) and getattr(self.targets, "ndim", 0) == 1:
+                _check_no_broadcasting(name, function, self.targets.dtype)
 
 
 def _first_line(error: Exception) -> str:
     return str(error).partition("\n")[0]
 
 
-def _refuse_broadcasting(name: str, function: losses.Loss, dtype: torch.dtype) -> None:
-    """Refuse a loss that compares outputs (b, 1) and targets (b,) each with all, in a table of b × b."""
-    outputs, targets = torch.tensor([0.25, 0.5, 0.75]), torch.tensor([0, 0, 1]).to(dtype)
+def _check_no_broadcasting(name: str, function: losses.Loss, dtype: torch.dtype) -> None:
+    """Raise ValueError if `function` broadcasts outputs (b, 1) and targets (b,) to the shape (b, b)."""
+    outputs = torch.tensor([0.25, 0.5, 0.75])
+    targets = torch.tensor([0, 0, 1]).to(dtype)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            alike = math.isclose(function(outputs[:, None], targets), function(outputs, targets), rel_tol=1e-5)
-    except Exception:  # it takes other outputs
+            values_match = math.isclose(function(outputs[:, None], targets), function(outputs, targets), rel_tol=1e-5)
+    except Exception:  # the function does not accept these probe values
         return
-    if not alike:
+    if not values_match:
         raise ValueError(
-            f"{name} compares each output with every target, as the model returns the shape (b, 1), and the targets have (b,). "
-            "Give targets of the shape (N, 1), or let the function take outputs[:, 0]."
+            f"{name} compares each output with every target, because outputs of shape (b, 1) broadcast against targets of "
+            "shape (b,). Reshape the targets to (N, 1), or use outputs[:, 0] in the function."
         )

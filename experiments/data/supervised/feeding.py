@@ -1,4 +1,4 @@
-"""Makes stored samples into what a model takes: on its device, in its dtype, under the names of its arguments."""
+"""Converts stored samples to a model's device, dtype and argument names."""
 
 import copy
 import inspect
@@ -14,37 +14,39 @@ from experiments.data.supervised.sources import TARGETS, Source, Tensors
 from gossip import devices
 from gossip.oracle.calls import Batch, mapped, tensors
 
-RESIDENT = 1 << 30  # bytes of samples up to which all are kept on the device
+RESIDENT = 1 << 30  # data sets of up to this many bytes are kept on the device
 
 
 class Feeder:
     """Converts batches for a model.
 
-    A single tensor of inputs gets the model's dtype and the factor `scale`; whole numbers stay whole for a model with an
-    `nn.Embedding`. Of several inputs only those of floating point are converted.
+    A single input tensor is cast to the model's dtype and multiplied by `scale`, except that integers remain integers for a
+    model with an `nn.Embedding`. If there are several inputs, only the floating-point ones are cast.
 
     Args:
-        example: inputs as they are stored.
+        example: a batch of inputs in their stored form.
     """
 
     def __init__(self, model: nn.Module, example: Any, scale: float, dtype: torch.dtype, device: torch.device) -> None:
-        self.dtype, self.device = dtype, device
+        self.dtype = dtype
+        self.device = device
         inner: Any = model
         if hasattr(inner, "get_base_model"):  # PEFT passes all arguments on
             inner = inner.get_base_model()
         self._parameters = inspect.signature(inner.forward).parameters if isinstance(example, Mapping) else {}
-        example = self._named(example)
+        example = self._select_arguments(example)
         self.raw = example.dtype if isinstance(example, Tensor) else None
-        indexes = any(isinstance(m, nn.Embedding | nn.EmbeddingBag) for m in model.modules())
-        self.input_dtype = torch.int64 if indexes and self.raw and not self.raw.is_floating_point else dtype
+        has_embedding = any(isinstance(m, nn.Embedding | nn.EmbeddingBag) for m in model.modules())
+        self.input_dtype = torch.int64 if has_embedding and self.raw and not self.raw.is_floating_point else dtype
         self.scale = scale if self.input_dtype is dtype else 1.0
         self._buffers: dict[str, Tensor] = {}
 
     def stored(self, samples: Source) -> Source:
-        """Tensors as they are kept during the run: small ones on the device. Other sources stay as they are."""
+        """Prepare in-memory samples for the run, moving them to the device if they are small. Return other sources unchanged."""
         if not isinstance(samples, Tensors):
             return samples
-        inputs, targets = samples.inputs, mapped(self._target, samples.targets)
+        inputs = samples.inputs
+        targets = mapped(self._cast_target, samples.targets)
         if sum(t.nbytes for t in tensors((inputs, targets))) <= RESIDENT:
             if self.scale == 1 or self.raw == torch.float64:
                 inputs = mapped(lambda t: t.to(self.dtype) if t.is_floating_point() else t, inputs)
@@ -52,58 +54,65 @@ class Feeder:
         return Tensors(inputs, targets)
 
     def __call__(self, batch: Batch) -> Batch:
-        """A converted batch."""
-        inputs, targets = self._named(batch[0]), mapped(lambda t: self._moved(self._target(t)), batch[1])
+        """Convert a stored batch for the model."""
+        inputs = self._select_arguments(batch[0])
+        targets = mapped(lambda t: self._to_device(self._cast_target(t)), batch[1])
         if isinstance(inputs, Tensor):
-            inputs = self._moved(inputs).to(self.input_dtype)
-            return inputs if self.scale == 1 else inputs * self.scale, targets
-        return self._converted(inputs), targets
+            inputs = self._to_device(inputs).to(self.input_dtype)
+            if self.scale != 1:
+                inputs = inputs * self.scale
+            return inputs, targets
+        return self._convert_nested(inputs), targets
 
-    def _converted(self, value: Any) -> Any:
-        """Nested inputs on the device, with their floating-point tensors in the model's dtype."""
+    def _convert_nested(self, value: Any) -> Any:
+        """Move nested inputs to the device, and cast their floating-point tensors to the model's dtype."""
         if isinstance(value, Tensor):
-            return self._moved(value)
+            return self._to_device(value)
         if isinstance(value, PackedSequence):  # its batch sizes stay on the CPU
-            return value._replace(data=self._moved(value.data)).to(self.device)
+            return value._replace(data=self._to_device(value.data)).to(self.device)
         if hasattr(value, "stores") and hasattr(value, "apply"):  # graphs of PyG, which `apply` changes in place
-            return copy.copy(value).apply(lambda item: mapped(self._moved, item)).to(self.device)
+            return copy.copy(value).apply(lambda item: mapped(self._to_device, item)).to(self.device)
         if isinstance(value, Mapping):
-            return {key: self._converted(item) for key, item in value.items()}
+            return {key: self._convert_nested(item) for key, item in value.items()}
         if hasattr(value, "to"):
             return value.to(self.device)
         if isinstance(value, tuple | list):
-            return getattr(value, "_make", type(value))([self._converted(item) for item in value])
+            return getattr(value, "_make", type(value))([self._convert_nested(item) for item in value])
         return value
 
     def selected(self, samples: Tensors, index: Tensor) -> Batch:
-        """The converted batch of these samples, valid until the next call: plain tensors use the same memory each time."""
+        """Gather and convert the samples at `index`. The result may use buffers that the next call overwrites."""
         inputs, targets = samples.inputs, samples.targets
         if not (isinstance(inputs, Tensor) and isinstance(targets, Tensor) and inputs.device.type == self.device.type):
             return self(samples.read(index))
-        index, count = index if inputs.is_cpu else devices.upload(index, self.device), index.shape[0]
+        count = index.shape[0]
+        if not inputs.is_cpu:
+            index = devices.upload(index, self.device)
         inputs = torch.index_select(inputs, 0, index, out=self._buffer("raw", count, inputs))
         targets = torch.index_select(targets, 0, index, out=self._buffer("targets", count, targets))
         if inputs.dtype != self.input_dtype:
             inputs = self._buffer("inputs", count, inputs, self.input_dtype).copy_(inputs)
-        return inputs if self.scale == 1 else inputs.mul_(self.scale), targets
+        if self.scale != 1:
+            inputs.mul_(self.scale)
+        return inputs, targets
 
     def can_standardise(self, inputs: Any, normalise: Any) -> bool:
-        """Whether `standardised` takes these inputs and this function."""
+        """Return whether the fused kernel of `standardised` supports these inputs and this normalisation."""
         plain = self.input_dtype == torch.float32 and self.device.type == "cpu" and isinstance(self.scale, int | float)
         return plain and pixels.can_standardise(inputs, normalise)
 
     def standardised(self, batch: Batch, normalise: Any, index: Tensor | None = None) -> Batch:
-        """A batch that is converted and normalised in one pass. With `index`, only these samples, valid until the next call."""
+        """Convert and normalise a batch in one pass. With `index`, gather those samples into a buffer that is reused."""
         inputs, targets = batch
         if index is None:
             out = inputs.new_empty(inputs.shape, dtype=self.input_dtype)
         else:
             out = self._buffer("inputs", len(index), inputs, self.input_dtype)
             inputs, targets = mapped(lambda t: t.index_select(0, index), batch)
-        return pixels.standardise(inputs, self.scale, normalise, out), mapped(self._target, targets)
+        return pixels.standardise(inputs, self.scale, normalise, out), mapped(self._cast_target, targets)
 
-    def _named(self, inputs: Any) -> Any:
-        """The items of a dict that the model takes. Targets are passed only to a model that names them."""
+    def _select_arguments(self, inputs: Any) -> Any:
+        """Select the items of a dict batch that `forward` accepts. Targets are passed only if it has a parameter for them."""
         if not isinstance(inputs, Mapping):
             return inputs
         names = self._parameters
@@ -113,16 +122,18 @@ class Feeder:
         others = {k: v for k, v in inputs.items() if k not in names and k not in TARGETS and isinstance(v, Tensor)}
         if any(p.kind is p.VAR_KEYWORD for p in names.values()):
             return named | others
-        return named or (next(iter(others.values())) if len(others) == 1 else others)
+        if named:
+            return named
+        return next(iter(others.values())) if len(others) == 1 else others
 
-    def _target(self, t: Tensor) -> Tensor:
+    def _cast_target(self, t: Tensor) -> Tensor:
         return t.to(self.dtype) if t.is_floating_point() else t.long()  # cross_entropy needs int64
 
-    def _moved(self, t: Tensor) -> Tensor:
+    def _to_device(self, t: Tensor) -> Tensor:
         return devices.upload(t, self.device, self.dtype if t.is_floating_point() else None)
 
     def _buffer(self, name: str, length: int, like: Tensor, dtype: torch.dtype | None = None) -> Tensor:
-        """The first `length` rows of a buffer that is reused in the next calls, and grows if needed."""
+        """Return the first `length` rows of a reusable buffer, enlarging it if needed."""
         buffer = self._buffers.get(name)
         if buffer is None or buffer.shape[0] < length:
             buffer = torch.empty(length, *like.shape[1:], dtype=dtype or like.dtype, device=self.device)

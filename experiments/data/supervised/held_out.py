@@ -1,4 +1,4 @@
-"""Samples that workers hold out of their training: a validation set to which each gives a part, and a test set for each."""
+"""Holds out some of each worker's training samples, for a shared validation set and for per-worker test sets."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,7 +11,7 @@ from experiments.data.protocols import CanHoldOut, HeldOut, HoldsOut, HoldsOutBy
 
 
 def hold_out(task: Task, validation: float, worker_tests: float, seed: int) -> None:
-    """Take these shares of each worker's samples out of a task's training, into `task.held_out`; it undoes a former call.
+    """Move these fractions of each worker's training samples to `task.held_out`, after undoing any previous call.
 
     >>> from experiments.data.tasks.digits import digits
     >>> hold_out(task := digits(n=3), validation=0.1, worker_tests=0.2, seed=0)
@@ -23,45 +23,51 @@ def hold_out(task: Task, validation: float, worker_tests: float, seed: int) -> N
         task.held_out = None
     if not (validation or worker_tests):
         return
-    asked = f"validation={validation:g} worker_tests={worker_tests:g}"
+    options = f"validation={validation:g} worker_tests={worker_tests:g}"
     if not (validation >= 0 and worker_tests >= 0 and validation + worker_tests < 1):
-        raise ValueError(f"{asked}. Both are shares of the training samples, with a sum below 1. Give 0.1, say.")
+        raise ValueError(
+            f"validation and worker_tests must be non-negative fractions with a sum below 1, got {options}"
+        )
     if not supports(task, CanHoldOut):
         raise ValueError(
-            f"{asked} with the task {type(task).__name__}. Only a model on numbered samples, not on a stream or a graph, can "
-            "hold some out. Leave both at 0."
+            f"Cannot hold out samples ({options}) from the task {type(task).__name__}. This needs a supervised task with an "
+            "indexable data set, not a stream or a graph. Set validation=0 and worker_tests=0."
         )
     counts = []
     for worker, size in enumerate(task.partition.sizes.tolist()):
-        tested = max(1, round(worker_tests * size)) if worker_tests else 0
-        if tested >= size:
+        test_count = max(1, round(worker_tests * size)) if worker_tests else 0
+        if test_count >= size:
             raise ValueError(
-                f"{asked}, and worker {worker} has {size} samples. It needs one to train on and one to test. Use a smaller "
-                "share, fewer workers, or a larger partition.min_size."
+                f"Holding out {options} leaves worker {worker}, which has {size} samples, with nothing to train on. Use a "
+                "smaller worker_tests, fewer workers, or a larger partition.min_size."
             )
-        counts.append((tested, min(round(validation * size), size - tested - 1)))
-    tested, validated = map(sum, zip(*counts))
-    if validation and not validated:
+        counts.append((test_count, min(round(validation * size), size - test_count - 1)))
+    test_count, validation_count = map(sum, zip(*counts))
+    if validation and not validation_count:
         raise ValueError(
-            f"{asked} holds out no sample for validation, as the workers have so few. Give a larger share."
+            f"{options} holds out no sample for validation, because the workers have too few samples. Increase validation."
         )
-    note = f"held out: {validated} samples for validation, {tested} for the workers' own tests"
+    note = f"held out: {validation_count} samples for validation, {test_count} for the workers' own tests"
     note = "; ".join(filter(None, (task.partition.note, note)))
     if supports(task, HoldsOutByCount):
         task.hold_out_counts(counts, note)
     else:
-        _hold_out_listed(task, counts, note, seed)
+        _hold_out_by_index(task, counts, note, seed)
 
 
-def _hold_out_listed(task: CanHoldOut, counts: Sequence[tuple[int, int]], note: str, seed: int) -> None:
-    """Take so many random samples of each worker: for its own test set, and for the validation set."""
-    rng = np.random.default_rng([seed, 1])  # other numbers than the partition's
-    pieces = (part[rng.permutation(len(part))].tensor_split([t, t + v]) for part, (t, v) in zip(task.partition, counts))
+def _hold_out_by_index(task: CanHoldOut, counts: Sequence[tuple[int, int]], note: str, seed: int) -> None:
+    """Hold out random samples of each worker. `counts` has each worker's number of test samples and of validation samples."""
+    rng = np.random.default_rng([seed, 1])  # independent of the partition's random stream
+    pieces = []
+    for part, (test_count, validation_count) in zip(task.partition, counts):
+        shuffled = part[rng.permutation(len(part))]
+        pieces.append(shuffled.tensor_split([test_count, test_count + validation_count]))
     tests, validations, rest = zip(*pieces)
-    common, own = torch.cat(validations), tuple(task.train.subset(part) for part in tests if len(part))
-    held_out = HeldOut(task.partition, None, own)
-    if len(common):
+    validation_indices = torch.cat(validations)
+    test_sets = tuple(task.train.subset(part) for part in tests if len(part))
+    held_out = HeldOut(task.partition, None, test_sets)
+    if len(validation_indices):
         parts = tuple(task.train.subset(part) if len(part) else None for part in validations)
-        held_out = held_out._replace(validation=task.train.subset(common), validations=parts)
+        held_out = held_out._replace(validation=task.train.subset(validation_indices), validations=parts)
     cast("HoldsOut", task).held_out = held_out
     task.train_on(replace(task.partition, parts=rest, note=note))

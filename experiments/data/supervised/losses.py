@@ -1,4 +1,4 @@
-"""Losses and metrics, as means over samples; the defaults depend on the targets, which are classes or values."""
+"""Losses and metrics that are means over samples, and the defaults for classification and regression."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -18,41 +18,41 @@ Metric = Callable[[Tensor, Tensor], Any] | Mean  # or a function of all outputs 
 
 
 def same(mean: Tensor) -> Tensor:
-    """The mean itself, for metrics that are means."""
+    """Return `mean` unchanged. This is the final transform of a metric that is a plain mean."""
     return mean
 
 
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """The share of targets (b, …) that are the class with the largest of the outputs, (b, …, C) or (b, C, …).
+    """Return the top-1 accuracy of outputs (b, …, C) or (b, C, …) for the targets (b, …).
 
-    A single output is a logit: above 0 it predicts class 1, else class 0. Targets that are no class, such as −100, do not
-    count. As a task's metric it follows the task's loss, see `hits`.
+    A single output is a logit: above 0 it predicts class 1, else class 0. Targets that are not a valid class, such as −100,
+    are ignored. As a task's metric, it compares the same tensors as the task's loss, see `hits`.
 
     >>> scores = torch.tensor([[0.1, 0.9], [0.8, 0.2]])
     >>> accuracy(scores, torch.tensor([1, 1])), accuracy(torch.tensor([2.0, -1]), torch.tensor([1, 0]))
     (tensor(0.5000, dtype=torch.float64), tensor(1., dtype=torch.float64))
     """
-    right, count = hits(outputs, targets)
-    return torch.tensor(right, dtype=torch.float64) / count
+    correct, count = hits(outputs, targets)
+    return torch.tensor(correct, dtype=torch.float64) / count
 
 
 def hits(outputs: Any, targets: Any, calls: Sequence[Call] = ()) -> tuple[int, int]:
-    """How many predictions are right, and how many count.
+    """Return the number of correct predictions and the number of targets that are not ignored.
 
-    If a loss has made these `calls`, predictions and targets are those that it has compared: with its class axis, its
-    `ignore_index`, and its shift of a sequence.
+    `calls` are the recorded calls of torch's loss functions. If there are any, predictions and targets are taken from them,
+    so that the class axis, `ignore_index` and any shift of a sequence match those of the loss.
     """
     calls = [c for c in calls if c.of_classes] or [c for c in calls if c.function not in DISTANCES]
     plain = isinstance(outputs, Tensor) and isinstance(targets, Tensor) and not targets.is_floating_point()
     if plain and targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] > 1:
-        # the model's own scores, without a margin or prior that the loss may add
+        # Use the model's raw outputs, without any margin or prior that the loss adds.
         if calls and calls[0].of_classes and calls[0].targets.shape == targets.shape:
             return _class_hits(outputs, calls[0].targets, 1, calls[0].ignored)
         return _class_hits(outputs, targets, 1)
-    if calls:  # one for each kind of target: an auxiliary head repeats that of the first
+    if calls:  # count each distinct target tensor once, because an auxiliary head repeats the main head's targets
         heads = [c for i, c in enumerate(calls) if not any(torch.equal(c.targets, d.targets) for d in calls[:i])]
-        right, count = zip(*map(_call_hits, heads))
-        return sum(right), sum(count)
+        correct, count = zip(*map(_call_hits, heads))
+        return sum(correct), sum(count)
     if outputs.numel() == targets.numel():
         return _binary_hits(outputs.reshape(targets.shape), targets, 0.0)
     axes = class_axes(outputs, targets) or [-1]
@@ -66,20 +66,26 @@ def _call_hits(call: Call) -> tuple[int, int]:
 
 
 def _class_hits(scores: Tensor, targets: Tensor, axis: int, ignored: int = BLANK) -> tuple[int, int]:
-    best, predicted = scores.max(axis)  # NaN is the largest, so that a model with NaN would have the accuracy of chance
+    best, predicted = scores.max(
+        axis
+    )  # NaN wins here. It counts as wrong below, or a diverged model would score at chance.
     targets = targets.reshape(predicted.shape)
-    counts = (targets >= 0) & (targets < scores.shape[axis]) & (targets != ignored)
-    return int(((predicted == targets) & counts & ~best.isnan()).sum()), int(counts.sum())
+    valid = (targets >= 0) & (targets < scores.shape[axis]) & (targets != ignored)
+    return int(((predicted == targets) & valid & ~best.isnan()).sum()), int(valid.sum())
 
 
 def _binary_hits(scores: Tensor, targets: Tensor, threshold: float) -> tuple[int, int]:
-    """Classes are 0 and 1, or −1 and 1."""
-    counts = (targets >= -1) & (targets <= 1)
-    return int((((scores > threshold) == (targets > 0.5)) & counts & ~scores.isnan()).sum()), int(counts.sum())
+    """Count the correct binary predictions and the valid targets. The classes are 0 and 1, or −1 and 1."""
+    valid = (targets >= -1) & (targets <= 1)
+    matches = (scores > threshold) == (targets > 0.5)
+    return int((matches & valid & ~scores.isnan()).sum()), int(valid.sum())
 
 
 def weighed(loss: Loss, outputs: Any, targets: Any, seen: Observer) -> tuple[float, float, bool]:
-    """The loss of a block of samples, its weight among blocks, and whether their weighted mean is known to be the loss of all.
+    """Compute the loss of a block of samples, and the block's weight in an average over blocks.
+
+    Returns:
+        The loss, the weight, and whether the weighted average is known to equal the loss on all samples at once.
 
     >>> weighed(torch.nn.NLLLoss(torch.tensor([1.0, 9.0])), -torch.ones(2, 2), torch.tensor([0, 1]), Observer())
     (1.0, 10.0, True)
@@ -97,10 +103,10 @@ def weighed(loss: Loss, outputs: Any, targets: Any, seen: Observer) -> tuple[flo
 
 
 def default(targets: Tensor, test: Tensor, unit: float = 1.0) -> tuple[Loss, dict[str, Metric]]:
-    """The default loss and metrics for these targets.
+    """Return the default loss and metrics for these targets.
 
-    For whole numbers, which are classes: cross-entropy and `accuracy`. For values: squared error, `rmse` (times `unit`, by which
-    the targets were divided), and `r2`, the share of the test set's variance that the model explains.
+    Integer targets get cross-entropy and `accuracy`. Float targets get squared error, `rmse` (times `unit`, by which the
+    targets were divided), and `r2`, the fraction of the test set's variance that the model explains.
     """
     if not targets.is_floating_point():
         return functional.cross_entropy, {"accuracy": (accuracy, same)}
@@ -108,7 +114,7 @@ def default(targets: Tensor, test: Tensor, unit: float = 1.0) -> tuple[Loss, dic
 
 
 def of_values(variance: float | None, unit: float = 1.0) -> dict[str, Metric]:
-    """`rmse`, and `r2` if the variance of the test targets is known: that of each output about its own mean."""
+    """Return the regression metrics: `rmse`, and `r2` if `variance`, the mean per-output variance of test targets, is known."""
     metrics: dict[str, Metric] = {"rmse": (squared_error, lambda mean: mean.sqrt() * unit)}
     if variance is not None:
         metrics["r2"] = squared_error, lambda mean: 1 - mean / (variance or 1.0)
@@ -116,7 +122,7 @@ def of_values(variance: float | None, unit: float = 1.0) -> dict[str, Metric]:
 
 
 def counted(targets: Tensor) -> int:
-    """How many of the targets count: classes other than `BLANK`, or samples with values.
+    """Count the class labels other than the ignore index `BLANK`. For float targets, count the samples.
 
     >>> counted(torch.tensor([[3, 1], [2, BLANK]])), counted(torch.rand(4, 2))
     (3, 4)
@@ -125,7 +131,7 @@ def counted(targets: Tensor) -> int:
 
 
 def of_all(name: str, metric: Callable[[Tensor, Tensor], Any], outputs: Tensor, targets: Tensor) -> Tensor:
-    """(k,) a metric of the outputs (k, N, …) of k models on the whole test set.
+    """Apply a metric to the outputs (k, N, …) of k models on the whole test set, and return the k values.
 
     >>> of_all("largest", lambda y, t: float((y - t).max()), torch.tensor([[1.0, 2.0], [5.0, 3.0]]), torch.zeros(2))
     tensor([2., 5.], dtype=torch.float64)
@@ -136,7 +142,7 @@ def of_all(name: str, metric: Callable[[Tensor, Tensor], Any], outputs: Tensor, 
         reason = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
         raise ValueError(
             f"the metric {name} cannot be computed ({reason}). It gets the outputs {tuple(outputs.shape[1:])} and the "
-            f"targets {tuple(targets.shape)} of all test samples, and returns a number."
+            f"targets {tuple(targets.shape)} of all test samples, and must return a number."
         ) from error
 
 

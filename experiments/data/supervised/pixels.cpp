@@ -1,8 +1,8 @@
-// Images of bytes as a model gets them, in one pass and with the rounding of torch's four. See pixels.py.
+// Converts and standardises uint8 images in one pass, with the same rounding as torch's four passes. See pixels.py.
 
 #include <cstdint>
 
-// out = (scale * bytes - mean) / deviation, for planes (count, size). Plane p is of the channel p % channels.
+// out = (scale * bytes - mean) / deviation, for planes (count, size). Plane p belongs to channel p % channels.
 extern "C" void standardise(int64_t count, int64_t size, const uint8_t* bytes, float* out, float scale, const float* means,
                             const float* deviations, int64_t channels, int threads) {
 #pragma omp parallel for num_threads(threads) if (count * size > 1 << 16)

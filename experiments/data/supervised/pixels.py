@@ -1,4 +1,4 @@
-"""Converts, scales and standardises images of bytes. `pixels.cpp` takes one pass for torch's four, and gives the same bits."""
+"""Converts, scales and standardises uint8 images. `pixels.cpp` fuses torch's four passes into one, with identical results."""
 
 from ctypes import POINTER, c_float, c_int, c_int64, c_void_p
 from pathlib import Path
@@ -14,11 +14,11 @@ LIBRARY = OptionalLibrary(
     Path(__file__).with_suffix(".cpp"),
     standardise=(c_int64, c_int64, c_void_p, c_void_p, c_float, POINTER(c_float), POINTER(c_float), c_int64, c_int),
 )
-SMALLEST = 1 << 18  # pixels; for fewer, the kernel would not earn back its compilation
+SMALLEST = 1 << 18  # with fewer pixels, the kernel saves less time than its compilation takes
 
 
 def can_standardise(images: Any, normalise: Any) -> bool:
-    """Whether `standardise` takes these images (b, …) and this function."""
+    """Return whether the native kernel is available and supports these images (b, …) and this normalisation."""
     if type(normalise) is not Standardise or type(images) is not Tensor or images.dtype != torch.uint8:
         return False
     channels = len(normalise.mean)
@@ -30,12 +30,15 @@ def can_standardise(images: Any, normalise: Any) -> bool:
 
 
 def standardise(images: Tensor, scale: float, normalise: Standardise, out: Tensor) -> Tensor:
-    """Write `normalise(scale * images)` into contiguous float32 memory of their shape, and return it."""
-    library, images, channels = LIBRARY.load(), images.contiguous(), len(normalise.mean)
+    """Write `normalise(scale * images)` to `out`, a contiguous float32 tensor of the same shape, and return it."""
+    library = LIBRARY.load()
+    images = images.contiguous()
+    channels = len(normalise.mean)
     assert library is not None
     assert (out.shape, out.dtype) == (images.shape, torch.float32)
-    planes = len(images) * channels, images.shape[1:].numel() // channels
+    planes = len(images) * channels
+    plane_size = images.shape[1:].numel() // channels
     statistics = ((c_float * channels)(*values) for values in (normalise.mean, normalise.deviation))
     threads = torch.get_num_threads()
-    library.standardise(*planes, images.data_ptr(), out.data_ptr(), scale, *statistics, channels, threads)
+    library.standardise(planes, plane_size, images.data_ptr(), out.data_ptr(), scale, *statistics, channels, threads)
     return out

@@ -1,7 +1,7 @@
 """Where the samples of a task come from: tensors in memory, a Dataset that is read batch by batch, or a stream.
 
-Every source gives batches (inputs, targets) as they are stored. Random transforms draw from torch, NumPy and Python under a seed
-that the caller gives, so a batch is the same in every process and after a resume.
+Every source yields batches (inputs, targets) in their stored form. Random transforms draw from torch, NumPy and Python under the
+caller's seed, so a batch is the same in every process and after a resume.
 
 A deterministic Dataset of pairs is loaded into memory once if it has at most 16 MiB and 65,536 samples. If a partition or a named
 model needs all labels, a Dataset is read once at the start, unless it has the attribute `targets`, as those of torchvision do.
@@ -28,50 +28,51 @@ from gossip import rng
 from gossip.oracle.calls import Batch, take, tensors
 
 Collate = Callable[[list[Any]], Any]
-Draw = Callable[[Tensor, int | Tensor], Tensor]  # workers (m,) and their step → sample numbers (m, b), padded with −1
-Request = tuple[list[int], int]  # the sample numbers of a batch, and its seed
+Draw = Callable[[Tensor, int | Tensor], Tensor]  # workers (m,) and their step → sample indices (m, b), padded with −1
+Request = tuple[list[int], int]  # the sample indices of a batch, and its seed
 
 TARGETS = "labels", "label", "targets", "target", "y"  # keys of a dict that hold the targets
-BLOCK = 64  # samples that are read at a time in a pass over all
-LONGEST = 10**5  # samples of a test stream without a length
-PATIENCE = 600  # seconds for which a loading process is awaited
+BLOCK = 64  # batch size for a pass over a whole data set
+LONGEST = 10**5  # maximum number of samples in a test stream without `__len__`
+PATIENCE = 600  # timeout in seconds for a DataLoader worker process
 
 
 class Source(ABC):
-    """Samples. `size` is their number, or None for a stream that does not tell."""
+    """A collection of samples. `size` is their number, or None for a stream of unknown length."""
 
     size: int | None
 
     @abstractmethod
     def blocks(self, size: int) -> Iterator[Batch]:
-        """All samples in their order, so many at a time; the same at each call."""
+        """Iterate over all samples in order, in batches of `size`. Every call yields the same batches."""
 
     @abstractmethod
     def subset(self, index: Tensor) -> "Source":
-        """The samples of these numbers."""
+        """Return a source with the samples at `index`."""
 
     @abstractmethod
     def reshape_targets(self, shape: tuple[int, ...]) -> None:
-        """Give the targets of each sample this shape."""
+        """Reshape the target of each sample to `shape`."""
 
     def first(self, count: int = 8) -> Batch:
-        """A batch of the first samples."""
+        """Return the first `count` samples as a batch."""
         return next(self.blocks(count))
 
     def all_targets(self) -> Iterator[Any]:
-        """The targets of all samples, in blocks."""
+        """Iterate over the targets of all samples, in blocks."""
         return (targets for _, targets in self.blocks(BLOCK))
 
 
 class Tensors(Source):
-    """Inputs (N, …), or a tuple or dict of such, and targets (N, …) or None."""
+    """Samples in memory. The inputs are a tensor (N, …) or a tuple or dict of tensors, and the targets (N, …) or None."""
 
     def __init__(self, inputs: Any, targets: Any) -> None:
-        self.inputs, self.targets = inputs, targets
+        self.inputs = inputs
+        self.targets = targets
         self.size = len(tensors(inputs)[0])
 
     def read(self, index: Tensor | slice) -> Batch:
-        """The batch of these samples."""
+        """Return the samples at `index` as a batch."""
         return take((self.inputs, self.targets), index)
 
     def blocks(self, size: int) -> Iterator[Batch]:
@@ -92,22 +93,27 @@ class Loaded(Source):
 
     Args:
         collate_fn: a list of samples → a batch, see `separated`.
-        num_workers: processes that read training batches ahead. The batches do not depend on their number.
+        num_workers: the number of processes that prefetch training batches. It does not affect the batches.
 
     >>> Loaded([([1.0, 2.0], 0), ([3.0, 4.0], 1)]).first(1)
     (tensor([[1., 2.]], dtype=torch.float64), tensor([0]))
     """
 
     def __init__(self, dataset: Any, collate_fn: Collate | None = None, num_workers: int = 0) -> None:
-        self.dataset, self.collate_fn, self.size = dataset, collate_fn, len(dataset)
-        self.num_workers = 0 if multiprocessing.current_process().daemon else num_workers  # it may have no children
-        self._reader, self._requests = _Reader(dataset, collate_fn or collated), _Requests()
-        self._expected: Any = None  # the call that `_batches` is ready for
+        self.dataset = dataset
+        self.collate_fn = collate_fn
+        self.size = len(dataset)
+        # A daemon process is not allowed to have children.
+        self.num_workers = 0 if multiprocessing.current_process().daemon else num_workers
+        self._reader = _Reader(dataset, collate_fn or collated)
+        self._requests = _Requests()
+        # The arguments of the `of_step` call whose batches come next in `_batches`.
+        self._expected: tuple[Draw, int, list[int], int] | None = None
         self._batches: Iterator[Batch] = iter(())
 
     def blocks(self, size: int) -> Iterator[Batch]:
-        numbers = range(len(self.dataset))
-        return (self._reader[list(numbers[begin : begin + size]), begin] for begin in numbers[::size])
+        indices = range(len(self.dataset))
+        return (self._reader[list(indices[begin : begin + size]), begin] for begin in indices[::size])
 
     def reshape_targets(self, shape: tuple[int, ...]) -> None:
         self.collate_fn = self._reader.collate = partial(_reshaped, self._reader.collate, shape)
@@ -117,26 +123,31 @@ class Loaded(Source):
 
     @cached_property
     def listed_targets(self) -> Tensor | None:
-        """The `targets` of a Dataset that lists them, as torchvision's do, if they are those of its samples."""
+        """The Dataset's `targets` attribute, as in torchvision, or None unless a spot check shows that it matches the samples."""
         if self.collate_fn is None and getattr(self.dataset, "target_transform", None) is None:
             with suppress(AttributeError, TypeError, ValueError, RuntimeError, IndexError):
-                listed, some = torch.as_tensor(self.dataset.targets), spread(len(self.dataset), 16)
-                if len(listed) == self.size and torch.equal(listed[some], read := self.subset(some).first(16)[1]):
-                    return listed.to(read.dtype)
+                listed = torch.as_tensor(self.dataset.targets)
+                indices = spread(len(self.dataset), 16)
+                if len(listed) == self.size and torch.equal(
+                    listed[indices], loaded := self.subset(indices).first(16)[1]
+                ):
+                    return listed.to(loaded.dtype)
         return None
 
     def all_targets(self) -> Iterator[Any]:
         return super().all_targets() if self.listed_targets is None else iter([self.listed_targets])
 
     def of_step(self, draw: Draw, seed: int, workers: Tensor, step: int | Tensor) -> list[Batch]:
-        """The batch of each worker's step. In lockstep the loader goes on with those of the next steps."""
+        """Load each worker's batch for `step`. If `step` is an int, the loader may prefetch the following steps."""
 
         def requests(steps: Iterable[int | Tensor]) -> Iterator[Request]:
             for t in steps:
-                numbers = [row[row >= 0].tolist() for row in draw(workers, t)]
-                yield from zip(numbers, rng.key(seed, "load", workers, t).tolist())
+                indices = [row[row >= 0].tolist() for row in draw(workers, t)]
+                yield from zip(indices, rng.key(seed, "load", workers, t).tolist())
 
-        workers, expected, self._expected = workers.clone(), self._expected, None
+        workers = workers.clone()
+        expected = self._expected
+        self._expected = None
         if isinstance(step, Tensor) or expected != (draw, seed, workers.tolist(), step):
             self._requests.coming = requests([step] if isinstance(step, Tensor) else itertools.count(step))
             self._batches = iter(self._loader)
@@ -160,7 +171,7 @@ class Loaded(Source):
 
 
 class _Requests:
-    """A sampler that can be redirected without starting the loader's processes anew."""
+    """A sampler whose upcoming requests can be replaced without restarting the DataLoader's processes."""
 
     coming: Iterator[Request] = iter(())
 
@@ -170,24 +181,24 @@ class _Requests:
 
 @dataclass
 class _Reader(Dataset):
-    """A Dataset of whole batches, by their `Request`."""
+    """A Dataset that maps a `Request` to a collated batch."""
 
     dataset: Any
     collate: Collate
 
     def __getitem__(self, index: Request) -> Batch:
-        numbers, seed = index
-        return seeded(seed, self._read, numbers)
+        indices, seed = index
+        return seeded(seed, self._read, indices)
 
-    def _read(self, numbers: list[int]) -> Batch:
-        several = getattr(type(self.dataset), "__getitems__", None)
-        items = several(self.dataset, numbers) if several else [self.dataset[i] for i in numbers]
+    def _read(self, indices: list[int]) -> Batch:
+        get_items = getattr(type(self.dataset), "__getitems__", None)
+        items = get_items(self.dataset, indices) if get_items else [self.dataset[i] for i in indices]
         return separated(self.collate(items))
 
 
 @dataclass
 class _Cursor:
-    """A reader of a stream, and the samples of its last step: n at a time, one for each worker."""
+    """A read position in a stream. `held` has the samples of `step`, in groups of n with one sample per worker."""
 
     groups: Iterator[tuple[Any, ...]]
     step: int = -1
@@ -196,7 +207,7 @@ class _Cursor:
 
 @dataclass
 class _Place:
-    """The samples that are left in a pass over a stream, and whether the pass has given any."""
+    """The state of one pass over a stream: its remaining samples, and whether it has yielded any yet."""
 
     epoch: int
     items: Iterator[Any]
@@ -208,9 +219,9 @@ def _read_groups(groups: Iterator[tuple[Any, ...]], count: int, seed: int, step:
 
 
 class Stream(Source):
-    """An iterable of samples, or a function that returns one. Sample j goes to worker j mod n, and at its end it begins again.
+    """An iterable of samples, or a function that returns one. Sample j goes to worker j mod n. It restarts when exhausted.
 
-    A step is found by reading up to it. So every process reads the whole stream, and a resumed run reads it from its start.
+    A stream cannot seek, so every process reads all of it, and a resumed run reads it again from the start.
 
     >>> stream = Stream(lambda: ((j, 0) for j in range(6)))
     >>> [inputs.tolist() for inputs, _ in stream.of_step(2, 2, 0, torch.arange(2), step=1)]
@@ -221,7 +232,9 @@ class Stream(Source):
     collate_fn: Collate | None = None
 
     def __init__(self, stream: Any, collate_fn: Collate | None = None) -> None:
-        self.stream, self._collate, self.size = stream, collate_fn or collated, None
+        self.stream = stream
+        self._collate = collate_fn or collated
+        self.size = None
         self.collate_fn = collate_fn
         with suppress(TypeError):
             self.size = len(stream)
@@ -235,7 +248,7 @@ class Stream(Source):
             yield separated(seeded(begin, self._collate, block))
 
     def measure(self) -> None:
-        """Count the samples of a stream that does not tell its `size`; ValueError if it seems endless."""
+        """Set an unknown `size` by counting the samples. Raises ValueError if there are more than `LONGEST`."""
         if self.size is not None:
             return
         count = seeded(0, sum, (1 for _ in itertools.islice(self._items(0), LONGEST + 1)))
@@ -243,41 +256,52 @@ class Stream(Source):
             self.size = count
             return
         raise ValueError(
-            f"test is a stream of more than {LONGEST} samples. A test set must end. Give a part of it, by "
-            "itertools.islice or take, or give it a __len__."
+            f"test is a stream of more than {LONGEST} samples and may be endless. Shorten it with itertools.islice or take, "
+            "or define its __len__."
         )
 
     def reshape_targets(self, shape: tuple[int, ...]) -> None:
         self._collate = partial(_reshaped, self._collate, shape)
 
     def subset(self, index: Tensor) -> Source:
-        raise ValueError("A part of a stream is asked for. Its samples have no numbers. Give a Dataset or a list.")
+        raise ValueError(
+            "Cannot take a subset of an iterable dataset, because it has no indices. Pass a map-style Dataset or a list."
+        )
 
     def continued(self, stages: Sequence[Any]) -> "Stream":
-        """The stream of the last of these `experiments.data.continued.Stage`s, without the samples of those before."""
+        """Return a copy for a resumed run, which skips the samples that all but the last of `stages` have consumed.
+
+        Each stage is an `experiments.data.continued.Stage`.
+        """
         stream = copy.copy(self)
-        stream._stages, stream._cursors = stages, []
+        stream._stages = stages
+        stream._cursors = []
         return stream
 
     def of_step(self, n: int, batch: int, seed: int, workers: Tensor, step: int | Tensor) -> list[Batch]:
-        """The batch of each worker's step. Workers at different steps have a reader each."""
+        """Read each worker's batch for `step`. Workers at different steps use separate cursors."""
         steps = torch.as_tensor(step).expand(len(workers)).tolist()
-        held = {t: self._advanced(n, batch, seed, t).held for t in sorted(set(steps))}
-        each = zip(workers.tolist(), steps, rng.key(seed, "load", workers, step).tolist())
-        return [separated(seeded(key, self._collate, [group[i] for group in held[t]])) for i, t, key in each]
+        held = {t: self._seek(n, batch, seed, t).held for t in sorted(set(steps))}
+        keys = rng.key(seed, "load", workers, step).tolist()
+        batches = []
+        for worker, t, key in zip(workers.tolist(), steps, keys):
+            samples = [group[worker] for group in held[t]]
+            batches.append(separated(seeded(key, self._collate, samples)))
+        return batches
 
-    def _advanced(self, n: int, batch: int, seed: int, step: int) -> _Cursor:
+    def _seek(self, n: int, batch: int, seed: int, step: int) -> _Cursor:
+        """Advance the closest cursor that is not past `step` to it, or a new one if all are past it."""
         self._cursors.sort(key=lambda cursor: cursor.step)
         behind = sum(cursor.step <= step for cursor in self._cursors)
-        cursor = self._cursors.pop(behind - 1) if behind else self._start(n, batch, seed)
+        cursor = self._cursors.pop(behind - 1) if behind else self._new_cursor(n, batch, seed)
         while cursor.step < step or not cursor.held:
             cursor.step += 1
             cursor.held = _read_groups(cursor.groups, batch, seed, cursor.step)
         self._cursors = [cursor, *self._cursors[:n]]
         return cursor
 
-    def _start(self, n: int, batch: int, seed: int) -> _Cursor:
-        """A reader before the first step. That of a resumed run has read the samples of the former stages."""
+    def _new_cursor(self, n: int, batch: int, seed: int) -> _Cursor:
+        """Create a cursor before the first step. In a resumed run, it skips the samples of the previous stages."""
         place = _Place(0, self._items(0))
         for stage in self._stages[:-1]:
             groups = self._groups(stage.n, place)
@@ -293,11 +317,12 @@ class Stream(Source):
                 yield group
             elif place.is_begun:
                 place.epoch += 1
-                place.items, place.is_begun = self._items(place.epoch), False
+                place.items = self._items(place.epoch)
+                place.is_begun = False
             else:
                 raise ValueError(
-                    f"Pass {place.epoch + 1} over the training stream has fewer than n={n} samples. Each pass needs one for "
-                    "every worker. Give a longer stream that begins anew whenever it is iterated."
+                    f"Epoch {place.epoch + 1} of the training stream has fewer than n={n} samples. The stream must have at "
+                    "least one sample per worker, and must restart whenever it is iterated."
                 )
 
     def _items(self, epoch: int) -> Iterator[Any]:
@@ -310,33 +335,33 @@ class Stream(Source):
 
 
 def collated(items: list[Any]) -> Any:
-    """torch's `default_collate`, but a list of numbers within a sample is a vector, as tokenizers mean it."""
+    """Collate like torch's `default_collate`, but treat a list of numbers in a sample, such as token ids, as one vector."""
 
-    def vectors(item: Any, whole: bool = False) -> Any:
+    def lists_to_arrays(item: Any, is_sample: bool = False) -> Any:
         if isinstance(item, Mapping):
-            return {key: vectors(value) for key, value in item.items()}
+            return {key: lists_to_arrays(value) for key, value in item.items()}
         if not isinstance(item, tuple | list):
             return item
         inner = item
         while isinstance(inner, list | tuple) and inner:
             inner = inner[0]
-        if not whole and isinstance(inner, int | float) and (isinstance(item, list) or inner is item[0]):
+        if not is_sample and isinstance(inner, int | float) and (isinstance(item, list) or inner is item[0]):
             return np.array(item)
-        return tuple(map(vectors, item))
+        return tuple(map(lists_to_arrays, item))
 
     try:
-        return default_collate([vectors(item, whole=True) for item in items])
+        return default_collate([lists_to_arrays(item, is_sample=True) for item in items])
     except (TypeError, ValueError, RuntimeError) as error:
         raise ValueError(
-            f"The samples cannot be stacked ({error}). Without a collate_fn all are numbers of one shape. Give a collate_fn "
+            f"The samples cannot be stacked ({error}). By default they must be numeric and of equal shape. Pass a collate_fn "
             "that pads or converts them."
         ) from None
 
 
 def separated(batch: Any) -> Batch:
-    """(inputs, targets) of a batch. The targets are the last of a tuple, the `labels` of a dict, or the `y` of an object.
+    """Split a batch into (inputs, targets). The targets are a tuple's last item, a dict's `labels`, or an object's `y`.
 
-    A dict keeps them among its inputs, for a model that computes its own loss.
+    A dict also keeps the targets among its inputs, for a model that computes the loss itself.
 
     >>> separated(("a", "b", "y")), separated({"x": 1, "label": 0})
     ((('a', 'b'), 'y'), ({'x': 1, 'label': 0}, 0))
@@ -345,7 +370,9 @@ def separated(batch: Any) -> Batch:
         return dict(batch), next((batch[key] for key in TARGETS if key in batch), None)
     if not isinstance(batch, tuple | list):
         return batch, getattr(batch, "y", None)
-    return (batch[0] if len(batch) <= 2 else tuple(batch[:-1])), batch[-1] if len(batch) > 1 else None
+    inputs = batch[0] if len(batch) <= 2 else tuple(batch[:-1])
+    targets = batch[-1] if len(batch) > 1 else None
+    return inputs, targets
 
 
 def _reshaped(collate: Collate, shape: tuple[int, ...], items: list[Any]) -> Batch:
@@ -354,6 +381,6 @@ def _reshaped(collate: Collate, shape: tuple[int, ...], items: list[Any]) -> Bat
 
 
 def spread(size: int, count: int) -> Tensor:
-    """At most `count` sample numbers, evenly spread over so many samples."""
+    """Return up to `count` evenly spaced indices in `range(size)`."""
     count = min(size, count)
     return torch.arange(count) * size // count

@@ -33,8 +33,8 @@ from gossip.oracle.parts import can_be_cut, slices
 from gossip.oracle.replica import Buffers, copied
 
 
-def _part(samples: str, name: str) -> Any:
-    """A property for the inputs or targets of samples that are held as tensors."""
+def _forwarding_property(samples: str, name: str) -> Any:
+    """Create a property that forwards to `task.<samples>.<name>`, such as `task.train.inputs`."""
     return property(
         lambda task: getattr(getattr(task, samples), name), lambda task, new: setattr(getattr(task, samples), name, new)
     )
@@ -46,36 +46,36 @@ class Supervised:
     F(x) = (1/n) Σᵢ Fᵢ(x), Fᵢ the mean loss over worker i's samples; the test set is common to all.
 
     Args:
-        model: an `nn.Module` or a function without arguments that makes one; called under the seed, so that all processes build
-            the same.
-        train, test: (inputs (N, …), targets (N, …)). Integers as targets are classes, floats are values. Inputs of another
-            dtype (uint8 images) are converted batch by batch; whole numbers stay whole for a model with an `nn.Embedding`.
+        model: an `nn.Module`, or a function without arguments that creates one. The function is called under `seed`, so that
+            all processes build the same model.
+        train, test: (inputs (N, …), targets (N, …)). Integer targets are classes, and floats mean regression. Inputs of another
+            dtype (uint8 images) are converted batch by batch; integers remain integers for a model with an `nn.Embedding`.
             Inputs may be a tuple of arguments or a dict of keywords. A Dataset, a list of samples or a stream is read batch by
             batch, see `experiments.data.supervised.sources`.
         partition: (labels, n, seed=…) -> n index tensors, such as `functools.partial(dirichlet, alpha=0.1)`. It also gets
             `inputs` or `columns` if it has such a parameter.
-        n: workers.
-        batch: samples per step, see `Batches`. None is the full batch: each sample of the worker exactly once in every step.
-        seed: of the partition, the initial parameters and the order of samples.
-        loss: (outputs, targets) -> scalar mean over the samples; by default the model's own, else cross-entropy for
-            classes and squared error for values.
+        n: the number of workers.
+        batch: the batch size, see `Batches`. None is the full batch: each sample of the worker exactly once in every step.
+        seed: determines the partition, the initial parameters and the order of samples.
+        loss: (outputs, targets) -> scalar mean over the samples. The default is the loss that the model returns, or else
+            cross-entropy for classification and squared error for regression.
         metrics: {name: (outputs, targets) -> number} of the whole test set, such as scikit-learn's; or, with less memory, {name:
             (mean, function of the mean over the test set)}, such as `{"perplexity": (cross_entropy, torch.exp)}`. By default
             `accuracy`, or `rmse` and `r2`. The loss is always reported.
-        labels: (N,) whole numbers for the partition; by default the classes, or for values their deciles.
+        labels: (N,) integers to partition by; by default the classes, or for regression the deciles of the targets.
         columns: {name: (N,) array} of the training samples, for a partition by user, role or time.
-        scale: factor of the converted inputs, for example 1/255.
+        scale: multiplies the converted inputs, for example 1/255.
         augment: (inputs (m, b, …), keys (m,)) -> inputs for a step, such as `experiments.data.augment.shifted_and_mirrored`.
-        normalise: inputs (b, …) -> new inputs, the last step for training and test samples, such as `Standardise` there.
+        normalise: inputs (b, …) -> new inputs, applied last to training and test samples, such as `augment.Standardise`.
         collate_fn: a list of samples -> a batch, (inputs, targets) or a dict with `labels`.
-        num_workers: processes in which a DataLoader reads the training samples of a Dataset.
+        num_workers: the number of DataLoader processes that read the training samples of a Dataset.
         about: a description of the data for the report.
         dtype: "float32" or "float64". The initial parameters of both agree to float32.
-        context: the tokens that a language model predicts in each sample, for lengths and an axis in tokens.
+        context: the number of tokens that a language model predicts per sample, used to measure a run in tokens.
         lora: a rank, or fields of `peft.LoraConfig`. The model is frozen, and the workers train low-rank adapters.
         class_names: the name of each class, in the order of the model's outputs. Exports store them.
 
-    Raises ValueError for a partition with empty workers, or with another number of workers than n.
+    Raises ValueError if the partition leaves a worker without samples, or does not have n parts.
 
     >>> from experiments.data.models import logreg
     >>> from experiments.data.partition import iid
@@ -86,13 +86,15 @@ class Supervised:
     (torch.Size([5, 4, 4]), torch.Size([5, 4]), torch.Size([15]))
     """
 
-    _weights: Tensor | None = None  # (n,) of the workers in F; None: all equal
+    _weights: Tensor | None = None  # (n,) weights of the workers in F; None means equal weights
     held_out: HeldOut | None = None
     class_names: tuple[str, ...] = ()
-    tokenizer: Any = None  # the one of transformers that has encoded the samples, if the task knows it
-    batches_per_step = 1  # `batch_size` is that of so many batches, see `with_accumulation`
-    inputs, targets = _part("train", "inputs"), _part("train", "targets")
-    test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")
+    tokenizer: Any = None  # the Hugging Face tokenizer that encoded the samples, if known
+    batches_per_step = 1  # `batch_size` is the total over this many micro-batches, see `with_accumulation`
+    inputs = _forwarding_property("train", "inputs")
+    targets = _forwarding_property("train", "targets")
+    test_inputs = _forwarding_property("test", "inputs")
+    test_targets = _forwarding_property("test", "targets")
     _factory: ModelFactory | None = None  # None if the model was given as an object
     _has_lora = False  # whether the task itself has added the adapters
     _attackers: frozenset[int] = frozenset()  # the workers whose labels were flipped
@@ -124,31 +126,42 @@ class Supervised:
         class_names: Sequence[str] = (),
     ) -> None:
         self.class_names = tuple(class_names)
-        self.dtype, self.device, self.tokens_per_sample = getattr(torch, dtype), torch.device(device), context
-        self.n, self.about, self._seed, self._augment, self.normalise = n, about, seed, augment, normalise
-        train, test = intake.source(train, "train", collate_fn, num_workers), intake.source(test, "test", collate_fn)
+        self.dtype = getattr(torch, dtype)
+        self.device = torch.device(device)
+        self.tokens_per_sample = context
+        self.n = n
+        self.about = about
+        self._seed = seed
+        self._augment = augment
+        self.normalise = normalise
+        train = intake.source(train, "train", collate_fn, num_workers)
+        test = intake.source(test, "test", collate_fn)
         for name, samples in (("train", train), ("test", test)):
             if isinstance(samples, Tensors):
                 intake.refuse_not_finite(name, samples, self.dtype)
         model = with_class_order(with_lora(model, lora), self.class_names)
-        module = (copied(model) if isinstance(model, nn.Module) else seeded(seed, model)).to(self.device, self.dtype)
+        module = copied(model) if isinstance(model, nn.Module) else seeded(seed, model)
+        module = module.to(self.device, self.dtype)
         self._factory = None if isinstance(model, nn.Module) else ModelFactory(model)
         self._has_lora = lora is not None
         self._initial = gossip.Layout.of(module).flatten(module).detach().clone()
         self.feeder = Feeder(module, train.first(1)[0], scale, self.dtype, self.device)
-        self.scale, self.train, self.test = self.feeder.scale, self.feeder.stored(train), self.feeder.stored(test)
-        self._flipped: dict[int, int] = {}  # the workers whose labels are flipped as they are read, and the last class
-        self._deal(train, partition, batch, labels, columns)
+        self.scale = self.feeder.scale
+        self.train = self.feeder.stored(train)
+        self.test = self.feeder.stored(test)
+        self._flipped: dict[int, int] = {}  # {worker: highest class}, for labels that are flipped as they are read
+        self._partition_samples(train, partition, batch, labels, columns)
 
         trial = Trial(module, self.prepared(mapped(torch.clone, self.train.first()), 0, 0))
-        if isinstance(loss, nn.Module):  # its class weights follow the model
+        if isinstance(loss, nn.Module):  # its class weights need the model's device and dtype
             loss = copy.deepcopy(loss).to(self.device, self.dtype)
         self.loss = loss or trial.loss()
         self.metrics = trial.metrics(self.loss, self.test) if metrics is None else metrics
-        self._predicts = isinstance(trial.outputs, Tensor) and trial.outputs.ndim > 0  # and returns nothing else
+        # Whether the model returns a plain tensor of predictions.
+        self._predicts = isinstance(trial.outputs, Tensor) and trial.outputs.ndim > 0
         self.oracle = gossip.Oracle(module, self.loss)
         self.layout = self.oracle.layout
-        self._refuse_lone_samples(batch or int(self.partition.sizes.min()))
+        self._check_batch_norm(batch or int(self.partition.sizes.min()))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "train" in state:
@@ -156,7 +169,7 @@ class Supervised:
         else:
             Supervised.__init__(self, **deprecated.supervised_arguments(state))
 
-    def _deal(
+    def _partition_samples(
         self,
         train: Source,
         partition: Callable[..., Sequence[Tensor]],
@@ -164,20 +177,22 @@ class Supervised:
         labels: Tensor | None,
         columns: Mapping[str, Any] | None,
     ) -> None:
-        """Divide the training samples among the workers. A stream deals its samples in turn, and has no `partition`."""
-        blind = getattr(partition, "func", partition) in (iid, reshuffled)  # they need no labels
+        """Partition the training samples among the workers. A stream is distributed round-robin and gets no `self.partition`."""
+        ignores_labels = getattr(partition, "func", partition) in (iid, reshuffled)
         if isinstance(train, Stream):
-            if not blind or batch is None:
+            if not ignores_labels or batch is None:
                 raise ValueError(
-                    "train is a stream, with batch=null or a partition other than iid. Its samples go to the workers in turn. "
-                    "Use partition=iid and a batch size, or give a Dataset."
+                    "train is a stream, whose samples go to the workers in turn, so it supports neither batch=null nor a "
+                    "partition other than iid. Use partition=iid and a batch size, or pass a map-style Dataset."
                 )
-            self.size, self.batch_size = train.size or 0, batch
+            self.size = train.size or 0
+            self.batch_size = batch
             return
-        if labels is None and (not blind or intake.is_cheap(train)):
+        if labels is None and (not ignores_labels or intake.is_cheap(train)):
             labels = intake.labels_of(self.train)
         if labels is None:
-            self.about = "\n".join(filter(None, (self.about, "the partition has no labels, so all count as one")))
+            note = "the partition has no labels, so all samples count as one class"
+            self.about = "\n".join(filter(None, (self.about, note)))
             labels = torch.zeros(train.size or 0, dtype=torch.int64)
         inputs = getattr(train, "inputs", None)
         if inputs is None and "inputs" in inspect.signature(partition).parameters:
@@ -185,28 +200,29 @@ class Supervised:
         self.partition = split(partition, labels, self.n, self._seed, inputs, columns)
         if len(self.partition.labels) != train.size:
             raise ValueError(
-                f"the partition is of {len(self.partition.labels)} samples, and train has {train.size}. Give `labels` of "
-                "all training samples, and only of these."
+                f"the partition covers {len(self.partition.labels)} samples, but train has {train.size}. `labels` must have "
+                "exactly one entry per training sample."
             )
         self._batch = batch
         self.train_on(self.partition)
 
     def train_on(self, partition: Partition) -> None:
-        """Let the workers draw their batches from these parts of the training samples."""
-        self.partition, self.batches = partition, batches_of(partition, self._batch, self._seed)
+        """Set the partition from which the workers draw their batches."""
+        self.batches = batches_of(partition, self._batch, self._seed)
+        self.partition = partition
         vars(self).pop("_pads", None)
         self.size = int(self.partition.sizes.sum())
         self.batch_size = self._batch if self._batch is not None else self.size / self.n
 
-    def _refuse_lone_samples(self, batch: int) -> None:
-        """Refuse BatchNorm with batches of one sample, which it cannot normalise."""
+    def _check_batch_norm(self, batch: int) -> None:
+        """Raise ValueError if the batch size is 1 and a BatchNorm layer cannot normalise a single sample."""
         if batch == 1 and any(isinstance(m, nn.modules.batchnorm._BatchNorm) for m in self.oracle.model.modules()):
             try:
                 self.oracle.outputs(self._initial, next(self.blocks(self.train, 1))[0], training=True)
             except ValueError as error:
                 raise ValueError(
-                    f"batch = {batch} with BatchNorm, which normalises over the samples of a batch ({error}). Use a "
-                    "larger batch, or nn.GroupNorm."
+                    f"BatchNorm needs more than one sample per batch, got batch={batch} ({error}). Use a larger batch, or "
+                    "nn.GroupNorm."
                 ) from error
 
     @cached_property
@@ -222,34 +238,33 @@ class Supervised:
         return hashlib.blake2b(data, digest_size=8).hexdigest()
 
     def report(self) -> str:
-        dealt = (
-            f"a stream, dealt to {self.n} workers in turn"
-            if isinstance(self.train, Stream)
-            else self.partition.report()
-        )
+        if isinstance(self.train, Stream):
+            partition = f"a stream, dealt to {self.n} workers in turn"
+        else:
+            partition = self.partition.report()
         sizes = f"{self.test.size} test samples, common to all; {self._initial.numel()} parameters"
-        return "\n".join(filter(None, (self.about, dealt, sizes)))
+        return "\n".join(filter(None, (self.about, partition, sizes)))
 
     def flip_labels(self, workers: Sequence[int]) -> None:
-        """Change the labels c of these workers' samples to C − 1 − c, for C classes; −100 stays."""
+        """Change the labels c of these workers' samples to C − 1 − c, for C classes. The ignore index −100 is unchanged."""
         inputs, targets = self.train.first(1)
-        classes = isinstance(targets, Tensor) and not targets.is_floating_point()
-        if isinstance(self.train, Stream) or self.partition.reshuffle or not classes:
+        has_classes = isinstance(targets, Tensor) and not targets.is_floating_point()
+        if isinstance(self.train, Stream) or self.partition.reshuffle or not has_classes:
             raise ValueError(
-                "attack=label_flip of samples that several workers have, or that have no classes. Labels are flipped for the "
-                "attackers alone. Take a partition without copies, or another attack."
+                "attack=label_flip needs class labels and a fixed assignment of samples to workers, which a stream or a "
+                "reshuffled partition does not have. Use another task, partition or attack."
             )
         last = self._last_class()
         if isinstance(self.train, Tensors) and isinstance(inputs, Tensor):
             samples = torch.cat([self.partition.parts[i] for i in workers])
             self.targets = self.targets.clone()  # it may be the user's own tensor
-            self.targets[samples] = _flipped((None, self.targets[samples]), last)[1]
+            self.targets[samples] = _flip_batch_labels((None, self.targets[samples]), last)[1]
         else:
             self._flipped = self._flipped | dict.fromkeys(workers, last)
         self._attackers = self._attackers | set(workers)
 
     def with_flipped_labels(self, workers: Sequence[int]) -> "Supervised":
-        """The same task with wrong labels at these workers. Those that `flip_labels` has changed before stay wrong."""
+        """Return a copy of the task with these workers' labels flipped. Labels that are already flipped stay flipped."""
         task = self._copy()
         task.train = copy.copy(self.train)
         if honest := [worker for worker in workers if worker not in self._attackers]:
@@ -260,46 +275,56 @@ class Supervised:
         return max(intake.classes_of(self.train) - {getattr(self.loss, "ignore_index", BLANK)})
 
     def with_clipped_examples(self, clip: float, batch: int) -> "Supervised":
-        """The same task, whose gradient sums the clipped gradients of a batch's distinct examples, divided by `batch`."""
+        """Return a copy of the task with per-example gradient clipping.
+
+        Its gradient is the sum of the clipped gradients of a batch's distinct examples, divided by `batch`.
+        """
         if isinstance(self.train, Stream) or self._weights is not None:
             raise ValueError(
-                f"algorithm.batch={batch} with a stream or with objective=samples. Examples could repeat unseen in a batch, or "
-                "weigh more than the noise hides. Set algorithm.batch=1 to clip the batch."
+                f"Per-example clipping (algorithm.batch={batch}) is not supported with a stream or with objective=samples. An "
+                "example could occur twice in a batch, or have more weight than the privacy noise covers. Set "
+                "algorithm.batch=1 to clip the batch gradient instead."
             )
         sizes = [self.batches.batch] if self.batches.batch else self.partition.sizes.unique().tolist()
         if sizes != [batch]:
             raise ValueError(
-                f"algorithm.batch={batch} with task=Supervised and batches of {', '.join(map(str, sizes))}. It is the number of "
-                "examples whose gradients are clipped each. Set algorithm.batch=${batch}, or 1 to clip the batch."
+                f"algorithm.batch={batch} must equal the batch size for per-example clipping, but the task has batches of "
+                f"{', '.join(map(str, sizes))}. "
+                "Set algorithm.batch=${batch}, or 1 to clip the batch gradient instead."
             )
         task = self._copy()
         task.oracle.clip = clip
         return task
 
     def with_accumulation(self, accumulate: int) -> "Supervised":
-        """The same task with batches that are so many times as large, taken in as many parts. A full batch is only divided."""
+        """Return a copy of the task that accumulates gradients over `accumulate` micro-batches per step.
+
+        The samples per step grow by this factor, except that a full batch is only split.
+        """
         task = self._copy()
         task.oracle.accumulate = accumulate
         if isinstance(self.train, Stream):
-            task.batch_size, task.batches_per_step = self.batch_size // self.batches_per_step * accumulate, accumulate
+            task.batch_size = self.batch_size // self.batches_per_step * accumulate
+            task.batches_per_step = accumulate
         elif self._batch is not None:
-            task._batch, task.batches_per_step = self._batch // self.batches_per_step * accumulate, accumulate
+            task._batch = self._batch // self.batches_per_step * accumulate
+            task.batches_per_step = accumulate
             task.train_on(self.partition)
         return task
 
     def with_label_smoothing(self, smoothing: float) -> "Supervised":
-        """The same task, trained on smoothed labels; ValueError if its loss has no cross-entropy."""
+        """Return a copy of the task with label smoothing. Raises ValueError if the loss does not use cross-entropy."""
         inputs, targets = self.prepared(mapped(torch.clone, self.train.first(2)), 0, 0)
-        with Smoothing(smoothing) as seen:
+        with Smoothing(smoothing) as observer:
             scalar_loss(self.loss, self.oracle.outputs(self._initial, inputs, training=True), targets)
-        seen.refuse_unused()
+        observer.refuse_unused()
         task = self._copy()
         task.oracle.smooth_labels(smoothing)
         vars(task).pop("_pads", None)
         return task
 
     def with_former_head(self) -> "Supervised":
-        """The same task with the parameters that `lora` trained in 0.6.0, which left some new heads frozen."""
+        """Return the task with the trainable parameters that `lora` chose in version 0.6.0, which left some new heads frozen."""
         if not self._has_lora or self._factory is None:
             return self
         task = copy.copy(self)
@@ -311,25 +336,25 @@ class Supervised:
         return task
 
     def _copy(self) -> "Supervised":
-        """A task with the same samples and buffers, whose options and those of its oracle can be changed."""
+        """Return a shallow copy that shares samples and buffers, but has separate task and oracle options."""
         task = copy.copy(self)
         task.oracle = copy.copy(self.oracle)
         return task
 
     def weigh_by_samples(self) -> None:
-        """Let F be the mean loss over all samples: the losses and gradients of worker i are scaled by n mᵢ / Σ m.
+        """Weight the workers by their sample counts, so that the objective F is the mean loss over all samples.
 
-        mᵢ is its number of samples.
+        The losses and gradients of worker i, which has mᵢ samples, are scaled by n mᵢ / Σ m.
         """
-        if not isinstance(self.train, Stream):  # which deals equal shares
+        if not isinstance(self.train, Stream):  # a stream gives all workers equally many samples
             self._weights = self.partition.sizes.to(self.dtype) * (self.n / self.size)
 
     def get_worker_weights(self) -> list[float] | None:
-        """The factors by which `weigh_by_samples` scales the workers' gradients; None if all workers count equally."""
+        """Return the factors by which `weigh_by_samples` scales the workers' gradients, or None for equal weights."""
         return None if self._weights is None else self._weights.tolist()
 
     def with_equal_workers(self) -> "Supervised":
-        """The same task without these factors, for an algorithm that weighs the workers itself."""
+        """Return a copy of the task without worker weights, for an algorithm that weights the workers itself."""
         task = self._copy()
         task._weights = None
         return task
@@ -338,13 +363,13 @@ class Supervised:
         return self._initial.clone()
 
     def draw_initial(self, seed: int) -> Tensor:
-        """(d,) the parameters of a model that is made with this seed. A model object is reset by `reset_parameters`."""
+        """Return the flat parameters (d,) of a model initialised with `seed`. A model instance uses `reset_parameters`."""
         return draw_row(self.oracle.model, self.layout, self._factory, seed)
 
     def batch(self, workers: Tensor, step: int | Tensor) -> Batch:
-        """Inputs (m, b, …) and targets (m, b, …) of each worker's step, valid until the next call.
+        """Return the workers' stacked inputs (m, b, …) and targets (m, b, …) for `step`, valid until the next call.
 
-        Smaller batches of tensors are padded with blanks, whose targets are −100 or NaN. For other sizes see `each_batch`.
+        For in-memory samples, smaller batches are padded with the target −100 or NaN. `each_batch` returns unpadded batches.
         """
         if not isinstance(self.train, Tensors) or self._flipped:
             return mapped(lambda *parts: torch.stack(parts), *self.each_batch(workers, step))
@@ -357,14 +382,19 @@ class Supervised:
         else:
             batch = self.feeder.selected(self.train, samples)
         inputs, targets = (mapped(lambda t: t.view(*index.shape, *t.shape[1:]), part) for part in batch)
-        for t in tensors(targets) if padded else ():
-            blank = devices.upload(index < 0, self.device).view(*index.shape, *[1] * (t.ndim - 2))
-            t.masked_fill_(blank, torch.nan if t.is_floating_point() else BLANK)
-        return inputs if in_one_pass else self._augmented(inputs, workers, step), targets
+        if padded:
+            for t in tensors(targets):
+                is_padding = devices.upload(index < 0, self.device).view(*index.shape, *[1] * (t.ndim - 2))
+                t.masked_fill_(is_padding, torch.nan if t.is_floating_point() else BLANK)
+        if not in_one_pass:
+            inputs = self._augmented(inputs, workers, step)
+        return inputs, targets
 
     def each_batch(self, workers: Tensor, step: int | Tensor) -> list[Batch]:
-        """Inputs (b, …) and targets of each worker's step, without padding."""
-        workers, step = workers.cpu(), step.cpu() if isinstance(step, Tensor) else step
+        """Return a separate batch of inputs (b, …) and targets for each worker at `step`, without padding."""
+        workers = workers.cpu()
+        if isinstance(step, Tensor):
+            step = step.cpu()
         if isinstance(self.train, Stream):
             batches = self.train.of_step(self.n, int(self.batch_size), self._seed, workers, step)
         elif isinstance(self.train, Loaded):
@@ -372,14 +402,16 @@ class Supervised:
         else:
             batches = [self.train.subset(row[row >= 0]).first(len(row)) for row in self.batches(workers, step)]
         steps = torch.as_tensor(step).expand(len(workers))
-        return [self.prepared(*own) for own in zip(batches, workers.tolist(), steps.tolist())]
+        return [self.prepared(batch, worker, t) for batch, worker, t in zip(batches, workers.tolist(), steps.tolist())]
 
     def prepared(self, batch: Batch, worker: int, step: int) -> Batch:
-        """Stored training samples as the model gets them in this step of a worker."""
+        """Convert, augment and normalise a stored training batch for a worker's step, and flip an attacker's labels."""
         inputs, targets = self.feeder(batch)
         if self._augment is not None or self.normalise is not None:
             inputs = take(self._augmented(take(inputs, None), torch.tensor([worker]), step), 0)
-        return _flipped((inputs, targets), self._flipped[worker]) if worker in self._flipped else (inputs, targets)
+        if worker in self._flipped:
+            return _flip_batch_labels((inputs, targets), self._flipped[worker])
+        return inputs, targets
 
     def _augmented(self, inputs: Any, workers: Tensor, step: int | Tensor) -> Any:
         if self._augment is not None:
@@ -395,7 +427,7 @@ class Supervised:
             counted = self.batches.distinct(workers.cpu(), step.cpu() if isinstance(step, Tensor) else step)
         stacked = isinstance(self.train, Tensors) and not self._flipped
         if self.oracle.accumulate > 1 and self.oracle.clip is None and not self._can_cut:
-            g, losses = self.oracle.each_in_parts(x, self._each_in_parts(workers, step), keys, workers)
+            g, losses = self.oracle.each_in_parts(x, self._microbatches(workers, step), keys, workers)
         elif stacked and (self.batches.batch is not None or self._pads):
             g, losses = self.oracle(x, *self.batch(workers, step), keys, workers, counted)
         else:
@@ -407,54 +439,63 @@ class Supervised:
 
     @cached_property
     def _can_cut(self) -> bool:
-        """Whether a batch can be cut into parts after it is collated, which a graph or a packed sequence cannot."""
+        """Whether a collated batch can be split into micro-batches, which a graph or a packed sequence cannot."""
         return isinstance(self.train, Tensors) or can_be_cut(self.train.first(2), self.train.first(3))
 
     def _draw_part(self, workers: Tensor, number: int | Tensor) -> Tensor:
-        """The sample numbers (m, b) of part k of step t, whose `number` is K t + k."""
+        """Return the sample indices (m, b) of a micro-batch. Micro-batch k of step t has `number` = batches_per_step · t + k."""
         count = self.batches_per_step
         samples = self.batches(workers, number // count).unflatten(1, (count, -1))
         return samples[torch.arange(len(workers)), number % count]
 
-    def _each_in_parts(self, workers: Tensor, step: int | Tensor) -> list[list[Batch]]:
-        """The batch of each worker's step in parts, each of which is collated by itself."""
-        workers, step = workers.cpu(), step.cpu() if isinstance(step, Tensor) else step
-        count, size = self.batches_per_step, int(self.batch_size) // self.batches_per_step
+    def _microbatches(self, workers: Tensor, step: int | Tensor) -> list[list[Batch]]:
+        """Return each worker's micro-batches for `step`, each collated separately."""
+        workers = workers.cpu()
+        if isinstance(step, Tensor):
+            step = step.cpu()
+        count = self.batches_per_step
+        size = int(self.batch_size) // count
 
         train: Any = self.train
-        source = (self.n, size) if isinstance(train, Stream) else (self._draw_part,)
-        parts = [train.of_step(*source, self._seed, workers, count * step + k) for k in range(count)]
-        owners = zip(zip(*parts), workers.tolist(), torch.as_tensor(step).expand(len(workers)).tolist())
-        return [[self.prepared(part, i, count * t + k) for k, part in enumerate(own)] for own, i, t in owners]
+        sampling = (self.n, size) if isinstance(train, Stream) else (self._draw_part,)
+        parts = [train.of_step(*sampling, self._seed, workers, count * step + k) for k in range(count)]
+        steps = torch.as_tensor(step).expand(len(workers)).tolist()
+        return [
+            [self.prepared(part, worker, count * t + k) for k, part in enumerate(worker_parts)]
+            for worker_parts, worker, t in zip(zip(*parts), workers.tolist(), steps)
+        ]
 
     @cached_property
     def _pads(self) -> bool:
-        """Whether full batches can be stacked. Blanks would count in BatchNorm and in most losses."""
+        """Whether the workers' full batches can be stacked. Padding would affect BatchNorm and most losses."""
         return len(self.partition.sizes.unique()) == 1 or (
             self.oracle.ignores_blanks and not self.targets.is_floating_point()
         )
 
     def blocks(self, samples: Source, size: int) -> Iterator[Batch]:
-        """All these samples as the model gets them in a test, so many at a time."""
+        """Iterate over `samples` in batches of `size`, converted and normalised for evaluation."""
         for block in samples.blocks(size):
             if self.feeder.can_standardise(block[0], self.normalise):
                 yield self.feeder.standardised(block, self.normalise)
             else:
                 inputs, targets = self.feeder(block)
-                yield inputs if self.normalise is None else self.normalise(inputs), targets
+                if self.normalise is not None:
+                    inputs = self.normalise(inputs)
+                yield inputs, targets
 
     def tested(self, begin: int, end: int) -> Batch:
-        """Inputs and targets of these test samples."""
-        return next(self.blocks(self.test.subset(torch.arange(self.test.size or 0)[begin:end]), self.test.size or 0))
+        """Return the test samples `begin:end` as one batch, ready for the model."""
+        size = self.test.size or 0
+        samples = self.test.subset(torch.arange(size)[begin:end])
+        return next(self.blocks(samples, size))
 
     def estimate_statistics(self, x: Tensor, worker: int, batches: int, buffers: Buffers) -> Buffers:
-        """The buffers with BatchNorm's statistics of x (d,) on the first batches of a worker, or of a stream."""
-        # Not by `each_batch`, which would move the readers of the training away from its present step.
+        """Return `buffers` with BatchNorm statistics estimated for `x` (d,) on the first batches of a worker or a stream."""
+        # `each_batch` would move the training loaders away from their current step.
         if isinstance(self.train, Stream):
-            read = list(itertools.islice(self.train.blocks(int(self.batch_size) // self.batches_per_step), batches))
-            stored = (
-                read[:-1] if len(read) > 1 and len(tensors(read[-1][0])[0]) == 1 else read
-            )  # one sample has no variance
+            stored = list(itertools.islice(self.train.blocks(int(self.batch_size) // self.batches_per_step), batches))
+            if len(stored) > 1 and len(tensors(stored[-1][0])[0]) == 1:
+                stored.pop()  # a single sample has no variance
         else:
             steps = range(1 if self.batches.batch is None else batches)
             rows = (self.batches(torch.tensor([worker]), step)[0] for step in steps)
@@ -467,26 +508,30 @@ class Supervised:
 
     @torch.no_grad()
     def evaluate(self, x: Tensor, samples: Source | None = None) -> dict[str, Tensor]:
-        """Loss and metrics of each row on all test samples, in blocks of (row, sample) pairs that bound the memory.
+        """Compute the test loss and metrics of each model in `x` (k, d), in blocks that bound the memory use.
 
-        With a row for each worker, each has its worker's buffers. Any other row counts as an average model, whose BatchNorm
-        statistics are estimated on training batches.
+        If `x` has one row per worker, each row uses its worker's buffers. Otherwise each row is treated as an averaged model,
+        whose BatchNorm statistics are estimated on training batches.
 
         Args:
-            samples: others than the test set, such as `task.train.subset(index)`.
+            samples: samples to use instead of the test set, such as `task.train.subset(index)`.
         """
         samples = self.test if samples is None else samples
-        size = min((samples.size or 1) if isinstance(samples, Tensors) else BLOCK, max(1, self._pairs // 4))
+        limit = (samples.size or 1) if isinstance(samples, Tensors) else BLOCK
+        size = min(limit, max(1, self._pairs // 4))
         together = max(1, self._pairs // size) if self._predicts else None
         buffers = buffers_for_rows(self, x)
         return evaluated(self.oracle, x, buffers, lambda: self.blocks(samples, size), self.loss, self.metrics, together)
 
     @cached_property
     def _pairs(self) -> int:
-        """How many (row, sample) pairs to evaluate together: about 16 million activations (64 MB), also the fastest for a CNN on
-        a CPU."""
-        inputs, _ = next(self.blocks(self.test, 2))  # two, as BatchNorm has no statistics of one
-        return min(8192, max(16, 2**24 // max(1, activations(self.oracle.model, inputs) // 2)))
+        """The number of (model, sample) pairs to evaluate at once.
+
+        They produce about 16 million activations (64 MB), which is also the fastest size for a CNN on a CPU.
+        """
+        inputs, _ = next(self.blocks(self.test, 2))  # BatchNorm needs at least two samples
+        per_sample = max(1, activations(self.oracle.model, inputs) // 2)
+        return min(8192, max(16, 2**24 // per_sample))
 
 
 def split(
@@ -498,19 +543,23 @@ def split(
     columns: Mapping[str, Any] | None = None,
 ) -> Partition:
     """Call a partition function with (labels, n), and with `seed`, `inputs` and `columns` if it has such parameters."""
-    offered, parameters = {"inputs": inputs, "columns": columns or {}}, inspect.signature(partition).parameters
+    offered = {"inputs": inputs, "columns": columns or {}}
+    parameters = inspect.signature(partition).parameters
     options: dict[str, Any] = {name: value for name, value in offered.items() if name in parameters}
     if "seed" in parameters or any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         options["seed"] = seed
     parts = partition(labels, n, **options)
-    parts = parts if isinstance(parts, Partition) else Partition(tuple(parts), labels)
+    if not isinstance(parts, Partition):
+        parts = Partition(tuple(parts), labels)
     if len(parts) != n:
-        raise ValueError(f"The partition has {len(parts)} workers and n = {n}. They must agree. Give both the same n.")
+        raise ValueError(f"The partition must have one part per worker, got {len(parts)} parts for n={n}")
     return parts
 
 
-def _flipped(batch: Batch, last: int) -> Batch:
-    """The batch with the classes c as last − c, also where the inputs hold them."""
+def _flip_batch_labels(batch: Batch, last: int) -> Batch:
+    """Replace each class c by `last` − c, in the targets and in any labels among the inputs."""
     inputs, targets = batch
     targets = torch.where((targets < 0) | (targets > last), targets, last - targets)
-    return inputs | {key: targets for key in TARGETS if key in inputs} if isinstance(inputs, dict) else inputs, targets
+    if isinstance(inputs, dict):
+        inputs = inputs | {key: targets for key in TARGETS if key in inputs}
+    return inputs, targets

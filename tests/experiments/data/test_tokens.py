@@ -92,7 +92,7 @@ def test_a_worker_for_each_source(tmp_path):
     task = Tokens(path, 3, by_source, bigram, context=4, batch=8)
     assert [set(drawn(task, i, [0])) for i in range(3)] == [{41, 45}, {*range(50, 66, 4)}, {*range(67, 99, 4)}]
     assert "by source: web, code + books" in Tokens(path, 2, by_source, bigram, context=4).report()
-    with pytest.raises(ValueError, match="3 groups of samples and n = 4"):
+    with pytest.raises(ValueError, match="3 groups of samples, but each of the n=4"):
         Tokens(path, 4, by_source, bigram, context=4)
 
 
@@ -154,11 +154,11 @@ def test_memory_does_not_grow_with_the_files(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"partition": dirichlet}, "partition=dirichlet with task=tokens"),
+        ({"partition": dirichlet}, "partition=dirichlet is not supported with task=tokens"),
         ({"partition": partial(by_column, column="role")}, "partition.column=source or file"),
         ({"batch": None}, "batch=null"),
-        ({"context": 41}, "1 and 0 samples of task.context=41"),
-        ({"model": lambda: nn.Embedding(91, 90)}, "90 outputs, and the vocabulary 91"),
+        ({"context": 41}, "1 training and 0 test samples of task.context=41"),
+        ({"model": lambda: nn.Embedding(91, 90)}, "90 outputs, but the vocabulary has 91"),
         ({"vocabulary": 60}, "token 60 at position 19"),
     ],
 )

@@ -68,7 +68,7 @@ def test_clipping_refuses_a_loss_that_is_no_mean_over_examples(name):
 
 def test_a_mean_over_blocks_in_place_of_the_loss_is_said_to_be(monkeypatch):
     monkeypatch.setattr(evaluation, "KEPT", 20)
-    with pytest.warns(UserWarning, match="mean over blocks"):
+    with pytest.warns(UserWarning, match="average over blocks"):
         measured(nn.Linear(4, 2), (X, Y), loss=LOSSES["dice"])
 
 

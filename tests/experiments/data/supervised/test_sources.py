@@ -129,16 +129,16 @@ def test_pairs_may_be_unzipped_and_bytes_are_pixels_in_any_form():
 
 def test_what_cannot_be_read_is_refused_with_a_remedy(monkeypatch):
     for train, options, words in [
-        (endless(), {}, "only once.*Give the function"),
-        (DataLoader(Noisy()), {}, "Give its dataset"),
+        (endless(), {}, "only once.*Pass the function"),
+        (DataLoader(Noisy()), {}, "Pass its dataset"),
         ([], {}, "train has no samples"),
-        ([(torch.ones(k), 0) for k in (1, 2, 3)], {}, "Give a collate_fn"),
+        ([(torch.ones(k), 0) for k in (1, 2, 3)], {}, "Pass a collate_fn"),
         (Flowing(), {"partition": dirichlet}, "Use partition=iid"),
     ]:
         with pytest.raises(ValueError, match=words):
             task_of(train, **options)
     monkeypatch.setattr(sources, "LONGEST", 100)
-    with pytest.raises(ValueError, match="A test set must end"):
+    with pytest.raises(ValueError, match="test is a stream .* may be endless"):
         own.of(nn.Linear(4, 2), (X, Y), endless, 3)
     private = np.random.default_rng(0)
     with pytest.warns(UserWarning, match="cannot be repeated"):
