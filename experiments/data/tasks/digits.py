@@ -17,9 +17,10 @@ from experiments.data.supervised.task import Supervised
 
 
 def load(split_seed: int = 0) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """(inputs (1437, 64) in [0, 1], targets), and the same for the 360 test samples: a stratified split of 80 to 20.
+    """Load the training and test sets as (inputs, targets), from a stratified 80/20 split.
 
-    The split has its own seed, so that runs of all seeds are tested on the same samples.
+    There are 1,437 training and 360 test samples, each with 64 pixels in [0, 1]. The split has a separate seed, so that runs
+    with different seeds are tested on the same samples.
 
     >>> (x, y), (test, _) = load()
     >>> x.shape, len(test), float(x.max()), y.bincount().tolist()
@@ -52,13 +53,13 @@ def digits(
     size: int | None = None,
     lora: Lora = None,
 ) -> Supervised:
-    """The task: `model(inputs=64, classes=10)`, by default the MLP 64-128-10 with 9,610 parameters.
+    """Create the digits classification task for `model(inputs=64, classes=10)`.
 
-    `size` scales the images to so many pixels a side.
+    The default model is the MLP 64-128-10 with 9,610 parameters. `size` resizes the images to `size` × `size` pixels.
     """
     train, test = load(split_seed)
-    make = maker(model, resized_shape((1, 8, 8), size, flat=True), 10)
+    make_model = maker(model, resized_shape((1, 8, 8), size, flat=True), 10)
     images = train[0].reshape(-1, 1, 8, 8)
     pixels = preprocessing(images, standardise, augment, scale=1.0, mirror=False, size=size, model=model)
     run: dict[str, Any] = {"dtype": dtype, "device": device, "lora": lora, "class_names": tuple("0123456789")}
-    return Supervised(make, train, test, partition, n, batch, seed, **pixels, **run)
+    return Supervised(make_model, train, test, partition, n, batch, seed, **pixels, **run)

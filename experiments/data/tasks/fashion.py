@@ -26,10 +26,11 @@ from experiments.data.supervised.task import Supervised
 from graphs import delimited
 
 DEBIAN = Path("/usr/share/datasets/fashion-mnist")
-LARGE = 1 << 20  # bytes of a gzip file whose array is kept in the cache folder
+LARGE = 1 << 20  # gzip files of at least this many bytes are cached after decompression
 FILES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
-# The first training labels tell the two sets apart. A checksum would not: Debian's files are compressed anew.
-FASHION_LABELS, MNIST_LABELS = [9, 0, 0, 3, 0, 2, 7, 2, 5, 5], [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]
+# The first training labels tell the two sets apart. A checksum would not, because Debian recompresses the files.
+FASHION_LABELS = [9, 0, 0, 3, 0, 2, 7, 2, 5, 5]
+MNIST_LABELS = [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]
 FASHION_NAMES = (
     "T-shirt/top",
     "Trouser",
@@ -74,7 +75,7 @@ MNIST = Source(
 
 
 def read_idx(path: Path) -> Tensor:
-    """A uint8 tensor from an IDX file, plain or gzipped.
+    """Read a uint8 tensor from an IDX file, plain or gzipped.
 
     The format is: two zero bytes, 0x08 for uint8, the number of dimensions, their sizes as big-endian uint32, then the data.
     Raises ValueError for anything else, and for a file whose length does not fit its header.
@@ -82,7 +83,7 @@ def read_idx(path: Path) -> Tensor:
     data = path.read_bytes()
     if path.suffix != ".gz" or len(data) < LARGE:
         return torch.from_numpy(_parse_idx(data, path))
-    # Unpacking takes several times as long as a hash of the contents, which a changed file does not share.
+    # Hashing is several times faster than decompressing, and gives a changed file a new cache key.
     (array,) = kept(f"idx-{hashlib.sha256(data).hexdigest()}", lambda: (_parse_idx(data, path),))
     return torch.from_numpy(array)
 
@@ -92,46 +93,46 @@ def _parse_idx(data: bytes, path: Path) -> np.ndarray:
         try:
             data = gzip.decompress(data)
         except (EOFError, OSError, zlib.error) as error:
-            raise ValueError(f"{path} is no whole gzip file ({error}). Download it again.") from error
+            raise ValueError(f"{path} is not a complete gzip file ({error}). Download it again.") from error
     if len(data) < 4 or data[:3] != b"\0\0\x08" or len(data) < 4 + 4 * data[3]:
         raise ValueError(
-            f"{path} begins with {data[:4].hex()}. An IDX file of bytes begins with 000008. Download it again."
+            f"{path} has no valid uint8 IDX header: it begins with {data[:4].hex()}, expected 000008 followed by the "
+            "dimensions. Download it again."
         )
     shape = struct.unpack_from(f">{data[3]}I", data, 4)
     begin = 4 + 4 * data[3]
     if len(data) - begin != math.prod(shape):
         raise ValueError(
-            f"{path} holds {len(data) - begin} bytes where its header {shape} asks for {math.prod(shape)}. Download "
-            "it again."
+            f"{path} holds {len(data) - begin} bytes of data, but the shape {shape} in its header needs {math.prod(shape)}. "
+            "Download it again."
         )
     return np.frombuffer(data, np.uint8, offset=begin).reshape(shape).copy()
 
 
 def folder() -> Path:
-    """The folder of Fashion-MNIST: $GOSSIP_DATA/fashion-mnist, $GOSSIP_DATA itself, the Debian package's or the cache.
+    """Find Fashion-MNIST in $GOSSIP_DATA/fashion-mnist, $GOSSIP_DATA, the Debian package or the cache, and return its folder.
 
-    Files of MNIST, which have the same names, are passed over. Raises FileNotFoundError with the remedy if there is none.
+    MNIST files, which have the same names, are skipped. Raises FileNotFoundError with installation advice if it is not found.
     """
     folders = [DEBIAN]
     if data := os.environ.get("GOSSIP_DATA"):
         folders = [Path(data).expanduser() / "fashion-mnist", Path(data).expanduser(), *folders]
-    present = filter(None, map(FASHION.inside, folders))
-    if (
-        found := next((files for files in present if read_idx(files[1])[:10].tolist() != MNIST_LABELS), None)
-        or FASHION.find()
-    ):
-        return found[0].parent
+    for files in map(FASHION.inside, folders):
+        if files and read_idx(files[1])[:10].tolist() != MNIST_LABELS:
+            return files[0].parent
+    if files := FASHION.find():
+        return files[0].parent
     raise FileNotFoundError(
-        f"Fashion-MNIST is in none of {', '.join(map(str, folders))}. Run `make data` (as root: `apt-get install "
-        "dataset-fashion-mnist`), or set GOSSIP_DATA to a folder that holds train-images-idx3-ubyte.gz and its three "
-        "companions."
+        f"Fashion-MNIST was not found in {', '.join(map(str, folders))}. Run `make data` (as root: `apt-get install "
+        "dataset-fashion-mnist`), or set GOSSIP_DATA to a folder that holds train-images-idx3-ubyte.gz and the other three "
+        "IDX files."
     )
 
 
 def load(
     path: str | Path | None = None, source: Source = FASHION
 ) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """(inputs (60000, 784) uint8, targets (60000,)), and the same for the 10,000 test samples; see `Source.get`."""
+    """Load the 60,000 training and 10,000 test samples, as uint8 inputs (N, 784) and targets (N,). See `Source.get`."""
     if path is None and source is FASHION:
         with suppress(FileNotFoundError):
             path = folder()
@@ -162,12 +163,13 @@ def fashion(
     path: str | None = None,
     source: Source = FASHION,
 ) -> Supervised:
-    """The task: `model(inputs=784, classes=10)`, pixels in [0, 1]. Images stay uint8 (47 MB per process) until they are in a
-    batch.
+    """Create the Fashion-MNIST classification task for `model(inputs=784, classes=10)`, with pixels in [0, 1].
 
-    `test_samples` uses only so many of the 10,000 test samples, the first ones (they are in random order). On all of them a CNN
-    takes 1.6 s per worker on one core. Without `flat`, models get images of the shape (1, 28, 28). `size` scales them to
-    so many pixels a side.
+    Images are stored as uint8 (47 MB per process) and converted batch by batch.
+
+    Only the first `test_samples` of the 10,000 test samples are used; they are in random order. Evaluating a CNN on all of them
+    takes 1.6 s per worker on one core. With `flat=False`, models get images of shape (1, 28, 28). `size` resizes them to
+    `size` × `size` pixels.
     """
     train, test = load(path, source)
     if not flat:
@@ -182,5 +184,5 @@ def fashion(
 
 
 def mnist(n: int, flat: bool = False, **options: Any) -> Supervised:
-    """MNIST (LeCun et al. 1998), with the options of `fashion`. `augment` shifts digits, but does not mirror them."""
+    """Create the MNIST task (LeCun et al. 1998), with the options of `fashion`. `augment` shifts but never mirrors digits."""
     return fashion(n, flat=flat, source=MNIST, **options)

@@ -27,9 +27,9 @@ from graphs.numbers import whole
 
 KINDS = (*samples.KINDS, "completion")
 TARGETS = ("label", "labels", "fine_label", "target")
-IDENTIFIERS = ("id", "idx")  # columns that are no inputs, unless they are named
-HELD = 2**29  # bytes of images up to which all are decoded once and held in memory
-PROBED = 256  # of more images, so many give the statistics for `standardise`
+IDENTIFIERS = ("id", "idx")  # columns that are inputs only if task.input names them
+HELD = 2**29  # images of up to this many bytes in total are decoded once and held in memory
+PROBED = 256  # for larger data sets, about this many images provide the statistics for `standardise`
 
 
 class Inferred(NamedTuple):
@@ -73,15 +73,16 @@ def hf(
     encoding: str | None = None,
     **run: Any,
 ) -> Supervised:
-    """The task of `datasets.load_dataset(path, name, data_files=data_files)`, or of a folder of `save_to_disk`.
+    """Create a task from `datasets.load_dataset(path, name, data_files=data_files)`, or from a `save_to_disk` folder.
 
-    `conf/task/hf.yaml` describes the options. Plain columns that are no inputs serve `partition.column`, and so does `file`.
+    `conf/task/hf.yaml` describes the options. `partition.column` may be `file`, or any scalar column that is not an input.
     """
     if kind not in KINDS:
         raise ValueError(f"task.kind={kind} is not one of {', '.join(KINDS)}.")
     if test_rows not in ("spread", "last"):
         raise ValueError(f"task.test_rows must be spread or last, got {test_rows!r}.")
-    given = [str(column) for column in ([input] if isinstance(input, str | int) else input or []) if column != ""]
+    requested = [input] if isinstance(input, str | int) else input or []
+    given = [str(column) for column in requested if column != ""]
     target = None if target is None else str(target)  # without a header, columns are called 0, 1, …
     named = given if target is None or target == "auto" else [*given, target]
     local = hf_splits.find_files(path, name, data_files)
@@ -90,9 +91,7 @@ def hf(
     training = hf_splits.select_split(splits, train)
     form, inputs, target, pair = _infer(training, given, target, kind)
     if form != "image" and (standardise or augment):
-        raise ValueError(
-            f"task.standardise or task.augment with the inputs {inputs}. Both are for images. Leave them out."
-        )
+        raise ValueError(f"task.standardise and task.augment apply only to images, but the inputs are {inputs}")
 
     if getattr(partition, "keywords", {}).get("column") == FILE and FILE not in training.features:
         for key, files in local.splits.items():
@@ -106,12 +105,12 @@ def hf(
     source = data_files if isinstance(data_files, str) else path
     run |= {"n": n, "partition": partition}
     if pair is not None and form == "completion":
-        return _completions(parts, pair, source, tokenizer, model or models.lstm, context, **run)
+        return _completion_task(parts, pair, source, tokenizer, model or models.lstm, context, **run)
 
-    note = _suggest(training, inputs, target, pair)
+    note = _suggest_other_task(training, inputs, target, pair)
     if target is None:
         about = f"{source}: language model, {inputs[0]} → the next token"
-        task = _language(parts, inputs, tokenizer, model or models.lstm, context=context, about=about, **run)
+        task = _language_task(parts, inputs, tokenizer, model or models.lstm, context=context, about=about, **run)
         task.about += f"\n{_describe_rows(parts)}{note}"
         return task
     if kind == "regression" and unlabelled == "auto":
@@ -126,15 +125,15 @@ def hf(
     )
     run |= {
         "class_names": y.names,
-        "columns": _columns(parts.train, inputs),
+        "columns": _partition_columns(parts.train, inputs),
         "labels": ys[0] if y.outputs > 1 else None,
     }
     both = (parts.train, parts.test)
     if form == "text":
-        return _texts(both, inputs, ys, y.outputs, model, tokenizer, context, **run)
+        return _text_task(both, inputs, ys, y.outputs, model, tokenizer, context, **run)
     if form == "image":
-        return _images(both, inputs[0], ys, y.outputs, model or models.cnn, size, standardise, augment, **run)
-    x, test_x = (_numbers(part, inputs) for part in both)
+        return _image_task(both, inputs[0], ys, y.outputs, model or models.cnn, size, standardise, augment, **run)
+    x, test_x = (_numeric_inputs(part, inputs) for part in both)
     return Supervised(maker(model or models.mlp, x.shape[1:], y.outputs), (x, ys[0]), (test_x, ys[1]), **run)
 
 
@@ -161,18 +160,18 @@ def _load(
 
 def _infer(data: Any, given: Sequence[str], asked: str | None, kind: str) -> Inferred:
     """Decide what to train on. `given` and `asked` are task.input and task.target."""
-    target = _target(data, asked)
+    target = _resolve_target(data, asked)
     pair = _find_completions(data, given, asked, kind)
     makes_task = _is_other_task(data, given, target)
     if pair is not None and (kind == "completion" or not makes_task):
         return Inferred("completion", [*pair.prompt, pair.response], None, pair)
     if asked == "auto" and target is None and not makes_task:
-        target = _find_alike_target(data, given)
+        target = _guess_target(data, given)
         if target is not None and not given:
             given = [name for name in data.features if fold(name) == "text" and name != "text"][:1]
-    form, inputs = _inputs(data, given, target)
+    form, inputs = _choose_inputs(data, given, target)
     if target is None and form != "text":
-        raise ValueError(f"The data set has no column of labels. Give task.target, one of {', '.join(data.features)}.")
+        raise ValueError(f"The data set has no column of labels. Set task.target to one of {', '.join(data.features)}.")
     if target is not None and _is_list(data, target):
         raise ValueError(
             f"The target {target} holds lists, but must be a class or a number. Choose another task.target."
@@ -180,17 +179,17 @@ def _infer(data: Any, given: Sequence[str], asked: str | None, kind: str) -> Inf
     return Inferred(form, inputs, target, pair)
 
 
-def _find_alike_target(data: Any, inputs: Sequence[str]) -> str | None:
+def _guess_target(data: Any, inputs: Sequence[str]) -> str | None:
     """Return a column whose name suggests a target, such as Label."""
     alike = {*map(fold, TARGETS), "class", "sentiment"}
     return next((name for name in data.features if fold(name) in alike and name not in inputs), None)
 
 
-def _suggest(data: Any, inputs: Sequence[str], target: str | None, pair: completions.Columns | None) -> str:
-    """Return a line that names the option for another task that the columns allow, or an empty string."""
+def _suggest_other_task(data: Any, inputs: Sequence[str], target: str | None, pair: completions.Columns | None) -> str:
+    """Return a hint on how to select another task that these columns support, or an empty string."""
     if pair is not None:
         return f"\nnote: to train on the responses only ({pair}), set task.kind=completion"
-    if target is None and (alike := _find_alike_target(data, inputs)):
+    if target is None and (alike := _guess_target(data, inputs)):
         return f"\nnote: to predict the column {alike}, set task.target={alike}"
     return ""
 
@@ -199,8 +198,8 @@ def _describe_rows(parts: Parts) -> str:
     return f"{len(parts.train)} training rows; {len(parts.test)} test rows: {parts.origin}"
 
 
-def _columns(data: Any, inputs: Sequence[str]) -> dict[str, np.ndarray]:
-    """Return the plain columns that are not inputs, for the partition."""
+def _partition_columns(data: Any, inputs: Sequence[str]) -> dict[str, np.ndarray]:
+    """Return the scalar columns that are not inputs, for use by the partition."""
     plain = [name for name, feature in data.features.items() if type(feature).__name__ in ("Value", "ClassLabel")]
     return {name: get_values(data, name) for name in plain if name not in inputs}
 
@@ -210,16 +209,16 @@ def _find_completions(data: Any, given: Sequence[str], target: str | None, kind:
     is_asked = kind == "completion"
     if not is_asked and (kind != "auto" or target is None):
         return None
-    response = None if target is None or target == "auto" else _known(data, "target", target)
+    response = None if target is None or target == "auto" else _check_column(data, "target", target)
     found = completions.find_format(data.features, response)
-    prompt = tuple(_known(data, "input", name) for name in given)
+    prompt = tuple(_check_column(data, "input", name) for name in given)
     if not all(_is_text(data, name) or _is_list(data, name) for name in prompt):
         if is_asked:
             raise ValueError(f"task.kind=completion needs texts or messages in task.input, got {', '.join(prompt)}.")
         return None
     if found is not None:
         return found._replace(prompt=tuple(name for name in prompt if name != found.response) or found.prompt)
-    response = response or _target(data, "auto")
+    response = response or _resolve_target(data, "auto")
     if response is not None and (is_asked or _is_free_text(data, response)):
         if _is_list(data, response) and not prompt:
             return completions.Columns((), response)
@@ -229,7 +228,7 @@ def _find_completions(data: Any, given: Sequence[str], target: str | None, kind:
     if is_asked:
         raise ValueError(
             f"task.kind=completion needs the columns messages, prompt and completion, instruction and output, or "
-            f"instruction and response, got {', '.join(data.features)}. Name others by task.input and task.target."
+            f"instruction and response, got {', '.join(data.features)}. Select other columns with task.input and task.target."
         )
     return None
 
@@ -243,14 +242,14 @@ def _is_list(data: Any, column: str) -> bool:
 
 
 def _is_free_text(data: Any, column: str) -> bool:
-    """Whether a column has too many different texts for classes."""
+    """Return whether a text column has too many distinct values to be class labels."""
     return _is_text(data, column) and 2 * len(data.unique(column)) > len(data)
 
 
 def _is_other_task(data: Any, given: Sequence[str], target: str | None) -> bool:
-    """Whether the columns make a classification, a regression or a plain language model. These take precedence."""
+    """Return whether the columns suit classification, regression or language modelling, which are preferred to completion."""
     try:
-        form, _ = _inputs(data, given, target)
+        form, _ = _choose_inputs(data, given, target)
     except ValueError:
         return False
     if target is None:
@@ -260,45 +259,55 @@ def _is_other_task(data: Any, given: Sequence[str], target: str | None) -> bool:
     return min(Counter(filter(None, data[target][:])).values(), default=0) > 1
 
 
-def _target(data: Any, target: str | None) -> str | None:
+def _resolve_target(data: Any, target: str | None) -> str | None:
+    """Return the target column. For "auto", find it by its name or its ClassLabel type."""
     if target != "auto":
-        return target and _known(data, "target", target)
+        return target and _check_column(data, "target", target)
     classes = [name for name, feature in data.features.items() if hasattr(feature, "num_classes")]
     return next((name for name in (*TARGETS, *classes) if name in data.features), None)
 
 
-def _known(data: Any, option: str, column: str) -> str:
+def _check_column(data: Any, option: str, column: str) -> str:
     if column not in data.features:
         raise ValueError(
-            f"task.{option}={column} is no column of this data set. Choose from {', '.join(data.features)}."
+            f"task.{option}={column} is not a column of this data set. Choose from {', '.join(data.features)}."
         )
     return column
 
 
-def _inputs(data: Any, given: Sequence[str], target: str | None) -> tuple[str, list[str]]:
-    """Whether the inputs are an "image", "text" or "numbers", and their columns."""
+def _choose_inputs(data: Any, given: Sequence[str], target: str | None) -> tuple[str, list[str]]:
+    """Choose the input columns, and return their form ("image", "text" or "numbers") and their names."""
     names = [name for name in data.features if name not in (target, *IDENTIFIERS)]
     if given:
-        names = [_known(data, "input", name) for name in given]
+        names = [_check_column(data, "input", name) for name in given]
     images = [name for name in names if type(data.features[name]).__name__ == "Image"]
     texts = [name for name in names if _is_text(data, name)]
-    texts = ["text"] if "text" in texts and not given else texts
-    form, chosen = ("image", images) if images else ("text", texts) if texts else ("numbers", names)
-    most = {"image": 1, "text": 2 if target else 1}.get(form, len(names))
-    if not 0 < len(chosen) <= most or (given and chosen != names):
+    if "text" in texts and not given:
+        texts = ["text"]
+    if images:
+        form = "image"
+        chosen = images
+    elif texts:
+        form = "text"
+        chosen = texts
+    else:
+        form = "numbers"
+        chosen = names
+    max_columns = {"image": 1, "text": 2 if target else 1}.get(form, len(names))
+    if not 0 < len(chosen) <= max_columns or (given and chosen != names):
         raise ValueError(
-            f"the columns {names} are not one kind of input. A model gets an image, a text, a pair of texts with a target, or "
-            "numbers. Choose by task.input and task.target."
+            "the inputs must be one image, one text, a pair of texts with a target, or numbers, got the columns "
+            f"{names}. Select columns with task.input and task.target."
         )
     return form, chosen
 
 
-def _numbers(data: Any, columns: Sequence[str]) -> Tensor:
+def _numeric_inputs(data: Any, columns: Sequence[str]) -> Tensor:
     try:
         parts = [torch.tensor(data[column][:], dtype=torch.float64) for column in columns]
     except (TypeError, ValueError) as error:
         raise ValueError(
-            f"the columns {columns} are not numbers of one shape ({error}). Choose by task.input."
+            f"the columns {columns} must hold numbers of the same shape in every row ({error}). Select columns with task.input."
         ) from None
     if len(parts) == 1 and parts[0].ndim > 1:
         return parts[0]
@@ -306,7 +315,7 @@ def _numbers(data: Any, columns: Sequence[str]) -> Tensor:
 
 
 def _targets(parts: Parts, target: str, kind: str) -> samples.Targets:
-    """The targets of the training rows, followed by those of the test rows."""
+    """Return the targets of the training rows, followed by those of the test rows."""
     values = np.concatenate([get_values(part, target) for part in (parts.train, parts.test)])
     names = tuple(getattr(parts.train.features[target], "names", ()))
     if names and kind != "regression":
@@ -315,10 +324,11 @@ def _targets(parts: Parts, target: str, kind: str) -> samples.Targets:
 
 
 class _Images(torch.utils.data.Dataset):
-    """(pixels, target) of each sample, decoded when it is read."""
+    """A Dataset of (pixels, target) that decodes each image on access."""
 
     def __init__(self, data: Any, column: str, targets: Tensor, size: int, grey: bool) -> None:
-        self.images, self.targets = data.select_columns(column), targets
+        self.images = data.select_columns(column)
+        self.targets = targets
         self.decode = partial(pixels_of, size=size, grey=grey)
 
     def __len__(self) -> int:
@@ -331,7 +341,7 @@ class _Images(torch.utils.data.Dataset):
         return torch.stack([self[i][0] for i in range(0, len(self), step)])
 
 
-def _images(
+def _image_task(
     parts: Sequence[Any],
     column: str,
     ys: Sequence[Tensor],
@@ -342,22 +352,23 @@ def _images(
     augment: bool,
     **run: Any,
 ) -> Supervised:
+    """Create a task on images. They are decoded once if they fit in `HELD` bytes, and otherwise batch by batch."""
     step = max(1, len(parts[0]) // PROBED)
     grey = all(parts[0][i][column].mode in ("1", "L") for i in range(0, len(parts[0]), step))
     side = min(parts[0][0][column].size) if size is None else size
     train, test = (_Images(part, column, y, side, grey) for part, y in zip(parts, ys))
-    make = maker(model, train[0][0].shape, outputs)
+    make_model = maker(model, train[0][0].shape, outputs)
     if (len(train) + len(test)) * train[0][0].numel() > HELD:
         return Supervised(
-            make, train, test, **preprocessing(train.stacked(step), standardise, augment, model=model), **run
+            make_model, train, test, **preprocessing(train.stacked(step), standardise, augment, model=model), **run
         )
     x = train.stacked()
     return Supervised(
-        make, (x, ys[0]), (test.stacked(), ys[1]), **preprocessing(x, standardise, augment, model=model), **run
+        make_model, (x, ys[0]), (test.stacked(), ys[1]), **preprocessing(x, standardise, augment, model=model), **run
     )
 
 
-def _name_model(model: Any) -> str | None:
+def _transformers_model_name(model: Any) -> str | None:
     """Return the name, folder or architecture of a model of transformers, or None for any other model."""
     if isinstance(model, str) and model.startswith("transformers:"):
         return model.removeprefix("transformers:")
@@ -366,11 +377,11 @@ def _name_model(model: Any) -> str | None:
     return None
 
 
-def _tokenizer(name: str | None, model: Any) -> Any:
-    """The tokenizer of this name, else that of a named model of transformers, else one of bytes."""
+def _load_tokenizer(name: str | None, model: Any) -> Any:
+    """Load the tokenizer `name`. The default is that of the transformers model, or else a byte-level tokenizer."""
     library = libraries.imported("transformers", EXTRA)
     if name is None:
-        name = _name_model(model)
+        name = _transformers_model_name(model)
         if name in library.CONFIG_MAPPING and not getattr(model, "keywords", {}).get("pretrained", True):
             name = None
     tokenizer = library.ByT5Tokenizer(extra_ids=0) if name is None else library.AutoTokenizer.from_pretrained(name)
@@ -378,9 +389,11 @@ def _tokenizer(name: str | None, model: Any) -> Any:
     return tokenizer
 
 
-def _language(parts: Parts, inputs: Sequence[str], tokenizer_name: str | None, model: Any, **run: Any) -> Supervised:
-    """Prediction of the next token of all texts in a row, with the tokenizer's end token after each."""
-    tokenizer = _tokenizer(tokenizer_name, model)
+def _language_task(
+    parts: Parts, inputs: Sequence[str], tokenizer_name: str | None, model: Any, **run: Any
+) -> Supervised:
+    """Create a next-token prediction task on the concatenated texts, with the tokenizer's end token after each."""
+    tokenizer = _load_tokenizer(tokenizer_name, model)
     begin, end = (np.array(ids, np.int32) for ids in find_separators(tokenizer))
 
     def tokenize(data: Any) -> list[Tensor]:
@@ -389,13 +402,13 @@ def _language(parts: Parts, inputs: Sequence[str], tokenizer_name: str | None, m
         encoded = (ids for block in in_blocks(texts, len(data)) for ids in encode(tokenizer, block))
         return [torch.from_numpy(np.concatenate([begin, ids, end]) if len(ids) else ids) for ids in encoded]
 
-    columns = _columns(parts.train, inputs)
+    columns = _partition_columns(parts.train, inputs)
     task = next_token(tokenize(parts.train), tokenize(parts.test), len(tokenizer), columns, model=model, **run)
     task.tokenizer = tokenizer
     return task
 
 
-def _completions(
+def _completion_task(
     parts: Parts,
     pair: completions.Columns,
     source: str,
@@ -404,10 +417,10 @@ def _completions(
     context: int,
     **run: Any,
 ) -> Supervised:
-    """Instruction tuning: prediction of the next token of each response, given its prompt."""
+    """Create an instruction tuning task, which predicts the tokens of each response given its prompt."""
     whole("task.context", context, 2)
     _check_causal(model)
-    tokenizer = _tokenizer(tokenizer_name, model)
+    tokenizer = _load_tokenizer(tokenizer_name, model)
     is_plain = completions.is_plain(pair, parts.train[0])
     if is_plain:
         layout = "joined as they are"
@@ -428,7 +441,7 @@ def _completions(
                 f"No {name} row has a response ({pair}) within its first task.context={context} tokens. Raise "
                 "task.context, or choose other columns by task.input and task.target."
             )
-    columns = {name: values[train.rows] for name, values in _columns(parts.train, used).items()}
+    columns = {name: values[train.rows] for name, values in _partition_columns(parts.train, used).items()}
     if "category" in columns:
         labels = number_groups(columns, "category", len(train.rows))
     else:  # as for other texts, the label is the tenth of the data in which a row lies
@@ -457,7 +470,7 @@ def _completions(
 
 def _check_causal(model: Any) -> None:
     """Reject an encoder-decoder model of transformers."""
-    name = _name_model(model)
+    name = _transformers_model_name(model)
     if name is None:
         return
     library = libraries.imported("transformers", EXTRA)
@@ -473,7 +486,7 @@ def _check_causal(model: Any) -> None:
         )
 
 
-def _texts(
+def _text_task(
     parts: Sequence[Any],
     inputs: Sequence[str],
     ys: Sequence[Tensor],
@@ -483,17 +496,17 @@ def _texts(
     context: int,
     **run: Any,
 ) -> Supervised:
-    """Texts with targets, which are tokenised and padded batch by batch."""
+    """Create a text classification or regression task. Texts are tokenised and padded batch by batch."""
     if model is None:
         raise ValueError(
-            f"the inputs {inputs} are texts with a target, for which there is no default model. Give task.model=transformers "
-            "task.model.name=…, or other columns by task.input, or task.target=null for a language model."
+            f"there is no default model for texts with a target (inputs {inputs}). Set task.model=transformers "
+            "task.model.name=…, select other columns with task.input, or set task.target=null for a language model."
         )
-    tokenizer = _tokenizer(tokenizer_name, model)
+    tokenizer = _load_tokenizer(tokenizer_name, model)
     train, test = (part.select_columns(inputs).add_column("labels", y.numpy()) for part, y in zip(parts, ys))
-    make = maker(model, (context,), outputs, vocabulary=len(tokenizer), padding=tokenizer.pad_token_id)
-    task = TextClassification(make, train, test, collate_fn=partial(_encoded, tokenizer, inputs, context), **run)
-    if task.device.type != "cpu":  # a CPU would lose more to the padding than it gains from one pass
+    make_model = maker(model, (context,), outputs, vocabulary=len(tokenizer), padding=tokenizer.pad_token_id)
+    task = TextClassification(make_model, train, test, collate_fn=partial(_encoded, tokenizer, inputs, context), **run)
+    if task.device.type != "cpu":  # on a CPU, the padding costs more than batching all workers saves
         task.padding = choose_padding(task.oracle.model, tokenizer, train, inputs, context)
     task.tokenizer = tokenizer
     return task

@@ -13,54 +13,60 @@ from experiments.data.supervised.task import Supervised
 from graphs import delimited
 
 Labelled = list[tuple[Path, str]]  # files with their classes
-TRAIN, TESTS = "train(ing)?", ("test(ing)?", "val", "valid", "validation")  # names of folders, by preference
+# Patterns for folder names. Those for the test set are in order of preference.
+TRAIN = "train(ing)?"
+TESTS = ("test(ing)?", "val", "valid", "validation")
 
 
 def images(
     path: str, size: int = 32, grey: bool = False, test: float = 0.2, split_seed: int = 0, **run: Any
 ) -> Supervised:
-    """The task. Images are scaled to `size` × `size` pixels and kept as bytes, (3, size, size), or (1, size, size) if `grey`.
-    Transparent pixels become white.
+    """Create a classification task from a folder of images.
+
+    Images are resized and stored as uint8 of shape (3, size, size), or (1, size, size) if `grey`. Transparent pixels become
+    white.
 
     The test images are in the first of test/, val/, valid/ and validation/ that has the classes of train/, as subfolders or in
-    a file such as Tiny ImageNet's val_annotations.txt. Without one, the share `test` is held out.
+    a file such as Tiny ImageNet's val_annotations.txt. Without such a folder, the fraction `test` is held out.
 
     Hidden files and files without the suffix of an image are ignored. An image that cannot be read raises ValueError.
     """
     folder = existing(path, "folder")
     if size < 1:
-        raise ValueError(f"task.size={size} pixels. An image has at least one. Use 32.")
+        raise ValueError(f"task.size must be at least 1 pixel, got {size}")
     training, testing, notes = _find_images(folder)
     if not training:
-        raise ValueError(
-            f"{path} has no images in subfolders. Each class has a folder of its own: {path}/cat/1.png. Sort them so."
-        )
+        raise ValueError(f"{path} has no images in subfolders. Use one subfolder per class, as in {path}/cat/1.png.")
     files = training + testing
     pixels = np.stack([_pixels(file, size, grey) for file, _ in files])
     targets = samples.targets([label for _, label in files], "folder", "classification")
-    tested = np.arange(len(files)) >= len(training) if testing else samples.held_out(targets, test, split_seed)
+    if testing:
+        is_test = np.arange(len(files)) >= len(training)
+    else:
+        is_test = samples.held_out(targets, test, split_seed)
     about = "; ".join([f"{path}: {len(files)} images, {size} × {size} pixels", targets.description, *notes])
-    about += "\n" + samples.describe_split(targets, tested, "as the folders divide them" if testing else None)
-    return samples.split(torch.from_numpy(pixels), targets, tested, about=about, scale=1 / 255).task(**run)
+    about += "\n" + samples.describe_split(targets, is_test, "as the folders divide them" if testing else None)
+    return samples.split(torch.from_numpy(pixels), targets, is_test, about=about, scale=1 / 255).task(**run)
 
 
 def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
-    """The training images, the test images if the folder sets some apart, and notes for the report."""
-    while len(inner := _subfolders(folder)) == 1 and _subfolders(
-        inner[0]
-    ):  # as an archive is unpacked, or train/ alone
+    """Return the training images, the test images (empty without a test folder), and notes for the report."""
+    # Descend through wrapper folders, such as an unpacked archive or a lone train/.
+    while len(inner := _subfolders(folder)) == 1 and _subfolders(inner[0]):
         folder = inner[0]
-    train, *others = (
+    train, *test_folders = (
         [part for part in inner if re.fullmatch(rf"(.*[_ -])?{name}([_ -]?(set|data|images))?", part.name.lower())]
         for name in (TRAIN, *TESTS)
     )
-    if len(train) != 1 or not any(others) or not _subfolders(train[0]):
+    if len(train) != 1 or not any(test_folders) or not _subfolders(train[0]):
         return _by_subfolder(folder), [], []
-    training, notes = _by_subfolder(train[0]), []
+    training = _by_subfolder(train[0])
+    notes = []
     classes = {label for _, label in training}
-    for part in (part for parts in others for part in parts):
+    for part in (part for parts in test_folders for part in parts):
         for testing in (_by_subfolder(part), _by_annotation(part)):
-            if classes & (labels := {label for _, label in testing}):
+            labels = {label for _, label in testing}
+            if classes & labels:
                 if unknown := sorted(labels - classes):
                     notes.append(f"no training images show the test classes {', '.join(unknown):.200}")
                 return training, testing, [*notes, f"tested on {part.name}/"]
@@ -86,14 +92,14 @@ def _by_subfolder(folder: Path) -> Labelled:
 
 
 def _by_annotation(folder: Path) -> Labelled:
-    """The images of a folder with the classes in its annotations, whose lines begin with a file's name and its class."""
+    """Label a folder's images from its *annotations.txt files, whose lines begin with a file name and a class."""
     lines = (line for file in folder.glob("*annotations.txt") for line in delimited.decode(file)[0].split("\n"))
     labels = {cells[0]: cells[1] for line in lines if len(cells := line.split()) > 1}
     return [(file, labels[file.name]) for file in _image_files(folder) if file.name in labels] if labels else []
 
 
 def _pixels(file: Path, size: int, grey: bool) -> np.ndarray:
-    """The image in a file, (3 or 1, size, size) uint8."""
+    """Read an image file as a uint8 array (3 or 1, size, size)."""
     from PIL import Image
 
     try:
@@ -101,19 +107,19 @@ def _pixels(file: Path, size: int, grey: bool) -> np.ndarray:
             return pixels_of(opened, size, grey)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         raise ValueError(
-            f"{file} cannot be read as an image ({error}). All files of the folder are used. Mend or remove it."
+            f"{file} cannot be read as an image ({error}). Repair it, or remove it from the folder."
         ) from None
 
 
 def pixels_of(image: Any, size: int, grey: bool) -> np.ndarray:
-    """A PIL image as (3 or 1, size, size) uint8."""
+    """Resize a PIL image and convert it to a uint8 array (3 or 1, size, size)."""
     from PIL import Image
 
     if image.mode == "F":
-        raise ValueError("its pixels are fractions of an unknown range")
-    if image.mode[0] == "I":  # 16 bits per pixel, of which `convert` would make everything above 255 white
+        raise ValueError("floating-point pixels are not supported, because their range is unknown")
+    if image.mode[0] == "I":  # 16 bits per pixel; `convert` would clip all values above 255 to white
         image = Image.fromarray((np.asarray(image).clip(0, 65535) // 257).astype(np.uint8))
-    if image.has_transparency_data:  # `convert` would leave the colours that nobody sees, mostly black
+    if image.has_transparency_data:  # `convert` would expose the colour of transparent pixels, which is usually black
         image = image.convert("RGBA")
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
     pixels = np.asarray(image.convert("L" if grey else "RGB").resize((size, size), Image.Resampling.BILINEAR))

@@ -13,40 +13,45 @@ from experiments.data.paths import existing
 from experiments.data.supervised.task import Supervised
 from graphs.delimited.decoding import OPENERS, decode
 
-LARGEST = 4 * 2**30  # bytes of a file's numbers including the zeros
+LARGEST = 4 * 2**30  # limit on the bytes of the dense feature matrix
 
 
 def libsvm(path: str, kind: str = "auto", test: float | str = 0.2, split_seed: int = 0, **run: Any) -> Supervised:
-    """The task. `test` is the share of test samples, or a second file, such as a9a.t. Features are used unchanged."""
+    """Create a task from a LIBSVM file, with its features unchanged.
+
+    `test` is the fraction of samples to hold out, or the path of a test file, such as a9a.t.
+    """
     if isinstance(test, str):
         x, y, test_x, test_y = read(path, test)
         targets = samples.targets(np.concatenate([y, test_y]), "label", kind)
-        tested = np.repeat([False, True], [len(y), len(test_y)])
+        is_test = np.repeat([False, True], [len(y), len(test_y)])
         parts = [x, test_x]
     else:
         x, y = read(path)
         targets = samples.targets(y, "label", kind)
-        tested, parts = samples.held_out(targets, test, split_seed), [x]
+        is_test = samples.held_out(targets, test, split_seed)
+        parts = [x]
     count = sum(part.shape[0] for part in parts)
     if count * x.shape[1] * 4 > LARGEST:
         raise ValueError(
-            f"{path} has {count} samples of {x.shape[1]} features, {count * x.shape[1] * 4 / 2**30:.0f} GB with its zeros. "
-            "task=libsvm writes them out. Take task=logistic, which keeps them sparse."
+            f"{path} has {count} samples of {x.shape[1]} features, {count * x.shape[1] * 4 / 2**30:.0f} GB as a dense matrix, "
+            "which is too large for task=libsvm. Use task=logistic, which keeps the features sparse."
         )
     inputs = torch.from_numpy(np.concatenate([part.astype(np.float32).toarray() for part in parts]))
     about = f"{path}: {count} samples of {x.shape[1]} features; {targets.description}\n"
-    about += samples.describe_split(targets, tested, f"which are those of {test}" if isinstance(test, str) else None)
-    return samples.split(inputs, targets, tested, about=about).task(**run)
+    about += samples.describe_split(targets, is_test, f"which are those of {test}" if isinstance(test, str) else None)
+    return samples.split(inputs, targets, is_test, about=about).task(**run)
 
 
 def read(*paths: str) -> Any:
-    """(N, d) sparse rows and (N,) labels of each file, plain or compressed (.gz, .bz2).
+    """Read LIBSVM files, plain or compressed (.gz, .bz2), and return the sparse features (N, d) and labels (N,) of each.
 
-    All files get the same d; their features are counted from 0 if one of them does so, else from 1.
+    All files get the same d. Feature indices start at 0 if any file uses that index, and otherwise at 1.
     """
     from sklearn.datasets import load_svmlight_files
 
-    files, path = [existing(path) for path in paths], " or ".join(paths)
+    files = [existing(path) for path in paths]
+    path = " or ".join(paths)
     try:
         sources: Any = [_source(file) for file in files]
         arrays: Any = load_svmlight_files(sources)
@@ -56,15 +61,15 @@ def read(*paths: str) -> Any:
         ) from None
     except (ValueError, OSError, EOFError, zlib.error) as error:
         raise ValueError(
-            f"{path} is no file in the format of LIBSVM ({error}). A line is: label index:value index:value."
+            f"{path} is not in the LIBSVM format ({error}). Each line must be: label index:value index:value."
         ) from None
     if not all(len(labels) for labels in arrays[1::2]):
-        raise ValueError(f"{path} has no samples. A line is: label index:value index:value. Look at the file.")
+        raise ValueError(f"{path} has no samples. Each line must be: label index:value index:value.")
     return arrays
 
 
 def _source(file: Path) -> str | io.BytesIO:
-    """The path, if scikit-learn can stream the file; else its text in UTF-8 with Unix line ends."""
+    """Return the path if scikit-learn can stream the file, or else its contents in UTF-8 with Unix line endings."""
     with OPENERS.get(file.suffix.lower(), open)(file, "rb") as opened:
         start = opened.read(2**16)
     plain = start.isascii() and b"\0" not in start and (b"\n" in start or b"\r" not in start)

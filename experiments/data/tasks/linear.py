@@ -23,7 +23,7 @@ from gossip.oracle.parts import slices
 
 
 class Linear:
-    """f(x) = (1/n) Σᵢ fᵢ(x), with gradients in closed form and f* by Newton's method.
+    """A linear model's task f(x) = (1/n) Σᵢ fᵢ(x), with closed-form gradients and the minimum f* found by Newton's method.
 
     Args:
         a: (N, d) samples, an array or a SciPy sparse matrix.
@@ -39,7 +39,9 @@ class Linear:
     ([1.0, 1.0], [1.25])
     """
 
-    batches_per_step, _parts, _smoothing = 1, 1, 0.0
+    batches_per_step = 1
+    _parts = 1  # micro-batches per step
+    _smoothing = 0.0
 
     def __init__(
         self,
@@ -59,21 +61,25 @@ class Linear:
         device: str = "cpu",
     ) -> None:
         if l2 is not None and not 0 <= l2 < float("inf"):
-            raise ValueError(f"l2 = {l2}: the weight of ‖x‖²/2 is finite and not negative. Use null for 1/N.")
-        self.n, self.logistic, self.about = n, logistic, about
-        self.dtype, self.device = getattr(torch, dtype), torch.device(device)
+            raise ValueError(f"l2 must be finite and non-negative, or null for 1/N, got {l2}")
+        self.n = n
+        self.logistic = logistic
+        self.about = about
+        self.dtype = getattr(torch, dtype)
+        self.device = torch.device(device)
         self.l2 = 1 / len(y) if l2 is None else l2
-        self.rows = (
-            Dense(torch.as_tensor(a).to(self.device, self.dtype))
-            if isinstance(a, np.ndarray)
-            else Sparse(a, self.dtype, self.device)
-        )
+        self.rows: Dense | Sparse
+        if isinstance(a, np.ndarray):
+            self.rows = Dense(torch.as_tensor(a).to(self.device, self.dtype))
+        else:
+            self.rows = Sparse(a, self.dtype, self.device)
         self.y = torch.as_tensor(y).to(self.device, self.dtype)
-        labels = torch.as_tensor(y > np.median(y)).long() if labels is None else labels
-        self.partition = split(
-            partition, labels, n, seed, torch.as_tensor(a) if isinstance(a, np.ndarray) else None, columns
-        )
-        self.batches, self._batch = batches_of(self.partition, batch, seed), batch
+        if labels is None:
+            labels = torch.as_tensor(y > np.median(y)).long()
+        inputs = torch.as_tensor(a) if isinstance(a, np.ndarray) else None
+        self.partition = split(partition, labels, n, seed, inputs, columns)
+        self.batches = batches_of(self.partition, batch, seed)
+        self._batch = batch
         self.size = int(self.partition.sizes.sum())
         self.batch_size = batch if batch is not None else self.size / n
         weight = torch.zeros(len(y), dtype=torch.float64)
@@ -98,24 +104,28 @@ class Linear:
         return torch.zeros_like(self.optimum)
 
     def draw_initial(self, seed: int) -> Tensor:
-        """(d,) the common start plus standard normal noise from this seed."""
+        """Return the initial parameters (d,) plus standard normal noise drawn with `seed`."""
         start = self.initial()
         return start + rng.normal(rng.key(seed, "start")[None], len(start))[0].to(start)
 
     def with_accumulation(self, accumulate: int) -> "Linear":
-        """The same task with batches that are so many times as large, taken in as many parts. A full batch is only divided."""
+        """Return a copy of the task that accumulates gradients over `accumulate` micro-batches per step.
+
+        The samples per step grow by this factor, except that a full batch is only split.
+        """
         task = copy.copy(self)
         task._parts = accumulate
         if self._batch is not None:
-            task.batch_size, task.batches_per_step = self._batch * accumulate, accumulate
+            task.batch_size = self._batch * accumulate
+            task.batches_per_step = accumulate
             task.batches = batches_of(self.partition, task.batch_size, self.batches.seed)
         return task
 
     def with_label_smoothing(self, smoothing: float) -> "Linear":
-        """The same task, trained with the probability 1 − ε/2 for a sample's class. The metrics keep the true classes."""
+        """Return a copy of the task that trains with probability 1 − smoothing/2 for the true class. Metrics are unaffected."""
         if not self.logistic:
             raise ValueError(
-                f"label_smoothing={smoothing:g} with least squares. Only classes can be smoothed. Leave it out."
+                f"label_smoothing={smoothing:g} needs class labels, so it cannot be used with least squares"
             )
         task = copy.copy(self)
         task._smoothing = smoothing
@@ -123,29 +133,33 @@ class Linear:
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         index = self.batches(workers.cpu(), step.cpu() if isinstance(step, Tensor) else step).to(self.device)
-        share = (index >= 0).to(x.dtype)  # a full batch is padded with −1
-        share /= share.sum(1, keepdim=True)
+        weights = (index >= 0).to(x.dtype)  # a full batch is padded with −1
+        weights /= weights.sum(1, keepdim=True)
         index = index.clamp(min=0)
-        parts = (self._sum(x, index[:, part], share[:, part]) for part in slices(index.shape[1], self._parts))
+        parts = (
+            self._weighted_sums(x, index[:, part], weights[:, part]) for part in slices(index.shape[1], self._parts)
+        )
         g, loss = reduce(lambda total, part: (total[0] + part[0], total[1] + part[1]), parts)
         return g.add_(x, alpha=self.l2), loss + self.l2 / 2 * x.square().sum(1)
 
-    def _sum(self, x: Tensor, index: Tensor, share: Tensor) -> tuple[Tensor, Tensor]:
-        """The gradients and losses of the samples `index` (m, b), summed with the weights `share`."""
-        m, y = self.rows.products(x, index), self.y[index]
+    def _weighted_sums(self, x: Tensor, index: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the weighted sums of the gradients and of the losses of the samples `index` (m, b)."""
+        m = self.rows.products(x, index)
+        y = self.y[index]
         loss, slope = self._loss(m, y)
         if self._smoothing:  # ℓ(m, −y) = ℓ(m, y) + y m
-            loss, slope = loss + self._smoothing / 2 * y * m, slope + self._smoothing / 2 * y
-        return self.rows.weighted_sum(slope * share, index), (loss * share).sum(1)
+            loss = loss + self._smoothing / 2 * y * m
+            slope = slope + self._smoothing / 2 * y
+        return self.rows.weighted_sum(slope * weights, index), (loss * weights).sum(1)
 
     def _loss(self, m: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """ℓ(m, y) and its derivative in m."""
+        """Return the loss ℓ(m, y) and its derivative with respect to the prediction m."""
         if self.logistic:
             return functional.softplus(-y * m), -y * torch.sigmoid(-y * m)
         return (m - y).square() / 2, m - y
 
     def objective(self, x: Tensor) -> Tensor:
-        """(k,) f at each of k models, in float64."""
+        """Return the objective f of each model in `x` (k, d), in float64."""
         loss, _ = self._loss(self.rows.all_products(x), self.y)
         return as_double(loss) @ self.weight + self.l2 / 2 * as_double(x).square().sum(1)
 
@@ -157,15 +171,16 @@ class Linear:
 
 
 def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool) -> tuple[np.ndarray, float]:
-    """x* of Σ w ℓ(aᵀx, y) + (λ/2)‖x‖² by Newton's method with conjugate gradients, and L, its largest curvature."""
+    """Minimise Σ w ℓ(aᵀx, y) + (λ/2)‖x‖² with Newton-CG, and return the minimiser x* and the smoothness constant L."""
     from scipy.sparse import identity
     from scipy.sparse.linalg import aslinearoperator, cg, eigsh
     from scipy.special import expit
 
-    d, y = a.shape[1], np.asarray(y, dtype=np.float64)
+    d = a.shape[1]
+    y = np.asarray(y, dtype=np.float64)
 
     def hessian(curvature: np.ndarray) -> Any:
-        root = aslinearoperator(_scaled(a, np.sqrt(curvature)))
+        root = aslinearoperator(_scale_rows(a, np.sqrt(curvature)))
         return root.T @ root + l2 * aslinearoperator(identity(d))
 
     def objective(x: np.ndarray) -> float:
@@ -177,7 +192,12 @@ def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool
     for _ in range(100):
         m = a @ x
         s = expit(-y * m)
-        slope, curvature = (-y * s, s * (1 - s)) if logistic else (m - y, np.ones(len(y)))
+        if logistic:
+            slope = -y * s
+            curvature = s * (1 - s)
+        else:
+            slope = m - y
+            curvature = np.ones(len(y))
         g = a.T @ (weight * slope) + l2 * x
         step, _ = cg(hessian(weight * curvature), -g, rtol=1e-10, maxiter=10 * d)
         length = 1.0
@@ -192,8 +212,8 @@ def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool
     return x, float(eigsh(largest, k=1, v0=np.ones(d) / d, return_eigenvectors=False)[0])
 
 
-def _arrays(name: str) -> tuple[np.ndarray, ...]:
-    """The features and the values of a data set of scikit-learn."""
+def _load_sklearn(name: str) -> tuple[np.ndarray, ...]:
+    """Load the features and targets of a scikit-learn data set, through the cache."""
 
     def load() -> tuple[np.ndarray, ...]:
         from sklearn import datasets
@@ -203,41 +223,51 @@ def _arrays(name: str) -> tuple[np.ndarray, ...]:
     return kept(name, load)
 
 
-def _scaled(a: Any, scale: np.ndarray) -> Any:
-    """The rows of a, dense or sparse, times their scale."""
+def _scale_rows(a: Any, scale: np.ndarray) -> Any:
+    """Multiply each row of the dense or sparse matrix `a` by its entry of `scale`."""
     return a * scale[:, None] if isinstance(a, np.ndarray) else a.multiply(scale[:, None]).tocsr()
 
 
 def logistic(data: str = "digits", normalise: bool = True, l2: float | None = None, *, n: int, **run: Any) -> Linear:
-    """Logistic regression of two classes. `data` is digits (5 to 9 against 0 to 4), breast_cancer, or a file in the format of
-    LIBSVM. `normalise` scales each sample to the norm 1, so that L ≤ 1/4 + λ."""
+    """Create a binary logistic regression task.
+
+    `data` is digits (5 to 9 against 0 to 4), breast_cancer, or a LIBSVM file. `normalise` scales each sample to unit norm, so
+    that L ≤ 1/4 + λ.
+    """
     a: Any
     y: Any
     classes = ""
+    columns = {}
     if data == "digits":
-        a, digit = _arrays("digits")
-        y, columns = np.where(digit < 5, -1.0, 1.0), {"digit": digit}
+        a, digit = _load_sklearn("digits")
+        y = np.where(digit < 5, -1.0, 1.0)
+        columns = {"digit": digit}
     elif data == "breast_cancer":
-        a, malignant = _arrays("breast_cancer")
-        a, y, columns = (a - a.mean(0)) / a.std(0), 2.0 * malignant - 1, {}
+        a, label = _load_sklearn("breast_cancer")
+        a = (a - a.mean(0)) / a.std(0)
+        y = 2.0 * label - 1
     else:
         a, label = read(data)
         targets = samples.targets(label, "label", "classification")
         if targets.outputs != 2:
-            raise ValueError(f"{data} has {targets.outputs} classes. task=logistic tells two apart. Take task=libsvm.")
-        y, columns = 2.0 * targets.values - 1, {}
+            raise ValueError(
+                f"{data} has {targets.outputs} classes, but task=logistic needs exactly two. Use task=libsvm."
+            )
+        y = 2.0 * targets.values - 1
         classes = f"; {targets.description}"
     if normalise:
-        norm = np.sqrt(np.asarray((a * a if isinstance(a, np.ndarray) else a.multiply(a)).sum(1))).ravel()
-        a = _scaled(a, 1 / np.where(norm, norm, 1))
+        squares = a * a if isinstance(a, np.ndarray) else a.multiply(a)
+        norm = np.sqrt(np.asarray(squares.sum(1))).ravel()
+        del squares  # as large as the data
+        a = _scale_rows(a, 1 / np.where(norm, norm, 1))
     about = f"{data}: logistic regression of {a.shape[0]} samples with {a.shape[1]} features{classes}"
     return Linear(a, y, n, True, l2=l2, labels=torch.as_tensor(y > 0).long(), columns=columns, about=about, **run)
 
 
 def least_squares(data: str = "diabetes", l2: float | None = None, *, n: int, **run: Any) -> Linear:
-    """Least squares on `data`: diabetes, with standardised features and values, or a file in the format of LIBSVM."""
+    """Create a least squares task. `data` is diabetes, whose features and targets are standardised, or a LIBSVM file."""
     if data == "diabetes":
-        a, y = ((array - array.mean(0)) / array.std(0) for array in _arrays("diabetes"))
+        a, y = ((array - array.mean(0)) / array.std(0) for array in _load_sklearn("diabetes"))
     else:
         a, y = read(data)
     about = f"{data}: least squares of {a.shape[0]} samples with {a.shape[1]} features"

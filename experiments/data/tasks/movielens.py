@@ -25,12 +25,8 @@ COLUMNS = {
     "rating": "(book)?ratings?|stars|score",
     "time": "(unix)?time(stamp)?|ts|date",
 }
-RARER = {
-    "user": "u",
-    "item": "i",
-    "rating": "r",
-    "time": "t|.*(time|date).*|(created|rated)at",
-}  # if none of those is there
+# Fallback patterns for columns that `COLUMNS` does not find.
+RARER = {"user": "u", "item": "i", "rating": "r", "time": "t|.*(time|date).*|(created|rated)at"}
 
 
 def movielens(
@@ -47,9 +43,9 @@ def movielens(
     encoding: str | None = None,
     **run: Any,
 ) -> Supervised:
-    """The task: predict the rating of a (user, item), minus the mean of the training ratings; `rmse` is in stars.
+    """Create a task that predicts a user's rating of an item, minus the mean training rating. `rmse` is in stars.
 
-    `test` is the share of test ratings, or a second file, such as u1.test beside u1.base. For `separator`, `decimal`,
+    `test` is the fraction of ratings to hold out, or a test file, such as u1.test for u1.base. For `separator`, `decimal`,
     `header` and `encoding` see `graphs.delimited.read`.
 
     With `partition=by_column partition.column=user` all ratings of a user are at one worker. Then only this worker trains the
@@ -59,19 +55,20 @@ def movielens(
     table = read(path, **form)
     if isinstance(test, str):
         test_table = read(test, **form)
-        tested = np.repeat([False, True], [len(table), len(test_table)])
+        is_test = np.repeat([False, True], [len(table), len(test_table)])
         table = np.concatenate([table, test_table])
     else:
-        tested = held_out(targets(table[:, 2], "the rating", "regression"), test, split_seed)
+        is_test = held_out(targets(table[:, 2], "the rating", "regression"), test, split_seed)
     users, user = np.unique(table[:, 0], return_inverse=True)
     items, item = np.unique(table[:, 1], return_inverse=True)
-    pairs, stars = torch.as_tensor(np.stack([user, item], 1)), torch.as_tensor(table[:, 2])
-    training = torch.as_tensor(~tested)
+    pairs = torch.as_tensor(np.stack([user, item], 1))
+    stars = torch.as_tensor(table[:, 2])
+    training = torch.as_tensor(~is_test)
     ratings = stars - stars[training].mean()
     origin = f"which are those of {test}" if isinstance(test, str) else "drawn at random"
     about = (
         f"{path}: {len(table)} ratings of {len(items)} items by {len(users)} users\n"
-        f"regression of the rating on user and item, with {int(tested.sum())} test samples, {origin}"
+        f"regression of the rating on user and item, with {int(is_test.sum())} test samples, {origin}"
     )
     return Supervised(
         maker(model, (2,), 1, users=len(users), items=len(items)),
@@ -81,22 +78,23 @@ def movielens(
         n,
         metrics={"rmse": (squared_error, torch.sqrt)},
         labels=stars[training].round().long(),
-        columns={"user": table[~tested, 0].astype(int), "time": table[~tested, 3]},
+        columns={"user": table[~is_test, 0].astype(int), "time": table[~is_test, 3]},
         about=about,
         **run,
     )
 
 
 def read(path: str, **form: Any) -> np.ndarray:
-    """(N, 4) the columns user, item, rating and time of a file such as u.data, ratings.dat or ratings.csv.
+    """Read a file such as u.data, ratings.dat or ratings.csv into an (N, 4) array of user, item, rating and time.
 
-    Without a column of times, the order of the lines stands for it. `form` are options of `graphs.delimited.read`.
+    Without a time column, the line numbers serve as times. `form` has options for `graphs.delimited.read`.
     """
-    rule = "A line holds user, item, rating and perhaps the time"
-    sheet = delimited.read(existing(path), _names_ratings, prefix="task.", **form)
+    rule = "Each line must hold user, item, rating and optionally the time"
+    sheet = delimited.read(existing(path), _is_ratings_header, prefix="task.", **form)
     if not sheet.lines:
-        raise ValueError(f"{path} is empty. {rule}. Give such a file.")
-    columns, needed = sheet.locate(COLUMNS), ("user", "item", "rating")
+        raise ValueError(f"{path} is empty. {rule}.")
+    columns = sheet.locate(COLUMNS)
+    needed = ("user", "item", "rating")
     if sheet.named and sheet.width <= len(COLUMNS):
         columns |= sheet.locate({role: names for role, names in RARER.items() if role not in columns})
     in_order = dict(zip(COLUMNS, sheet.remaining())) if len(sheet.remaining()) <= len(COLUMNS) else {}
@@ -105,15 +103,17 @@ def read(path: str, **form: Any) -> np.ndarray:
         columns |= {role: in_order[role] for role in unnamed}
         guesses = ", ".join(f"{sheet.name(in_order[role])} as the {role}" for role in unnamed)
         sheet.warn(
-            f"line {sheet.header_line}", f"names that are not known are read in order: {guesses}. Rename the columns."
+            f"line {sheet.header_line}",
+            f"columns with unrecognised names are read in order: {guesses}. Rename the columns.",
         )
     if missing := [role for role in needed if role not in columns]:
         raise ValueError(
-            f"{sheet.where(0)}: none of the {sheet.width} columns is known to be the {missing[0]}. {rule}. Name the columns in "
-            "a header, or set task.separator."
+            f"{sheet.where(0)}: none of the {sheet.width} columns was recognised as the {missing[0]}. {rule}. Name the columns "
+            "in a header, or set task.separator."
         )
     table = np.stack([*(sheet.quantity(columns[role], role) for role in needed), _times(sheet, columns.get("time"))], 1)
-    if (infinite := np.isinf(table).any(1)).any():
+    infinite = np.isinf(table).any(1)
+    if infinite.any():
         raise ValueError(
             f"{sheet.where(int(infinite.argmax()))} holds an infinity. {rule}. Correct or remove the line."
         )
@@ -123,20 +123,21 @@ def read(path: str, **form: Any) -> np.ndarray:
 
 
 def _look_like_ratings(sheet: delimited.Sheet, columns: dict[str, int]) -> bool:
-    """Whether users and items are whole numbers, and the ratings fractions or fewer different values than either."""
+    """Return whether users and items are integers, and the ratings are fractional or have few distinct values."""
     if "rating" not in columns:
         return False
     user, item, rating = (sheet.quantity(columns[role], role) for role in ("user", "item", "rating"))
-    few = len(set(rating)) <= max(11, min(len(set(user)), len(set(item))))
-    return not ((user % 1).any() or (item % 1).any()) and (few or bool((rating % 1).any()))
+    has_few_values = len(set(rating)) <= max(11, min(len(set(user)), len(set(item))))
+    has_integer_ids = not ((user % 1).any() or (item % 1).any())
+    return has_integer_ids and (has_few_values or bool((rating % 1).any()))
 
 
-def _names_ratings(row: list[str], below: Sequence[list[str]]) -> bool:
+def _is_ratings_header(row: list[str], below: Sequence[list[str]]) -> bool:
     return all(any(re.fullmatch(COLUMNS[role], delimited.fold(cell)) for cell in row) for role in ("user", "rating"))
 
 
 def _times(sheet: delimited.Sheet, k: int | None) -> np.ndarray:
-    """Seconds, from numbers or ISO dates; without a column, the numbers of the lines."""
+    """Read column `k`, which holds numbers or ISO dates, as seconds. If `k` is None, return the line numbers."""
     if k is None:
         return np.array(sheet.lines)
     if sheet.numbers(k) is None:

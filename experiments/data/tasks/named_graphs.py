@@ -21,9 +21,9 @@ PLANETOID = ("Cora", "CiteSeer")
 
 
 def folder(name: str) -> Path:
-    """The folder of the raw files: planetoid/NAME/raw or NAME/raw, in $GOSSIP_DATA or in ~/.cache/gossip-sgd.
+    """Find a Planetoid graph's raw files in planetoid/NAME/raw or NAME/raw, under $GOSSIP_DATA or ~/.cache/gossip-sgd.
 
-    Raises FileNotFoundError with the remedy if there is none.
+    Raises FileNotFoundError with a download command if they are not found.
     """
     cached = cache_folder()
     roots = [Path(data).expanduser()] if (data := os.environ.get("GOSSIP_DATA")) else []
@@ -32,13 +32,15 @@ def folder(name: str) -> Path:
         if (path / f"ind.{name.lower()}.graph").exists():
             return path
     raise FileNotFoundError(
-        f'{name} is in none of {", ".join(map(str, folders))}. PyG downloads it: python -c "from torch_geometric.datasets import '
-        f"Planetoid; Planetoid('{cached}/planetoid', '{name}')\""
+        f"{name} was not found in {', '.join(map(str, folders))}. Download it with PyG: "
+        f"python -c \"from torch_geometric.datasets import Planetoid; Planetoid('{cached}/planetoid', '{name}')\""
     )
 
 
 def load(name: str) -> Any:
-    """The PyG `Data` of Cora, CiteSeer or KarateClub, whose features sum to 1 at each node; or the one named `file.py:data`.
+    """Load Cora, CiteSeer, KarateClub or a custom graph given as `file.py:data`, as a PyG `Data`.
+
+    In the three built-in graphs, each node's features sum to 1.
 
     >>> load("KarateClub")
     Data(x=[34, 34], edge_index=[2, 156], y=[34], train_mask=[34])
@@ -49,7 +51,7 @@ def load(name: str) -> Any:
     data = attribute(source(path), variable, path)
     if isinstance(data, Dataset) or any(getattr(data, field, None) is None for field in ("x", "y", "edge_index")):
         raise ValueError(
-            f"{name} is {data!r:.100}. The task needs one PyG Data with x, y, edge_index and train_mask. Of a data set take "
+            f"{name} must be one PyG Data with x, y, edge_index and train_mask, got {data!r:.100}. For a data set, use "
             "dataset[0]."
         )
     return data
@@ -60,8 +62,8 @@ def _load_named(name: str) -> Any:
         return _make_karate_club()
     if name not in PLANETOID:
         raise ValueError(
-            f"there is no graph {name} with labelled nodes. Choose from {', '.join(PLANETOID)}, KarateClub, or name "
-            "your own as file.py:data."
+            f"there is no graph {name} with labelled nodes. Choose from {', '.join(PLANETOID)}, KarateClub, or pass "
+            "a custom graph as file.py:data."
         )
     files = sorted(folder(name).glob(f"ind.{name.lower()}.*"))
     return _read_planetoid(name, tuple(hashlib.sha256(file.read_bytes()).digest() for file in files))
@@ -74,6 +76,7 @@ def _make_karate_club() -> Any:
 
 @lru_cache(len(PLANETOID))
 def _read_planetoid(name: str, digests: tuple[bytes, ...]) -> Any:
+    """Read a Planetoid graph. The files' `digests` only serve as the cache key."""
     data = geometric("io").read_planetoid_data(str(folder(name)), name.lower())  # as PyG's Planetoid does
     data.x /= data.x.sum(1, keepdim=True).clamp(min=1)
     return data
@@ -87,19 +90,19 @@ _cut_graph = lru_cache(8)(cut)  # the task and its topology ask for the same cut
 
 
 def nodes(data: str, n: int, **run: Any) -> Nodes:
-    """The task on a graph with this name."""
+    """Create the node classification task on the graph named `data`."""
     return Nodes(load(data), n, part=_cut(data, n), about=f"{data}: classes of nodes", **run)
 
 
 def quotient(data: str | None, n: int) -> Topology:
-    """The communication graph of the task: workers whose parts share edges are neighbours.
+    """Return the topology that connects workers whose parts of the data graph share edges.
 
     >>> quotient("KarateClub", 4).connected
     True
     """
     if data is None:
         raise ValueError(
-            "topology=quotient, and the data of this task are no graph. It connects workers whose parts share edges. Use "
+            "topology=quotient needs a task whose data are a graph, because it connects workers whose parts share edges. Use "
             "task=cora, or another topology."
         )
     return quotient_of(graphs.from_data(load(data)), _cut(data, n))

@@ -36,20 +36,23 @@ class View(NamedTuple):
 
 
 class Nodes:
-    """fᵢ(x) = (n/N) Σ ℓ(v) over the training nodes v of part i, N in all parts: the mean of fᵢ is the loss on the whole graph.
+    """Node classification on a graph that is partitioned among the workers.
+
+    fᵢ(x) = (n/N) Σ ℓ(v) over the training nodes v of part i, where N counts the training nodes of all parts. So the mean of
+    the fᵢ is the loss on the whole graph.
 
     Every step uses all training nodes. The test is on the whole graph.
 
     Args:
         data: a PyG `Data` with x, y, edge_index and train_mask; without a test_mask all other nodes are test nodes. A node
             whose class is negative or NaN has no label, and is neither trained nor tested on.
-        n: workers, and parts.
+        n: the number of workers, and of parts.
         model: (inputs, classes) -> a module that is called with (x, edge_index); or its name, see `maker`.
-        halo: a worker also sees the nodes up to so many hops from its part, without their classes. 0 removes the edges between
-            parts. From layers + 1 on the mean of the gradients is exactly that of the whole graph.
+        halo: a worker also sees the nodes within `halo` hops of its part, without their classes. 0 removes the edges between
+            parts. With halo ≥ layers + 1, the mean of the gradients is exactly the gradient on the whole graph.
         part: (nodes,) the part of each node, by default `cut(graph, n)`.
 
-    `topology` is the quotient of the cut, a communication graph for the run.
+    `topology` is the quotient graph, which connects workers whose parts share edges. A run can communicate over it.
 
     >>> from experiments.data.tasks.named_graphs import load
     >>> task = Nodes(load("KarateClub"), n=4)
@@ -75,20 +78,27 @@ class Nodes:
         device: str = "cpu",
     ) -> None:
         if halo < 0:
-            raise ValueError(f"halo={halo} is below 0. It is a number of hops. Use 0 for no halo.")
-        data = _checked(data)
-        self.n, self.halo, self.about, self._seed = n, int(halo), about, seed
-        self.dtype, self.device = getattr(torch, dtype), torch.device(device)
-        make = maker(model, (data.x.shape[1],), int(data.y.max()) + 1)
-        module, self._factory = seeded(seed, make).to(self.device, self.dtype), ModelFactory(make)
+            raise ValueError(f"halo must be a number of hops >= 0, got {halo}")
+        data = _prepare_data(data)
+        self.n = n
+        self.halo = int(halo)
+        self.about = about
+        self._seed = seed
+        self.dtype = getattr(torch, dtype)
+        self.device = torch.device(device)
+        make_model = maker(model, (data.x.shape[1],), int(data.y.max()) + 1)
+        module = seeded(seed, make_model).to(self.device, self.dtype)
+        self._factory = ModelFactory(make_model)
         if len(inspect.signature(module.forward).parameters) < 2:
             raise ValueError(
-                f"The model {type(module).__name__} takes no edges. A model of nodes is called with (x, edge_index). Use "
+                f"The model {type(module).__name__} takes no edges, but node classification calls it with (x, edge_index). Use "
                 "task.model=gcn, sage or gat."
             )
-        self.model, self.layout = module, gossip.Layout.of(module).noting_unused()
+        self.model = module
+        self.layout = gossip.Layout.of(module).noting_unused()
         self.buffers = WorkerBuffers(module.train())
-        self._training, self._evaluating = Replica(module), Replica(module, training=False)
+        self._training = Replica(module)
+        self._evaluating = Replica(module, training=False)
         self._initial = self.layout.flatten(module).detach().clone()
 
         graph = graphs.from_data(data)
@@ -96,18 +106,21 @@ class Nodes:
         self.topology = quotient(graph, part)
         self.partition = Partition(tuple((part == i).nonzero()[:, 0] for i in range(n)), data.y)
         ends = part[graph.edge_index]
-        self.between = float((ends[0] != ends[1]).double().mean())  # share of edges between parts
+        self.between = float((ends[0] != ends[1]).double().mean())  # fraction of edges between parts
         self.views = [self._view(data, graph, part == i, data.train_mask & (part == i)) for i in range(n)]
         self.whole = self._view(data, graph, torch.ones_like(data.test_mask), data.test_mask)
         self.size = int(data.train_mask.sum())
         self.batch_size = self.size / n
 
     def _view(self, data: Any, graph: graphs.Topology, seen: Tensor, counted: Tensor) -> View:
+        """Build the subgraph of the nodes in the mask `seen` and their halo. The mask `counted` selects those in the loss."""
         for _ in range(self.halo):
             seen = seen.clone().index_fill_(0, graph.source[seen[graph.target]], True)
         nodes = seen.nonzero()[:, 0]
         counted = counted[nodes].nonzero()[:, 0]
-        x, edges, y = data.x[nodes].to(self.dtype), subgraph(graph, nodes).edge_index, data.y[nodes[counted]]
+        x = data.x[nodes].to(self.dtype)
+        edges = subgraph(graph, nodes).edge_index
+        y = data.y[nodes[counted]]
         return View(*(t.to(self.device) for t in (x, edges, counted, y)))
 
     @property
@@ -125,26 +138,28 @@ class Nodes:
         return "\n".join(filter(None, (self.about, self.partition.report(), sizes)))
 
     def with_accumulation(self, accumulate: int) -> "Nodes":
-        """The task itself: every step has all training nodes already, and a graph is not divided further."""
+        """Return the task unchanged: each step already uses all training nodes, and a graph is not split into micro-batches."""
         return self
 
     def initial(self) -> Tensor:
         return self._initial.clone()
 
     def draw_initial(self, seed: int) -> Tensor:
-        """(d,) the parameters of a model that is made with this seed."""
+        """Return the flat parameters (d,) of a model initialised with `seed`."""
         return draw_row(self.model, self.layout, self._factory, seed)
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         if self.device.type != "cpu" and len(x) > 1 and not self._has_warned:
             self._has_warned = True
             warn_about_loop(self.gradient_path, stacklevel=2)
-        g, losses = torch.empty_like(x), x.new_empty(len(x))
+        g = torch.empty_like(x)
+        losses = x.new_empty(len(x))
         keys = gossip.rng.key(self._seed, "dropout", workers, step).tolist()
         with fork_rng(self.device), torch.enable_grad():
             for i, (worker, key) in enumerate(zip(workers.tolist(), keys)):
                 gossip.rng.seed_torch(key, self.device)
-                params, view = self.layout.views(x[i].detach().requires_grad_()), self.views[worker]
+                params = self.layout.views(x[i].detach().requires_grad_())
+                view = self.views[worker]
                 outputs, written = _outputs(self._training, params, view, self.buffers[worker])
                 self.buffers.update([worker], [written])
                 loss = functional.cross_entropy(outputs, view.y, reduction="sum") * (self.n / self.size)
@@ -154,20 +169,22 @@ class Nodes:
         return g, losses
 
     def estimate_statistics(self, x: Tensor, worker: int, batches: int, buffers: Buffers) -> Buffers:
-        """The buffers with BatchNorm's statistics of x (d,) on a worker's part of the graph, which is its only batch."""
-        module, pieces = self._training.module, self.layout.pieces(x.detach().clone())
+        """Return `buffers` with BatchNorm statistics estimated for `x` (d,) on a worker's subgraph, its only batch."""
+        module = self._training.module
+        pieces = self.layout.pieces(x.detach().clone())
         return self._training.statistics(
             pieces, buffers, [self.views[worker]], lambda view: module(view.x, view.edge_index)
         )
 
     @torch.no_grad()
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
-        """Accuracy and loss of each row on the test nodes, with all edges."""
-        each, y = buffers_for_rows(self, x), self.whole.y
+        """Compute the accuracy and loss of each model in `x` on the test nodes, using the whole graph."""
+        row_buffers = buffers_for_rows(self, x)
+        y = self.whole.y
         outputs = torch.stack(
             [
                 _outputs(self._evaluating, self.layout.views(row), self.whole, buffers)[0]
-                for row, buffers in zip(x, each)
+                for row, buffers in zip(x, row_buffers)
             ]
         )
         loss = torch.stack([functional.cross_entropy(output, y) for output in outputs])
@@ -180,8 +197,11 @@ def _outputs(replica: Replica, params: dict[str, Tensor], view: View, buffers: B
     return outputs[view.counted], written
 
 
-def _checked(data: Any) -> Any:
-    """The data with its classes as (N,) and both masks, of labelled nodes; ValueError unless they are one split."""
+def _prepare_data(data: Any) -> Any:
+    """Return a copy of `data` with labels of shape (N,), and with train and test masks that select only labelled nodes.
+
+    Raises ValueError unless the masks describe a single, non-empty split.
+    """
     for name in ("train_mask", "test_mask"):
         mask = getattr(data, name, None)
         if mask is None and name == "test_mask":
@@ -189,19 +209,20 @@ def _checked(data: Any) -> Any:
         if mask is None or mask.shape != (data.num_nodes,) or not mask.any() or mask.max() > 1:
             found = "missing" if mask is None else f"of the shape {tuple(mask.shape)}, with {int(mask.sum())} nodes"
             raise ValueError(
-                f"data.{name} is {found}. It marks some of the {data.num_nodes} nodes. Of several splits take one, "
-                f"data.{name} = data.{name}[:, 0]."
+                f"data.{name} is {found}, but must be a boolean mask of shape ({data.num_nodes},) that selects at least one "
+                f"node. If it has several splits, choose one: data.{name} = data.{name}[:, 0]."
             )
     data = copy.copy(data)
-    data.y = data.y.reshape(data.num_nodes)  # OGB has a column, of floats if it marks missing labels by NaN
+    data.y = data.y.reshape(data.num_nodes)  # OGB uses the shape (N, 1), and floats if NaN marks missing labels
     if data.y.is_floating_point() and not data.y.nan_to_num().frac().any():
         data.y = data.y.nan_to_num(-1).long()
-    train = data.train_mask.bool()  # older data sets have bytes
+    train = data.train_mask.bool()  # older data sets use uint8
     test = ~train if getattr(data, "test_mask", None) is None else data.test_mask.bool()
-    data.train_mask, data.test_mask = train & (data.y >= 0), test & (data.y >= 0)
+    data.train_mask = train & (data.y >= 0)
+    data.test_mask = test & (data.y >= 0)
     for name, mask in (("train", data.train_mask), ("test", data.test_mask)):
         if not mask.any():
             raise ValueError(
-                f"No {name} node has a label. Labels are whole numbers from 0 on. Give a data.{name}_mask with some."
+                f"No {name} node has a label. data.{name}_mask must select at least one node whose label is an integer >= 0."
             )
     return data

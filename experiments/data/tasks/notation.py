@@ -1,4 +1,4 @@
-"""The types of a table's columns: numbers in any notation, truth values, or text."""
+"""Infers the type of each column of a table: numbers in any notation, booleans, or text."""
 
 from collections.abc import Collection
 from typing import Any
@@ -8,13 +8,13 @@ import numpy as np
 from graphs.delimited import Sheet
 from graphs.delimited.notation import BLANK, clean, is_missing, is_number, parse, unit
 
-_NULLS = ("\\N", "<NA>")  # of databases and of pandas; unlike NA, these are never words
+_NULLS = ("\\N", "<NA>")  # written by databases and pandas; unlike NA, these always mean a missing value
 
 
 def frame(sheet: Sheet, texts: Collection[str] = ()) -> Any:
-    """A pandas frame of a sheet. Columns in `texts` stay text if they are ambiguous.
+    """Convert a sheet to a pandas DataFrame. Columns in `texts` are kept as text if their decimal mark is ambiguous.
 
-    Raises ValueError if two names differ only in spaces, or if a number has two meanings.
+    Raises ValueError if two names differ only in spaces, or if the decimal mark of another column is ambiguous.
     """
     import pandas
 
@@ -34,12 +34,15 @@ def frame(sheet: Sheet, texts: Collection[str] = ()) -> Any:
             if name not in texts:
                 raise
             numbers = None
-        columns[name] = _words(sheet.column(k)) if numbers is None or np.isnan(numbers).all() else numbers
+        if numbers is None or np.isnan(numbers).all():
+            columns[name] = _parse_text_column(sheet.column(k))
+        else:
+            columns[name] = numbers
     return pandas.DataFrame(columns)
 
 
 def stray(column: Any) -> str | None:
-    """A value of a text column that is no number, if most of the others are numbers; else None."""
+    """Return a value that prevents a mostly numeric column from being read as numbers, or None if the column is mostly text."""
     counts = column.dropna().astype(str).value_counts(sort=False)
     words = [value for value in counts.index if not is_number(value)]
     if all(map(is_missing, words)):  # numbers in several notations or units
@@ -49,10 +52,11 @@ def stray(column: Any) -> str | None:
     return min(words, key=is_missing)
 
 
-def _words(cells: list[str]) -> np.ndarray:
-    """Text or truth values, with None for missing ones."""
+def _parse_text_column(cells: list[str]) -> np.ndarray:
+    """Convert cells to booleans if all are true or false, and otherwise to strings. Missing values become None."""
     values: dict[str, Any] = {cell: None if cell in BLANK or cell in _NULLS else clean(cell) for cell in set(cells)}
     truth = {"true": True, "false": False}
-    if (present := {cell.lower() for cell in values if not is_missing(cell)}) and present <= truth.keys():
+    present = {cell.lower() for cell in values if not is_missing(cell)}
+    if present and present <= truth.keys():
         return np.array([truth.get(cell.lower()) for cell in cells])
     return np.array([values[cell] for cell in cells], dtype=object)

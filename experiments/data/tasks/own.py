@@ -23,7 +23,7 @@ from gossip.oracle.calls import mapped, tensors
 
 
 def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run: Any) -> Supervised:
-    """The task of a file that defines
+    """Create a task from a Python file that defines the model and the data:
 
     ```python
     def model(): ...                # a torch.nn.Module; or a function of inputs, shape and classes, see `own_model.maker`
@@ -36,7 +36,8 @@ def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run
     """
     module = source(path)
     train, test = (attribute(module, name, path) for name in ("train", "test"))
-    train, test = _made(train), _made(test)
+    train = _call_if_factory(train)
+    test = _call_if_factory(test)
     optional = {
         name: getattr(module, name)
         for name in ("loss", "metrics", "columns", "augment", "collate_fn", "test_collate_fn", "num_workers")
@@ -48,7 +49,7 @@ def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run
 def of(
     model: Any, train: Any, test: Any, n: int, partition: Callable[..., Sequence[Tensor]] = iid, **run: Any
 ) -> Supervised:
-    """The task of a model and samples: `train` and `test` are (inputs, targets), a Dataset, a list of samples or a stream.
+    """Create a task from a model and data. `train` and `test` are (inputs, targets), a Dataset, a list of samples or a stream.
 
     `run` has the options of `Supervised`, and `test_collate_fn`, which replaces `collate_fn` for the test set. None is the
     default collation.
@@ -59,7 +60,8 @@ def of(
     tensor([0.3333], dtype=torch.float64)
     """
     run.setdefault("class_names", _find_class_names(train))
-    collate_fn, default_loss = run.pop("collate_fn", None), run.get("loss") is None
+    collate_fn = run.pop("collate_fn", None)
+    default_loss = run.get("loss") is None
     train = intake.source(train, "train", collate_fn, run.pop("num_workers", 0))
     has_test_collate = "test_collate_fn" in run
     test = intake.source(test, "test", run.pop("test_collate_fn", collate_fn))
@@ -70,26 +72,30 @@ def of(
             "random test samples, set it to collate_fn.",
             stacklevel=2,
         )
-    (x, y), (test_x, test_y) = train.first(1), test.first(1)
+    x, y = train.first(1)
+    test_x, test_y = test.first(1)
     if has_test_collate and default_loss and _are_probabilities(y, test_y):
         run["loss"] = functional.cross_entropy
-    classes, outputs = set[int](), 1
+    classes: set[int] = set()
+    outputs = 1
     if isinstance(y, Tensor) and isinstance(test_y, Tensor):
-        column = default_loss and not y.is_floating_point() and y.shape[1:] == (1,) and collate_fn is None
-        shape = () if column else y.shape[1:]
-        for part, own in ((train, y), (test, test_y)):
-            if own.shape[1:] != shape and own.numel() == y.numel():  # else a loss would compare (b, 1) with (b,)
+        is_label_column = default_loss and not y.is_floating_point() and y.shape[1:] == (1,) and collate_fn is None
+        shape = () if is_label_column else y.shape[1:]
+        for part, targets in ((train, y), (test, test_y)):
+            # Without reshaping, a loss would broadcast (b, 1) against (b,).
+            if targets.shape[1:] != shape and targets.numel() == y.numel():
                 part.reshape_targets(shape)
         if not y.is_floating_point():
-            classes = _classes(train, test, _asks_for_classes(model), default_loss)
+            classes = _find_classes(train, test, _asks_for_classes(model), default_loss)
         outputs = max(classes) + 1 if classes else y.shape[1:].numel()
-    inputs, test_inputs = _without_targets(x), _without_targets(test_x)
+    inputs = _without_targets(x)
+    test_inputs = _without_targets(test_x)
     if len(inputs) == len(test_inputs) == 1:
         run["scale"] = run.get("scale", scale(inputs[0], test_inputs[0]))
     shape = inputs[0].shape[1:] if inputs else ()
-    task = Supervised(
-        model if isinstance(model, nn.Module) else maker(model, shape, outputs), train, test, partition, n, **run
-    )
+    if not isinstance(model, nn.Module):
+        model = maker(model, shape, outputs)
+    task = Supervised(model, train, test, partition, n, **run)
     first = task.prepared(mapped(torch.clone, task.train.first()), 0, 0)
     for batch, kind in ((first, ""), (next(task.blocks(task.test, 8)), "test ")):
         trial = Trial(task.oracle.model, batch, kind)
@@ -100,7 +106,7 @@ def of(
 
 
 def _are_probabilities(targets: Any, test_targets: Any) -> bool:
-    """Whether the training targets are rows of class probabilities, as the test targets are classes."""
+    """Return whether the training targets look like class probabilities: float vectors, where the test targets are classes."""
     if not isinstance(targets, Tensor) or not isinstance(test_targets, Tensor):
         return False
     has_rows = targets.is_floating_point() and targets.ndim == 2 and targets.shape[1] > 1
@@ -109,7 +115,12 @@ def _are_probabilities(targets: Any, test_targets: Any) -> bool:
 
 def _describe(task: Supervised) -> str:
     """State the kind of task, the loss and the metrics, which are inferred unless the user gives them."""
-    kind = "classification" if "accuracy" in task.metrics else "regression" if "rmse" in task.metrics else "a task"
+    if "accuracy" in task.metrics:
+        kind = "classification"
+    elif "rmse" in task.metrics:
+        kind = "regression"
+    else:
+        kind = "a task"
     if task.class_names:
         kind += f" of {describe_classes(task.class_names)}"
     loss = getattr(task.loss, "__name__", type(task.loss).__name__)
@@ -118,7 +129,7 @@ def _describe(task: Supervised) -> str:
 
 
 def _find_class_names(data: Any) -> tuple[str, ...]:
-    """The `classes` of a Dataset such as torchvision's ImageFolder, unless a transform changes its targets."""
+    """Return the `classes` of a Dataset such as torchvision's ImageFolder, unless a transform changes its targets."""
     while isinstance(data, torch.utils.data.Subset):
         data = data.dataset
     names = getattr(data, "classes", None)
@@ -131,35 +142,36 @@ def _without_targets(inputs: Any) -> list[Tensor]:
     return tensors([v for key, v in inputs.items() if key not in TARGETS] if isinstance(inputs, dict) else inputs)
 
 
-def _classes(train: Source, test: Source, thorough: bool, default_loss: bool) -> set[int]:
-    """The classes of both sets. `thorough` reads all samples, but of a training stream, which may not end."""
-    if (tested := test.first(1)[1]).is_floating_point():
+def _find_classes(train: Source, test: Source, thorough: bool, default_loss: bool) -> set[int]:
+    """Return the classes of both sets. `thorough` reads all samples, except of a training stream, which may not end."""
+    test_targets = test.first(1)[1]
+    if test_targets.is_floating_point():
         raise ValueError(
-            f"the targets of train are {train.first(1)[1].dtype}, those of test {tested.dtype}. Whole numbers are classes, "
-            "others are values. Give both the same type."
+            f"the targets of train are {train.first(1)[1].dtype}, but those of test are {test_targets.dtype}. Both must be "
+            "integers (classification) or both floats (regression)."
         )
     classes = intake.classes_of(train, thorough and not isinstance(train, Stream)) | intake.classes_of(test, thorough)
     if default_loss and (negative := sorted(c for c in classes if c < 0 and c != BLANK)):
         raise ValueError(
-            f"a target is the class {negative[0]}. Classes are 0 … C − 1. Number them: np.unique(y, return_inverse=True)[1]."
+            f"class labels must be in 0 … C − 1, got {negative[0]}. Renumber them with np.unique(y, return_inverse=True)[1]."
         )
     return classes
 
 
 def _asks_for_classes(model: Any) -> bool:
-    """Whether a model may be built for the number of classes."""
+    """Return whether building the model may require the number of classes."""
     return not isinstance(model, nn.Module) and (not callable(model) or bool(inspect.signature(model).parameters))
 
 
 def samples(data: Any, name: str) -> tuple[Tensor, Tensor]:
-    """All (inputs, targets) as tensors, from a pair or a torch Dataset, whose items keep the values of their first reading."""
-    found = intake.source(data, name)
-    return found.first(found.size or 0)
+    """Load a pair of arrays or a Dataset into tensors (inputs, targets). Random transforms are applied only once."""
+    loaded = intake.source(data, name)
+    return loaded.first(loaded.size or 0)
 
 
-def _made(data: Any) -> Any:
-    """What a function returns; but a function that returns an iterator is a stream."""
+def _call_if_factory(data: Any) -> Any:
+    """Call `data` if it is a function, and return the result. A function that returns an iterator is kept, as a stream."""
     if not callable(data) or isinstance(data, Iterable | torch.utils.data.Dataset):
         return data
-    made = seeded(0, lambda: intake.unpacked(data()))
-    return data if isinstance(made, Iterator) else made
+    result = seeded(0, lambda: intake.unpacked(data()))
+    return data if isinstance(result, Iterator) else result

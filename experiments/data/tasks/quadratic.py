@@ -15,14 +15,16 @@ from graphs.numbers import whole
 
 
 class Quadratic:
-    """f(x) = (1/n) Σᵢ (hᵢ/2)‖x − bᵢ‖², gradient hᵢ(x − bᵢ) + σ·ξ with ξ ~ N(0, I), independent for each (worker, step).
+    """A task with one quadratic objective per worker, and optional Gaussian gradient noise.
+
+    f(x) = (1/n) Σᵢ (hᵢ/2)‖x − bᵢ‖². The gradient is hᵢ(x − bᵢ) + σ·ξ with ξ ~ N(0, I), independent for each (worker, step).
 
     Args:
         b: (n, d) the optimum of each worker; its dtype is the task's.
         h: curvatures, one number or (n,), positive; or matrices (n, d, d), positive definite, fᵢ(x) = (x − bᵢ)ᵀhᵢ(x − bᵢ)/2.
         sigma: σ, standard deviation of the gradient noise in each coordinate.
-        seed: of the noise.
-        start: (d,) the common start, by default 0.
+        seed: the seed of the noise.
+        start: (d,) the initial parameters of all workers, by default 0.
 
     The optimum is x* = (Σ hᵢ)⁻¹ Σ hᵢbᵢ, and f(x) − f(x*) = (h̄/2)‖x − x*‖². Metrics: `suboptimality` f(x) − f(x*),
     `distance` ‖x − x*‖.
@@ -37,28 +39,27 @@ class Quadratic:
     def __init__(
         self, b: Tensor, h: float | Tensor = 1.0, sigma: float = 0.0, seed: int = 0, start: Tensor | None = None
     ) -> None:
-        self.n, self.size = len(b), len(b)
-        self.b, self.sigma, self.seed = b, sigma, seed
+        self.n = len(b)
+        self.size = len(b)
+        self.b = b
+        self.sigma = sigma
+        self.seed = seed
         self.h = torch.as_tensor(h, dtype=b.dtype, device=b.device)
-        self.h = self.h.expand(self.n).contiguous() if self.h.ndim < 2 else self.h
+        if self.h.ndim < 2:
+            self.h = self.h.expand(self.n).contiguous()
         self.curvatures = self.h if self.h.ndim == 1 else torch.linalg.eigvalsh(self.h)
         if not bool((self.curvatures > 0).all()) or not bool(self.h.isfinite().all()):
-            raise ValueError(
-                f"h = {self.h.tolist()} has a number that is not positive. Curvatures are positive, or there is no optimum. "
-                "Give such."
-            )
+            raise ValueError(f"the curvatures h must be finite and positive (definite), got {self.h.tolist()}")
         largest = torch.finfo(b.dtype).max
         if not 0 <= sigma <= largest:
-            raise ValueError(
-                f"sigma = {sigma} is no standard deviation. It is from 0 to {largest:.2g}. Give such a number."
-            )
+            raise ValueError(f"sigma must be a standard deviation from 0 to {largest:.2g}, got {sigma}")
         total = self._times_h(b, slice(None)).sum(0)
         self.optimum = total / self.h.sum() if self.h.ndim == 1 else torch.linalg.solve(self.h.sum(0), total)
         self.start = torch.zeros_like(b[0]) if start is None else start
         self._g = torch.empty_like(b)
 
     def _times_h(self, rows: Tensor, workers: Tensor | slice) -> Tensor:
-        """(m, d) hᵢ times the row of each worker."""
+        """Multiply each of the `rows` (m, d) by its worker's curvature hᵢ."""
         h = self.h[workers]
         return h[:, None] * rows if h.ndim == 1 else torch.einsum("nab,nb->na", h, rows)
 
@@ -74,12 +75,13 @@ class Quadratic:
         return self.start.clone()
 
     def draw_initial(self, seed: int) -> Tensor:
-        """(d,) the common start plus standard normal noise from this seed."""
+        """Return the initial parameters (d,) plus standard normal noise drawn with `seed`."""
         start = self.initial()
         return start + rng.normal(rng.key(seed, "start")[None], len(start))[0].to(start)
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
-        difference, g = x - self.b[workers], self._g[: len(x)]
+        difference = x - self.b[workers]
+        g = self._g[: len(x)]
         g.copy_(self._times_h(difference, workers))
         loss = (g * difference).sum(1) / 2
         if self.sigma:
@@ -88,7 +90,8 @@ class Quadratic:
         return g, loss
 
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
-        difference, h = x - self.optimum, self.h.mean(0)
+        difference = x - self.optimum
+        h = self.h.mean(0)
         squared = difference.square().sum(1)
         form = squared * h if h.ndim == 0 else ((difference @ h) * difference).sum(1)
         return {"suboptimality": form / 2, "distance": squared.sqrt()}
@@ -104,24 +107,25 @@ def quadratic(
     dtype: str = "float64",
     device: str = "cpu",
 ) -> Quadratic:
-    """Quadratics with optima bᵢ ~ N(1, spread² I). So the start 0 is not the optimum, even without heterogeneity (spread = 0).
+    """Create a quadratic task whose workers have random optima bᵢ ~ N(1, spread² I).
 
-    `curvature` is one number for all workers, or (lowest, highest), between which the hᵢ are spaced evenly in logarithm.
+    The initial point 0 is therefore not the optimum, even without heterogeneity (spread = 0). `curvature` is one number for
+    all workers, or (lowest, highest), between which the hᵢ are spaced logarithmically.
 
     >>> task = quadratic(n=4, d=3, curvature=(1, 8))
     >>> task.h.round(decimals=3).tolist()
     [1.0, 2.0, 4.0, 8.0]
     """
-    n, d, type_ = whole("n", n, 1), whole("d", d, 1), getattr(torch, dtype)
+    n = whole("n", n, 1)
+    d = whole("d", d, 1)
+    torch_dtype = getattr(torch, dtype)
     check_memory(f"Drawing the optima of n={n} workers with d={d}", 32 * n * d, "Lower n or task.d")
     b = 1 + spread * rng.normal(rng.key(seed, "optima", torch.arange(n)), d)
     ends = [float(c) for c in curvature] if isinstance(curvature, Sequence) else [float(curvature)] * 2
     if len(ends) != 2 or min(ends) <= 0:
-        raise ValueError(
-            f"curvature = {curvature} is not one positive number, or two (lowest and highest). Give one of these."
-        )
+        raise ValueError(f"curvature must be one positive number, or two (lowest and highest), got {curvature}")
     h = torch.logspace(torch.tensor(ends[0]).log10(), torch.tensor(ends[1]).log10(), n, dtype=torch.float64)
-    return Quadratic(b.to(device, type_), h.to(device, type_), sigma, seed)
+    return Quadratic(b.to(device, torch_dtype), h.to(device, torch_dtype), sigma, seed)
 
 
 def random_quadratic(
@@ -136,7 +140,7 @@ def random_quadratic(
     dtype: str = "float64",
     device: str = "cpu",
 ) -> Quadratic:
-    """fᵢ(x) = ‖Aᵢx − cᵢ‖²/2, the problem of RelaySGD's paper.
+    """Create the random quadratic task of the RelaySGD paper, fᵢ(x) = ‖Aᵢx − cᵢ‖²/2.
 
     Aᵢ is random with singular values `mu` … 1, the optimum has the distance `r0` from the start 0, and the heterogeneity is
     (1/n) Σ‖∇fᵢ(x*)‖² = `zeta2`. The paper's errors are twice the `suboptimality`.
@@ -146,21 +150,22 @@ def random_quadratic(
     >>> round(float(gradients.square().sum(1).mean()), 9), round(float(task.optimum.norm()), 9)
     (2.0, 5.0)
     """
-    n, d, type_ = whole("n", n, 2), whole("d", d, 1), getattr(torch, dtype)
+    n = whole("n", n, 2)
+    d = whole("d", d, 1)
+    torch_dtype = getattr(torch, dtype)
     if not 0 < mu <= 1 or not 0 <= zeta2 < float("inf") or not 0 <= r0 < float("inf"):
         raise ValueError(
-            f"mu = {mu}, zeta2 = {zeta2}, r0 = {r0} are not all in range. mu is in (0, 1], and the others are finite and "
-            "not negative. Give such."
+            f"mu must be in (0, 1], and zeta2 and r0 must be finite and non-negative, got mu={mu}, zeta2={zeta2}, r0={r0}"
         )
     check_memory(f"The matrices of n={n} workers with d={d}", 16 * n * d * d, "Lower n or task.d")
     generator = torch.Generator().manual_seed(whole("seed", seed, 0))
-    A, offsets, direction = (
-        torch.randn(*s, dtype=torch.float64, generator=generator) for s in ((n, d, d), (n, d), (d,))
-    )
+    A = torch.randn(n, d, d, dtype=torch.float64, generator=generator)
+    offsets = torch.randn(n, d, dtype=torch.float64, generator=generator)
+    direction = torch.randn(d, dtype=torch.float64, generator=generator)
     U, _, V = torch.linalg.svd(A)
     A = U @ (torch.linspace(mu, 1, d, dtype=torch.float64)[:, None] * V)
     h = A.mT @ A
     centred = offsets - torch.linalg.solve(h.sum(0), torch.einsum("nab,nb->a", h, offsets))
     scale = (zeta2 / torch.einsum("nab,nb->na", h, centred).square().sum(1).mean()).sqrt()  # ∇fᵢ(x*) is linear in it
     b = scale * centred + r0 * direction / direction.norm()
-    return Quadratic(b.to(device, type_), h.to(device, type_), sigma, seed)
+    return Quadratic(b.to(device, torch_dtype), h.to(device, torch_dtype), sigma, seed)

@@ -23,41 +23,45 @@ from graphs.delimited.decoding import OPENERS
 
 
 def text(path: str, **run: Any) -> Supervised:
-    """The task for a file, or for all files in a folder except hidden ones. The column `file` has their relative paths."""
-    root, files = Path(path).expanduser(), text_files(path)
+    """Create a next-character prediction task from a file, or from all files in a folder except hidden ones.
+
+    The column `file` has their relative paths.
+    """
+    root = Path(path).expanduser()
+    files = text_files(path)
     names = [file.relative_to(root).as_posix() if file != root else file.name for file in files]
     with warnings.catch_warnings(action="ignore"):  # its advice is for token files
         splits = sort_into_splits(files, root) if root.is_dir() else {"val": [], "test": []}
     if held := splits["val"] + splits["test"]:
         warnings.warn(
-            f"task=text trains on {list_names(held)}, too, and tests on the end of each file. Take them out of the folder.",
+            f"task=text trains on {list_names(held)}, too, because it ignores splits and tests on the end of each file. "
+            "Move validation and test files out of the folder.",
             stacklevel=2,
         )
     return next_character([read(file) for file in files], {"file": names}, path, **run)
 
 
 def text_files(path: str) -> list[Path]:
-    """A file itself, or all files in a folder except hidden ones."""
+    """List all files under a folder except hidden ones. If `path` is a file, list only that."""
     root = Path(path).expanduser()
     if not root.is_dir():
         return [existing(root)]
     inside = ((file, file.relative_to(root).parts) for file in sorted(root.rglob("*")))
     files = [file for file, parts in inside if file.is_file() and not any(p.startswith(".") for p in parts)]
     if not files:
-        raise ValueError(f"{path} has no files. A folder's files are read as text. Put some there.")
+        raise ValueError(f"{path} has no files to read as text")
     return files
 
 
 def read(path: Path) -> str:
-    """The text of a file, which may be compressed."""
+    """Read a UTF-8 text file, which may be compressed."""
     if path.suffix.lower() in OPENERS:
         return "".join(read_pieces(existing(path), 1 << 20))
     try:
         return existing(path).read_text("utf-8-sig")
     except UnicodeDecodeError as error:
         raise ValueError(
-            f"{path} is no text in UTF-8 (byte {error.start} is {error.object[error.start]:#x}). All files are read as such. "
-            "Convert it, or take it away."
+            f"{path} is not UTF-8 text (byte {error.start} is {error.object[error.start]:#x}). Convert or remove the file."
         ) from None
 
 
@@ -74,41 +78,42 @@ def next_character(
     test_samples: int | None = 256,
     **run: Any,
 ) -> Supervised:
-    """The task for several texts.
+    """Create a next-character prediction task from several texts.
 
     Args:
         columns: {name: one value for each text}, for partition=by_column.
         context: T, how many characters the model sees. A sample is T characters, and its targets are the next one after each.
-        test: the share of each text that is for tests, at its end.
-        test_samples: use only so many test samples, spread evenly over all; None: use all.
+        test: the fraction at the end of each text that is held out for testing.
+        test_samples: the maximum number of test samples, which are evenly spaced. None uses all.
         run: batch, seed, dtype and device, see `Supervised`.
 
     Fewer than T + 1 characters at the end of a text are left out.
     """
     if context < 1 or not 0 < test < 1 or (test_samples is not None and test_samples < 1):
         raise ValueError(
-            f"task.context={context}, task.test={test}, task.test_samples={test_samples}. The context has a character or "
-            "more, the test a share between 0 and 1, and one sample or more. Use 64, 0.1 and 256."
+            "task.context and task.test_samples must be at least 1, and task.test must be between 0 and 1, got "
+            f"task.context={context}, task.test={test}, task.test_samples={test_samples}"
         )
-    letters, samples, counts = _cut(texts, context)
-    tested = np.rint(test * counts).astype(int)
+    alphabet, samples, counts = _cut_into_samples(texts, context)
+    test_counts = np.rint(test * counts).astype(int)
     size = f"{about}: {sum(map(len, texts))} characters in {len(texts)} texts"
-    if not tested.sum():
+    if not test_counts.sum():
         raise ValueError(
             f"{size} give {len(samples)} samples of task.context={context}, and none to test. A text needs "
-            f"{int(0.5 / test) + 1} samples for one to be tested. Use longer texts, or a smaller context."
+            f"{int(0.5 / test) + 1} samples to yield one test sample. Use longer texts, or a smaller context."
         )
-    owner = np.repeat(np.arange(len(texts)), counts)
-    is_test = torch.from_numpy(np.arange(len(owner)) >= (counts.cumsum() - tested)[owner])
-    train, tests = samples[~is_test], samples[is_test]
+    text_index = np.repeat(np.arange(len(texts)), counts)
+    is_test = torch.from_numpy(np.arange(len(text_index)) >= (counts.cumsum() - test_counts)[text_index])
+    train = samples[~is_test]
+    tests = samples[is_test]
     if test_samples is not None and test_samples < len(tests):
         tests = tests[torch.arange(test_samples) * len(tests) // test_samples]
-    owner = owner[~is_test.numpy()]
-    # the label is the text, or for a single text its tenth part
-    labels = owner if len(texts) > 1 else np.arange(len(owner)) * 10 // len(owner)
+    text_index = text_index[~is_test.numpy()]
+    # A sample's partition label is its text, or for a single text the tenth in which it lies.
+    labels = text_index if len(texts) > 1 else np.arange(len(text_index)) * 10 // len(text_index)
     short = f"{int((counts == 0).sum())} texts of at most {context} characters are left out"
     return Supervised(
-        maker(model, (context,), len(letters), context=context, vocabulary=len(letters)),
+        maker(model, (context,), len(alphabet), context=context, vocabulary=len(alphabet)),
         (train[:, :-1], train[:, 1:]),
         (tests[:, :-1], tests[:, 1:]),
         partition,
@@ -116,15 +121,15 @@ def next_character(
         loss=entropy,
         metrics={"bits_per_character": (entropy, lambda nats: nats / math.log(2)), "accuracy": (accuracy, same)},
         labels=torch.from_numpy(labels),
-        columns={name: np.array(values)[owner] for name, values in columns.items()},
-        about=f"{size}, {len(letters)} different ones; {short}\nlanguage model of characters, tested on the end of each text",
+        columns={name: np.array(values)[text_index] for name, values in columns.items()},
+        about=f"{size}, {len(alphabet)} different ones; {short}\nlanguage model of characters, tested on the end of each text",
         context=context,
         **run,
     )
 
 
-def _cut(texts: Sequence[str], context: int) -> tuple[np.ndarray, Tensor, np.ndarray]:
-    """The letters, (N, T + 1) samples as numbers of letters, and the number of samples of each text.
+def _cut_into_samples(texts: Sequence[str], context: int) -> tuple[np.ndarray, Tensor, np.ndarray]:
+    """Encode texts and cut them into samples. Return the alphabet, the samples (N, T + 1) and each text's sample count.
 
     A sample begins with the last character of the one before, so that every character is a target once.
     """
@@ -132,19 +137,19 @@ def _cut(texts: Sequence[str], context: int) -> tuple[np.ndarray, Tensor, np.nda
     occurs = np.zeros(sys.maxunicode + 1, bool)
     for p in points:
         occurs[p] = True
-    letters = np.flatnonzero(occurs)
-    dtype = np.uint8 if len(letters) <= 256 else np.int32
-    number = np.zeros(len(occurs), dtype)  # of each letter, by its code point
-    number[letters] = np.arange(len(letters))
-    samples = [
-        np.lib.stride_tricks.sliding_window_view(number.take(p), context + 1)[::context]
-        if len(p) > context
-        else np.empty((0, context + 1), dtype)
-        for p in points
-    ]
-    return letters, torch.from_numpy(np.concatenate(samples)), np.array([len(s) for s in samples])
+    alphabet = np.flatnonzero(occurs)
+    dtype = np.uint8 if len(alphabet) <= 256 else np.int32
+    token_ids = np.zeros(len(occurs), dtype)  # indexed by code point
+    token_ids[alphabet] = np.arange(len(alphabet))
+    samples = []
+    for p in points:
+        if len(p) > context:
+            samples.append(np.lib.stride_tricks.sliding_window_view(token_ids.take(p), context + 1)[::context])
+        else:
+            samples.append(np.empty((0, context + 1), dtype))
+    return alphabet, torch.from_numpy(np.concatenate(samples)), np.array([len(s) for s in samples])
 
 
 def entropy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Cross-entropy in nats, the mean over all characters: outputs (b, T, C), targets (b, T)."""
+    """Return the mean cross-entropy per token in nats, for outputs (b, T, C) and targets (b, T)."""
     return functional.cross_entropy(outputs.flatten(0, -2), targets.flatten())

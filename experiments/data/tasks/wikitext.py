@@ -29,14 +29,15 @@ SOURCE = Source(
 
 
 def wikitext2(path: str | None = None, test: str = "test", **options: Any) -> Supervised:
-    """The task, with the options of `next_token`. Each line ends with the word <eos>.
+    """Create the WikiText-2 language modelling task, with the options of `next_token`. Each line ends with the token <eos>.
 
     `test` is the split that is evaluated, "test" or "valid". The column `article` numbers the articles.
     """
     if test not in SPLITS[1:]:
-        raise ValueError(f"task.test={test} is no split of WikiText-2 to evaluate. Use test or valid.")
+        raise ValueError(f"task.test must be test or valid for WikiText-2, got {test!r}")
     vocabulary: dict[str, int] = {}
-    tokens, columns = {}, {}
+    tokens = {}
+    columns = {}
     for split, file in zip(SPLITS, SOURCE.get(path)):
         lines = read(file).removesuffix("\n").split("\n")
         words = [[vocabulary.setdefault(word, len(vocabulary)) for word in (*line.split(), "<eos>")] for line in lines]
@@ -60,22 +61,25 @@ def next_token(
     test_samples: int | None = None,
     **run: Any,
 ) -> Supervised:
-    """Language modelling on texts of tokens, which are joined, with the metric `perplexity`.
+    """Create a next-token prediction task on the concatenation of tokenised texts, with the metric `perplexity`.
 
     Args:
         columns: {name: a value for each training text}; a sample has that of its first token.
-        context: T. A sample is T tokens, and its targets are the next one after each. A shorter rest is left out.
-        test_samples: use only the first so many test samples.
+        context: T. A sample is T tokens, and the target of each is the next token. A shorter remainder is dropped.
+        test_samples: the maximum number of test samples, which are taken from the start.
         run: batch, seed, dtype and device, see `Supervised`. A sample's label is the tenth of the text in which it lies.
     """
-    train, test = torch.cat(list(texts)), torch.cat(list(test_texts))
+    train = torch.cat(list(texts))
+    test = torch.cat(list(test_texts))
     if not 0 < context < min(len(train), len(test)):
         raise ValueError(
-            f"task.context={context} with {len(train)} tokens to train on and {len(test)} to test. A sample has at least one "
-            "token, and fewer than each text. Use another context, or longer texts."
+            f"task.context={context} must be at least 1 and smaller than both the training text ({len(train)} tokens) and "
+            f"the test text ({len(test)} tokens)"
         )
-    samples, tests = train.unfold(0, context + 1, context), test.unfold(0, context + 1, context)[:test_samples]
-    owner = np.searchsorted(np.cumsum([len(text) for text in texts]), np.arange(len(samples)) * context, side="right")
+    samples = train.unfold(0, context + 1, context)
+    tests = test.unfold(0, context + 1, context)[:test_samples]
+    text_ends = np.cumsum([len(text) for text in texts])
+    text_index = np.searchsorted(text_ends, np.arange(len(samples)) * context, side="right")
     return Supervised(
         maker(model, (context,), vocabulary, context=context, vocabulary=vocabulary),
         (samples[:, :-1], samples[:, 1:]),
@@ -85,7 +89,7 @@ def next_token(
         loss=entropy,
         metrics={"perplexity": (entropy, torch.exp)},
         labels=torch.arange(len(samples)) * 10 // len(samples),
-        columns={name: values[owner] for name, values in columns.items()},
+        columns={name: values[text_index] for name, values in columns.items()},
         about=f"{about}: {len(train)} tokens to train on, a vocabulary of {vocabulary}",
         context=context,
         **run,

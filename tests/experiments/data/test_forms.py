@@ -206,7 +206,7 @@ def test_unknown_columns_of_ratings_get_no_meaning(tmp_path):
     path.write_text("user,item,rating,price\n" + "".join("{},{},{},{}\n".format(*row) for row in body))
     assert movielens.read(str(path))[:, 3].tolist() == list(range(2, 22))  # the lines
     path.write_text("user,item,clicks\n" + "".join("{0},{1},{3}\n".format(*row) for row in body))
-    with pytest.raises(ValueError, match="none of the 3 columns is known to be the rating"):
+    with pytest.raises(ValueError, match="none of the 3 columns was recognised as the rating"):
         movielens.read(str(path))
     path.write_text("Kunde,Film,Note\n" + "".join("{},{},{}\n".format(*row) for row in body))
     with pytest.warns(UserWarning, match="line 1: .*Note as the rating"):

@@ -101,8 +101,8 @@ def test_a_file_of_texts_trains_a_language_model(datasets, tmp_path, pretrained)
 
 def test_wrong_columns_and_splits_are_refused(saved):
     for option, words in {
-        "task.input=imag": "is no column.*Choose from image, text",
-        "task.input=[image,x]": "not one kind of input",
+        "task.input=imag": "is not a column.*Choose from image, text",
+        "task.input=[image,x]": "inputs must be one image, one text",
         "task.input=text": "no default model",
         "task.test=test": "some samples have no label",
         "task.train=training": "Unknown split",

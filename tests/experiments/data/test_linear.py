@@ -78,7 +78,7 @@ def test_files_of_two_classes(tmp_path):
     task = logistic(str(tmp_path / "two"), n=3)
     assert task.y.unique().tolist() == [-1, 1]
     assert task.smoothness <= 0.25 + 1 / 30
-    with pytest.raises(ValueError, match="three has 3 classes. task=logistic tells two apart"):
+    with pytest.raises(ValueError, match="three has 3 classes, but task=logistic needs exactly two"):
         logistic(str(tmp_path / "three"), n=3)
-    with pytest.raises(ValueError, match="l2 = -1"):
+    with pytest.raises(ValueError, match="l2 must be .*got -1"):
         least_squares(l2=-1.0, n=3)

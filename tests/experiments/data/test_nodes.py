@@ -92,7 +92,7 @@ def test_every_worker_is_tested_with_its_own_statistics_and_without_dropout():
 def test_the_command_connects_parts_that_share_edges():
     setup = build(config("task=karate", "topology=quotient", "n=4"))
     assert setup.topology == setup.task.topology
-    with pytest.raises(Exception, match="data of this task are no graph"):
+    with pytest.raises(Exception, match="needs a task whose data are a graph"):
         build(config("task=digits", "topology=quotient", "n=4"))
 
 
@@ -127,7 +127,7 @@ def test_a_graph_of_the_user_is_cut_like_a_named_one(tmp_path):
     named = build(config("task=karate", "topology=quotient", "n=4"))
     own = build(config("task=nodes", f"task.data='{tmp_path}/own.py:data'", "topology=quotient", "n=4"))
     assert (own.task.digest, own.topology) == (named.task.digest, named.topology)
-    with pytest.raises(Exception, match=r"take dataset\[0\]"):
+    with pytest.raises(Exception, match=r"use dataset\[0\]"):
         build(config("task=nodes", f"task.data='{tmp_path}/own.py:all'", "n=4"))
 
 

@@ -117,11 +117,11 @@ def test_parquet_and_rows_without_a_target(tmp_path):
         ("a,b\n1,x\n2,y\n", {"kind": "regresion"}, "not one of auto, classification, regression"),
         ("a,b\n1,1\n1,2\n1,1\n1,2\n", {}, "no column is left to learn from.*a .one value."),
         ("a,b\n1,1\n2,2\n1,1\n2,2\n", {"test": "a", "drop": ["c"]}, "has no column c"),
-        ("a,b\n7,1\n7,2\n7,1\n7,2\n", {"test": "a"}, "marks 0 of 4 rows, by values such as 7"),
+        ("a,b\n7,1\n7,2\n7,1\n7,2\n", {"test": "a"}, "marks 0 of 4 rows .*first value is 7"),
         ("a,b\n1,1\n2,2\n3,1\n4,2\n", {"test": 1.5}, "task.test=1.5 is no share"),
         ("a,b\ninf,1\n2,2\n3,1\n4,2\n", {}, "column a holds an infinity"),
         ("", {}, "cannot be read as a table"),
-        ("a,b\n", {}, "has no rows with a b"),
+        ("a,b\n", {}, "has no rows with a value in the target column b"),
     ],
 )
 def test_tables_say_what_is_wrong(tmp_path, text, options, words):
@@ -155,7 +155,7 @@ def test_arrays_that_are_split_stay_so_and_bytes_are_pixels(tmp_path):
         ({"x": x, "y": np.eye(4)}, r"shape \(4, 4\).*argmax"),
         ({"x": X, "y": np.where(Y, np.nan, 0.5)}, "NaN or infinite. Leave such samples out"),
         ({"x": np.where(X > 2, np.nan, X), "y": Y}, "holds NaN"),
-        ({"x": np.array([{}]), "y": [1]}, "takes an .npz of numbers"),
+        ({"x": np.array([{}]), "y": [1]}, "needs an .npz file of numeric arrays"),
         ({"x": 3, "y": [1]}, "x is a single number"),
         ({"x": X, "y": Y, "x_test": X, "y_test": Y}, "has no x_train, y_train"),  # its test samples were left aside
         ({"x_train": x, "y_train": Y[:4], "x_test": x / 255, "y_test": Y[:4]}, "uint8, those for tests float64.*scale"),
@@ -172,7 +172,7 @@ def test_a_packed_file_that_was_cut_or_damaged_is_named(tmp_path):
     with pytest.raises(ValueError, match="a.npz cannot be read"):
         arrays.arrays(str(tmp_path / "a.npz"), n=2)
     (tmp_path / "a.json").write_text('{"users": []}')
-    with pytest.raises(ValueError, match=r"a.json cannot be read \(it is no .npz file\)"):
+    with pytest.raises(ValueError, match=r"a.json cannot be read \(it is not an .npz file\)"):
         arrays.arrays(str(tmp_path / "a.json"), n=2)
     with open(tmp_path / "a.npz", "wb") as file:
         np.save(file, X)
@@ -181,7 +181,7 @@ def test_a_packed_file_that_was_cut_or_damaged_is_named(tmp_path):
     packed = bytearray(gzip.compress(b"1 1:0.5 2:1\n-1 1:3\n" * 500))
     packed[20:40] = b"\xff" * 20
     (tmp_path / "a.gz").write_bytes(packed)
-    with pytest.raises(ValueError, match="a.gz is no file in the format of LIBSVM"):
+    with pytest.raises(ValueError, match="a.gz is not in the LIBSVM format"):
         libsvm.read(str(tmp_path / "a.gz"))
 
 
@@ -202,7 +202,7 @@ def test_libsvm_files_may_be_packed_and_have_a_test_file(files):
     assert task.size == N
     assert task.test_inputs.shape == (5, 3)
     (files / "no.svm").write_text("a,b\n1,2\n")
-    with pytest.raises(ValueError, match="no.svm is no file in the format of LIBSVM"):
+    with pytest.raises(ValueError, match="no.svm is not in the LIBSVM format"):
         libsvm.libsvm("no.svm", n=2)
 
 
@@ -221,8 +221,8 @@ def test_datasets_and_pairs_in_memory(tmp_path):
     assert torch.equal(a.inputs, b.inputs)
     assert a.initial().shape == (8,)
     for wrong, words in [
-        (X, "train is ndarray. It is a pair"),
-        ((X, Y.astype(str)), "targets of train are <U21. Models take numbers"),
+        (X, "train must be a pair.*got ndarray"),
+        ((X, Y.astype(str)), "targets of train must be numeric, got dtype <U21"),
         ((X, np.where(Y == 0, np.nan, 0.5)), "sample .* of train holds NaN"),  # the learning rate was blamed
     ]:
         with pytest.raises(ValueError, match=words):
@@ -234,7 +234,7 @@ def test_datasets_and_pairs_in_memory(tmp_path):
     ]:
         with pytest.raises(ValueError, match=words):
             own.of("logreg", data, test, n=3)
-    with pytest.raises(ValueError, match="the model has 1 outputs, and the targets are classes up to"):
+    with pytest.raises(ValueError, match="the model has 1 outputs, but the targets are classes up to"):
         own.of(torch.nn.Linear(X.shape[1], 1), data, data, n=3)
     with pytest.raises(ValueError, match="the model cannot take a sample of the shape"):
         own.of(torch.nn.Conv2d(1, 2, 3), data, data, n=3)
@@ -287,9 +287,9 @@ def test_arrays_of_any_kind_and_a_test_set_of_another_shape():
         assert torch.equal(own.of("logreg", (x, Y), (X, Y[:, None]), n=3).inputs, task.inputs)
     with pytest.raises(ValueError, match=r"cannot take a test sample of the shape \(2,\)"):
         own.of("logreg", (X, Y), (X[:, :2], Y), n=3)
-    with pytest.raises(ValueError, match=r"sample 0 of test holds NaN or an infinity, as torch.float32"):
+    with pytest.raises(ValueError, match=r"sample 0 of test holds NaN or an infinity when cast to torch.float32"):
         own.of("logreg", (X, Y), (X * 1e300, Y), n=3)
-    with pytest.raises(ValueError, match="the partition is of 50 samples, and train has 60"):
+    with pytest.raises(ValueError, match="the partition covers 50 samples, but train has 60"):
         own.of("logreg", (X, Y), (X, Y), n=3, labels=torch.as_tensor(Y[:50]))
     values = own.of("logreg", (X, X[:, :1]), (X, X[:, 0]), n=3, loss=torch.nn.functional.mse_loss)
     assert values.test_targets.shape == (N, 1)  # not (N,), which the loss would compare with all outputs
@@ -301,7 +301,7 @@ def test_several_values_a_sample_and_classes_below_zero():
     task = own.of(torch.nn.Linear, (x, y), (x, y), n=4)
     exact = torch.tensor([[1.0, 0, 0, 0, 0, 0, 0, y[:, 1].mean()]]).float()
     assert float(task.evaluate(exact)["r2"]) == pytest.approx(y[:, 0].var() / y.var(0).sum(), abs=1e-4)
-    with pytest.raises(ValueError, match="class -1"):
+    with pytest.raises(ValueError, match="class labels must be .*got -1"):
         own.of(torch.nn.Linear, (x, np.sign(x[:, 0] - 0.5).astype(int)), (x, np.ones(40, int)), n=4)
 
 
@@ -315,7 +315,7 @@ def test_both_files_of_libsvm_count_their_features_alike(tmp_path):
 def test_inputs_that_are_no_real_numbers_are_refused(tmp_path):
     for x in (np.array(["a", "b"] * 5), np.ones(10, complex)):
         np.savez(tmp_path / "data.npz", x=x, y=np.arange(10) % 2)
-        with pytest.raises(ValueError, match="x of .* Models take real numbers"):
+        with pytest.raises(ValueError, match="x of .* must hold real numbers"):
             arrays.arrays(str(tmp_path / "data.npz"), n=2)
 
 
@@ -325,7 +325,7 @@ def test_images_of_16_bits_keep_their_greys(tmp_path):
         Image.fromarray(grey.astype(kind)).save(tmp_path / name)
         assert images._pixels(tmp_path / name, 8, True).ravel().tolist() == list(range(0, 256, 4))
     Image.fromarray(grey.astype(np.float32)).save(tmp_path / "f.tif")
-    with pytest.raises(ValueError, match="unknown range"):
+    with pytest.raises(ValueError, match="range is unknown"):
         images._pixels(tmp_path / "f.tif", 8, True)
 
 

@@ -108,7 +108,7 @@ def test_the_order_of_samples_is_random():
 def test_a_batch_of_none_is_each_sample_once():
     rows = Batches(PARTS, None, seed=0)(torch.tensor([1, 0]), 7)
     assert rows.tolist() == [[12, 13, 14] + [-1] * 9, list(range(12))]
-    with pytest.raises(ValueError, match="batch = 0"):
+    with pytest.raises(ValueError, match="batch must be .*got 0"):
         Batches(PARTS, 0, seed=0)
 
 
@@ -201,7 +201,7 @@ def test_bytes_are_converted_a_batch_at_a_time():
 
 def test_a_partition_of_another_number_of_workers_is_refused():
     data = torch.rand(60, 4), torch.arange(60) % 3
-    with pytest.raises(ValueError, match="partition has 3 workers and n = 5"):
+    with pytest.raises(ValueError, match="partition .* got 3 parts for n=5"):
         Supervised(partial(models.logreg, 4, 3), data, data, lambda labels, n, seed: iid(labels, 3, seed), n=5)
 
 
@@ -363,14 +363,14 @@ def test_quadratics_know_their_optimum_and_their_noise():
     assert not torch.equal(first[0], first[1])
     assert torch.equal(noisy.gradient(zero[2:3], torch.tensor([2]), 0)[0][0], first[2])
     assert not torch.equal(noisy.gradient(zero, torch.arange(4), 1)[0], first)
-    with pytest.raises(ValueError, match="Curvatures are positive"):
+    with pytest.raises(ValueError, match="curvatures h must be finite and positive"):
         Quadratic(zero, h=-1.0)
-    with pytest.raises(ValueError, match="curvature = "):
+    with pytest.raises(ValueError, match="curvature must be"):
         quadratic(4, curvature=(1, 2, 3))
     for options, words in [
         ({"n": 0}, "n is 0"),
         ({"n": 2, "d": 1.5}, "d is 1.5"),
-        ({"n": 2, "sigma": -1.0}, "sigma = -1"),
+        ({"n": 2, "sigma": -1.0}, "sigma must be .*got -1"),
     ]:
         with pytest.raises(ValueError, match=words):
             quadratic(**options)
@@ -401,7 +401,7 @@ def test_fashion_reads_idx_files_from_the_users_folder(tmp_path, monkeypatch, zi
     ("data", "words"),
     [
         (b"\x89PNG....", "begins with 89504e47"),
-        (bytes([0, 0, 8, 1, 0, 0, 0, 5, 1]), r"holds 1 bytes where its header \(5,\) asks for 5"),
+        (bytes([0, 0, 8, 1, 0, 0, 0, 5, 1]), r"holds 1 bytes of data, but the shape \(5,\) in its header needs 5"),
         (b"", "begins with"),
     ],
 )
@@ -410,7 +410,7 @@ def test_other_files_are_refused(tmp_path, data, words):
     with pytest.raises(ValueError, match=words):
         fashion.read_idx(tmp_path / "x")
     (tmp_path / "x.gz").write_bytes(gzip.compress(bytes(1000))[:20] if data else data)  # a download that broke off
-    with pytest.raises(ValueError, match="no whole gzip file.*Download it again" if data else "begins with"):
+    with pytest.raises(ValueError, match="not a complete gzip file.*Download it again" if data else "begins with"):
         fashion.read_idx(tmp_path / "x.gz")
 
 
@@ -488,8 +488,8 @@ def test_other_files_than_cifar_are_refused_and_run_nothing(tmp_path):
     (tmp_path / "test_batch").write_bytes(pickle.dumps(os.getcwd))
     (tmp_path / "test_batch.bin").write_bytes(bytes(100))
     (tmp_path / "forged").write_bytes(pickle.dumps({b"data": Forged(), b"labels": [1]}))
-    for name, words in (("test_batch", r"it asks for \w+.getcwd"), ("test_batch.bin", "reshape"), ("forged", "")):
-        with pytest.raises(ValueError, match=f"is no batch of CIFAR-10 .*{words}"):
+    for name, words in (("test_batch", r"it refers to \w+.getcwd"), ("test_batch.bin", "reshape"), ("forged", "")):
+        with pytest.raises(ValueError, match=f"is not a valid CIFAR-10 batch .*{words}"):
             cifar.read(tmp_path / name)
 
 
@@ -540,7 +540,7 @@ def test_batch_norm_of_a_lone_sample_is_refused_before_the_first_round(batch):
 
     x, y = torch.rand(12, 4), torch.arange(12) % 3
     if batch == 1:
-        with pytest.raises(ValueError, match="batch = 1 with BatchNorm.*Use a larger batch, or nn.GroupNorm"):
+        with pytest.raises(ValueError, match="BatchNorm .*got batch=1.*Use a larger batch, or nn.GroupNorm"):
             Supervised(model, (x, y), (x, y), iid, 3, batch)
     else:
         task = Supervised(model, (x, y), (x, y), iid, 3, batch)
