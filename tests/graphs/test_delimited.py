@@ -19,7 +19,7 @@ def numbers(cells, decimal):
 
 
 @pytest.mark.parametrize("decimal", [None, ".", ","])
-def test_both_conversions_agree(decimal, monkeypatch):
+def test_fast_number_parser_matches_the_per_cell_parser(decimal, monkeypatch):
     columns = list(itertools.combinations_with_replacement(CELLS, 3))
     fast = {cells: numbers(cells, decimal) for cells in columns}
     monkeypatch.setattr(Sheet, "_plain", lambda *_: None)

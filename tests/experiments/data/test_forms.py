@@ -23,7 +23,7 @@ def read(folder, text, target="y", **options):
     return table.read(str(folder / "t.csv"), target, **options)
 
 
-def test_a_table_in_a_random_form_reads_back(tmp_path):
+def test_table_round_trips_through_random_file_formats(tmp_path):
     names, words = ["mass, kg", "count", "note", "y"], ["café", "a;b|c", 'the "best"', "two\nlines", "#1", "x, y"]
     for seed in range(300):
         random = Random(seed)
@@ -38,7 +38,7 @@ def test_a_table_in_a_random_form_reads_back(tmp_path):
         assert found.where(found.notna(), None).to_numpy().tolist() == rows, seed
 
 
-def test_ratings_in_a_random_form_read_back(tmp_path):
+def test_ratings_round_trip_through_random_file_formats(tmp_path):
     for seed in range(100):
         random = Random(seed)
         rows = [[random.randint(1, 9), k, random.randint(1, 10) / 2, 10**9 + k] for k in range(8)]
@@ -60,13 +60,13 @@ def test_ratings_in_a_random_form_read_back(tmp_path):
     ],
     ids=["units", "footer", "numpy", "titles", "no target", "trailing commas"],
 )
-def test_what_surrounds_the_data_changes_nothing(tmp_path, text):
+def test_titles_units_comments_and_footers_do_not_affect_the_samples(tmp_path, text):
     found, clean = read(tmp_path, text), read(tmp_path, f"x,y\n{BODY}")
     assert [part.tolist() for part in found.train] == [part.tolist() for part in clean.train]
 
 
 @pytest.mark.parametrize(("name", "share"), [(None, 0.5), ("id", 0.5), ("PassengerId", 0.5), ("k", None)])
-def test_row_numbers_are_no_feature_after_rows_were_dropped_or_shuffled(tmp_path, name, share):
+def test_row_index_is_excluded_even_after_filtering_or_shuffling(tmp_path, name, share):
     frame = pandas.DataFrame({"x": np.arange(60) * 7 % 11, "y": np.arange(60) // 30}).drop([4, 40])
     frame = frame.sample(frac=share, random_state=0) if share else frame
     assert read(tmp_path, frame.to_csv(index_label=name)).train[0].shape[1] == 1
@@ -80,7 +80,7 @@ def test_row_numbers_are_no_feature_after_rows_were_dropped_or_shuffled(tmp_path
         ("x,z\n4,a\n1.251,b\n", [4, 1.251]),
     ],
 )
-def test_the_rest_of_the_file_settles_the_decimal_mark(tmp_path, text, values):
+def test_ambiguous_decimal_mark_is_inferred_from_other_cells(tmp_path, text, values):
     (tmp_path / "t.csv").write_text(text)
     assert table.load(str(tmp_path / "t.csv"))["x"].tolist() == values
 
@@ -106,7 +106,7 @@ def test_a_table_without_a_header_keeps_its_first_row(tmp_path):
     assert "20 rows" in read(tmp_path, BODY, 1, header=False).about
 
 
-def test_libsvm_with_a_byte_order_mark_or_too_large_an_index(tmp_path):
+def test_libsvm_accepts_a_byte_order_mark_and_rejects_huge_indices(tmp_path):
     (tmp_path / "a").write_text("1 1:2\n", encoding="utf-8-sig")
     assert libsvm.read(str(tmp_path / "a"))[0].toarray().tolist() == [[2]]
     (tmp_path / "a").write_text(f"1 {2**33}:2\n")
@@ -190,7 +190,7 @@ def test_a_bare_na_among_quoted_words_is_missing(tmp_path):
 
 
 @pytest.mark.parametrize("drop", [None, "review"])
-def test_one_long_cell_takes_only_its_own_memory(tmp_path, drop):
+def test_one_long_cell_does_not_inflate_the_memory_of_its_column(tmp_path, drop):
     read(tmp_path, f"x,y\n{BODY}")  # imports
     text = "x,review,y\n" + "".join(f"{k % 7},{'good' if k else 'z' * 20_000},{k % 2}\n" for k in range(2000))
     tracemalloc.start()
@@ -201,7 +201,7 @@ def test_one_long_cell_takes_only_its_own_memory(tmp_path, drop):
     assert peak < 10e6  # 128 MB with cells of equal width
 
 
-def test_unknown_columns_of_ratings_get_no_meaning(tmp_path):
+def test_unrecognised_rating_columns_are_ignored_rejected_or_guessed_with_a_warning(tmp_path):
     path, body = tmp_path / "r.csv", [(k % 3, k % 4, k % 5 + 1, 900 - k) for k in range(20)]
     path.write_text("user,item,rating,price\n" + "".join("{},{},{},{}\n".format(*row) for row in body))
     assert movielens.read(str(path))[:, 3].tolist() == list(range(2, 22))  # the lines

@@ -178,7 +178,9 @@ def read_samples(task):
         ("|", "cp850", "", {"target": 1, "input": 0, "header": False, "separator": "bar", "encoding": "cp850"}),
     ],
 )
-def test_local_tables_are_read_in_any_form(datasets, tmp_path, separator, encoding, first, options):
+def test_local_csv_supports_various_separators_encodings_and_headers(
+    datasets, tmp_path, separator, encoding, first, options
+):
     lines = "".join(f'"{text}"{separator}{label}\n' for text, label in REVIEWS)
     (tmp_path / "a.csv").write_text(first + lines, encoding)
     task = hf.hf("csv", 2, model=BERT, data_files=str(tmp_path / "a.csv"), **options)
@@ -196,7 +198,7 @@ def test_plain_tables_keep_their_texts_exactly(datasets, tmp_path):
 @pytest.mark.parametrize(
     ("labels", "classes"), [(("None", "Mild", "Severe"), ("Mild", "None", "Severe")), (("0", "1", "NA"), ("0", "1"))]
 )
-def test_a_class_may_be_called_none_among_words(datasets, tmp_path, labels, classes):
+def test_na_marker_is_a_class_only_in_a_text_target(datasets, tmp_path, labels, classes):
     (tmp_path / "a.csv").write_text("x,label\n" + "".join(f"{k},{labels[k % 3]}\n" for k in range(30)))
     assert hf.hf("csv", 2, data_files=str(tmp_path / "a.csv")).class_names == classes
 
@@ -242,7 +244,7 @@ def test_unused_labelled_splits_are_named_and_negative_class_labels_dropped(data
     assert "random rows of train (task.test can name the split validation_matched); 1 rows dropped" in about
 
 
-def test_doubtful_decisions_name_the_option_that_changes_them(datasets, tmp_path):
+def test_report_names_the_option_to_override_an_inferred_task(datasets, tmp_path):
     many = write_rows(tmp_path / "a.jsonl", [{"x": float(k), "label": k % 25} for k in range(50)])
     assert "regression (if they are classes, set task.kind=classification)" in hf.hf("json", 2, data_files=many).about
     capital = write_rows(tmp_path / "b.jsonl", [{"text": text, "Label": label} for text, label in REVIEWS])
@@ -274,13 +276,13 @@ def test_stored_runs_keep_their_test_rows_and_classes():
     assert former_defaults.restore_defaults(today, former_defaults.find_for_run(today), [])["task"] == today["task"]
 
 
-def test_own_config_without_the_newer_options_is_recorded_with_them():
+def test_new_config_that_omits_hf_options_records_the_current_defaults():
     config = make_config(["task=hf", "task.path=json", "~task.test_rows", "~task.unlabelled"])
     for key in ("test_rows", "unlabelled"):
         assert upgrade_config(config)["task"][key] == hf.hf.__kwdefaults__[key]
 
 
-def test_bytes_are_encoded_to_the_ids_of_the_tokenizer():
+def test_byte_encoding_matches_the_byt5_tokenizer():
     tokenizer = pytest.importorskip("transformers").ByT5Tokenizer(extra_ids=0)
     texts = [
         "",

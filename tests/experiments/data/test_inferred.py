@@ -37,7 +37,7 @@ def files(tmp_path, monkeypatch):
         ("task=python task.path=a.py", ["regression, with the loss squared_error", "rmse"]),
     ],
 )
-def test_decisions_are_printed_and_recorded(files, options, phrases):
+def test_inferred_task_settings_appear_in_the_setup_and_the_report(files, options, phrases):
     setup = build(make_config([*options.split(), "n=2", "partition=iid"]))
     assert len(setup.read) <= 3
     for phrase in phrases:
@@ -45,7 +45,7 @@ def test_decisions_are_printed_and_recorded(files, options, phrases):
         assert phrase in report_of(setup.task)
 
 
-def test_a_run_from_python_records_its_kind(tmp_path):
+def test_run_from_python_records_the_inferred_task_kind_and_loss(tmp_path):
     result = experiments.run("logreg", (X, Y), (X, Y), n=2, rounds=1, folder=tmp_path, progress=False)
     (line,) = records.read(result.folder).header["read"]
     assert line.startswith("classification, with the loss cross_entropy")

@@ -24,7 +24,7 @@ def digits():
     return logistic("digits", n=9, partition=nine, batch=None)
 
 
-def test_the_optimum_of_digits_is_the_reference(digits):
+def test_logistic_optimum_on_digits_matches_reference_values(digits):
     assert digits.partition.sizes.tolist() == [199] * 8 + [205]
     assert digits.least == pytest.approx(0.41145583490230064, abs=1e-14)
     pooled = logistic("digits", n=1, batch=None)
@@ -36,7 +36,7 @@ def test_the_optimum_of_digits_is_the_reference(digits):
     assert float(pooled.evaluate(pooled.optimum[None])["accuracy"]) == pytest.approx(0.8848, abs=5e-5)
 
 
-def test_dpsgd_on_digits_is_where_the_reference_is(digits):
+def test_dpsgd_suboptimality_on_digits_matches_the_reference(digits):
     algorithm = gossip.DPSGD(partial(torch.optim.SGD, lr=2.0))
     *_, last = gossip.simulate(digits, algorithm, graphs.ring(9), 1000, every=1000)
     assert float(digits.evaluate(last.x.mean(0, keepdim=True))["suboptimality"]) == pytest.approx(2.2518e-2, rel=1e-4)
@@ -44,7 +44,7 @@ def test_dpsgd_on_digits_is_where_the_reference_is(digits):
 
 @pytest.mark.parametrize("classes", [True, False])
 @pytest.mark.parametrize("batch", [3, None])
-def test_gradients_are_those_of_autograd_and_sparse_data_are_dense_ones(classes, batch):
+def test_linear_gradients_match_autograd_for_dense_and_sparse_data(classes, batch):
     rng = np.random.default_rng(0)
     a = rng.normal(size=(50, 6)) * (rng.random((50, 6)) < 0.4)
     y = np.sign(rng.normal(size=50)) if classes else rng.normal(size=50)
@@ -71,7 +71,7 @@ def test_gradients_are_those_of_autograd_and_sparse_data_are_dense_ones(classes,
     assert float(at_best.abs().max()) < 1e-10
 
 
-def test_files_of_two_classes(tmp_path):
+def test_linear_tasks_read_binary_libsvm_and_reject_three_classes_or_negative_l2(tmp_path):
     x = np.random.default_rng(0).normal(size=(30, 3))
     dump_svmlight_file(x, np.arange(30) % 2, str(tmp_path / "two"))
     dump_svmlight_file(x, np.arange(30) % 3, str(tmp_path / "three"))

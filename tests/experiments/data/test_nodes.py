@@ -45,7 +45,7 @@ def test_with_a_full_halo_the_mean_gradient_is_that_of_the_whole_graph(name):
     assert full.evaluate(x[:1])["accuracy"].tolist() == none.evaluate(x[:1])["accuracy"].tolist() == [float(right)]
 
 
-def test_citations_have_a_direction_classes_a_column_and_masks_one_split():
+def test_node_task_accepts_directed_edges_and_column_labels_but_rejects_multi_split_masks():
     data = load("KarateClub").clone()
     data.edge_index = data.edge_index[:, data.edge_index[0] < data.edge_index[1]]
     data.y = data.y[:, None]
@@ -89,14 +89,14 @@ def test_every_worker_is_tested_with_its_own_statistics_and_without_dropout():
         torch.testing.assert_close(loss, functional.cross_entropy(outputs[whole.counted], whole.y))
 
 
-def test_the_command_connects_parts_that_share_edges():
+def test_quotient_topology_matches_the_task_and_requires_graph_data():
     setup = build(config("task=karate", "topology=quotient", "n=4"))
     assert setup.topology == setup.task.topology
     with pytest.raises(Exception, match="needs a task whose data are a graph"):
         build(config("task=digits", "topology=quotient", "n=4"))
 
 
-def test_missing_files_are_named_with_the_command_that_loads_them(tmp_path, monkeypatch):
+def test_missing_cora_error_shows_the_download_command(tmp_path, monkeypatch):
     monkeypatch.setenv("GOSSIP_DATA", str(tmp_path))
     monkeypatch.setenv("HOME", str(tmp_path))
     with pytest.raises(FileNotFoundError, match=r"Planetoid\('.*planetoid', 'Cora'\)"):
@@ -104,7 +104,7 @@ def test_missing_files_are_named_with_the_command_that_loads_them(tmp_path, monk
 
 
 @pytest.mark.data
-def test_cora_is_the_published_one():
+def test_cora_has_the_published_sizes_and_split():
     outside.require("cora")
     data = load("Cora")
     assert (*data.x.shape, int(data.y.max()) + 1) == (2708, 1433, 7)
@@ -120,7 +120,7 @@ def test_gradient_tracking_on_a_ring_learns_cora_as_one_worker_does():
     assert row["eval/average/accuracy"] > 0.79
 
 
-def test_a_graph_of_the_user_is_cut_like_a_named_one(tmp_path):
+def test_custom_graph_is_partitioned_like_a_built_in_one(tmp_path):
     (tmp_path / "own.py").write_text(
         "from torch_geometric.datasets import KarateClub\nall = KarateClub()\ndata = all[0]\n"
     )

@@ -56,7 +56,7 @@ GIVEN = {
 
 
 @pytest.mark.parametrize("task", GIVEN)
-def test_a_task_of_ones_own_data_learns(files, task):
+def test_training_on_user_files_reduces_the_loss(files, task):
     made = instantiate(composed(f"task={task}", "n=4", "batch=8", "partition=iid", *GIVEN[task]).task)
     x = made.initial().repeat(4, 1)
     before = made.evaluate(x[:1])["loss"]
@@ -92,7 +92,7 @@ def test_a_table_is_standardised_by_its_training_part_and_gaps_are_filled(tmp_pa
         assert words in read.about
 
 
-def test_parquet_and_rows_without_a_target(tmp_path):
+def test_parquet_reads_decimals_rejects_lists_and_drops_rows_without_a_target(tmp_path):
     frame = pandas.DataFrame({"x": range(50), "name": [f"n{i}" for i in range(50)], "y": [0.0, 1.0] * 24 + [None] * 2})
     frame.to_parquet(tmp_path / "t.parquet")
     frame.assign(x=[Decimal(k * k) for k in range(50)]).to_parquet(tmp_path / "d.parquet")  # as databases write numbers
@@ -124,13 +124,13 @@ def test_parquet_and_rows_without_a_target(tmp_path):
         ("a,b\n", {}, "has no rows with a value in the target column b"),
     ],
 )
-def test_tables_say_what_is_wrong(tmp_path, text, options, words):
+def test_invalid_tables_raise_descriptive_errors(tmp_path, text, options, words):
     (tmp_path / "t.csv").write_text(text)
     with pytest.raises(ValueError, match=words):
         table.csv(str(tmp_path / "t.csv"), **{"target": "b", **options}, n=1)
 
 
-def test_classes_or_values():
+def test_target_kind_is_inferred_and_the_test_split_is_stratified():
     assert samples.targets(np.arange(21)).names == ()  # more whole numbers than classes are likely
     assert samples.targets(np.arange(21).repeat(2), kind="classification").outputs == 21
     assert samples.targets([True, False, True, False]).outputs == 2
@@ -142,7 +142,7 @@ def test_classes_or_values():
 # -- the others ------------------------------------------------------------------------------------------------------
 
 
-def test_arrays_that_are_split_stay_so_and_bytes_are_pixels(tmp_path):
+def test_npz_keeps_its_split_scales_uint8_and_rejects_invalid_arrays(tmp_path):
     path = str(tmp_path / "a.npz")
     x = np.arange(4 * 9, dtype=np.uint8).reshape(4, 3, 3)
     np.savez(path, x_train=x, y_train=[0, 1, 0, 1], x_test=x[:2], y_test=[0, 1])
@@ -165,7 +165,7 @@ def test_arrays_that_are_split_stay_so_and_bytes_are_pixels(tmp_path):
             arrays.arrays(path, n=2)
 
 
-def test_a_packed_file_that_was_cut_or_damaged_is_named(tmp_path):
+def test_corrupt_npz_and_gzip_files_raise_descriptive_errors(tmp_path):
     np.savez(tmp_path / "a.npz", x=X, y=Y)
     whole = (tmp_path / "a.npz").read_bytes()
     (tmp_path / "a.npz").write_bytes(whole[: len(whole) // 2])
@@ -194,7 +194,7 @@ def test_an_image_that_cannot_be_read_names_its_file(files):
         images.images("empty", n=2)
 
 
-def test_libsvm_files_may_be_packed_and_have_a_test_file(files):
+def test_libsvm_reads_compressed_files_and_a_separate_test_file(files):
     packed = (files / "data.svm").read_bytes()
     (files / "data.bz2").write_bytes(bz2.compress(packed))
     dump_svmlight_file(X[:5, :2], 2 * Y[:5] - 1, "test.svm")  # its last feature never occurs
@@ -214,7 +214,7 @@ def test_a_missing_file_says_where_it_was_looked_for(files, load):
         load("nowhere", n=2)
 
 
-def test_datasets_and_pairs_in_memory(tmp_path):
+def test_in_memory_data_builds_a_task_and_invalid_data_or_models_raise(tmp_path):
     x, y = torch.as_tensor(X), torch.as_tensor(Y)
     data = torch.utils.data.TensorDataset(x, y)
     a, b = own.of("logreg", data, data, n=3), own.of("logreg", (X, Y), (X, Y), n=3)
@@ -243,7 +243,7 @@ def test_datasets_and_pairs_in_memory(tmp_path):
         own.python(str(tmp_path / "half.py"), n=2)
 
 
-def test_numbers_drawn_without_a_seed_are_the_same_in_every_process(tmp_path):
+def test_unseeded_random_numbers_in_a_user_file_are_reproducible(tmp_path):
     text = "import numpy as np, torch\nx = np.random.rand(9, 2); w = torch.rand(3)\n"
     for name in ("a.py", "b.py"):  # a module is run once in a process
         (tmp_path / name).write_text(text)
@@ -265,12 +265,12 @@ def test_a_loss_that_compares_every_output_with_every_target_is_refused():
     assert own.of("logreg", (x, x[:, :1]), (x, x[:, :1]), n=2, loss=loss).loss is loss
 
 
-def test_processes_tell_other_data_apart():
+def test_task_digest_changes_with_the_training_data():
     made = [own.of("logreg", (x, Y), (X, Y), n=3).digest for x in (X, X, X + 1e-6)]
     assert made[0] == made[1] != made[2]
 
 
-def test_metrics_are_of_the_whole_test_set():
+def test_custom_metrics_are_computed_on_the_whole_test_set():
     y = np.arange(9000.0) ** 2 / 1e6  # evaluated in several blocks, which differ
     own_metric = {"far": lambda outputs, targets: (outputs[:, 0] - targets).square().mean().sqrt().item()}
     task = own.of("logreg", (np.ones((9, 2)), y[:9]), (np.ones((9000, 2)), y), n=3, metrics=own_metric)
@@ -280,7 +280,7 @@ def test_metrics_are_of_the_whole_test_set():
         task.evaluate(torch.zeros(1, 3))
 
 
-def test_arrays_of_any_kind_and_a_test_set_of_another_shape():
+def test_unusual_array_layouts_are_converted_and_mismatched_data_raises():
     task = own.of("logreg", (X, Y), (X, Y), n=3)
     mixed = pandas.DataFrame(X).assign(flag=True)  # of type object as an array
     for x in (X.astype(">f8"), np.flip(np.flip(X).copy()), mixed.iloc[:, :3].astype(object)):
@@ -295,7 +295,7 @@ def test_arrays_of_any_kind_and_a_test_set_of_another_shape():
     assert values.test_targets.shape == (N, 1)  # not (N,), which the loss would compare with all outputs
 
 
-def test_several_values_a_sample_and_classes_below_zero():
+def test_r2_handles_multiple_outputs_and_negative_classes_raise():
     x = np.random.default_rng(0).random((40, 3))
     y = np.stack([x[:, 0], x[:, 1] + 100], 1)  # each output varies about its own mean
     task = own.of(torch.nn.Linear, (x, y), (x, y), n=4)
@@ -305,21 +305,21 @@ def test_several_values_a_sample_and_classes_below_zero():
         own.of(torch.nn.Linear, (x, np.sign(x[:, 0] - 0.5).astype(int)), (x, np.ones(40, int)), n=4)
 
 
-def test_both_files_of_libsvm_count_their_features_alike(tmp_path):
+def test_libsvm_train_and_test_files_share_the_index_base(tmp_path):
     (tmp_path / "train").write_text("1 0:1 2:1\n2 1:1\n" * 4)
     (tmp_path / "test").write_text("1 1:5\n2 2:5\n")  # alone it would seem to begin at 1
     task = libsvm.libsvm(str(tmp_path / "train"), test=str(tmp_path / "test"), n=2)
     assert task.test_inputs.tolist() == [[0, 5, 0], [0, 0, 5]]
 
 
-def test_inputs_that_are_no_real_numbers_are_refused(tmp_path):
+def test_npz_rejects_string_and_complex_inputs(tmp_path):
     for x in (np.array(["a", "b"] * 5), np.ones(10, complex)):
         np.savez(tmp_path / "data.npz", x=x, y=np.arange(10) % 2)
         with pytest.raises(ValueError, match="x of .* must hold real numbers"):
             arrays.arrays(str(tmp_path / "data.npz"), n=2)
 
 
-def test_images_of_16_bits_keep_their_greys(tmp_path):
+def test_16_bit_images_are_rescaled_and_float_images_are_rejected(tmp_path):
     grey = np.arange(0, 65536, 1028, dtype=np.uint16).reshape(8, 8)  # 1028 = 4 · 257
     for name, kind in (("a.png", np.uint16), ("a.tif", np.int32)):
         Image.fromarray(grey.astype(kind)).save(tmp_path / name)
@@ -350,7 +350,7 @@ def test_tiny_imagenet_is_tested_on_its_annotated_images(tmp_path):
     assert "tested on a share of the training images" in about
 
 
-def test_images_may_be_validated_and_transparent(tmp_path):
+def test_split_folders_are_not_classes_and_transparent_pixels_become_white(tmp_path):
     for part, name in itertools.product(("train", "val"), ("a", "b")):
         (tmp_path / part / name).mkdir(parents=True)
         drawing = np.zeros((4, 4, 4), np.uint8)  # black, on transparent black
@@ -379,7 +379,7 @@ def test_images_may_be_validated_and_transparent(tmp_path):
     ],
     ids=["words", "booleans", "separators at the end", "row names"],
 )
-def test_words_for_nothing_are_classes_and_names_may_be_numbers_or_missing(tmp_path, text, target, words):
+def test_csv_handles_na_classes_numeric_headers_trailing_commas_and_row_names(tmp_path, text, target, words):
     (tmp_path / "t.csv").write_text(text)
     read = table.read(str(tmp_path / "t.csv"), target)
     assert words in read.about
@@ -394,7 +394,7 @@ def test_rows_for_validation_are_not_trained_on(tmp_path, part, sizes):
     assert (len(task.inputs), len(task.test_inputs)) == sizes
 
 
-def test_one_column_to_drop_needs_no_list(tmp_path):
+def test_drop_accepts_a_single_column_name(tmp_path):
     pandas.DataFrame({"id": [3, 1, 2, 5] * 5, "x": range(0, 40, 2), "y": ["a", "b"] * 10}).to_csv(tmp_path / "a.csv")
     assert "1 columns of numbers" in table.read(str(tmp_path / "a.csv"), "y", drop="id").about
 
@@ -414,7 +414,7 @@ def test_numbers_are_read_as_spreadsheets_write_them(tmp_path, lines, expected):
     assert found.astype(object).where(found.notna(), None).tolist() == expected
 
 
-def test_numbers_with_two_meanings_are_refused_and_stray_text_is_named(tmp_path):
+def test_ambiguous_numbers_and_duplicate_columns_raise_and_stray_text_is_reported(tmp_path):
     path = tmp_path / "t.csv"
     path.write_text("x;y\n1,234;a\n5,678;b\n")
     with pytest.raises(ValueError, match=r"column x holds 1,234, which may be 1234 or 1\.234"):

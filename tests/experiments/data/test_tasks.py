@@ -83,7 +83,7 @@ def test_a_batch_depends_on_seed_worker_and_step_alone():
     assert not torch.equal(Batches(PARTS, 4, seed=1)(everyone, 0), table[0])
 
 
-def test_the_order_is_the_same_whoever_shares_the_draw():
+def test_sample_order_is_independent_of_which_workers_are_drawn_together():
     parts = list(torch.arange(3000).view(1000, 3)) + [torch.arange(3000, 40000)]
     together = Batches(parts, 4096, seed=0)(torch.arange(1001), 2)  # too many for one sort: in halves
     alone = Batches(parts, 4096, seed=0)
@@ -105,7 +105,7 @@ def test_the_order_of_samples_is_random():
     assert abs(torch.corrcoef(pairs)[0, 1]) < 0.15
 
 
-def test_a_batch_of_none_is_each_sample_once():
+def test_full_batch_contains_each_sample_once():
     rows = Batches(PARTS, None, seed=0)(torch.tensor([1, 0]), 7)
     assert rows.tolist() == [[12, 13, 14] + [-1] * 9, list(range(12))]
     with pytest.raises(ValueError, match="batch must be .*got 0"):
@@ -119,7 +119,7 @@ def toy(n: int = 5, partition=iid, **more) -> Supervised:
     )
 
 
-def test_gradients_are_those_of_the_batch_and_do_not_touch_it():
+def test_gradients_match_autograd_and_leave_the_batch_unchanged():
     task = toy(dtype="float64")
     everyone = torch.arange(5)
     x = task.initial() + 0.1 * torch.randn(
@@ -151,7 +151,7 @@ def test_the_full_batch_is_the_exact_local_gradient_also_with_uneven_workers():
 
 
 @pytest.mark.parametrize("sizes", [(8, 2), (10, 30)])
-def test_weighed_by_samples_the_mean_over_workers_is_the_mean_over_all_samples(sizes):
+def test_weigh_by_samples_makes_the_worker_mean_equal_the_sample_mean(sizes):
     task = toy(
         n=2, batch=None, dtype="float64", partition=lambda labels, n, seed: torch.arange(sum(sizes)).split(sizes)
     )
@@ -180,7 +180,7 @@ def test_evaluation_counts_every_test_sample_once_however_it_is_chunked():
         assert torch.equal(found["accuracy"], (outputs.argmax(-1) == task.test_targets).double().mean(1))
 
 
-def test_float32_and_float64_start_alike_and_seeds_do_not():
+def test_initial_parameters_depend_on_the_seed_but_not_the_dtype():
     a, b, c = toy(), toy(dtype="float64"), toy(seed=1)
     assert torch.equal(a.initial().double(), b.initial())
     assert not torch.equal(a.initial(), c.initial())
@@ -189,7 +189,7 @@ def test_float32_and_float64_start_alike_and_seeds_do_not():
     assert a.initial().abs().sum() > 0
 
 
-def test_bytes_are_converted_a_batch_at_a_time():
+def test_uint8_inputs_are_converted_per_batch():
     x, y = torch.randint(0, 256, (40, 9), dtype=torch.uint8), torch.arange(40) % 2
     task = Supervised(partial(models.logreg, 9, 2), (x, y), (x, y), iid, 4, batch=6, scale=1 / 255)
     inputs, _ = task.batch(torch.arange(4), 0)
@@ -206,7 +206,7 @@ def test_a_partition_of_another_number_of_workers_is_refused():
 
 
 @pytest.mark.parametrize("batch", [4, None])
-def test_targets_of_any_integer_type(batch):  # cross_entropy takes int64 only, and −100 is 156 in uint8
+def test_uint8_and_int32_targets_match_int64(batch):  # cross_entropy takes int64 only, and −100 is 156 in uint8
     x, y = torch.rand(60, 4), torch.arange(60) % 3
 
     def task(targets):
@@ -220,7 +220,7 @@ def test_targets_of_any_integer_type(batch):  # cross_entropy takes int64 only, 
         assert torch.equal(got.evaluate(start)["loss"], wanted.evaluate(start)["loss"])
 
 
-def test_a_model_that_says_nan_is_never_right():
+def test_nan_model_has_zero_accuracy():
     task = toy()
     x = task.initial().repeat(2, 1)
     x[1] = float("nan")
@@ -229,7 +229,7 @@ def test_a_model_that_says_nan_is_never_right():
     assert accuracy[1] == 0
 
 
-def test_samples_without_targets_are_refused():
+def test_mismatched_empty_or_non_finite_data_is_rejected():
     x, y = torch.rand(60, 4), torch.arange(60) % 3
     for data, words in [
         (((x, y[:50]), (x, y)), "train has 60 inputs and 50 targets"),
@@ -269,7 +269,7 @@ def test_the_operations_that_draw_batches_do_not_grow_with_the_workers():
     assert 0 < calls(256) <= 2 * calls(16)
 
 
-def test_digits_split_and_learn():
+def test_digits_has_a_fixed_stratified_split_and_is_learnable():
     task = digits(n=8, partition=partial(dirichlet, alpha=0.5), dtype="float64")
     assert task.size == 1437
     assert len(task.test_targets) == 360
@@ -285,7 +285,7 @@ def test_digits_split_and_learn():
     assert float(task.evaluate(x[:1])["accuracy"][0]) > 0.85
 
 
-def test_slow_arrays_are_kept_and_damaged_files_are_replaced(tmp_path, monkeypatch):
+def test_array_cache_reuses_files_and_replaces_corrupt_ones(tmp_path, monkeypatch):
     monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
     loads = []
@@ -308,7 +308,7 @@ def test_slow_arrays_are_kept_and_damaged_files_are_replaced(tmp_path, monkeypat
     assert kept("some", load)[0].tolist() == [0, 1, 2]
 
 
-def test_a_metric_may_branch_on_its_numbers():
+def test_metric_may_use_data_dependent_control_flow():
     data = torch.rand(20, 4), torch.arange(20) % 3
     measure = lambda outputs, targets: outputs.mean() if float(outputs.mean()) > 0 else -outputs.mean()  # noqa: E731
     task = Supervised(lambda: models.logreg(4, 3), data, data, iid, n=2, metrics={"size": (measure, torch.sqrt)})
@@ -335,7 +335,7 @@ class Median:
 @pytest.mark.parametrize(
     "task", [Median([1.0, 2, 3, 50, 70]), quadratic(5, curvature=(1, 2), sigma=0.1), toy(dtype="float64")]
 )
-def test_any_object_with_these_members_is_a_task(task):
+def test_simulate_trains_any_object_that_implements_the_task_protocol(task):
     rows = list(
         gossip.simulate(
             task, gossip.DPSGD(optimizer=partial(torch.optim.SGD, lr=0.1)), graphs.ring(5), rounds=100, every=100
@@ -347,7 +347,7 @@ def test_any_object_with_these_members_is_a_task(task):
     )
 
 
-def test_quadratics_know_their_optimum_and_their_noise():
+def test_quadratic_has_the_stated_optimum_and_noise_and_validates_its_options():
     task = quadratic(n=6, d=4, curvature=(0.5, 4), spread=2, seed=1)
     x = task.optimum.repeat(6, 1)
     g, _ = task.gradient(x, torch.arange(6), 0)
@@ -405,7 +405,7 @@ def test_fashion_reads_idx_files_from_the_users_folder(tmp_path, monkeypatch, zi
         (b"", "begins with"),
     ],
 )
-def test_other_files_are_refused(tmp_path, data, words):
+def test_read_idx_rejects_invalid_and_truncated_files(tmp_path, data, words):
     (tmp_path / "x").write_bytes(data)
     with pytest.raises(ValueError, match=words):
         fashion.read_idx(tmp_path / "x")
@@ -414,7 +414,7 @@ def test_other_files_are_refused(tmp_path, data, words):
         fashion.read_idx(tmp_path / "x.gz")
 
 
-def test_missing_data_names_the_remedy(tmp_path, monkeypatch):
+def test_missing_fashion_mnist_error_explains_how_to_install_it(tmp_path, monkeypatch):
     monkeypatch.setenv("GOSSIP_DATA", str(tmp_path))
     monkeypatch.setattr(fashion, "DEBIAN", tmp_path / "none")
     with pytest.raises(FileNotFoundError, match="make data.*apt-get install dataset-fashion-mnist.*GOSSIP_DATA"):
@@ -423,7 +423,7 @@ def test_missing_data_names_the_remedy(tmp_path, monkeypatch):
 
 @pytest.mark.data
 @pytest.mark.skipif(not fashion.DEBIAN.exists(), reason="Fashion-MNIST is not installed here: make data")
-def test_fashion_of_the_debian_package(monkeypatch):
+def test_fashion_mnist_loads_from_the_debian_package(monkeypatch):
     monkeypatch.delenv("GOSSIP_DATA", raising=False)
     (x, y), (test_x, _) = fashion.load()
     assert x.shape == (60000, 784)
@@ -435,7 +435,7 @@ def test_fashion_of_the_debian_package(monkeypatch):
 
 
 @pytest.mark.parametrize("binary", [True, False])
-def test_cifar_is_read_from_either_of_its_forms(tmp_path, binary):
+def test_cifar_reads_pickle_and_binary_batches(tmp_path, binary):
     place = tmp_path / f"cifar-10-batches-{'bin' if binary else 'py'}"
     place.mkdir()
     images, classes = (
@@ -455,7 +455,7 @@ def test_cifar_is_read_from_either_of_its_forms(tmp_path, binary):
     assert task.gradient(task.initial().repeat(2, 1), torch.arange(2), 0)[0].isfinite().all()
 
 
-def test_images_are_shifted_and_mirrored_by_the_worker_and_the_step_alone():
+def test_shift_and_mirror_augmentation_is_random_and_independent_of_other_workers():
     plain = 1 + torch.arange(2 * 100 * 64.0).view(2, 100, 1, 8, 8)
     keys = gossip.rng.key(0, "test", torch.arange(2), 5)
     changed = shifted_and_mirrored(plain, keys)
@@ -482,7 +482,7 @@ class Forged:
         return np.ndarray, ((1,), "O", b"A" * 8)
 
 
-def test_other_files_than_cifar_are_refused_and_run_nothing(tmp_path):
+def test_cifar_rejects_invalid_files_and_unsafe_pickles(tmp_path):
     with pytest.raises(FileNotFoundError, match=r"does not hold CIFAR-10.*Unpack cifar-10-python.tar.gz"):
         cifar.load(tmp_path)
     (tmp_path / "test_batch").write_bytes(pickle.dumps(os.getcwd))
@@ -509,7 +509,7 @@ def complete(group):
     ]
     + [("digits", split) for split in sorted({*complete("partition")} - {"dirichlet"})],
 )
-def test_every_task_and_partition_is_a_config(task, partition):
+def test_every_task_and_partition_config_builds_and_gives_finite_gradients(task, partition):
     if task in outside.FINDERS:
         outside.require(task)
     built = instantiate(composed(f"task={task}", f"partition={partition}", "n=12", "seed=3", "batch=5").task)
@@ -519,7 +519,7 @@ def test_every_task_and_partition_is_a_config(task, partition):
     assert loss.shape == (2,)
 
 
-def test_a_task_without_columns_is_not_split_by_one():
+def test_by_column_partition_rejects_a_task_without_columns():
     config = composed("task=digits", "partition=by_column", "partition.column=role", "n=12")
     with pytest.raises(InstantiationException, match="column=role is no column of this task. It has none"):
         instantiate(config.task)
@@ -532,7 +532,7 @@ def test_models_are_chosen_by_name():
 
 
 @pytest.mark.parametrize("batch", [1, 2, None])
-def test_batch_norm_of_a_lone_sample_is_refused_before_the_first_round(batch):
+def test_batch_norm_with_batch_size_one_is_rejected_at_construction(batch):
     def model():
         return torch.nn.Sequential(
             torch.nn.Linear(4, 5), torch.nn.BatchNorm1d(5, track_running_stats=False), torch.nn.Linear(5, 3)
@@ -549,7 +549,7 @@ def test_batch_norm_of_a_lone_sample_is_refused_before_the_first_round(batch):
         assert task.evaluate(rows)["loss"].isfinite().all()
 
 
-def test_values_are_fitted_and_reported_in_their_unit():
+def test_regression_uses_squared_error_rmse_r2_and_decile_labels():
     x = torch.rand(90, 3, generator=torch.Generator().manual_seed(0))
     y = x @ torch.tensor([1.0, -2.0, 0.5])
     task = Supervised(partial(models.logreg, 3, 1), (x, y), (x, y), iid, 4, None, dtype="float64")  # 90 over 4: uneven
@@ -565,7 +565,7 @@ def test_values_are_fitted_and_reported_in_their_unit():
     assert task.partition.counts.shape == (4, 10)  # tenths of the values stand for labels
 
 
-def test_whole_numbers_stay_whole_for_an_embedding_and_targets_may_be_sequences():
+def test_embedding_model_trains_on_integer_inputs_and_sequence_targets():
     letters = torch.arange(400).remainder(7).view(40, 10).byte()
     model = nn.Sequential(nn.Embedding(7, 5), nn.Linear(5, 7))
     loss = lambda outputs, targets: functional.cross_entropy(outputs.flatten(0, 1), targets.flatten())  # noqa: E731
@@ -595,7 +595,7 @@ def widest(inputs, width=3, classes=2):
     return nn.Linear(inputs, classes)
 
 
-def test_a_model_of_ones_own_is_told_what_it_asks_for(tmp_path):
+def test_model_factory_gets_the_arguments_it_declares_and_invalid_factories_raise(tmp_path):
     (tmp_path / "mine.py").write_text(
         "import torch, beside\n"
         "def model(shape, classes): return torch.nn.Linear(*shape, classes + beside.MORE)\n"
@@ -624,7 +624,7 @@ def test_a_model_of_ones_own_is_told_what_it_asks_for(tmp_path):
         maker("other.py:model", (4,), 3)
 
 
-def test_the_cnn_takes_images_in_colour_whatever_their_shape():
+def test_cnn_accepts_flat_and_shaped_colour_images():
     flat = models.cnn(3 * 8 * 8, 5)
     assert flat(torch.zeros(2, 3, 8, 8)).shape == flat(torch.zeros(2, 192)).shape == (2, 5)
 

@@ -47,7 +47,7 @@ def adam(task, steps: int, lr: float) -> torch.Tensor:
     return x.detach()
 
 
-def test_what_is_certain_costs_no_bits(tmp_path):
+def test_gpt_reaches_near_zero_bits_per_character_on_periodic_text(tmp_path):
     """In abacabac… what follows an a depends on the letter before it: who sees one letter alone pays half a bit each. Only the
     first of each 15 has nothing before it, which costs 1/30 of a bit."""
     (tmp_path / "a.txt").write_text("abac" * 400)
@@ -60,7 +60,7 @@ def test_what_is_certain_costs_no_bits(tmp_path):
     assert task.oracle.gradient_path.name == "vmap"  # all workers at once
 
 
-def test_no_output_depends_on_a_later_character():
+def test_gpt_is_causal():
     torch.manual_seed(0)
     model, tokens = GPT(context=9, vocabulary=7).double(), torch.randint(7, (1, 9))
     before = model(tokens)
@@ -82,7 +82,7 @@ def test_every_character_is_a_target_once_and_the_end_is_tested(tmp_path):
     assert sum(p.numel() for p in GPT(64, 70).parameters()) == pytest.approx(2e5, rel=0.1)
 
 
-def test_each_worker_has_whole_roles(tmp_path, monkeypatch):
+def test_shakespeare_partition_keeps_each_role_on_one_worker(tmp_path, monkeypatch):
     for title in ("Ham", "Egg"):
         play = PLAY.format(title=title, ann="I  \n" * 40 * len(title), bob=f"{title}! " * 50)
         (tmp_path / f"{title}.md").write_text(play)
@@ -101,7 +101,7 @@ def test_each_worker_has_whole_roles(tmp_path, monkeypatch):
         shakespeare.shakespeare(n=2)
 
 
-def test_texts_say_what_is_wrong(tmp_path):
+def test_invalid_text_files_and_options_raise_descriptive_errors(tmp_path):
     for name, content, words in [
         ("latin", "é".encode("latin-1") * 900, r"latin is not UTF-8 text \(byte 0 is 0xe9\).*Convert or remove"),
         ("short", b"to be", "5 characters in 1 texts give 0 samples of task.context=64.*longer texts"),
@@ -151,7 +151,7 @@ def test_ratings_are_learnt_and_each_worker_has_whole_users(ratings, model):
     assert task.oracle.gradient_path.name == "vmap"
 
 
-def test_ratings_may_have_a_test_file_and_others_are_refused(ratings):
+def test_movielens_accepts_a_test_file_and_rejects_malformed_files(ratings):
     other = ratings.with_name("u1.test")
     other.write_text("5\t100\t3\t0\n5\t999\t4\t0\n")  # an item that nobody has rated
     task = movielens.movielens(str(ratings), n=2, test=str(other))
@@ -165,7 +165,7 @@ def test_ratings_may_have_a_test_file_and_others_are_refused(ratings):
             movielens.movielens(str(other), n=2)
 
 
-def test_a_folder_may_hold_compressed_texts_and_a_test_split_is_named(tmp_path):
+def test_text_folder_reads_compressed_files_and_warns_about_a_test_split(tmp_path):
     (tmp_path / "train.txt.gz").write_bytes(gzip.compress(b"abc" * 99))
     (tmp_path / "test.txt").write_text("abd" * 99)
     with pytest.warns(UserWarning, match=r"trains on .*test\.txt"):

@@ -62,7 +62,7 @@ def run(folder, *words):
     return models, records.read(folder).rows
 
 
-def test_permutations_are_bijections_that_depend_on_their_key_and_favour_no_place():
+def test_keyed_permutations_are_bijective_and_uniform():
     for size in (1, 2, 17, 64, 1000, 4097):
         assert sorted(permute(np.arange(size), size, -5).tolist()) == list(range(size))
     keys = gossip.rng.key(0, "test", torch.arange(20_000)).numpy()
@@ -87,7 +87,7 @@ def test_each_epoch_has_every_sample_once_in_a_new_order_and_parts_are_disjoint(
     assert set(one[0]) != set(other[0])
 
 
-def test_a_worker_for_each_source(tmp_path):
+def test_partition_by_source_keeps_each_source_on_one_worker(tmp_path):
     path, by_source = numbered(tmp_path, books=9, code=17, web=33), partial(by_column, column="source")
     task = Tokens(path, 3, by_source, bigram, context=4, batch=8)
     assert [set(drawn(task, i, [0])) for i in range(3)] == [{41, 45}, {*range(50, 66, 4)}, {*range(67, 99, 4)}]
@@ -162,7 +162,7 @@ def test_memory_does_not_grow_with_the_files(tmp_path):
         ({"vocabulary": 60}, "token 60 at position 19"),
     ],
 )
-def test_what_cannot_work_is_refused(tmp_path, options, message):
+def test_token_task_rejects_invalid_options(tmp_path, options, message):
     with pytest.raises(ValueError, match=message):
         Tokens(numbered(tmp_path, a=50), 1, **{"model": bigram, "context": 4} | options)
 
@@ -192,7 +192,7 @@ def test_a_resume_is_exact_also_in_another_placement_and_the_run_exports(tmp_pat
 
 
 @pytest.mark.slow
-def test_the_live_clock(tmp_path, small):
+def test_token_task_trains_and_counts_tokens_with_the_live_clock(tmp_path, small):
     train.run(make_config([*small, "launch=workers", "clock=live", "tokens=960"]), tmp_path)
     first, *_, last = records.read(tmp_path).rows
     assert last["tokens"] == 24 * last["samples"] > 0
@@ -200,7 +200,7 @@ def test_the_live_clock(tmp_path, small):
 
 
 @pytest.mark.integration
-def test_tune_compare_and_data(tmp_path, small, monkeypatch, capsys):
+def test_tune_compare_and_data_commands_support_the_token_task(tmp_path, small, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert tune.main([*small, "tokens=240", "validation=0.1", "over={optimizer.lr:[0.01,0.03]}", "jobs=1"]) == 0
     assert "val_perplexity" in capsys.readouterr().out
@@ -211,7 +211,7 @@ def test_tune_compare_and_data(tmp_path, small, monkeypatch, capsys):
     assert "3 workers with 83 samples each" in capsys.readouterr().out
 
 
-def test_lengths_in_tokens(small):
+def test_token_counts_convert_to_rounds_and_warmup_steps(small):
     def lengths(*words):
         chosen = make_config([*small, *words])
         return chosen["rounds"], chosen["evaluate_every"]
@@ -233,7 +233,7 @@ def test_lengths_in_tokens(small):
 
 
 @pytest.mark.integration
-def test_accumulated_batches_count_as_the_large_one(tmp_path, small):
+def test_gradient_accumulation_matches_a_larger_batch_in_tokens_and_parameters(tmp_path, small):
     words = [*small, "tokens=192", "warmup_tokens=96", "label_smoothing=0.1", "validation=0.1"]
     accumulated, rows = run(tmp_path / "accumulated", *words, "accumulate=2")
     assert (rows[-1]["round"], rows[-1]["tokens"]) == (2, 192)
@@ -241,7 +241,7 @@ def test_accumulated_batches_count_as_the_large_one(tmp_path, small):
 
 
 @pytest.mark.integration
-def test_the_other_language_models_count_tokens(tmp_path):
+def test_text_and_next_token_tasks_count_tokens(tmp_path):
     (tmp_path / "text.txt").write_text("to be or not to be " * 50)
     words = [
         "task=text",

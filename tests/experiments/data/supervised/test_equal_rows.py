@@ -18,7 +18,7 @@ def make_task(model, **options):
     return Supervised(model, samples, samples, iid, n=3, batch=4, **options)
 
 
-def test_equal_rows_are_scored_once_and_others_each():
+def test_identical_models_are_evaluated_once_and_different_ones_separately():
     calls = []
     task = make_task(lambda: nn.Linear(4, 2), metrics={"calls": lambda outputs, targets: calls.append(1) or 0.0})
     x = task.initial().repeat(3, 1)
@@ -28,13 +28,13 @@ def test_equal_rows_are_scored_once_and_others_each():
     assert len(task.evaluate(x)["loss"].unique()) == 2
 
 
-def test_equal_rows_keep_their_own_statistics():
+def test_identical_models_use_per_worker_batch_norm_statistics():
     task = make_task(lambda: nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2)))
     x = task.initial().repeat(3, 1)
     task.gradient(x, torch.arange(3), 0)
     assert len(task.evaluate(x)["loss"].unique()) == 3
 
 
-def test_equal_rows_draw_their_own_random_numbers():
+def test_identical_stochastic_models_are_evaluated_separately():
     task = make_task(lambda: Noisy(4, 2))
     assert len(task.evaluate(task.initial().repeat(3, 1))["loss"].unique()) == 3

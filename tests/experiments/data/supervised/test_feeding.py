@@ -20,7 +20,7 @@ class GraphModel(nn.Module):
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 @pytest.mark.parametrize(("stored", "other"), [(torch.float32, "float64"), (torch.float64, "float32")])
-def test_graphs_train_as_if_they_had_the_dtype_of_the_run(stored, other):
+def test_pyg_batches_are_cast_to_the_run_dtype(stored, other):
     geometric = pytest.importorskip("torch_geometric.data")
     features = torch.rand(8, 2, 3, generator=torch.Generator().manual_seed(0))
 

@@ -41,7 +41,7 @@ def measured(model, data, **options):
 
 @pytest.mark.parametrize("norm", [False, True])
 @pytest.mark.parametrize("name", LOSSES)
-def test_a_loss_keeps_its_meaning_with_unequal_shares_and_in_blocks(name, norm, monkeypatch):
+def test_loss_and_gradient_match_torch_for_uneven_workers_and_blockwise_evaluation(name, norm, monkeypatch):
     model, loss = nn.Sequential(nn.Linear(4, 2), *[nn.BatchNorm1d(2)] * norm).double(), LOSSES[name]
     task = own.of(model, (X, Y), (X, Y), 2, batch=None, loss=loss, dtype="float64")
     grads = [torch.autograd.grad(loss(model(X[i]), Y[i]), [*model.parameters()]) for i in task.partition]
@@ -55,7 +55,7 @@ def test_a_loss_keeps_its_meaning_with_unequal_shares_and_in_blocks(name, norm, 
 
 
 @pytest.mark.parametrize("name", [name for name in LOSSES if name != "ignored"])
-def test_clipping_refuses_a_loss_that_is_no_mean_over_examples(name):
+def test_clipping_rejects_a_loss_that_is_not_a_mean_over_examples(name):
     model, batch = nn.Linear(4, 2).double(), (torch.ones(1, 10).double(), X[None], Y[None])
     with pytest.raises(ValueError, match="not the mean of the losses of its examples"):
         gossip.Oracle(model, LOSSES[name], clip=1.0)(*batch)
@@ -66,7 +66,7 @@ def test_clipping_refuses_a_loss_that_is_no_mean_over_examples(name):
     torch.testing.assert_close(gossip.Oracle(model, remedy, clip=1e6)(*batch), gossip.Oracle(model, remedy)(*batch))
 
 
-def test_a_mean_over_blocks_in_place_of_the_loss_is_said_to_be(monkeypatch):
+def test_evaluation_warns_when_it_approximates_the_loss_by_a_block_average(monkeypatch):
     monkeypatch.setattr(evaluation, "KEPT", 20)
     with pytest.warns(UserWarning, match="average over blocks"):
         measured(nn.Linear(4, 2), (X, Y), loss=LOSSES["dice"])
@@ -74,7 +74,7 @@ def test_a_mean_over_blocks_in_place_of_the_loss_is_said_to_be(monkeypatch):
 
 @pytest.mark.parametrize("ignored", [255, -1, -100, 0])
 @pytest.mark.parametrize("module", [True, False])
-def test_accuracy_is_over_the_targets_that_the_loss_counts(ignored, module):
+def test_accuracy_respects_the_ignore_index_of_the_loss(ignored, module):
     model, y = nn.Linear(4, 3), torch.randint(3, (101,))
     y[::2] = ignored
     loss = nn.CrossEntropyLoss(ignore_index=ignored)
@@ -100,7 +100,7 @@ def test_default_loss_and_accuracy_agree_on_the_class_axis(layer, shape, axis):
     assert measured(model, (x, y)) == pytest.approx(expected)
 
 
-def test_a_sequence_as_long_as_its_classes_needs_a_loss_to_say_the_axis():
+def test_ambiguous_class_axis_requires_an_explicit_loss():
     model, x, y = nn.Linear(3, 3), torch.randn(20, 3, 3), torch.randint(3, (20, 3))
     with pytest.raises(ValueError, match="on axis 1 or on the last one"):
         measured(model, (x, y))

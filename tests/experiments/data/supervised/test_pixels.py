@@ -36,7 +36,7 @@ def read_batches(shape=(3, 5, 7), flat=False, batch=4, augment=False, **options)
     ],
     ids=str,
 )
-def test_batches_and_test_blocks_are_those_of_torch(options, passes, monkeypatch):
+def test_fused_standardisation_matches_torch_exactly(options, passes, monkeypatch):
     if pixels.LIBRARY.load() is None:
         pytest.skip("no compiler")
     expected = read_batches(**options)

@@ -38,7 +38,7 @@ def test_mixup_warns_for_a_stream():
         own.of(nn.Linear(6, 6), SAMPLES, lambda: iter(SAMPLES), 2, collate_fn=mixup, loss=nn.CrossEntropyLoss())
 
 
-def test_test_collate_fn_leaves_the_test_set_plain():
+def test_test_collate_fn_none_disables_mixup_on_the_test_set():
     task = make_task(collate_fn=mixup, test_collate_fn=None)
     assert task.loss is functional.cross_entropy
     assert task.about.startswith("classification")
@@ -48,7 +48,7 @@ def test_test_collate_fn_leaves_the_test_set_plain():
     assert task.evaluate(row) == plain.evaluate(row)
 
 
-def test_classes_that_a_collate_function_renumbers_are_the_labels():
+def test_partition_uses_labels_remapped_by_collate_fn():
     def merge(items):
         inputs, labels = default_collate(items)
         return inputs, labels // 2

@@ -53,7 +53,7 @@ def task_of(train, **options):
 
 
 @pytest.mark.parametrize("train", [Noisy(), Flowing()], ids=["dataset", "stream"])
-def test_draws_depend_on_seed_worker_and_step_alone(train):
+def test_random_transforms_depend_only_on_seed_worker_and_step(train):
     task, state = task_of(train), torch.get_rng_state()
     steps = torch.stack([task.batch(ALL, step)[0] for step in range(4)])
     assert torch.equal(state, torch.get_rng_state())
@@ -66,14 +66,14 @@ def test_draws_depend_on_seed_worker_and_step_alone(train):
 
 
 @pytest.mark.integration
-def test_loading_processes_give_the_same_batches():
+def test_num_workers_does_not_change_the_batches():
     here, ahead = task_of(Noisy()), task_of(Noisy(), num_workers=1)
     for step in (0, 1, 5, 6, torch.tensor([2, 0, 1])):
         assert_close(ahead.batch(ALL, step), here.batch(ALL, step), rtol=0, atol=0)
 
 
 @pytest.mark.integration
-def test_only_the_batches_of_a_large_dataset_are_read():
+def test_large_dataset_is_read_lazily():
     data = Noisy(100_000)
     experiments.run(nn.Linear(4, 2), data, (X, Y), n=3, batch=4, rounds=5, lr=1e-6, **QUIET)
     assert data.reads < 400
@@ -84,7 +84,7 @@ def test_only_the_batches_of_a_large_dataset_are_read():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("train", [Noisy(), endless, TensorDataset(X, Y)], ids=["dataset", "stream", "tensors"])
-def test_a_resumed_run_ends_the_same(train, tmp_path):
+def test_resumed_run_matches_an_uninterrupted_run(train, tmp_path):
     options = {"n": 3, "batch": 4, "lr": 1e-3, "folder": tmp_path, "progress": False, "clock": "asynchronous"}
     first = experiments.run("logreg", train, Flowing(), rounds=3, checkpoint_every=3, **options)
     resumed = experiments.run("logreg", train, Flowing(), rounds=6, resume=str(first.folder), **options)
@@ -109,7 +109,7 @@ FORMS = {
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("batch", [4, None])
-def test_every_form_of_the_same_samples_gives_the_same_task(form, batch):
+def test_all_sample_formats_give_the_same_gradients_and_metrics(form, batch):
     plain = own.of(lambda: nn.Linear(4, 2), (X, Y), (X, Y), 5, batch=batch)
     task, x = own.of(lambda: Two(4, 2), FORMS[form], FORMS[form], 5, batch=batch), torch.randn(3, 10)
     for flipped in (0, 1):
@@ -119,7 +119,7 @@ def test_every_form_of_the_same_samples_gives_the_same_task(form, batch):
     assert_close(task.evaluate(x), plain.evaluate(x), rtol=1e-5, atol=1e-6)
 
 
-def test_pairs_may_be_unzipped_and_bytes_are_pixels_in_any_form():
+def test_uint8_inputs_are_scaled_for_zipped_mapped_and_dict_samples():
     pixels = (X * 30 + 128).byte()
     records = [{"label": y, "image": x} for x, y in zip(pixels, Y)]
     for train in (zip(*zip(pixels, Y)), list(zip(*zip(pixels, Y))), map(np.asarray, (pixels, Y)), records):
@@ -127,7 +127,7 @@ def test_pairs_may_be_unzipped_and_bytes_are_pixels_in_any_form():
         assert_close(task.batch(ALL, 0)[0], pixels[task.batches(ALL, 0)] / 255)
 
 
-def test_what_cannot_be_read_is_refused_with_a_remedy(monkeypatch):
+def test_unsupported_data_raises_and_unseeded_data_warns(monkeypatch):
     for train, options, words in [
         (endless(), {}, "only once.*Pass the function"),
         (DataLoader(Noisy()), {}, "Pass its dataset"),
@@ -177,7 +177,7 @@ def test_a_language_model_of_hugging_face_needs_no_wrapper(lora):
 
 
 @pytest.mark.integration
-def test_a_classifier_of_hugging_face_takes_a_dataset_of_its_library():
+def test_hugging_face_classifier_trains_on_hugging_face_datasets():
     transformers, datasets = pytest.importorskip("transformers"), pytest.importorskip("datasets")
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     model = transformers.BertForSequenceClassification(transformers.BertConfig(vocab_size=7, **sizes))
