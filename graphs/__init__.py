@@ -1,4 +1,4 @@
-"""Who may talk to whom, and how fast that mixes: topologies, mixing matrices, schedules and their spectra.
+"""Communication graphs and how fast they mix: topologies, mixing matrices, schedules and their spectra.
 
 >>> import graphs
 >>> W = graphs.metropolis(graphs.torus(4, 4))

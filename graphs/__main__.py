@@ -1,4 +1,4 @@
-"""`gossip-sgd graphs ring n=16` prints the numbers of a graph as a table and saves its picture."""
+"""`gossip-sgd graphs ring n=16` prints a table of a graph's properties and saves a figure of it."""
 
 import argparse
 import ast
@@ -45,7 +45,10 @@ RULES = ("given", "metropolis", "max_degree", "best_constant", "fdla", "sinkhorn
 
 
 def make(name: str, options: dict[str, Any], strict: bool = True) -> graphs.Topology | graphs.Schedule:
-    """The topology or schedule that `name` makes from the options."""
+    """Build the topology or schedule `name`, which is a function of `graphs`, a file or a real network.
+
+    Options that the function does not accept raise a `ValueError` if `strict`, and are ignored otherwise.
+    """
     function = getattr(graphs, name, None)
     if not inspect.isfunction(function):
         if Path(name).expanduser().is_file() or set(Path(name.lower()).suffixes) & set(SUFFIXES):
@@ -59,32 +62,33 @@ def make(name: str, options: dict[str, Any], strict: bool = True) -> graphs.Topo
     known = inspect.signature(function).parameters
     if "topology" in known or "schedule" in known or "matrices" in known:
         raise ValueError(
-            f"{name} needs a graph to work on. Give the name of a topology, as ring, or of a schedule, as base_graph."
+            f"{name} takes another graph as input, which this command cannot pass. Name a topology such as ring, or a "
+            "schedule such as base_graph."
         )
     unknown = [key for key in options if key not in known]
     if strict and unknown:
-        raise ValueError(f"{name} takes {', '.join(known) or 'no arguments'}. It has no {unknown[0]!r}.")
+        raise ValueError(f"{name} has no argument {unknown[0]!r}. It takes {', '.join(known) or 'no arguments'}.")
     for key, value in options.items():
         if key in known and known[key].annotation is bool and not isinstance(value, bool):  # "no" would count as true
-            raise ValueError(f"{key} is {value!r}. It must be true or false. Write {key}=false, say.")
+            raise ValueError(f"{key} must be true or false, got {value!r}")
     try:
         graph = function(**{key: value for key, value in options.items() if key in known})
     except TypeError as error:
         raise ValueError(f"{name}: {error}. It takes {', '.join(known)}.") from error
     if not isinstance(graph, (graphs.Topology, graphs.Schedule)):
-        raise ValueError(
-            f"{name} makes neither a topology nor a schedule. Give the name of a function that makes one, as ring."
-        )
+        raise ValueError(f"{name} returns neither a topology nor a schedule. Name a function that does, such as ring.")
     return graph
 
 
 def default_rule(topology: graphs.Topology) -> str:
-    """The topology's own weights if they can mix; else Metropolis weights if it is undirected, uniform weights if directed."""
-    return "given" if can_mix(topology) else "uniform" if topology.directed else "metropolis"
+    """Return the default weight rule: "given" if the stored weights can mix, else "uniform" if directed, else "metropolis"."""
+    if can_mix(topology):
+        return "given"
+    return "uniform" if topology.directed else "metropolis"
 
 
 def mixing(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) -> graphs.Schedule:
-    """The schedule itself, or that of a topology with one of the `RULES`."""
+    """Turn a topology into a static schedule with one of the weight `RULES`. A schedule is returned unchanged."""
     if isinstance(graph, graphs.Schedule):
         return graph
     return graphs.static(getattr(graphs, rule or default_rule(graph))(graph))
@@ -93,17 +97,19 @@ def mixing(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) ->
 def describe_weights(
     name: str, graph: graphs.Topology | graphs.Schedule, rule: str | None, options: dict[str, Any] | None = None
 ) -> str:
-    """A line on whether the numbers are those of a topology's own weights; empty if it has none.
+    """Return a note on whether the printed table uses the weights stored in the topology, or "" if it stores none.
 
-    Of the command's `options`, those that tell how to read a file go into the suggested command.
+    If it does, the note suggests a training command, which repeats the `options` that control how the file is read.
     """
     if not isinstance(graph, graphs.Topology) or graph.weights is None:
         return ""
     if (rule := rule or default_rule(graph)) == "given":
         known = inspect.signature(graphs.from_file).parameters
-        reading = {"path": name} | {key: value for key, value in (options or {}).items() if key in known}
-        words = [quote_option(key if key == "n" else f"topology.{key}", value) for key, value in reading.items()]
-        train = f"gossip-sgd train topology=file {' '.join(words)} weights=given"
+        file_options = {"path": name} | {key: value for key, value in (options or {}).items() if key in known}
+        overrides = [
+            quote_option(key if key == "n" else f"topology.{key}", value) for key, value in file_options.items()
+        ]
+        train = f"gossip-sgd train topology=file {' '.join(overrides)} weights=given"
         return f"These numbers are for the weights given in {name}. To train with them: {train}"
     try:
         graphs.given(graph)
@@ -113,21 +119,25 @@ def describe_weights(
 
 
 def measured(schedule: graphs.Schedule, rounds: int = 100) -> list[float]:
-    """The consensus distances after each round in float32, the precision of a training run."""
-    x, distances = start(schedule.n).float(), []
+    """Run gossip averaging in float32, as training does, and return the consensus distance after each round."""
+    x = start(schedule.n).float()
+    distances = []
     for k in range(rounds):
         x = schedule(k).float() @ x
         distances.append(float((x - x.mean(0)).square().sum() / schedule.n))
     return distances
 
 
-def _messages(W: Tensor) -> int:
+def _count_messages(W: Tensor) -> int:
     rows, columns, _ = entries(W)
     return int((rows != columns).sum())
 
 
 def sheet(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) -> dict[str, Any]:
-    """The numbers of a topology (with the weights of a rule) or a schedule, ready for JSON; None where there is no value."""
+    """Compute the size and mixing properties of a schedule, or of a topology under the weight `rule`.
+
+    The result can be written as JSON. Properties without a value are None.
+    """
     row: dict[str, Any] = {"workers": graph.n}
     schedule = mixing(graph, rule)
     if isinstance(graph, graphs.Topology):
@@ -138,7 +148,7 @@ def sheet(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) -> 
         if graph.lengths is not None:
             row["longest link, km"] = round(float(graph.lengths.max()), 1)
     else:
-        row["messages a round"] = sum(_messages(graph(k)) for k in graph.rounds) / len(graph.rounds)
+        row["messages a round"] = sum(_count_messages(graph(k)) for k in graph.rounds) / len(graph.rounds)
         row["connected"] = graph.contractive
         row["period"] = graph.period
         row["exact after"] = graph.exact_after
@@ -154,23 +164,24 @@ def sheet(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) -> 
         row["gap"] = graphs.gap(W)
         if schedule.symmetric:
             row["lambda 2"], row["lambda n"], row["dominant"] = graphs.extremes(W)
-        time = graphs.mixing_time(W, 1e-3) if schedule.symmetric or graph.n <= 1500 else None
-        row["rounds to 1e-3"] = time if time is None or math.isfinite(time) else None
+        row["rounds to 1e-3"] = None
+        if schedule.symmetric or graph.n <= 1500:
+            row["rounds to 1e-3"] = _finite_or_none(graphs.mixing_time(W, 1e-3))
         if graph.n <= 1500:
-            row["kemeny constant"] = _finite(graphs.kemeny_constant(W))
+            row["kemeny constant"] = _finite_or_none(graphs.kemeny_constant(W))
             for gamma in (0.0, 0.9, 0.99):
                 row[f"effective neighbours, gamma {gamma:g}"] = graphs.effective_neighbours(W, gamma)
     return row
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if math.isfinite(value) else None
 
 
 def table(rows: dict[str, dict[str, Any]]) -> str:
-    """The sheets as columns of a text table."""
+    """Format the results of `sheet` as a text table with one column per graph."""
     keys = list(dict.fromkeys(key for row in rows.values() for key in row))
-    cells = [["", *rows]] + [[key, *(_cell(row.get(key)) for row in rows.values())] for key in keys]
+    cells = [["", *rows]] + [[key, *(_format_cell(row.get(key)) for row in rows.values())] for key in keys]
     widths = [max(len(line[c]) for line in cells) for c in range(len(cells[0]))]
     lines = [
         "  ".join([line[0].ljust(widths[0]), *(x.rjust(w) for x, w in zip(line[1:], widths[1:]))]) for line in cells
@@ -178,7 +189,7 @@ def table(rows: dict[str, dict[str, Any]]) -> str:
     return "\n".join([lines[0], "  ".join("-" * w for w in widths), *lines[1:]])
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -190,8 +201,8 @@ def _cell(value: Any) -> str:
     return str(value)
 
 
-def picture(by_name: dict[str, Any], path: Path, rule: str | None = None) -> None:
-    """Draw one graph with its spectrum and its consensus curve; of several graphs only the curves, predicted and measured."""
+def picture(by_name: dict[str, graphs.Topology | graphs.Schedule], path: Path, rule: str | None = None) -> None:
+    """Save a figure of the predicted and measured consensus curves. For a single graph, also draw it and its spectrum."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -236,27 +247,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--figure", metavar="FILE", help="where to save the figure (default: in this folder, named after the graphs)"
     )
     parser.add_argument("--no-figure", action="store_true", help="save no figure")
-    args = parser.parse_intermixed_args(arguments)  # options may stand between the words
-    names = [word for word in args.names if "=" not in word or os.path.isfile(word)]
+    args = parser.parse_intermixed_args(arguments)  # flags may come between positional arguments
+    names = [argument for argument in args.names if "=" not in argument or os.path.isfile(argument)]
     try:
-        options = dict(_option(word) for word in args.names if word not in names)
+        options = dict(_parse_option(argument) for argument in args.names if argument not in names)
         if names[:1] == ["design"]:
-            return _design(names[1:], options, args)
+            return _run_design(names[1:], options, args)
         compare = names[:1] == ["compare"]
-        names = names[1:] if compare else names
+        if compare:
+            names = names[1:]
         if not names or (len(names) > 1 and not compare):
-            raise ValueError(
-                "One graph is given, as in `gossip-sgd graphs ring n=16`, or several after `compare`. Give one, or write "
-                "compare first."
-            )
+            raise ValueError("Expected one graph, as in `gossip-sgd graphs ring n=16`, or several after `compare`.")
         if (rule := options.pop("weights", None)) not in (None, *RULES):
-            raise ValueError(f"weights={rule} is no weight rule. Choose from {', '.join(RULES)}.")
+            raise ValueError(f"Unknown weight rule weights={rule}. Choose from {', '.join(RULES)}.")
         with delimited.reports() as notes:
             by_name = {name: make(name, options, strict=not compare) for name in names}
         rows = {name: sheet(graph, rule) for name, graph in by_name.items()}
         if args.json:
             print(json.dumps(rows if compare else next(iter(rows.values())), indent=2))
-            _print_readings(notes, args.json)
+            _print_file_reports(notes, args.json)
             return 0
         print(table(rows))
         notes += [
@@ -269,9 +278,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 print("\n" + graphs.advise(schedule(0)))
         if not args.no_figure:
             size = f"-{options['n']}" if "n" in options else ""
-            path = Path(args.figure or "-".join(map(_stem, names)) + size + ".png")
+            path = Path(args.figure or "-".join(map(_figure_stem, names)) + size + ".png")
             if max(graph.n for graph in by_name.values()) > 2000:
-                print("\nno figure: it is drawn for up to 2000 workers")
+                print("\nno figure: graphs with more than 2000 workers are not drawn")
             else:
                 picture(by_name, path, rule)
                 print(f"\nfigure: {path}")
@@ -281,39 +290,41 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _design(names: list[str], options: dict[str, Any], args: argparse.Namespace) -> int:
+def _run_design(names: list[str], options: dict[str, Any], args: argparse.Namespace) -> int:
     """Run `design`: compare the graphs that are made for given links."""
     on = options.pop("on", None)
     with delimited.reports() as notes:
         by_name, rows = command.designed(names, options, None if on is None else make(on, {}))
-    _print_readings(notes, args.json)
-    print(json.dumps(rows, indent=2) if args.json else table(rows))
-    if not args.json:
-        print("".join(f"\n{name}: {command.as_code(graph)}" for name, graph in by_name.items() if graph.n <= 12))
-    if not args.json and not args.no_figure:
-        path = Path(args.figure or f"design-{_stem(on) if on else next(iter(by_name.values())).n}.png")
+    _print_file_reports(notes, args.json)
+    if args.json:
+        print(json.dumps(rows, indent=2))
+        return 0
+    print(table(rows))
+    print("".join(f"\n{name}: {command.as_code(graph)}" for name, graph in by_name.items() if graph.n <= 12))
+    if not args.no_figure:
+        path = Path(args.figure or f"design-{_figure_stem(on) if on else next(iter(by_name.values())).n}.png")
         command.picture(by_name, rows, path)
         print(f"\nfigure: {path}")
     return 0
 
 
-def _print_readings(notes: list[str], as_json: bool) -> None:
-    """Print how files were read; beside JSON to standard error, so that the output can still be parsed."""
+def _print_file_reports(notes: list[str], as_json: bool) -> None:
+    """Print how the input files were parsed. With JSON output, use stderr so that stdout stays valid JSON."""
     for note in notes:
         print(note, file=sys.stderr if as_json else sys.stdout)
 
 
-def _stem(name: str) -> str:
-    """A graph's part in the name of a figure."""
+def _figure_stem(name: str) -> str:
+    """Return the part of the figure's file name that stands for the graph `name`."""
     return Path(name).stem if Path(name).expanduser().is_file() else name.replace("/", "-")
 
 
-def _option(word: str) -> tuple[str, Any]:
-    key, value = word.split("=", 1)
+def _parse_option(argument: str) -> tuple[str, Any]:
+    key, value = argument.split("=", 1)
     try:
         return key, ast.literal_eval(value)
     except (ValueError, SyntaxError):
-        if value.startswith("[") and value.endswith("]"):  # of words, as Hydra writes them
+        if value.startswith("[") and value.endswith("]"):  # a list of unquoted strings, as in Hydra
             return key, [part.strip() for part in value[1:-1].split(",")]
         return key, {"true": True, "false": False}.get(value.lower(), value)
 

@@ -1,4 +1,4 @@
-"""Serves the former names that each package lists in its `deprecated.py`, with a DeprecationWarning.
+"""Keeps the old names that each package lists in its `deprecated.py` importable, with a DeprecationWarning.
 
 Only the standard library is imported here: `experiments` loads this file without importing torch.
 """
@@ -20,7 +20,10 @@ def warn(former: str, replacement: str, stacklevel: int = 2) -> None:
 
 
 def add_attributes(cls: type, **makers: Callable[[Any], Any]) -> None:
-    """Give instances that an earlier release pickled the attributes that they lack, each made of the instance when first read."""
+    """Add lazy defaults to `cls` for attributes that instances pickled by an earlier release lack.
+
+    Each of the `makers` computes its attribute from the instance on first access.
+    """
     for name, make in makers.items():
         attribute = cached_property(make)
         attribute.__set_name__(cls, name)
@@ -28,22 +31,24 @@ def add_attributes(cls: type, **makers: Callable[[Any], Any]) -> None:
 
 
 class Aliases:
-    """An import hook for the former modules and names of one package.
+    """An import hook that redirects the deprecated modules and names of one package to their replacements.
 
     Args:
         moved: {module: the modules that now define its names}. The module itself may be gone or still exist.
-        renamed: {former dotted name: present dotted name}, for attributes of modules.
+        renamed: {old dotted name: current dotted name}, for attributes of modules.
         quiet: the moved modules that give no warning.
     """
 
     def __init__(
         self, moved: Mapping[str, Sequence[str]], renamed: Mapping[str, str], quiet: Collection[str] = ()
     ) -> None:
-        self.moved, self.renamed, self.quiet = moved, renamed, quiet
+        self.moved = moved
+        self.renamed = renamed
+        self.quiet = quiet
         self.modules = {*moved, *(name.rpartition(".")[0] for name in (*moved, *renamed))}
 
     def install(self) -> None:
-        """Serve the former names, in modules that are imported already and in those imported later."""
+        """Enable the deprecated names, both in modules that are already imported and in those imported later."""
         sys.meta_path.insert(0, self)
         for name in self.modules & sys.modules.keys():
             self.extend(sys.modules[name])
@@ -63,15 +68,15 @@ class Aliases:
         return ModuleSpec(name, loader, origin=name, is_package=any(m.startswith(f"{name}.") for m in self.moved))
 
     def extend(self, module: ModuleType) -> None:
-        """Give a module a `__getattr__` that finds its former names, and otherwise calls the one it had."""
+        """Add a `__getattr__` to the module that resolves its deprecated names, and falls back on the existing one."""
         fallback = vars(module).get("__getattr__")
 
         def __getattr__(name: str) -> Any:
             former = f"{module.__name__}.{name}"
-            if present := self._present(module, name):
+            if current := self._find_current_name(module, name):
                 if module.__name__ not in self.quiet or former in self.renamed:
-                    warn(former, present)
-                return pkgutil.resolve_name(":".join(present.rsplit(".", 1)))
+                    warn(former, current)
+                return pkgutil.resolve_name(":".join(current.rsplit(".", 1)))
             if former in self.moved:
                 return importlib.import_module(former)
             if fallback is not None:
@@ -81,23 +86,23 @@ class Aliases:
         vars(module)["__getattr__"] = __getattr__
 
     def successors(self, module: str) -> list[ModuleType]:
-        """The modules that define the names of a former one."""
+        """Import and return the modules to which the contents of `module` have moved."""
         return [importlib.import_module(name) for name in self.moved.get(module, ())]
 
-    def _present(self, module: ModuleType, name: str) -> str | None:
+    def _find_current_name(self, module: ModuleType, name: str) -> str | None:
         former = f"{module.__name__}.{name}"
         if former in self.renamed:
             return self.renamed[former]
         # `from package import submodule` asks for the attribute before it imports the submodule.
-        # Private names are served too, as pickles hold them.
+        # Private names are resolved too, because pickles refer to them.
         if name.startswith("__") or PathFinder.find_spec(former, vars(module).get("__path__", [])):
             return None
-        homes = (home for home in self.successors(module.__name__) if name in vars(home))
-        return next((f"{home.__name__}.{name}" for home in homes), None)
+        successors = (successor for successor in self.successors(module.__name__) if name in vars(successor))
+        return next((f"{successor.__name__}.{name}" for successor in successors), None)
 
 
 class _ExtendingLoader(SourceFileLoader):
-    """Loads a module that still exists, but has lost names."""
+    """Loads a module that still exists, and adds aliases for the names that were moved out of it or renamed."""
 
     def __init__(self, name: str, path: str, aliases: Aliases) -> None:
         super().__init__(name, path)
@@ -109,7 +114,7 @@ class _ExtendingLoader(SourceFileLoader):
 
 
 class _FormerLoader:
-    """Loads a module that is gone."""
+    """Creates a stand-in for a removed module, which forwards to the modules that replace it."""
 
     def __init__(self, aliases: Aliases) -> None:
         self.aliases = aliases
@@ -121,29 +126,30 @@ class _FormerLoader:
         name = module.__name__
         if name not in self.aliases.quiet:
             warn(name, " and ".join(self.aliases.moved[name]))
-        homes = self.aliases.successors(name)
-        names = {key for home in homes for key in vars(home) if not key.startswith("_")}
+        successors = self.aliases.successors(name)
+        names = {key for successor in successors for key in vars(successor) if not key.startswith("_")}
         names |= {key.rpartition(".")[2] for key in self.aliases.renamed if key.rpartition(".")[0] == name}
         vars(module)["__all__"] = sorted(names)
-        module.__file__, module.__doc__ = homes[0].__file__, homes[0].__doc__
+        module.__file__ = successors[0].__file__
+        module.__doc__ = successors[0].__doc__
         self.aliases.extend(module)
         parent, _, child = name.rpartition(".")
         if child in vars(sys.modules[parent]):
             sys.modules[parent].__class__ = _Package
 
     def get_code(self, name: str) -> CodeType:
-        """What `python -m` runs."""
-        present = self.aliases.moved[name][0]
-        message = f"python -m {name} is deprecated. Use python -m {present}."
+        """Return the code for `python -m name`, which warns and then runs the replacement module."""
+        current = self.aliases.moved[name][0]
+        message = f"python -m {name} is deprecated. Use python -m {current}."
         source = (
             f"import runpy, warnings; warnings.warn({message!r}, DeprecationWarning)\n"
-            f"runpy.run_module({present!r}, run_name='__main__', alter_sys=True)"
+            f"runpy.run_module({current!r}, run_name='__main__', alter_sys=True)"
         )
         return compile(source, name, "exec")
 
 
 class _Package(ModuleType):
-    """A package in which importing a former module does not replace the function of that name, such as `gossip.simulate`."""
+    """A package in which importing a removed module does not replace the function of that name, such as `gossip.simulate`."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in vars(self) or not isinstance(getattr(value, "__loader__", None), _FormerLoader):

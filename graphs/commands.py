@@ -1,4 +1,4 @@
-"""Options of commands that are printed for the user to run."""
+"""Shell quoting for the commands that are printed for the user to run."""
 
 import re
 import shlex
@@ -8,7 +8,7 @@ Value = str | float | bool | Sequence[str] | None
 
 
 def quote_option(key: str, value: Value) -> str:
-    """`key=value`, quoted so that a POSIX shell and then Hydra's override grammar give back the value.
+    """Return `key=value`, quoted so that the value survives a POSIX shell and then Hydra's override parser.
 
     >>> from graphs.commands import quote_option
     >>> print(quote_option("topology.path", "W (1).txt"), quote_option("n", 4), quote_option("topology.path", "a/W.npy"))

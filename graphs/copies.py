@@ -1,11 +1,11 @@
-"""Copies of matrices that their owners may overwrite. What is cached for a copy stays right, as nobody else writes to it."""
+"""Private copies of matrices that the caller may modify in place, so that results cached for a copy stay valid."""
 
 import torch
 from torch import Tensor
 
 
 class MatrixCopies:
-    """Makes copies of matrices, and returns the same copy again for as long as a matrix has its contents.
+    """Copies matrices, and returns the same copy again for as long as the original is unchanged.
 
     The contents are compared, because a write through NumPy or `.data` leaves no other trace.
 
@@ -23,13 +23,14 @@ class MatrixCopies:
         self._by_id: dict[int, Tensor] = {}
 
     def of(self, W: Tensor) -> Tensor:
-        """A copy of W, dense or sparse COO."""
-        present = W
+        """Return a copy of W, dense or sparse COO."""
+        current = W
         if W.layout != torch.strided and not (W.is_sparse and W.is_coalesced()):
-            present = W.to_sparse_coo().coalesce()
+            current = W.to_sparse_coo().coalesce()
         copy = self._by_id.get(id(W))
-        if copy is None or not _are_equal(copy, present):
-            copy = self._by_id[id(W)] = present.clone()
+        if copy is None or not _are_equal(copy, current):
+            copy = current.clone()
+            self._by_id[id(W)] = copy
             if len(self._by_id) > self._size:
                 del self._by_id[next(iter(self._by_id))]
         return copy

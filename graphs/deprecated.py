@@ -1,4 +1,4 @@
-"""The former modules and names of `graphs`. They keep working, with a DeprecationWarning that names the replacement."""
+"""The deprecated modules and names of `graphs`. They keep working, with a DeprecationWarning that names the replacement."""
 
 from torch import Tensor
 
@@ -9,7 +9,7 @@ from graphs.own_folders import OwnFolders
 from graphs.subclasses import warn_of_shifted_fields
 from graphs.topology import Topology
 
-# A module that was moved, merged or split: the modules that now define its names.
+# Maps each module that was moved, merged or split to the modules that now define its names.
 MOVED: dict[str, list[str]] = {
     "graphs.acceleration": ["graphs.analysis.acceleration"],
     "graphs.advice": ["graphs.analysis.advice"],
@@ -58,7 +58,7 @@ MOVED: dict[str, list[str]] = {
 }
 # The moved modules that a release has documented. They give no warning.
 QUIET = ["graphs.cayley", "graphs.solvers"]
-# A function, class or constant: its present name.
+# Maps the old name of a function, class or constant to its current name.
 RENAMED: dict[str, str] = {
     "graphs.delimited.sheet.read": "graphs.delimited.reading.read",
     "graphs.schedules.one_peer_exponential": "graphs.mixing.finite.one_peer_exponential",
@@ -82,9 +82,9 @@ RENAMED: dict[str, str] = {
 
 
 def install() -> None:
-    """Serve the former names."""
+    """Install the import hooks and class patches that keep code and pickles of earlier releases working."""
     Aliases(MOVED, RENAMED, QUIET).install()
-    OwnFolders("graphs", MOVED).install()  # after the aliases, which it has to precede
+    OwnFolders("graphs", MOVED).install()  # installed last, so that it comes first in sys.meta_path
     add_attributes(Schedule, _matrices=lambda schedule: {})
     warn_of_shifted_fields(Schedule, 5)
     warn_of_shifted_fields(Topology, 5)

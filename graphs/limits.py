@@ -1,4 +1,4 @@
-"""Limits on sizes, checked before memory is taken."""
+"""Size limits, checked before memory is allocated."""
 
 import math
 import sys
@@ -7,25 +7,26 @@ from functools import cache
 from graphs.resources import find_memory_limit
 
 MAX_MESSAGES = 2**28  # directed edges of a graph: a complete graph of 16,384 workers
-_BYTES_PER_MESSAGE = 80  # while a graph is built: ends, keys, their order and copies
+_BYTES_PER_MESSAGE = 80  # while a graph is built: endpoints, sort keys, their order and copies
 
 
 @cache
 def memory() -> int:
-    """Bytes of this machine's main memory, or the limit of its container or Slurm job if that is lower."""
+    """Return the host memory in bytes, or the limit of the container or Slurm job if that is lower."""
     import psutil
 
     return int(min(psutil.virtual_memory().total, find_memory_limit()))
 
 
 def address_space() -> float:
-    """Bytes that this process may still allocate under `ulimit -v` and `ulimit -d`; infinite without such a limit."""
-    if sys.platform != "linux":  # others do not enforce them
+    """Return the bytes that this process may still allocate under `ulimit -v` and `ulimit -d`, or infinity if unlimited."""
+    if sys.platform != "linux":  # other systems do not enforce these limits
         return math.inf
     import resource
 
     limits = {"vms": resource.getrlimit(resource.RLIMIT_AS)[0], "data": resource.getrlimit(resource.RLIMIT_DATA)[0]}
-    if not (limits := {name: limit for name, limit in limits.items() if limit != resource.RLIM_INFINITY}):
+    limits = {name: limit for name, limit in limits.items() if limit != resource.RLIM_INFINITY}
+    if not limits:
         return math.inf
     import psutil
 
@@ -39,7 +40,7 @@ def check_memory(what: str, size: float, remedy: str) -> None:
     if size <= limit:
         return
     if limit < memory():
-        name = "what ulimit leaves this process"
+        name = "the memory that this process has left under ulimit"
     elif limit == find_memory_limit():
         name = "the memory of this job or container"
     else:
@@ -50,7 +51,7 @@ def check_memory(what: str, size: float, remedy: str) -> None:
 
 
 def check_messages(n: int, messages: float) -> None:
-    """Raise `ValueError` if a graph of n workers with so many directed edges is too large to build.
+    """Raise `ValueError` if a graph with `n` workers and `messages` directed edges is too large to build.
 
     >>> check_messages(50_000, 50_000 * 49_999)  # doctest: +ELLIPSIS
     Traceback (most recent call last):

@@ -76,8 +76,7 @@ class Links:
             values = floats(name, getattr(self, name))
             if values.ndim not in (0, 2) or (values.ndim == 2 and values.shape[0] != values.shape[1]):
                 raise ValueError(
-                    f"{name} has shape {values.shape}. It is one number or a table (n, n), row source, column target. "
-                    "Give one of these."
+                    f"{name} must be a number or an (n, n) table indexed by [source, target], got shape {values.shape}"
                 )
             if values.ndim == 2:
                 np.fill_diagonal(values, 1.0)
@@ -85,45 +84,47 @@ class Links:
             if wrong.any():
                 index = np.unravel_index(wrong.argmax(), values.shape)
                 link = f" from worker {index[0]} to {index[1]}" if index else ""
-                rule = "seconds of at least 0" if name == "latency" else "bytes per second above 0"
-                remedy = " Where there is no link, give a latency of infinity." if index else ""
-                raise ValueError(f"{name} holds {values[index]}{link}. It must be {rule}.{remedy}")
+                rule = ">= 0 seconds" if name == "latency" else "> 0 bytes per second"
+                remedy = " To mark a missing link, set its latency to infinity." if index else ""
+                raise ValueError(f"{name} must be {rule}, got {values[index]}{link}.{remedy}")
         for name in ("nic", "nic_in"):
             value = getattr(self, name)
             values = floats(name, math.inf if value is None else value)
             if values.ndim > 1 or not (values > 0).all():
                 raise ValueError(
-                    f"{name}={value!r} is no number above 0, nor a list of such. It is in bytes per second, one for all or one "
-                    "per host. Give 125e6 for 1 Gbit/s."
+                    f"{name} must be a positive number or a list with one per host, got {name}={value!r}. It is in bytes "
+                    "per second: 125e6 is 1 Gbit/s."
                 )
             if values.ndim and self.hosts is not None and len(values) <= max(self.hosts, default=0):
                 raise ValueError(
-                    f"{name} has {len(values)} cards, and hosts name host {max(self.hosts)}. Hosts are numbered from 0, and each "
-                    "has a card. Give one number for each."
+                    f"{name} has {len(values)} entries, but hosts refers to host {max(self.hosts)}. Pass one bandwidth per "
+                    "host, counting from host 0."
                 )
-        for name, rule in (("per_message", "seconds of CPU"), ("crowding", "a share of the time"), ("burst", "bytes")):
+        for name, unit in (("per_message", "CPU seconds"), ("crowding", "a fraction of the time"), ("burst", "bytes")):
             if not 0 <= getattr(self, name) < math.inf:
-                raise ValueError(f"{name}={getattr(self, name)!r} is not a finite number of at least 0. It is {rule}.")
+                raise ValueError(f"{name} ({unit}) must be a finite number >= 0, got {name}={getattr(self, name)!r}")
 
     def message(self, source: int, target: int, bytes: float) -> float:
-        """Seconds from sending a message of this size until it has arrived, alone on the network."""
+        """Return the seconds that a message of `bytes` takes from `source` to `target` on an otherwise idle network."""
         latency, bandwidth = self.of(np.array([source]), np.array([target]))
         rate = float(bandwidth[0])
         if self.hosts is None or self.hosts[source] != self.hosts[target]:
-            out, into = self.cards(1 + max(source, target))
-            rate = min(rate, float(out[source]), float(into[target]))
+            send_rates, receive_rates = self.cards(1 + max(source, target))
+            rate = min(rate, float(send_rates[source]), float(receive_rates[target]))
         return float(latency[0]) + 2 * self.per_message + bytes / rate
 
     def of(self, source: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """(E,) latencies and (E,) bandwidths of these links."""
+        """Return the latencies and the bandwidths of the links from `source` to `target`. All have shape (E,)."""
         pair = [t[source, target] if isinstance(t, np.ndarray) else np.full(len(source), t) for t in self.tables]
         return pair[0], pair[1]
 
     def cards(self, n: int) -> tuple[np.ndarray, np.ndarray]:
-        """(n,) bytes per second at which the card of each of n workers' hosts sends, and (n,) at which it receives."""
+        """Return the send and receive bandwidths of each worker's network card, as two (n,) arrays in bytes per second."""
         host = np.arange(n) if self.hosts is None else np.asarray(list(self.hosts))[:n]
-        out, into = _table(self.nic), _table(self.nic if self.nic_in is None else self.nic_in)
-        return tuple(t[host] if isinstance(t, np.ndarray) else np.full(n, t) for t in (out, into))  # type: ignore[return-value]
+        send = _float_or_array(self.nic)
+        receive = _float_or_array(self.nic if self.nic_in is None else self.nic_in)
+        rates = [t[host] if isinstance(t, np.ndarray) else np.full(n, t) for t in (send, receive)]
+        return rates[0], rates[1]
 
     def refuse_gaps(self, source: np.ndarray, target: np.ndarray) -> None:
         """Raise `ValueError` if a message has no link to travel on. A handshake also needs the reverse link."""
@@ -133,8 +134,8 @@ class Links:
         if gaps.any():
             e = int(gaps.argmax())
             raise ValueError(
-                f"worker {source[e]} sends to {target[e]}, to which there is no link. Messages travel over links alone. "
-                "Choose a graph along the links, or give this one a latency."
+                f"worker {source[e]} sends to {target[e]}, to which there is no link. Choose a graph that uses only "
+                "existing links, or set a finite latency for this pair."
             )
 
     @property
@@ -144,17 +145,16 @@ class Links:
         if self.hosts is not None:
             sizes.append(len(self.hosts))
         else:
-            sizes += [
-                len(t)
-                for t in (_table(self.nic), _table(1.0 if self.nic_in is None else self.nic_in))
-                if isinstance(t, np.ndarray)
-            ]
+            send = _float_or_array(self.nic)
+            receive = _float_or_array(1.0 if self.nic_in is None else self.nic_in)
+            sizes += [len(t) for t in (send, receive) if isinstance(t, np.ndarray)]
         return min(sizes, default=None)
 
     @cached_property
     def tables(self) -> tuple[Any, Any]:
         """Latency and bandwidth, each one float for all links or an (n, n) array."""
-        latency, bandwidth = _table(self.latency), _table(self.bandwidth)
+        latency = _float_or_array(self.latency)
+        bandwidth = _float_or_array(self.bandwidth)
         for table, self_link in ((latency, 0.0), (bandwidth, math.inf)):
             if isinstance(table, np.ndarray):
                 np.fill_diagonal(table, self_link)
@@ -171,18 +171,18 @@ def fibre(
     start: float = 0.0,
     shared: bool = False,
 ) -> Links:
-    """Links of a real network: latency = kilometres / speed of light in glass + seconds per hop.
+    """Build the links of a real network, with latency = kilometres / speed of light in fibre + seconds per hop.
 
     Workers that are not neighbours use the shortest path, at `hop` seconds per link. Of equally short paths, they use the one
     with the fewest hops. Every pair of workers has a dedicated connection, so messages never compete for a link. Use
     `graphs.routed` for shared links.
 
     Args:
-        topology: with `lengths`, such as `graphs.geant(2012)`.
+        topology: a graph with `lengths`, such as `graphs.geant(2012)`.
         bandwidth: bytes per second of every link.
         hop: seconds that forwarding takes at each link.
         nic: bytes per second of every host's network card, if all links of a host share one.
-        speed: km/s.
+        speed: the signal speed in km/s.
         start: seconds that every message takes in addition, at any distance.
         shared: if True, a path of h hops has the bandwidth of one link divided by h, as if all hosts sent simultaneously (Marfoq
             et al. 2020, arXiv 2010.12229). If False, it has the full bandwidth.
@@ -196,13 +196,14 @@ def fibre(
     """
     if topology.lengths is None:
         raise ValueError(
-            "The topology has no lengths. Take a real network, such as graphs.geant(2012), or a file with a column named "
-            "length_km, or with coordinates for every node. Or give latency in seconds, Links(latency=…)."
+            "The topology has no lengths to compute latencies from. Use a real network such as graphs.geant(2012), or a "
+            "file with a length_km column or coordinates for every node. Or set the latency in seconds with "
+            "Links(latency=…)."
         )
     within("hop", hop, 0, math.inf)
     within("speed", speed, 1e-9, math.inf)
     km, hops = routes(topology, hop * speed)
-    rate: Any = bandwidth
+    rate: float | Tensor = bandwidth
     reached = np.isfinite(hops)
     if shared and bandwidth < math.inf:
         rate = torch.from_numpy(bandwidth / np.where(reached, np.maximum(hops, 1), 1))
@@ -211,7 +212,7 @@ def fibre(
 
 
 def routes(topology: Topology, detour: float = 0.0) -> tuple[np.ndarray, np.ndarray]:
-    """(n, n) kilometres and (n, n) hops of the shortest path between any two workers; infinite if there is none.
+    """Return the kilometres and the hop counts of all shortest paths, as two (n, n) arrays with infinity for no path.
 
     A link counts as its length + `detour` km; of equal paths, the one with the fewest links is taken. Without lengths,
     every link has 1 km.
@@ -219,7 +220,8 @@ def routes(topology: Topology, detour: float = 0.0) -> tuple[np.ndarray, np.ndar
     from scipy.sparse import csr_array
     from scipy.sparse.csgraph import shortest_path
 
-    n, (i, j) = topology.n, topology.edge_index.int().numpy()
+    n = topology.n
+    i, j = topology.edge_index.int().numpy()
     length = np.ones(len(i)) if topology.lengths is None else topology.lengths.numpy()
     weight = length + detour + 1e-7  # the last term prefers fewer links, and scipy reads a 0 as no link
     distance, predecessors = shortest_path(
@@ -227,8 +229,10 @@ def routes(topology: Topology, detour: float = 0.0) -> tuple[np.ndarray, np.ndar
     )
     table = np.zeros((n, n))
     table[i, j] = length
-    km, hops = np.zeros((n, n)), np.zeros((n, n))
-    start, node = np.arange(n)[:, None], np.broadcast_to(np.arange(n), (n, n))
+    km = np.zeros((n, n))
+    hops = np.zeros((n, n))
+    start = np.arange(n)[:, None]
+    node = np.broadcast_to(np.arange(n), (n, n))
     while True:
         step = predecessors[start, node]
         moving = step >= 0
@@ -237,7 +241,9 @@ def routes(topology: Topology, detour: float = 0.0) -> tuple[np.ndarray, np.ndar
         km += np.where(moving, table[np.maximum(step, 0), node], 0.0)
         hops += moving
         node = np.where(moving, step, node)
-    km[np.isinf(distance)] = hops[np.isinf(distance)] = math.inf
+    unreachable = np.isinf(distance)
+    km[unreachable] = math.inf
+    hops[unreachable] = math.inf
     return km, hops
 
 
@@ -262,9 +268,9 @@ def table(
 
     Args:
         path: a text file. Under a header the columns may have any order, and units such as latency_ms or bandwidth (Mbit/s).
-            A unit may also stand in the row below the header, or after each value. A column named rtt or ping is halved.
-        n: workers, by default up to the largest number in the file. A link that the file does not name has a latency of
-            infinity: messages over it never arrive.
+            A unit may also be in the row below the header, or after each value. A column named rtt or ping is halved.
+        n: the number of workers, by default the largest id in the file plus one. A link that the file does not list has a
+            latency of infinity: messages over it never arrive.
         nic: bytes per second of every host's card.
         both_ways: whether a line stands for both directions, unless the reverse has its own line.
         renumber: number the ids from 0 in ascending order. This also happens if the file has exactly n ids.
@@ -289,32 +295,29 @@ def table(
     path = Path(path)
     if not path.is_file():
         raise ValueError(
-            f"path={str(path)!r} is no file. It has a line per link: source, target, latency, bandwidth. Give the path of "
-            "one."
+            f"path={str(path)!r} is not a file. Expected a file with one link per line: source, target, latency, bandwidth."
         )
     if find_suffix(path) in MAP_SUFFIXES:
         raise ValueError(
-            f"{path.name} is a map of a physical network. A file of links has one pair of workers in each line. Read a map with "
+            f"{path.name} is a map of a physical network, not a table with one link per line. Read it with "
             "gossip.routed(path), or with cost=routed cost.links.path=FILE."
         )
     if bandwidth is not None and not (isinstance(bandwidth, Real) and float(bandwidth) > 0):
-        raise ValueError(
-            f"bandwidth is {bandwidth!r}. It is a number of bytes per second above 0. Give one, such as 125e6."
-        )
+        raise ValueError(f"bandwidth must be a positive number of bytes per second, such as 125e6, got {bandwidth!r}")
     if latency is not None:
         within("latency", latency, 0, math.inf)
-    form = {"separator": separator, "decimal": decimal, "encoding": encoding}
-    sheet = delimited.read(path, names_ends, header=header, columns=columns, **form)
+    format_options = {"separator": separator, "decimal": decimal, "encoding": encoding}
+    sheet = delimited.read(path, names_ends, header=header, columns=columns, **format_options)
     check_cut_text(sheet)
     lines: list[tuple[int, int, float, float]] = []
     if sheet.lines:
         lines, n = read_links(sheet, n, renumber, names, bandwidth, latency, physical)
     elif n is None:
-        raise ValueError(
-            f"{path.name} names no link. It has a line per link: source, target, latency, bandwidth. Add them."
-        )
+        raise ValueError(f"{path.name} contains no links. Expected one per line: source, target, latency, bandwidth.")
     check_memory(
-        f"The links between {n} workers of {path}", 64 * n * n, "Use fewer, or set renumber=True for sparse ids"
+        f"The links between {n} workers of {path}",
+        64 * n * n,
+        "Use fewer workers, or set renumber=True if the ids have gaps",
     )
     sheet.report()
     latencies, rates = torch.full((2, n, n), math.inf, dtype=torch.float64)
@@ -322,11 +325,11 @@ def table(
     for flip in (True, False) if both_ways else (False,):
         for i, j, seconds, rate in lines:
             pair = (j, i) if flip else (i, j)
-            latencies[pair], rates[pair] = seconds, rate
+            latencies[pair] = seconds
+            rates[pair] = rate
     return Links(latencies, rates, nic=nic)
 
 
-def _table(value: Any) -> Any:
-    """One float, or an array."""
+def _float_or_array(value: object) -> float | np.ndarray:
     values = floats("a table", value)
     return values if values.ndim else float(values)

@@ -14,63 +14,63 @@ NUMBER = int | float | np.number
 
 
 def whole(name: str, value: Any, least: int | None = None) -> int:
-    """`value` as an int. `ValueError` if it is no integer or below `least`."""
+    """Return `value` as an int. Raise `ValueError` if it is not an integer, or is below `least`."""
     try:
         number = None if isinstance(value, bool) else operator.index(value)
     except TypeError:
         number = None
     if number is None or (least is not None and number < least):
-        raise ValueError(
-            f"{name} is {reprlib.repr(value)}. It must be an integer{'' if least is None else f' of at least {least}'}."
-        )
+        bound = "" if least is None else f" >= {least}"
+        raise ValueError(f"{name} must be an integer{bound}, got {reprlib.repr(value)}")
     return number
 
 
 def number(name: str, value: Any) -> Any:
-    """`value`, if it is a number. `ValueError` for text, booleans, None and lists.
+    """Return `value` unchanged if it is a scalar number. Raise `ValueError` for strings, booleans, None and lists.
 
     >>> number("p", "0.5")
     Traceback (most recent call last):
-    ValueError: p is '0.5'. It must be a number. Give one without quotes, such as 0.5.
+    ValueError: p must be a number, got '0.5'. Write it without quotes, such as 0.5.
     """
     if not _is_number(value):
-        raise ValueError(f"{name} is {reprlib.repr(value)}. It must be a number. Give one without quotes, such as 0.5.")
+        raise ValueError(f"{name} must be a number, got {reprlib.repr(value)}. Write it without quotes, such as 0.5.")
     return value
 
 
-def _is_number(value: Any) -> bool:
+def _is_number(value: object) -> bool:
     return hasattr(value, "__float__") and not isinstance(value, bool) and not getattr(value, "ndim", 0)
 
 
 def within(name: str, value: Any, least: float, below: float) -> None:
-    """Raise `ValueError` if `value` is not in [least, below); NaN never is."""
+    """Raise `ValueError` unless `value` is a number in [least, below). NaN is rejected."""
     if not _is_number(value) or not least <= value < below:
-        raise ValueError(f"{name}={value!r} is not in [{least:g}, {below:g}). Choose a number from there.")
+        raise ValueError(f"{name} must be in [{least:g}, {below:g}), got {name}={value!r}")
 
 
 def worker_count(n: Any) -> int:
-    """`n`, checked to be an int from 1 to 2²⁶, the limit on workers."""
+    """Return the number of workers `n` as an int. Raise `ValueError` unless it is an integer from 1 to 2²⁶."""
     n = whole("n", n, 1)
     if n > MOST_WORKERS:
         raise ValueError(
-            f"n is {n}, beyond the limit of {MOST_WORKERS:,} workers. Labels that are not 0 … n−1 must be renumbered. "
-            "graphs.from_networkx does that."
+            f"n={n} is beyond the limit of {MOST_WORKERS:,} workers. Node labels other than 0 … n−1 must be renumbered, for "
+            "example with graphs.from_networkx."
         )
     return n
 
 
-def several(workers: Any) -> tuple[Any, ...]:
-    """The number of one worker, or several of them, as a tuple. `ValueError` for anything else, such as a mask.
+def several(workers: Any) -> tuple[int, ...]:
+    """Convert one worker id, or an iterable of them, to a tuple. Raise `ValueError` for anything else, such as a mask.
 
     >>> several(3), several([0, 3])
     ((3,), (0, 3))
     """
-    one = not hasattr(workers, "__iter__") or getattr(workers, "ndim", 1) == 0 or isinstance(workers, str)
-    return tuple(whole("a worker", worker) for worker in ([workers] if one else workers))
+    if not hasattr(workers, "__iter__") or getattr(workers, "ndim", 1) == 0 or isinstance(workers, str):
+        workers = [workers]
+    return tuple(whole("a worker", worker) for worker in workers)
 
 
 def floats(name: str, value: Any) -> np.ndarray:
-    """A number or a table of numbers (lists, array or tensor) as a float64 array; `ValueError` for anything else.
+    """Convert a number, nested lists, an array or a tensor to a float64 array. Raise `ValueError` for anything else.
 
     >>> floats("latency", [[0, 1], [2, 0]]).shape
     (2, 2)
@@ -82,5 +82,5 @@ def floats(name: str, value: Any) -> np.ndarray:
         return np.array(plain, dtype=np.float64)
     except (TypeError, ValueError):
         raise ValueError(
-            f"{name} is {reprlib.repr(plain)}. It holds numbers, equally many in each row. Give such a table, or one number."
+            f"{name} must be a number or a table of numbers with rows of equal length, got {reprlib.repr(plain)}"
         ) from None

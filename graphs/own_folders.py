@@ -1,8 +1,8 @@
 """Lets a user's folder without __init__.py share its name with one of our packages, as `experiments/` often does.
 
-Python prefers a package with __init__.py wherever it lies on the path, so an install would hide that folder. Its modules are
-found here instead. None of them ever replaces a module of ours: the folder may be a run that somebody else has sent.
-Importing a name that both have is an error, but where the toolkit itself needs that name, it takes its own and warns.
+Python prefers a package with __init__.py anywhere on sys.path, so installing ours would hide that folder. This import hook finds
+its modules. They never replace a module of ours, because the folder may be an untrusted run that somebody else has sent.
+If both have a module of the same name, importing it is an error for the user. The toolkit itself gets our module, with a warning.
 
 Only the standard library is imported here: `experiments` loads this file without importing torch.
 """
@@ -16,22 +16,23 @@ from pathlib import Path
 from types import FrameType, ModuleType
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-_OURS = tuple(os.path.join(ROOT, package, "") for package in ("graphs", "gossip", "experiments"))
+_PACKAGE_FOLDERS = tuple(os.path.join(ROOT, package, "") for package in ("graphs", "gossip", "experiments"))
 
 
 class OwnFolders:
-    """An import hook for the modules in the user's folders that are named like a package.
+    """An import hook that finds modules in user folders with the same name as one of our packages.
 
     Args:
         package: the name of the package.
-        former: its former modules, which give way only to a folder that precedes the package on the path.
+        former: its deprecated modules. Only a user folder that precedes the package on sys.path may override them.
     """
 
     def __init__(self, package: str, former: Collection[str] = ()) -> None:
-        self.package, self.former = package, former
+        self.package = package
+        self.former = former
 
     def install(self) -> None:
-        """Serve these modules, and warn of those that the package has hidden already."""
+        """Install the hook, and warn about user modules that are hidden by already imported modules of the package."""
         sys.meta_path.insert(0, self)
         if self._list_folders()[0]:
             for name in [name for name in sys.modules if name.rpartition(".")[0] == self.package]:
@@ -43,26 +44,30 @@ class OwnFolders:
         if name.rpartition(".")[0] != self.package:
             return None
         before, after = self._list_folders()
-        theirs = _find_code(name, before if name in self.former else before + after)
-        if theirs is None or _find_code(name, path or ()) is None:
-            return theirs
+        user_spec = _find_code(name, before if name in self.former else before + after)
+        if user_spec is None or _find_code(name, path or ()) is None:
+            return user_spec
         if _is_imported_by_user() and (hidden := _find_code(name, before)):
             raise ImportError(self._describe_clash(hidden), name=name)
         self.warn_if_hidden(name)
         return None
 
     def warn_if_hidden(self, name: str) -> None:
-        """Warn if a folder that precedes the package has a module of this dotted name, which the package is about to serve."""
+        """Warn if the package's module `name` hides a module in a user folder that precedes the package on sys.path."""
         if hidden := _find_code(name, self._list_folders()[0]):
             warnings.warn(self._describe_clash(hidden), stacklevel=1)
 
     def _list_folders(self) -> tuple[list[str], list[str]]:
-        """The user's folders of this name that precede the package on the path, and those that follow it."""
+        """Return the user folders named like the package, as two lists: those before it on sys.path, and those after it."""
         entries = [os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)]
         folders = [os.path.join(entry, self.package) for entry in entries]
-        own = [folder for folder in folders if os.path.isdir(folder) and not os.path.exists(f"{folder}/__init__.py")]
+        user_folders = [
+            folder for folder in folders if os.path.isdir(folder) and not os.path.exists(f"{folder}/__init__.py")
+        ]
         earlier = folders[: entries.index(ROOT)] if ROOT in entries else []
-        return [folder for folder in own if folder in earlier], [folder for folder in own if folder not in earlier]
+        before = [folder for folder in user_folders if folder in earlier]
+        after = [folder for folder in user_folders if folder not in earlier]
+        return before, after
 
     def _describe_clash(self, spec: ModuleSpec) -> str:
         place = spec.origin or next(iter(spec.submodule_search_locations or ()))
@@ -74,11 +79,11 @@ class OwnFolders:
 
 
 def _find_code(name: str, folders: Sequence[str]) -> ModuleSpec | None:
-    """The module in these folders. A subfolder without Python files, such as one of results, is none."""
+    """Find the spec of module `name` in `folders`, or None. Subfolders without Python files, such as results, are ignored."""
     spec = PathFinder.find_spec(name, list(folders)) if folders else None
     if spec is None or spec.origin is not None:
         return spec
-    # Without __init__.py, Python would look for its parts along the package's path again whenever that may have changed.
+    # Pin the search locations: for a namespace package, Python would recompute them from the parent package's path.
     child = name.rpartition(".")[2]
     parts = [Path(folder, child) for folder in folders]
     spec.submodule_search_locations = [
@@ -88,7 +93,7 @@ def _find_code(name: str, folders: Sequence[str]) -> ModuleSpec | None:
 
 
 def _is_imported_by_user() -> bool:
-    """Whether `python -m` or the user's own code asks for a module, and neither ours nor a library that unpickles our objects."""
+    """Return whether the current import comes from user code or `python -m`, not from our code or a library that unpickles."""
     frames: list[FrameType] = []
     frame = sys._getframe().f_back
     while frame is not None:
@@ -98,7 +103,7 @@ def _is_imported_by_user() -> bool:
             frames.append(frame)
         frame = frame.f_back
     files = [frame.f_code.co_filename for frame in frames]
-    if not frames or any(file.startswith(_OURS) and not file.endswith("aliases.py") for file in files):
+    if not frames or any(file.startswith(_PACKAGE_FOLDERS) and not file.endswith("aliases.py") for file in files):
         return False
     module = frames[0].f_globals.get("__name__", "").partition(".")[0]
     return module == "runpy" or not (module in sys.stdlib_module_names or "site-packages" in files[0])

@@ -2,7 +2,7 @@
 
 W[i, j] is the weight of j's message at i (receiver row). Sums and symmetry hold within `TOLERANCE` = 1e-6, so that
 weights computed in float32 pass. Doubly stochastic means that rows and columns sum to one; negative entries are allowed,
-because the fastest mixing matrices have them (`nonnegative` is a property of its own).
+because the fastest mixing matrices have them (`nonnegative` is a separate property).
 """
 
 import reprlib
@@ -15,7 +15,7 @@ from torch import Tensor
 __all__ = ["TOLERANCE", "Incompatible", "aperiodic", "offence", "strongly_connected"]
 
 TOLERANCE = 1e-6
-_FEW = 4096  # entries that NumPy sorts as fast as torch
+_NUMPY_SORT_LIMIT = 4096  # up to this many entries, NumPy sorts as fast as torch
 DUST = 1e-12  # smaller weights are rounding errors of a solver: they count neither as edges nor as negative
 
 
@@ -24,37 +24,39 @@ class Incompatible(ValueError):
 
 
 def checked(W: Any) -> Tensor:
-    """W as a float64 tensor, dense or sparse COO; `ValueError` unless it is square, floating and finite.
+    """Convert W to a float64 tensor, dense or sparse COO. Raise `ValueError` unless it is square, floating-point and finite.
 
     Takes tensors (any layout), numpy arrays, nested lists of floats, and scipy sparse matrices.
     """
     if hasattr(W, "edge_index") or hasattr(W, "period"):
-        remedy = (
-            "graphs.metropolis(topology), or graphs.given(topology) for the weights of a file"
-            if hasattr(W, "edge_index")
-            else "schedule(k), or graphs.contraction(schedule)"
-        )
-        raise ValueError(f"{W!r} is no mixing matrix, (n, n) weights. Use {remedy}.")
+        if hasattr(W, "edge_index"):
+            remedy = "graphs.metropolis(topology), or graphs.given(topology) for the weights of a file"
+        else:
+            remedy = "schedule(k), or graphs.contraction(schedule)"
+        raise ValueError(f"Expected an (n, n) mixing matrix, got {W!r}. Use {remedy}.")
     W = tensor(W, "a mixing matrix")
     if W.ndim != 2 or W.shape[0] != W.shape[1] or W.shape[0] < 1:
         raise ValueError(
-            f"The mixing matrix has shape {tuple(W.shape)}. It must be square, one row per receiving worker."
+            f"The mixing matrix must be square, with one row per receiving worker, got shape {tuple(W.shape)}"
         )
     if not W.dtype.is_floating_point:
         raise ValueError(
-            f"The mixing matrix has dtype {W.dtype}. It must be floating. Use graphs.metropolis(graphs.from_adjacency(A)) "
-            "for an adjacency matrix, and W.double() for an integer W."
+            f"The mixing matrix must be floating-point, got dtype {W.dtype}. Use "
+            "graphs.metropolis(graphs.from_adjacency(A)) for an adjacency matrix, and W.double() for an integer W."
         )
-    W = W.to(torch.float64).coalesce() if W.is_sparse else W.to(torch.float64)
+    W = W.to(torch.float64)
+    if W.is_sparse:
+        W = W.coalesce()
     finite = np.isfinite((W.values() if W.is_sparse else W).numpy())
     if not finite.all():
-        i, j = (W.indices().numpy()[:, ~finite] if W.is_sparse else np.argwhere(~finite).T)[:, 0].tolist()
+        invalid = W.indices().numpy()[:, ~finite] if W.is_sparse else np.argwhere(~finite).T
+        i, j = invalid[:, 0].tolist()
         raise ValueError(f"W[{i}, {j}] is {W[i, j].item()}. Every weight must be finite.")
     return W
 
 
 def tensor(A: Any, name: str) -> Tensor:
-    """A tensor (any layout), array, nested list or scipy sparse matrix as a dense or sparse COO tensor on the CPU."""
+    """Convert a tensor (any layout), array, nested list or scipy sparse matrix to a dense or sparse COO tensor on the CPU."""
     if isinstance(A, Tensor):
         A = A.detach().cpu()
         return A if A.layout in (torch.strided, torch.sparse_coo) else A.to_sparse_coo()
@@ -63,53 +65,60 @@ def tensor(A: Any, name: str) -> Tensor:
     if issparse(A):
         A = coo_array(A)
         values = torch.as_tensor(A.data)
-        places = torch.as_tensor(np.stack(A.coords), dtype=torch.int64)
-        return torch.sparse_coo_tensor(places, values, A.shape, check_invariants=True)
+        indices = torch.as_tensor(np.stack(A.coords), dtype=torch.int64)
+        return torch.sparse_coo_tensor(indices, values, A.shape, check_invariants=True)
     try:
         array = np.asarray(A)
-        array = array if array.dtype != object else array.astype(np.float64)
+        if array.dtype == object:
+            array = array.astype(np.float64)
         return torch.as_tensor(np.require(array, requirements="W"))  # torch warns of arrays that are read-only
     except (TypeError, ValueError) as error:
         raise ValueError(
-            f"{reprlib.repr(A)} is not {name}. Give rows of equally many numbers, as a tensor, an array, a list or a "
-            "scipy sparse matrix."
+            f"{reprlib.repr(A)} is not {name}. Pass numeric rows of equal length as a tensor, an array, a list or a scipy "
+            "sparse matrix."
         ) from error
 
 
 def matrix(rows: Tensor, columns: Tensor, values: Tensor, n: int) -> Tensor:
-    """The sparse COO matrix with these entries, coalesced (repeated entries add up)."""
+    """Build a coalesced (n, n) sparse COO matrix from its entries. Repeated entries add up."""
     # torch's coalesce costs three times this sort, and is needed only if an entry is given twice
     row, column = rows.numpy(), columns.numpy()
     key = row * n + column
-    if len(key) < _FEW or np.count_nonzero(key[1:] < key[:-1]) < 8:
+    if len(key) < _NUMPY_SORT_LIMIT or np.count_nonzero(key[1:] < key[:-1]) < 8:
         # NumPy's stable sort merges a few sorted runs in one pass
         order = np.argsort(key, kind="stable")
     else:
         order = torch.sort(torch.from_numpy(key)).indices.numpy()
     key = key[order]
-    places, weights = torch.from_numpy(np.array((row[order], column[order]))), values.double().numpy()[order]
+    indices = torch.from_numpy(np.array((row[order], column[order])))
+    weights = values.double().numpy()[order]
     unique = not (key[1:] == key[:-1]).any()
     W = torch.sparse_coo_tensor(
-        places, torch.from_numpy(weights), (n, n), device="cpu", check_invariants=False, is_coalesced=unique
+        indices, torch.from_numpy(weights), (n, n), device="cpu", check_invariants=False, is_coalesced=unique
     )
     return W.coalesce()
 
 
 def from_edge_weights(pairs: np.ndarray, weights: Tensor, n: int) -> Tensor:
-    """W = I − Σ_e w_e L_e of undirected edges (E, 2) with weights (E,)."""
-    (i, j), w, diagonal, self_weight = pairs.T, weights.numpy(), np.arange(n), np.ones(n)
+    """Build the mixing matrix W = I − Σ_e w_e L_e from (E, 2) undirected edges and their (E,) weights."""
+    i, j = pairs.T
+    w = weights.numpy()
+    diagonal = np.arange(n)
+    self_weight = np.ones(n)
     np.subtract.at(self_weight, i, w)
     np.subtract.at(self_weight, j, w)
-    places = np.concatenate((i, j, diagonal)), np.concatenate((j, i, diagonal))
-    rows, columns, values = map(torch.from_numpy, (*places, np.concatenate((w, w, self_weight))))
+    rows = torch.from_numpy(np.concatenate((i, j, diagonal)))
+    columns = torch.from_numpy(np.concatenate((j, i, diagonal)))
+    values = torch.from_numpy(np.concatenate((w, w, self_weight)))
     return matrix(rows, columns, values, n)
 
 
 def entries(W: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Rows, columns and values of the non-zero entries of W, sorted by (row, column)."""
+    """Return the rows, columns and values of the non-zero entries of W, sorted by (row, column)."""
     if W.is_sparse:
         W = W.coalesce()
-        (rows, columns), values = W.indices(), W.values()
+        rows, columns = W.indices()
+        values = W.values()
         if not bool((values == 0).any()):
             return rows, columns, values
         keep = values != 0
@@ -119,19 +128,19 @@ def entries(W: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def csr(W: Tensor) -> Any:
-    """W as a scipy `csr_array` of its non-zero entries."""
+    """Convert W to a scipy `csr_array` of its non-zero entries."""
     from scipy.sparse import csr_array
 
     rows, columns, values = entries(W)
     n = W.shape[0]
     start = np.zeros(n + 1, dtype=np.int64)
     start[1:] = np.cumsum(np.bincount(rows.numpy(), minlength=n))
-    small = np.int32 if len(values) < 2**31 else np.int64
-    return csr_array((values.numpy(), columns.numpy().astype(small), start.astype(small)), shape=(n, n))
+    index_dtype = np.int32 if len(values) < 2**31 else np.int64
+    return csr_array((values.numpy(), columns.numpy().astype(index_dtype), start.astype(index_dtype)), shape=(n, n))
 
 
 def without_rounding(pattern: Any) -> Any:
-    """A scipy sparse matrix without its rounding errors, the entries of modulus up to 1e-12."""
+    """Return a copy of a scipy sparse matrix without entries of magnitude up to 1e-12, which are rounding errors."""
     kept = pattern.copy()
     kept.data[np.abs(kept.data) <= DUST] = 0
     kept.eliminate_zeros()
@@ -139,7 +148,7 @@ def without_rounding(pattern: Any) -> Any:
 
 
 def offence(W: Tensor, name: str, label: str = "W") -> str | None:
-    """None if W has the property, else a sentence that names the row, column or entry that is furthest off, and its value.
+    """Describe the row, column or entry of W that violates the property `name` most, or return None if the property holds.
 
     Properties: "row_stochastic", "column_stochastic", "doubly_stochastic", "symmetric", "nonnegative".
 
@@ -157,31 +166,35 @@ def offence(W: Tensor, name: str, label: str = "W") -> str | None:
         if float(error[i]) <= TOLERANCE:
             return None
         rounding = " (rounding: normalise the weights in float64)" if float(error[i]) < 2e-3 else ""
-        return f"{'row' if axis else 'column'} {i} of {label} sums to {_short(float(total[i]))}, not 1{rounding}"
+        return (
+            f"{'row' if axis else 'column'} {i} of {label} sums to {_format_weight(float(total[i]))}, not 1{rounding}"
+        )
     if name == "symmetric":
         rows, columns, values = entries((W - W.T) if not W.is_sparse else (W - W.t()).coalesce())
         if not len(values) or float(values.abs().max()) <= TOLERANCE:
             return None
         worst = int(values.abs().argmax())
         i, j = sorted((int(rows[worst]), int(columns[worst])))
-        return f"{label}[{i}, {j}] is {_short(float(W[i, j]))} and {label}[{j}, {i}] is {_short(float(W[j, i]))}"
+        return f"{label}[{i}, {j}] is {_format_weight(float(W[i, j]))} and {label}[{j}, {i}] is {_format_weight(float(W[j, i]))}"
     if name == "nonnegative":
         rows, columns, values = entries(W)
         if not len(values) or float(values.min()) >= -DUST:
             return None
         worst = int(values.argmin())
         i, j = int(rows[worst]), int(columns[worst])
-        return f"{label}[{i}, {j}] is {_short(float(values[worst]))}, a negative weight on the message {j} → {i}"
+        return (
+            f"{label}[{i}, {j}] is {_format_weight(float(values[worst]))}, a negative weight on the message {j} → {i}"
+        )
     raise ValueError(
-        f"{name!r} is no property of a matrix. The properties are row_stochastic, column_stochastic, "
+        f"Unknown matrix property {name!r}. The properties are row_stochastic, column_stochastic, "
         "doubly_stochastic, symmetric and nonnegative."
     )
 
 
 def without_drift(W: Tensor) -> Tensor:
-    """W (float64) with rows, else columns, that sum to one to the last digit, if they do so within `TOLERANCE`.
+    """Renormalise the rows of a float64 W if they sum to one within `TOLERANCE`, or else its columns if those do.
 
-    With weights from float32, models that agree would grow or shrink by 3e-8 a round.
+    Otherwise, weights computed in float32 would scale models that agree by a relative 3e-8 in every round.
 
     >>> W = without_drift(torch.full((3, 3), 1 / 3, dtype=torch.float32).double())
     >>> bool((W.sum(1) - 1).abs().max() < 1e-15)
@@ -192,26 +205,27 @@ def without_drift(W: Tensor) -> Tensor:
         if offence(W, name) is None:
             if float((total - 1).abs().max()) < DUST:
                 return W
-            places = entries(W)
-            exact = matrix(places[0], places[1], places[2] / total[places[1 - axis]], len(W))
+            rows, columns, values = entries(W)
+            sums = total[rows if axis == 1 else columns]
+            exact = matrix(rows, columns, values / sums, len(W))
             return exact if W.is_sparse else exact.to_dense()
     return W
 
 
-def _short(value: float) -> str:
+def _format_weight(value: float) -> str:
     # more digits if the sentence would read "1, not 1"
     return f"{value:.12g}" if f"{value:.6g}" == "1" else f"{value:.6g}"
 
 
 def strongly_connected(pattern: Any) -> bool:
-    """Whether a scipy sparse matrix's non-zero pattern links every worker to every other."""
+    """Return whether every worker can reach every other along the non-zero entries of a scipy sparse matrix."""
     from scipy.sparse.csgraph import connected_components
 
     return connected_components(pattern, directed=True, connection="strong", return_labels=False) == 1
 
 
 def closed_groups(walk: Any) -> list[np.ndarray]:
-    """The strongly connected groups of workers that this row-stochastic walk cannot leave."""
+    """Return the closed classes of a row-stochastic matrix: the strongly connected groups that a random walk cannot leave."""
     from scipy.sparse.csgraph import connected_components
 
     count, label = connected_components(walk, directed=True, connection="strong")
@@ -222,7 +236,7 @@ def closed_groups(walk: Any) -> list[np.ndarray]:
 
 
 def cycle_length(pattern: Any) -> int:
-    """The greatest common divisor of the cycle lengths of a strongly connected pattern (0: it has no cycle)."""
+    """Return the period of a strongly connected graph: the greatest common divisor of its cycle lengths, or 0 without cycles."""
     from scipy.sparse.csgraph import shortest_path
 
     if pattern.nnz == 0:
@@ -233,5 +247,5 @@ def cycle_length(pattern: Any) -> int:
 
 
 def aperiodic(pattern: Any) -> bool:
-    """Whether a strongly connected pattern has cycles of coprime lengths (a self weight is enough)."""
+    """Return whether a strongly connected graph has cycles of coprime lengths. One self weight is enough."""
     return bool((pattern.diagonal() != 0).any()) or cycle_length(pattern) == 1

@@ -12,7 +12,7 @@ GROUPS = Path("/sys/fs/cgroup")  # Linux's control groups, by which containers a
 OWN_GROUPS = Path("/proc/self/cgroup")
 _NO_LIMIT = 2**60  # version 1 of control groups writes a larger number for "no limit"
 _HARD_LIMITS = ("memory.max", "memory.limit_in_bytes")  # in versions 2 and 1
-# The files with a limit and with the use, and the entries of memory.stat for cached files.
+# Each entry: the file with the limit, the file with the usage, and the keys of memory.stat that count the page cache.
 _MEMORY_FILES = (
     ("memory.max", "memory.current", ("active_file", "inactive_file")),
     ("memory.high", "memory.current", ("active_file", "inactive_file")),  # above it, the kernel throttles the group
@@ -22,7 +22,7 @@ _FIRST_SPECIAL_STEP = 2**32 - 16  # Slurm's step ids from here on stand for a ba
 
 
 def cores() -> int:
-    """How many cores this process may use."""
+    """Return how many cores this process may use."""
     counts = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
     if granted := _count_granted_cores():
         counts.append(granted)
@@ -36,45 +36,45 @@ def cores() -> int:
 
 
 def find_memory_limit() -> float:
-    """The bytes beyond which the kernel kills a process of this container or Slurm job; infinite without such a limit."""
+    """Return the hard memory limit of this container or Slurm job in bytes, or infinity. Above it, the kernel kills a process."""
     limits = (_read_limit(folder / name) for folder in _list_groups("memory") for name in _HARD_LIMITS)
     return min(limits, default=math.inf)
 
 
 def find_free_memory() -> float:
-    """The bytes that this process and its children may still take. Cached files count as free."""
+    """Return the bytes that this process and its children may still allocate. The page cache counts as free."""
     import psutil
 
     amounts: list[float] = [psutil.virtual_memory().available]
     for folder in _list_groups("memory"):
         for limit, use, caches in _MEMORY_FILES:
-            if (most := _read_limit(folder / limit)) == math.inf:
+            if (limit_bytes := _read_limit(folder / limit)) == math.inf:
                 continue
             with contextlib.suppress(OSError, ValueError):
-                free = most - int((folder / use).read_text())
+                free = limit_bytes - int((folder / use).read_text())
                 amounts.append(free + _count_cached_bytes(folder, caches))
     return min(amounts)
 
 
 def find_granted_memory() -> float:
-    """The bytes that Slurm has granted, which it may enforce without a control group; infinite without such a grant."""
-    megabytes = _read_variable("SLURM_MEM_PER_NODE")
+    """Return the bytes that Slurm has granted, or infinity without a grant. Slurm may enforce it without a control group."""
+    megabytes = _read_int_variable("SLURM_MEM_PER_NODE")
     if not megabytes:
-        megabytes = _read_variable("SLURM_MEM_PER_CPU") * (_count_granted_cores() or cores())
+        megabytes = _read_int_variable("SLURM_MEM_PER_CPU") * (_count_granted_cores() or cores())
     return megabytes * 2**20 or math.inf
 
 
 def _count_granted_cores() -> int:
-    """The cores that Slurm has granted; 0 without a grant. A task of srun has its share, and a batch script has them all."""
-    per_task = _read_variable("SLURM_CPUS_PER_TASK")
-    on_node = _read_variable("SLURM_CPUS_ON_NODE")
-    if "SLURM_STEP_ID" in os.environ and _read_variable("SLURM_STEP_ID") < _FIRST_SPECIAL_STEP:
+    """Return the cores that Slurm has granted, or 0: those of one task under srun, and all on the node in a batch script."""
+    per_task = _read_int_variable("SLURM_CPUS_PER_TASK")
+    on_node = _read_int_variable("SLURM_CPUS_ON_NODE")
+    if "SLURM_STEP_ID" in os.environ and _read_int_variable("SLURM_STEP_ID") < _FIRST_SPECIAL_STEP:
         return per_task or on_node
     return on_node or per_task
 
 
 def _read_limit(file: Path) -> float:
-    """The bytes in a control group's file; infinite if it is missing or sets no limit."""
+    """Read a limit in bytes from a control group's file. Return infinity if the file is missing or sets no limit."""
     try:
         limit = int(file.read_text())
     except (OSError, ValueError):  # no such group, or "max"
@@ -83,7 +83,7 @@ def _read_limit(file: Path) -> float:
 
 
 def _count_cached_bytes(folder: Path, names: tuple[str, ...]) -> int:
-    """The sum of these entries in a control group's memory.stat; 0 if it has no such file."""
+    """Return the sum of these entries in a control group's memory.stat; 0 if it has no such file."""
     try:
         entries = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
     except OSError:
@@ -91,19 +91,19 @@ def _count_cached_bytes(folder: Path, names: tuple[str, ...]) -> int:
     return sum(int(entries.get(name, 0)) for name in names)
 
 
-def _read_variable(name: str) -> int:
-    """The number in an environment variable; 0 if it has none."""
+def _read_int_variable(name: str) -> int:
+    """Return an environment variable as an int, or 0 if it is unset or not a non-negative integer."""
     text = os.environ.get(name, "")
     return int(text) if text.isdecimal() else 0
 
 
 def _list_groups(controller: str) -> list[Path]:
-    """The folders of this process's control group and of those above it. In a container, only the root may exist."""
+    """Return the folders of this process's control group and its ancestors. In a container, only the root may exist."""
     folders = [GROUPS, GROUPS / controller]
     with contextlib.suppress(OSError, ValueError):
         for line in OWN_GROUPS.read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers or controller in controllers.split(","):
-                own = Path(path.lstrip("/"))
-                folders += [GROUPS / controllers / folder for folder in (own, *own.parents)]
+                group = Path(path.lstrip("/"))
+                folders += [GROUPS / controllers / folder for folder in (group, *group.parents)]
     return list(dict.fromkeys(folders))

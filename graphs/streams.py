@@ -1,4 +1,4 @@
-"""Random numbers of a seed, and of a round: NumPy's `RandomState`, whose stream is frozen, so all workers draw the same."""
+"""Seeded random generators. They use NumPy's `RandomState`, whose stream is frozen, so all workers draw the same numbers."""
 
 import threading
 
@@ -10,15 +10,15 @@ _reused = threading.local()
 
 
 def stream(seed: int, *more: int) -> np.random.RandomState:
-    """The random numbers of a seed (and of `more`, each below 2³²). All workers must draw the same, so None is refused."""
+    """Return a generator seeded with `seed` and `more`, each below 2³². None is rejected, as workers would draw differently."""
     seed = _checked_seed(seed)
     return np.random.RandomState([seed, *more] if more else seed)
 
 
 def stream_of_round(seed: int, k: int, *more: int) -> np.random.RandomState:
-    """The random numbers of round k, `stream(seed, k % 2³², k // 2³², *more)`, valid until the thread's next call.
+    """Return the generator for round k, equal to `stream(seed, k % 2³², k // 2³², *more)`.
 
-    A new `RandomState` takes twenty times as long as another seed for an old one.
+    It is valid only until this thread's next call, because reseeding a `RandomState` is twenty times as fast as creating one.
     """
     if not hasattr(_reused, "random"):
         _reused.random = np.random.RandomState(0)
@@ -29,5 +29,5 @@ def stream_of_round(seed: int, k: int, *more: int) -> np.random.RandomState:
 def _checked_seed(seed: int) -> int:
     seed = whole("seed", seed, 0)
     if seed >= 2**32:
-        raise ValueError(f"seed is {seed}. NumPy's RandomState takes seeds below 2³². Choose a smaller one.")
+        raise ValueError(f"seed must be below 2³², the limit of NumPy's RandomState, got {seed}")
     return seed

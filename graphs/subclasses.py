@@ -12,20 +12,25 @@ _ADAPTERS: dict[type, list[Callable[[Any], None]]] = {}
 
 
 def is_built_in(cls: type) -> bool:
-    """Whether this library defines the class."""
+    """Return whether this library defines the class."""
     return cls.__module__.partition(".")[0] in ("graphs", "gossip")
 
 
 def warn_user(message: str, category: type[Warning] = UserWarning) -> None:
-    """Warn at the nearest line of the user's code."""
-    frame, level = sys._getframe(), 1
+    """Issue a warning that is attributed to the nearest caller outside this library."""
+    frame = sys._getframe()
+    level = 1
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("graphs", "gossip", "abc"):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level += 1
     warnings.warn(message, category, stacklevel=level)
 
 
 def on_subclass(base: Any, adapt: Callable[[Any], None]) -> None:
-    """Call `adapt` with each subclass that a user defines. If `base` has an __init_subclass__, that calls `adapt_subclass`."""
+    """Register `adapt` to be called with each user-defined subclass of `base`.
+
+    If `base` already defines `__init_subclass__`, that method must call `adapt_subclass`.
+    """
     _ADAPTERS.setdefault(base, []).append(adapt)
 
     def __init_subclass__(cls: Any, **options: Any) -> None:
@@ -37,20 +42,20 @@ def on_subclass(base: Any, adapt: Callable[[Any], None]) -> None:
 
 
 def adapt_subclass(cls: type, base: type) -> None:
-    """Apply to a user's new class what `on_subclass` has registered for this base class."""
+    """Call the adapters that `on_subclass` has registered for `base` on `cls`, if it is user-defined."""
     if not is_built_in(cls):
         for adapt in _ADAPTERS.get(base, ()):
             adapt(cls)
 
 
 def is_redefined(cls: type, name: str) -> bool:
-    """Whether a user's class, or one of its bases that a user wrote, has a field or another member of this name."""
-    own = (base for base in cls.__mro__ if not is_built_in(base))
-    return any(name in vars(base) or name in inspect.get_annotations(base) for base in own)
+    """Return whether any user-defined class in the MRO of `cls` has a field or another member called `name`."""
+    user_classes = (base for base in cls.__mro__ if not is_built_in(base))
+    return any(name in vars(base) or name in inspect.get_annotations(base) for base in user_classes)
 
 
 def find_new_member(cls: type, base: type, name: str) -> Any:
-    """The member of this name that a subclass defines or takes from a mixin; None if it inherits it from a kind of `base`."""
+    """Return the member `name` if `cls` defines it or gets it from a mixin, or None if it comes from a parent of type `base`."""
     owner = next((each for each in cls.__mro__ if name in vars(each)), base)
     return vars(owner)[name] if owner is cls or not issubclass(owner, base) else None
 
@@ -59,7 +64,7 @@ def find_new_member(cls: type, base: type, name: str) -> Any:
 
 
 class InitSignature:
-    """The signature of a class by its __init__. Sphinx and early versions of Python 3.11 would take that of __new__."""
+    """A `__signature__` descriptor that reports __init__. Sphinx and early versions of Python 3.11 would report __new__."""
 
     def __get__(self, instance: Any, owner: Any) -> inspect.Signature | None:
         if instance is not None:
@@ -71,14 +76,18 @@ class InitSignature:
 
 
 def warn_of_shifted_fields(base: type, *counts: int) -> None:
-    """Warn when a subclass is called with a positional value that its own field took while `base` had only so many fields."""
+    """Make user subclasses of the dataclass `base` warn if a positional argument now sets another field than it used to.
+
+    `counts` are the numbers of positional fields that `base` had in earlier releases.
+    """
     FORMER_FIELD_COUNTS[base] = counts
     on_subclass(base, _check_calls)
 
 
 def _check_calls(cls: Any) -> None:
     if "__new__" not in vars(cls):  # `dataclass` has yet to write __init__
-        cls.__new__, cls.__signature__ = staticmethod(_checked_new), InitSignature()
+        cls.__new__ = staticmethod(_checked_new)
+        cls.__signature__ = InitSignature()
 
 
 def _checked_new(cls: Any, /, *args: Any, **options: Any) -> Any:
@@ -86,12 +95,13 @@ def _checked_new(cls: Any, /, *args: Any, **options: Any) -> Any:
     for count in FORMER_FIELD_COUNTS.get(base, ()):
         if len(args) <= count:
             continue
-        inherited, fields = _list_positional(base), _list_positional(cls)
-        own = fields[len(inherited) :]
-        if fields[: len(inherited)] == inherited and len(args) <= count + len(own):
+        inherited = _list_positional(base)
+        fields = _list_positional(cls)
+        added = fields[len(inherited) :]
+        if fields[: len(inherited)] == inherited and len(args) <= count + len(added):
             warn_user(
                 f"Argument {count + 1} of {cls.__name__} sets {inherited[count]}. In earlier releases {base.__name__} lacked "
-                f"that field, and the value went to {own[0]}. Give it by name: {own[0]}=… or {inherited[count]}=…."
+                f"that field, and the value went to {added[0]}. Pass it by name: {added[0]}=… or {inherited[count]}=…."
             )
             break
     others = (each.__new__ for each in cls.__mro__ if each is base or base not in each.__mro__)
@@ -112,12 +122,12 @@ if TYPE_CHECKING:
 else:
 
     class shadowable(property):
-        """A property that is newer than its class. Older code may assign to this name, and then reads its own value."""
+        """A property that an instance attribute can override, because code for an earlier release may assign to this name."""
 
         def __get__(self, instance: Any, owner: type | None = None, /) -> Any:
-            own = getattr(instance, "__dict__", ())  # a named tuple has none
-            if self.fget.__name__ in own:
-                return own[self.fget.__name__]
+            attributes = getattr(instance, "__dict__", ())  # a named tuple has none
+            if self.fget.__name__ in attributes:
+                return attributes[self.fget.__name__]
             return super().__get__(instance, owner)
 
         def __set__(self, instance: Any, value: Any, /) -> None:

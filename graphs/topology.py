@@ -1,4 +1,4 @@
-"""A topology says who may talk to whom: n workers and directed edges (source, target), frozen and sorted, no loops."""
+"""The communication graph: n workers and an immutable, sorted list of directed edges (source, target) without self-loops."""
 
 import hashlib
 import warnings
@@ -26,10 +26,10 @@ class Topology:
         names: the label of each worker in the source of the graph (city names, networkx nodes), or None.
         lengths: (E,) float64, kilometres of each column of `edge_index`, or None.
         positions: (n, 2) float64, x and y (longitude and latitude where the graph is geographic), or None.
-        weights: (n, n) sparse float64, the weights in the source of the graph, or None. Only `graphs.given` mixes by them, and
-            they do not count when topologies are compared.
+        weights: (n, n) sparse float64, the weights in the source of the graph, or None. Only `graphs.given` uses them for mixing,
+            and they are ignored when topologies are compared.
 
-    The columns are kept sorted by (source, target). Loops and duplicates are refused here (`ValueError`); the
+    The columns are kept sorted by (source, target). Self-loops and duplicates raise a `ValueError` here; the
     `from_…` functions remove them with a warning. Self weights are not edges: they come from the weight rule.
 
     >>> square = Topology(4, torch.tensor([[0, 1, 1, 2, 2, 3, 3, 0], [1, 0, 2, 1, 3, 2, 0, 3]]))
@@ -52,13 +52,15 @@ class Topology:
         if edges.numel() and (int(edges.min()) < 0 or int(edges.max()) >= n):
             column = int(((edges < 0) | (edges >= n)).any(0).nonzero()[0])
             raise ValueError(
-                f"Edge {tuple(edges[:, column].tolist())} is outside the {n} workers 0 … {n - 1}. Raise n or renumber."
+                f"Edge {tuple(edges[:, column].tolist())} is outside the {n} workers 0 … {n - 1}. Increase n or renumber "
+                "the workers."
             )
         key = edges[0] * n + edges[1]
-        lengths, positions = _copied(self.lengths), _copied(self.positions)
+        lengths = _copy_as_float64(self.lengths)
+        positions = _copy_as_float64(self.positions)
         if lengths is not None and lengths.shape != key.shape:
             raise ValueError(
-                f"lengths has shape {tuple(lengths.shape)}. It must have one entry per message, ({key.numel()},)."
+                f"lengths must have shape ({key.numel()},), with one entry per directed edge, got {tuple(lengths.shape)}"
             )
         if lengths is not None and (wrong := ~((lengths >= 0) & lengths.isfinite())).any():
             bad = int(wrong.nonzero()[0])
@@ -68,23 +70,29 @@ class Topology:
             )
         if not bool((key[1:] > key[:-1]).all()):
             key, order = key.sort()
-            edges, lengths = edges[:, order], None if lengths is None else lengths[order]
+            edges = edges[:, order]
+            if lengths is not None:
+                lengths = lengths[order]
         repeated = (key[1:] == key[:-1]).nonzero()
         if len(repeated) or bool((edges[0] == edges[1]).any()):
-            bad = edges[:, int(repeated[0])] if len(repeated) else edges[:, edges[0] == edges[1]][:, 0]
-            kind = "appears twice" if len(repeated) else "is a loop"
+            if len(repeated):
+                bad = edges[:, int(repeated[0])]
+                problem = "appears twice"
+            else:
+                bad = edges[:, edges[0] == edges[1]][:, 0]
+                problem = "is a loop"
             raise ValueError(
-                f"Edge {tuple(bad.tolist())} {kind}. A topology holds each message once and no loops. graphs.from_edges "
-                "removes both."
+                f"Edge {tuple(bad.tolist())} {problem}. A topology cannot have duplicate edges or self-loops. Use "
+                "graphs.from_edges, which removes both."
             )
         names = None if self.names is None else tuple(str(name) for name in self.names)
         if names is not None and len(names) != n:
-            raise ValueError(f"There are {len(names)} names for {n} workers. Give one name per worker, or no names.")
+            raise ValueError(f"names must have one entry per worker, got {len(names)} names for {n} workers")
         if positions is not None and positions.shape != (n, 2):
-            raise ValueError(f"positions has shape {tuple(positions.shape)}. It must be ({n}, 2).")
+            raise ValueError(f"positions must have shape ({n}, 2), got {tuple(positions.shape)}")
         weights = None if self.weights is None else checked(self.weights).to_sparse_coo().clone()
         if weights is not None and len(weights) != n:
-            raise ValueError(f"weights has shape {tuple(weights.shape)}. It must be ({n}, {n}).")
+            raise ValueError(f"weights must have shape ({n}, {n}), got {tuple(weights.shape)}")
         edges = edges.clone(memory_format=torch.contiguous_format)
         fields = {"n": n, "edge_index": edges, "names": names, "lengths": lengths, "positions": positions}
         for field, value in (fields | {"weights": weights}).items():
@@ -102,7 +110,7 @@ class Topology:
 
     @property
     def messages(self) -> int:
-        """Messages in one round: the columns of `edge_index`."""
+        """The number of messages in one round, which is the number of directed edges."""
         return self.edge_index.shape[1]
 
     @cached_property
@@ -153,7 +161,7 @@ class Topology:
 
     @cached_property
     def components(self) -> tuple[tuple[int, ...], ...]:
-        """The (strong) components, each sorted, by first member."""
+        """The (strongly) connected components as sorted tuples of workers, ordered by their first worker."""
         order = torch.argsort(self.component_of, stable=True)
         sizes = torch.bincount(self.component_of).tolist()
         return tuple(tuple(part.tolist()) for part in order.split(sizes))
@@ -167,16 +175,17 @@ class Topology:
             raise ValueError(
                 f"The graph has {len(self.components)} components. Only a connected graph has a diameter. See .components."
             )
-        csr, block = self._csr(), 1 + 10**7 // self.n
+        csr = self._csr()
+        block = 1 + 10**7 // self.n
         return max(
             int(shortest_path(csr, unweighted=True, indices=np.arange(i, min(i + block, self.n))).max())
             for i in range(0, self.n, block)
         )
 
     def neighbours(self, worker: int) -> tuple[int, ...]:
-        """The workers from which `worker` receives, sorted."""
+        """Return the workers from which `worker` receives, sorted."""
         if whole("worker", worker, 0) >= self.n:
-            raise ValueError(f"worker is {worker}. The workers are 0 … {self.n - 1}.")
+            raise ValueError(f"worker must be in 0 … {self.n - 1}, got {worker}")
         return tuple(sorted(self.source[self.target == worker].tolist()))
 
     @cached_property
@@ -193,8 +202,8 @@ class Topology:
         return (
             (self.n, self.names) == (other.n, other.names)
             and torch.equal(self.edge_index, other.edge_index)
-            and _same(self.lengths, other.lengths)
-            and _same(self.positions, other.positions)
+            and _optional_equal(self.lengths, other.lengths)
+            and _optional_equal(self.positions, other.positions)
         )
 
     def __str__(self) -> str:
@@ -216,7 +225,7 @@ class Topology:
         return f"<{self}>"
 
     def to_networkx(self) -> Any:
-        """A networkx `Graph` (or `DiGraph`) on nodes 0 … n−1, with `name`, `pos` and `length` where known."""
+        """Return a networkx `Graph` (or `DiGraph`) on nodes 0 … n−1, with `name`, `pos` and `length` where known."""
         import networkx as nx
 
         graph = nx.DiGraph() if self.directed else nx.Graph()
@@ -233,9 +242,9 @@ class Topology:
         return graph
 
     def to_data(self, W: Any = None) -> Any:
-        """A `torch_geometric.data.Data` with `num_nodes`, `edge_index`, and `pos`, `length`, `names` where known.
+        """Return a `torch_geometric.data.Data` with `num_nodes`, `edge_index`, and `pos`, `length`, `names` where known.
 
-        With a mixing matrix W, or else the topology's own `weights`, it has `edge_weight`: W_ij on the edge j → i, and self
+        With a mixing matrix W, or else the topology's `weights`, it has `edge_weight`: W_ij on the edge j → i, and self
         weights on loops. A sum over PyG's messages is then W x.
         """
         with warnings.catch_warnings():
@@ -246,7 +255,8 @@ class Topology:
 
         fields: dict[str, Any] = {"edge_index": self.edge_index.clone(), "num_nodes": self.n, "pos": self.positions}
         fields |= {"length": self.lengths, "names": self.names}
-        if (W := self.weights if W is None else checked(W)) is not None:
+        W = self.weights if W is None else checked(W)
+        if W is not None:
             fields |= _weighted_edges(self, W)
         return Data(**{name: value for name, value in fields.items() if value is not None})
 
@@ -258,58 +268,68 @@ class Topology:
 
 
 def _weighted_edges(topology: Topology, W: Tensor) -> dict[str, Tensor | None]:
-    """`edge_index`, `edge_weight` and `length` of the messages of W, with the topology's other edges if W keeps to its edges."""
-    if len(W) != (n := topology.n):
+    """Return PyG's `edge_index`, `edge_weight` and `length` for the non-zero entries of W.
+
+    If W uses only edges of the topology, the unused edges are included with weight 0. Otherwise `length` is None.
+    """
+    n = topology.n
+    if len(W) != n:
         raise ValueError(f"W mixes {len(W)} workers and the topology has {n}. Both must have the same n.")
     target, source, values = entries(W)
-    own, keys = topology.source * n + topology.target, source * n + target
-    on_edges = bool((torch.isin(keys, own) | (source == target)).all())
-    edges = (torch.cat([keys, own]) if on_edges else keys).unique()
+    topology_keys = topology.source * n + topology.target
+    keys = source * n + target
+    on_edges = bool((torch.isin(keys, topology_keys) | (source == target)).all())
+    edges = (torch.cat([keys, topology_keys]) if on_edges else keys).unique()
 
-    def spread(places: Tensor, numbers: Tensor) -> Tensor:
-        return torch.zeros(len(edges), dtype=torch.float64).index_copy(0, torch.searchsorted(edges, places), numbers)
+    def spread(edge_keys: Tensor, edge_values: Tensor) -> Tensor:
+        positions = torch.searchsorted(edges, edge_keys)
+        return torch.zeros(len(edges), dtype=torch.float64).index_copy(0, positions, edge_values)
 
-    lengths = spread(own, topology.lengths) if on_edges and topology.lengths is not None else None
+    lengths = None
+    if on_edges and topology.lengths is not None:
+        lengths = spread(topology_keys, topology.lengths)
     return {"edge_index": torch.stack([edges // n, edges % n]), "edge_weight": spread(keys, values), "length": lengths}
 
 
 def indices(edges: Any, name: str) -> Tensor:
-    """(2, E) int64 on the CPU; `ValueError` for another shape, and for any type that is not a signed integer."""
+    """Convert an edge index to a (2, E) int64 tensor on the CPU. Raise `ValueError` unless it is (2, E) of signed integers."""
     edges = torch.as_tensor(edges).detach().cpu()
-    whole_numbers = edges.dtype in (torch.int8, torch.int16, torch.int32, torch.int64) or not edges.numel()
-    if edges.ndim != 2 or edges.shape[0] != 2 or not whole_numbers:
+    is_integer = edges.dtype in (torch.int8, torch.int16, torch.int32, torch.int64) or not edges.numel()
+    if edges.ndim != 2 or edges.shape[0] != 2 or not is_integer:
         raise ValueError(
-            f"{name} has shape {tuple(edges.shape)} and dtype {edges.dtype}. It must be (2, E) of signed integers, rows "
-            "source and target. A list of pairs (E, 2) goes through graphs.from_edges."
+            f"{name} must be a (2, E) tensor of signed integers with the sources and targets, got shape "
+            f"{tuple(edges.shape)} and dtype {edges.dtype}. For an (E, 2) list of pairs, use graphs.from_edges."
         )
     return edges.to(torch.int64)
 
 
-def _copied(values: Any) -> Tensor | None:
+def _copy_as_float64(values: Any) -> Tensor | None:
     return None if values is None else torch.as_tensor(values).detach().to("cpu", torch.float64, copy=True)
 
 
-def _same(a: Tensor | None, b: Tensor | None) -> bool:
-    return (a is None) == (b is None) and (a is None or b is None or torch.equal(a, b))
+def _optional_equal(a: Tensor | None, b: Tensor | None) -> bool:
+    if a is None or b is None:
+        return a is b
+    return torch.equal(a, b)
 
 
-def checked_topology(topology: Any, rule: str) -> Topology:
-    """The topology itself, or a `ValueError` if it is not a `Topology`."""
+def checked_topology(topology: object, rule: str) -> Topology:
+    """Return `topology`, or raise `ValueError` if it is not a `Topology`. `rule` names the caller in the message."""
     if not isinstance(topology, Topology):
         raise ValueError(
-            f"{rule} takes a graphs.Topology, not {type(topology).__name__}. Make one by graphs.ring(n), "
+            f"{rule} takes a graphs.Topology, not {type(topology).__name__}. Build one with graphs.ring(n), "
             "graphs.from_networkx, from_data, from_edges or from_adjacency."
         )
     return topology
 
 
 def undirected(topology: Topology, rule: str) -> Topology:
-    """The topology itself, or `Incompatible` when it is directed."""
+    """Return `topology`, or raise `Incompatible` if it is directed. `rule` names the caller in the message."""
     if checked_topology(topology, rule).directed:
         present = set((topology.source * topology.n + topology.target).tolist())
         i, j = next((i, j) for i, j in topology.edge_index.T.tolist() if j * topology.n + i not in present)
         raise Incompatible(
-            f"{rule} needs an undirected graph, and the edge {i} → {j} has no reverse. Use graphs.push (for push-sum) or "
-            "graphs.pull. On a regular directed graph graphs.uniform does, too."
+            f"{rule} needs an undirected graph, but the edge {i} → {j} has no reverse. Use graphs.push (for push-sum) or "
+            "graphs.pull. On a regular directed graph, graphs.uniform also works."
         )
     return topology

@@ -208,7 +208,7 @@ def test_no_edges_and_one_worker():  # GRAPH-27, GRAPH-04
     assert one.connected
     assert not one.directed
     assert one.diameter == 0
-    with pytest.raises(ValueError, match="Give the number of workers"):
+    with pytest.raises(ValueError, match="number of workers is required"):
         from_edges([])
 
 
@@ -248,28 +248,28 @@ def test_a_topology_is_frozen():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Topology(0, torch.empty(2, 0)), "n is 0"),
-        (lambda: Topology(2.5, torch.empty(2, 0)), "n is 2.5"),
-        (lambda: Topology(2, torch.tensor([[0, 1]])), "must be \\(2, E\\)"),
-        (lambda: Topology(2, torch.tensor([[0.0], [1.0]])), "must be \\(2, E\\)"),
+        (lambda: Topology(0, torch.empty(2, 0)), "n must be an integer >= 1, got 0"),
+        (lambda: Topology(2.5, torch.empty(2, 0)), "n must be an integer >= 1, got 2.5"),
+        (lambda: Topology(2, torch.tensor([[0, 1]])), "must be a \\(2, E\\)"),
+        (lambda: Topology(2, torch.tensor([[0.0], [1.0]])), "must be a \\(2, E\\)"),
         (lambda: Topology(2, torch.tensor([[0], [1]]), names=("a",)), "1 names for 2 workers"),
-        (lambda: Topology(2, torch.tensor([[0], [1]]), lengths=torch.ones(3)), "one entry per message"),
+        (lambda: Topology(2, torch.tensor([[0], [1]]), lengths=torch.ones(3)), "one entry per directed edge"),
         (lambda: Topology(2, torch.tensor([[0], [1]]), positions=torch.ones(3, 2)), "positions"),
-        (lambda: from_edges([(0, 1, 2)]), "is no edge"),
+        (lambda: from_edges([(0, 1, 2)]), "edge must be a .* pair"),
         (lambda: from_edges([("a", "b")], n=3), "the edges name 2 workers"),
-        (lambda: from_edges(["ab", "bc"]), "'ab' is no edge"),
-        (lambda: from_edges({0: [1], 1: [2]}), "0 is no edge"),
-        (lambda: from_edges(np.array([1, 2])), "1 is no edge"),
-        (lambda: ring(4).neighbours(4), "worker is 4. The workers are 0 … 3"),
-        (lambda: ring(4).neighbours(-1), "worker is -1"),
+        (lambda: from_edges(["ab", "bc"]), "edge must be a .* pair, got 'ab'"),
+        (lambda: from_edges({0: [1], 1: [2]}), "edge must be a .* pair, got 0"),
+        (lambda: from_edges(np.array([1, 2])), "edge must be a .* pair, got 1"),
+        (lambda: ring(4).neighbours(4), "worker must be in 0 … 3, got 4"),
+        (lambda: ring(4).neighbours(-1), "worker must be an integer >= 0, got -1"),
         (lambda: from_edges([(0, 1)], lengths=[1.0, 2.0]), "2 lengths for 1 edges"),
         (lambda: from_adjacency(np.ones((2, 3))), "must be square"),
         (lambda: from_adjacency([[0, 1], [0, 0]], directed=False), "not symmetric"),
         (lambda: from_networkx(nx.Graph()), "no nodes"),
-        (lambda: Topology(torch.tensor(2.5), torch.empty(2, 0)), "n is tensor\\(2.5"),
+        (lambda: Topology(torch.tensor(2.5), torch.empty(2, 0)), "n must be an integer >= 1, got tensor\\(2.5"),
         (lambda: from_edges([(10**12, 1)]), "beyond the limit of 67,108,864 workers.*renumbered"),
         (lambda: ring(10**20), "beyond the limit of 67,108,864 workers"),
-        (lambda: circulant(6, [1.5]), "an offset is 1.5. It must be an integer"),
+        (lambda: circulant(6, [1.5]), "an offset must be an integer, got 1.5"),
         (lambda: from_edges([(0, 1), (2, None)]), "missing label"),
         (lambda: from_edges(np.array([[0, np.nan]])), "missing label"),
         (lambda: from_edges({(0, 1)}, lengths=[1.0]), "a set has no order"),
@@ -279,7 +279,7 @@ def test_a_topology_is_frozen():
         (lambda: from_adjacency([[0, math.nan], [1, 0]]), "A\\[0, 1\\] is nan"),
         (lambda: from_adjacency([[0, math.inf], [1, 0]]), "A\\[0, 1\\] is inf"),
         (lambda: from_adjacency("ring"), "'ring' is not an adjacency matrix"),
-        (lambda: from_adjacency([[0, 1], [1]]), "rows of equally many numbers"),
+        (lambda: from_adjacency([[0, 1], [1]]), "numeric rows of equal length"),
         (lambda: from_networkx([(0, 1)]), "list is not a networkx graph"),
         (lambda: from_data(nx.path_graph(2)), "Graph is not a homogeneous"),
         (lambda: from_data(Data(edge_index=torch.tensor([[0, 1], [1, 2], [2, 0]]), num_nodes=3)), "\\(3, 2\\)"),
@@ -299,16 +299,16 @@ def test_errors_name_the_value(make, message):
 def test_edges_that_are_no_whole_numbers_are_refused_with_their_type(dtype):
     edges = torch.tensor([[0, 1], [1, 0]]).to(dtype)
     for make in (lambda: Topology(2, edges), lambda: from_data(Data(edge_index=edges, num_nodes=2))):
-        with pytest.raises(ValueError, match=f"dtype {dtype}. It must be .2, E. of signed integers"):
+        with pytest.raises(ValueError, match=f"must be a .2, E. tensor of signed integers.* dtype {dtype}"):
             make()
     if dtype == torch.float32:  # as numpy.loadtxt reads pairs; but no fractions
         assert from_edges(edges.T).n == 2
         for pairs in ((edges.T + 0.5), (edges.T + 0.5).numpy(), [(0.5, 1)]):
-            with pytest.raises(ValueError, match=r"ends at 0.5. A worker is a whole number or a name"):
+            with pytest.raises(ValueError, match=r"endpoints of an edge must be integers or names, got 0.5"):
                 from_edges(pairs)
     else:
         for pairs in (edges.T, edges.T.numpy()):
             with pytest.raises(ValueError, match="edges has dtype .*If it is a mask"):
                 from_edges(pairs)
-        with pytest.raises(ValueError, match="ends at True"):
+        with pytest.raises(ValueError, match="must be integers or names, got True"):
             from_edges([(True, False)])
