@@ -26,19 +26,19 @@ def from_edges(
     lengths: Iterable[float] | None = None,
     weights: Iterable[float] | None = None,
 ) -> Topology:
-    """The topology of a list of pairs (source, target).
+    """Build a topology from a list of (source, target) pairs.
 
-    Whole numbers (also as text or floats, as files give them) are the numbers of the workers, in any order, and n is
+    Integer labels (also as text or floats, as files give them) are the worker ids, in any order, and n is
     the largest plus one by default. Other labels are numbered in order of appearance and kept as `names`. Loops and
     repeated edges are removed with a warning. Undirected by default: a pair stands for both directions, and the list may
     hold both (a, b) and (b, a).
 
     Args:
-        edges: pairs, or an (E, 2) array; truth values, uint8 masks and fractions are refused (`ValueError`).
+        edges: pairs, or an (E, 2) array. Booleans, uint8 masks and non-integer numbers raise a `ValueError`.
         n: number of workers, needed when the last ones have no edge.
         directed: whether (a, b) means only that a sends to b.
         lengths: kilometres of each pair.
-        weights: of each pair, for `given`. A loop holds a self weight.
+        weights: the mixing weight of each pair, for `given`. A loop holds a self weight.
 
     >>> from_edges([(3, 0), (1, 2), (0, 1)]).neighbours(0)
     (1, 3)
@@ -46,76 +46,79 @@ def from_edges(
     ('Oslo', 'Bern', 'Rome')
     """
     if isinstance(edges, (set, frozenset)):
-        # the order of a set differs between processes, and with it the numbers of the workers
+        # The order of a set differs between processes, and so would the worker ids.
         if lengths is not None or weights is not None:
-            raise ValueError(
-                "edges is a set, and a set has no order that `lengths` or `weights` could follow. Give a list of pairs."
-            )
+            raise ValueError("edges must be a list if `lengths` or `weights` is given, because a set has no order")
         edges = sorted(edges, key=str)
     dtype = str(getattr(edges, "dtype", ""))
     if "bool" in dtype or "uint8" in dtype or "complex" in dtype:
         raise ValueError(
-            f"edges has dtype {dtype}. Workers are whole numbers of a signed type, or labels. If it is a mask, pass "
-            "mask.nonzero()."
+            f"edges has dtype {dtype}, but workers must be signed integers or labels. If it is a mask, pass mask.nonzero()."
         )
     pairs: list[Any] = edges.tolist() if isinstance(edges, (Tensor, np.ndarray)) else list(edges)
-    if not all(map(_pair, pairs)):
-        bad = next(pair for pair in pairs if not _pair(pair))
+    if not all(map(_is_pair, pairs)):
+        bad = next(pair for pair in pairs if not _is_pair(pair))
         raise ValueError(
-            f"{bad!r} is no edge. Each must be a pair (source, target). Lengths go into `lengths`, and an edge_index of "
-            "shape (2, E) into from_edges(edge_index.T)."
+            f"Each edge must be a (source, target) pair, got {bad!r}. Pass lengths with `lengths`. For an edge_index of "
+            "shape (2, E), use from_edges(edge_index.T)."
         )
     labels = [label for pair in pairs for label in pair]
     for label in labels:
         if isinstance(label, (bool, np.bool_)) or isinstance(label, (float, np.floating)) and label % 1 > 0:
-            raise ValueError(f"An edge ends at {label!r}. A worker is a whole number or a name. Convert it first.")
-    numbered, names = _whole_labels(labels), None
+            raise ValueError(f"The endpoints of an edge must be integers or names, got {label!r}")
+    numbered = _labels_as_ints(labels)
+    names = None
     if numbered is not None:
         pairs = list(zip(numbered[::2], numbered[1::2]))
     else:
         if any(label is None or label != label for label in labels):
-            raise ValueError("An edge ends at a missing label (None or NaN). Remove that row.")
+            raise ValueError("An edge has a missing label (None or NaN) as an endpoint. Remove that edge.")
         names = list(dict.fromkeys(labels))
         numbers = {label: number for number, label in enumerate(names)}
         if n is not None and len(names) != n:
             raise ValueError(
-                f"n is {n}, and the edges name {len(names)} workers. Leave n out, or number the workers 0 … n−1."
+                f"n is {n}, but the edges name {len(names)} workers. Omit n, or number the workers 0 … n−1."
             )
-        pairs, n = [(numbers[a], numbers[b]) for a, b in pairs], len(names)
+        pairs = [(numbers[a], numbers[b]) for a, b in pairs]
+        n = len(names)
     if n is None:
         if not pairs:
-            raise ValueError("There are no edges and no n. Give the number of workers, from_edges([], n=4).")
+            raise ValueError("The number of workers is required if there are no edges, as in from_edges([], n=4).")
         n = worker_count(max(map(max, pairs)) + 1)
         if min(map(min, pairs)) == 1:
             warnings.warn(
-                "Worker 0 has no edge. Workers count from 0. If the list counts from 1, subtract 1, else give n.",
+                "Worker 0 has no edge. Worker ids start at 0: if yours start at 1, subtract 1. Otherwise pass n to silence "
+                "this warning.",
                 stacklevel=2,
             )
     n = worker_count(n)
     table = torch.tensor(pairs, dtype=torch.int64).reshape(-1, 2)
-    km, values = _per_edge(lengths, "length", len(table)), _per_edge(weights, "weight", len(table))
+    km = _per_edge_tensor(lengths, "length", len(table))
+    values = _per_edge_tensor(weights, "weight", len(table))
     return join(n, table[:, 0], table[:, 1], directed, names, km, report=True, weights=values)
 
 
-def _per_edge(values: Iterable[float] | None, name: str, edges: int) -> Tensor | None:
-    column = None if values is None else torch.tensor(list(values), dtype=torch.float64)
-    if column is not None and len(column) != edges:
-        raise ValueError(f"There are {len(column)} {name}s for {edges} edges. Give one {name} per pair.")
+def _per_edge_tensor(values: Iterable[float] | None, name: str, edges: int) -> Tensor | None:
+    if values is None:
+        return None
+    column = torch.tensor(list(values), dtype=torch.float64)
+    if len(column) != edges:
+        raise ValueError(f"Expected one {name} per edge, got {len(column)} {name}s for {edges} edges")
     return column
 
 
 def from_adjacency(A: Any, *, directed: bool | None = None) -> Topology:
-    """The topology of an adjacency matrix (tensor, array, or scipy sparse): A[i, j] ≠ 0 means that i sends to j.
+    """Build a topology from an adjacency matrix (tensor, array, or scipy sparse): A[i, j] ≠ 0 means that i sends to j.
 
-    The values are kept as `weights`, so `given` returns a mixing matrix unchanged. `directed=None` keeps what the matrix says;
-    `directed=False` refuses a matrix that is not symmetric in its pattern.
+    The values are kept as `weights`, so `given` returns a mixing matrix unchanged. `directed=None` infers the direction from the
+    matrix; `directed=False` raises a `ValueError` if its non-zero pattern is not symmetric.
 
     >>> from_adjacency([[0, 1, 0], [1, 0, 1], [0, 1, 0]]).degree.tolist()
     [1, 2, 1]
     """
     A = tensor(A, "an adjacency matrix")
     if A.ndim != 2 or A.shape[0] != A.shape[1]:
-        raise ValueError(f"The adjacency matrix has shape {tuple(A.shape)}. It must be square, one row per worker.")
+        raise ValueError(f"The adjacency matrix must be square, with one row per worker, got shape {tuple(A.shape)}")
     row, column, value = entries(A)
     if not bool(value.isfinite().all()):
         bad = int(value.isfinite().logical_not().nonzero()[0])
@@ -123,27 +126,27 @@ def from_adjacency(A: Any, *, directed: bool | None = None) -> Topology:
             f"A[{int(row[bad])}, {int(column[bad])}] is {value[bad].item()}. Every entry must be a finite number. Write 0 where "
             "there is no edge."
         )
-    topology = join(A.shape[0], row, column, directed=True, report=True, weights=_real(value, len(value)))
-    if topology.weights is not None:  # as they were written, not by receiver
+    topology = join(A.shape[0], row, column, directed=True, report=True, weights=_usable_weights(value, len(value)))
+    if topology.weights is not None:  # `join` indexes them by receiver, so transpose them back
         topology = dataclasses.replace(topology, weights=topology.weights.t())
     if directed is False and topology.directed:
         raise ValueError(
-            "The matrix is not symmetric in its pattern, and directed is False. Pass directed=True, or A + A.T."
+            "directed=False, but the non-zero pattern of the matrix is not symmetric. Pass directed=True, or A + A.T."
         )
     return topology
 
 
 def from_networkx(graph: Any, *, length: str | None = "length", weight: str | None = "weight") -> Topology:
-    """The topology of a networkx graph.
+    """Convert a networkx graph to a topology.
 
     Nodes labelled 0 … n−1 keep their numbers, in whatever order they were added, also as text (as
-    `networkx.read_edgelist` reads them). Other whole numbers are renumbered in increasing order, all other labels in the
+    `networkx.read_edgelist` reads them). Other integers are renumbered in increasing order, all other labels in the
     order of the graph, and `names` holds the labels.
 
     Args:
         graph: `Graph`, `DiGraph`, or a multigraph, whose parallel edges are merged with a warning.
         length: the edge attribute that holds kilometres; used when every edge has it.
-        weight: the edge attribute that `given` mixes by; used when every edge has a number there.
+        weight: the edge attribute that holds the mixing weights for `given`; used when every edge has a number there.
 
     >>> import networkx as nx
     >>> from_networkx(nx.petersen_graph()).degree.tolist()
@@ -161,44 +164,47 @@ def from_networkx(graph: Any, *, length: str | None = "length", weight: str | No
     target = torch.tensor([number[b] for _, b, _ in edges], dtype=torch.int64)
     km = [float(data[length]) for _, _, data in edges if length and data.get(length) is not None]
     lengths = torch.tensor(km, dtype=torch.float64) if km and len(km) == len(edges) else None
-    places = [graph.nodes[node].get("pos") for node in nodes]
-    all_placed = all(spot is not None and len(spot) == 2 for spot in places)
-    positions = torch.tensor([tuple(map(float, spot)) for spot in places], dtype=torch.float64) if all_placed else None
+    coordinates = [graph.nodes[node].get("pos") for node in nodes]
+    positions = None
+    if all(point is not None and len(point) == 2 for point in coordinates):
+        positions = torch.tensor([tuple(map(float, point)) for point in coordinates], dtype=torch.float64)
     if names is None and all("name" in graph.nodes[node] for node in nodes):
         names = [graph.nodes[node]["name"] for node in nodes]
-    weights = _real([data.get(weight) for _, _, data in edges], len(edges))
+    weights = _usable_weights([data.get(weight) for _, _, data in edges], len(edges))
     return join(n, source, target, graph.is_directed(), names, lengths, positions, report=True, weights=weights)
 
 
 def order_nodes(graph: Any) -> tuple[list[Any], list[Any] | None]:
-    """The nodes of a networkx graph in the order of their workers, and their labels unless these are 0 … n−1."""
+    """Return the nodes of a networkx graph ordered by worker id, and their labels, or None if these are 0 … n−1."""
     nodes = list(graph.nodes)
     if not nodes:
         raise ValueError("The graph has no nodes. A topology needs at least one worker.")
-    numbered = _whole_labels(nodes)
+    numbered = _labels_as_ints(nodes)
     if numbered is not None:
         nodes = [node for _, node in sorted(zip(numbered, nodes), key=lambda pair: pair[0])]
-    return nodes, None if numbered is not None and sorted(numbered) == list(range(len(nodes))) else nodes
+        if sorted(numbered) == list(range(len(nodes))):
+            return nodes, None
+    return nodes, nodes
 
 
-def _real(values: Any, count: int) -> Tensor | None:
-    """The weights of so many edges as float64; None unless they are finite numbers, as a graph is usable without them."""
+def _usable_weights(values: Any, count: int) -> Tensor | None:
+    """Convert `count` edge weights to float64. Return None unless all are finite numbers, since weights are optional."""
     try:
-        column = (
-            values.detach().cpu()
-            if isinstance(values, Tensor)
-            else torch.from_numpy(np.array(values, dtype=np.float64))
-        )
+        if isinstance(values, Tensor):
+            column = values.detach().cpu()
+        else:
+            column = torch.from_numpy(np.array(values, dtype=np.float64))
     except (TypeError, ValueError):
         return None
-    usable = (
-        values is not None and column.numel() == count and not column.is_complex() and bool(column.isfinite().all())
-    )
-    return column.double().reshape(count) if usable else None
+    if values is None or column.numel() != count or column.is_complex() or not bool(column.isfinite().all()):
+        return None
+    return column.double().reshape(count)
 
 
 def from_data(data: Any) -> Topology:
-    """The topology of a `torch_geometric.data.Data`: its `edge_index`, `num_nodes`, `edge_weight`, `pos`, `length` and `names`.
+    """Convert a `torch_geometric.data.Data` to a topology.
+
+    It reads `edge_index`, `num_nodes`, `edge_weight`, `pos`, `length` and `names`.
 
     `pos` (n, 2) and `length` (E,) are taken where they have these shapes. Loops and repeated columns are removed with a
     warning. n is `num_nodes`, so isolated nodes count. `edge_weight` (E,), or else `weight`, is kept for `given`: that of the
@@ -216,36 +222,41 @@ def from_data(data: Any) -> Topology:
     n = whole("data.num_nodes", data.num_nodes, 1)
     if getattr(data, "adj_t", None) is not None:
         raise ValueError(
-            "The edges are in data.adj_t, but data.edge_index is needed. Leave out the transform ToSparseTensor."
+            "The edges are in data.adj_t, but data.edge_index is needed. Remove the ToSparseTensor transform."
         )
     edges = indices(torch.empty(2, 0) if data.edge_index is None else data.edge_index, "data.edge_index")
-    pos, km = getattr(data, "pos", None), getattr(data, "length", None)
+    pos = getattr(data, "pos", None)
+    km = getattr(data, "length", None)
     positions = pos.double() if isinstance(pos, Tensor) and pos.shape == (n, 2) else None
     lengths = km.double() if isinstance(km, Tensor) and km.shape == edges.shape[1:] else None
     values = getattr(data, "edge_weight", None)
-    weights = _real(getattr(data, "weight", None) if values is None else values, edges.shape[1])
+    if values is None:
+        values = getattr(data, "weight", None)
+    weights = _usable_weights(values, edges.shape[1])
     names = getattr(data, "names", None)
     return join(n, edges[0], edges[1], True, names, lengths, positions, report=True, weights=weights)
 
 
-def _pair(edge: Any) -> bool:
+def _is_pair(edge: Any) -> bool:
     return not isinstance(edge, str) and hasattr(edge, "__len__") and len(edge) == 2
 
 
 def whole_number(text: str) -> int | None:
-    """The whole number that a text stands for, also as `numpy.savetxt` and pandas write it, or None.
+    """Parse a non-negative integer, also in the float notation of `numpy.savetxt` and pandas. Return None for other text.
 
     >>> [whole_number(text) for text in ("12", "3.0", "1.200000e+01", "007", "1.5", "Bern")]
     [12, 3, 12, None, None, None]
     """
     if text.isdecimal():
         return int(text) if str(int(text)) == text else None
-    number = float(text) if re.fullmatch(r"\d+\.\d+(e[+-]\d+)?", text) else 0.5
+    if not re.fullmatch(r"\d+\.\d+(e[+-]\d+)?", text):
+        return None
+    number = float(text)
     return int(number) if number.is_integer() else None
 
 
-def _whole_labels(labels: Iterable[Any]) -> list[int] | None:
-    """The labels as ints if all are whole numbers, also as text (`read_edgelist`) or floats (`loadtxt`), else None."""
+def _labels_as_ints(labels: Iterable[Any]) -> list[int] | None:
+    """Return the labels as ints if all are integers, also as text (`read_edgelist`) or floats (`loadtxt`), else None."""
     numbers: list[int] = []
     for label in labels:
         number: Any = whole_number(label) if isinstance(label, str) else label
@@ -267,20 +278,22 @@ def join(
     report: bool = False,
     weights: Tensor | None = None,
 ) -> Topology:
-    """The topology with these edges (and, unless directed, their reverses), without loops and repeats.
+    """Build a topology from edges, dropping self-loops and duplicates. Unless `directed`, the reverse edges are added.
 
     With `report` a `UserWarning` counts the loops and the repeated edges that were removed. If an edge has several
-    lengths or weights, the first is kept. The weights of loops are kept as self weights, and weights that are all 1 are none.
+    lengths or weights, the first is kept. The weights of loops are kept as self weights. If all weights are 1, none are stored.
     """
-    source, target = torch.as_tensor(source, dtype=torch.int64), torch.as_tensor(target, dtype=torch.int64)
+    source = torch.as_tensor(source, dtype=torch.int64)
+    target = torch.as_tensor(target, dtype=torch.int64)
     if len(source) and (int(torch.minimum(source, target).min()) < 0 or int(torch.maximum(source, target).max()) >= n):
         bad = int(((source < 0) | (target < 0) | (source >= n) | (target >= n)).nonzero()[0])
         raise ValueError(
-            f"Edge {(int(source[bad]), int(target[bad]))} is outside the {n} workers 0 … {n - 1}. Raise n or renumber."
+            f"Edge {(int(source[bad]), int(target[bad]))} is outside the {n} workers 0 … {n - 1}. Increase n or renumber "
+            "the workers."
         )
-    own = (
-        None if weights is None or bool((weights == 1).all()) else _weight_matrix(n, source, target, weights, directed)
-    )
+    W = None
+    if weights is not None and not bool((weights == 1).all()):
+        W = _weight_matrix(n, source, target, weights, directed)
     no_loop = source != target
     loops = len(no_loop) - int(no_loop.sum())
     if loops:
@@ -288,13 +301,15 @@ def join(
         lengths = None if lengths is None else lengths[no_loop]
     if report:
         repeats = len(source) - len(torch.unique(source * n + target))
-        removed = " and ".join(
-            f"{count} {kind}"
-            for count, kind in ((loops if own is None else 0, "loops"), (repeats, "repeated edges"))
-            if count
-        )
+        removed = []
+        if loops and W is None:
+            removed.append(f"{loops} loops")
+        if repeats:
+            removed.append(f"{repeats} repeated edges")
         if removed:
-            warnings.warn(f"{removed} removed: a topology holds each message once and no loops.", stacklevel=3)
+            warnings.warn(
+                f"{' and '.join(removed)} removed: a topology cannot have duplicate edges or self-loops.", stacklevel=3
+            )
     check_messages(n, len(source) * (1 if directed else 2))
     if not directed:
         source, target = torch.cat([source, target]), torch.cat([target, source])
@@ -302,16 +317,18 @@ def join(
     key, order = torch.sort(source * n + target, stable=True)
     first = torch.ones_like(key, dtype=torch.bool)
     first[1:] = key[1:] != key[:-1]
-    key, order = key[first], order[first]
+    key = key[first]
+    order = order[first]
     edges = torch.stack([key // n, key % n])
     names = None if names is None else tuple(str(name) for name in names)
-    return Topology(n, edges, names, None if lengths is None else lengths[order], positions, own)
+    return Topology(n, edges, names, None if lengths is None else lengths[order], positions, W)
 
 
 def _weight_matrix(n: int, source: Tensor, target: Tensor, weights: Tensor, directed: bool) -> Tensor:
-    """The weights by (receiver, sender). Unless directed, a weight also holds for a reverse that has none of its own."""
+    """Build the matrix W[receiver, sender]. Unless `directed`, a weight also applies to a reverse edge that is not listed."""
     check_messages(n, len(source) * (1 if directed else 2))
     if not directed:
-        source, target, weights = torch.cat([source, target]), torch.cat([target, source]), weights.repeat(2)
+        source, target = torch.cat([source, target]), torch.cat([target, source])
+        weights = weights.repeat(2)
     first = torch.from_numpy(np.unique((target * n + source).numpy(), return_index=True)[1])
     return matrix(target[first], source[first], weights[first], n)

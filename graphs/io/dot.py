@@ -34,7 +34,7 @@ class NotDotError(ValueError):
 
 
 class Edge(NamedTuple):
-    """An edge as it is drawn. `line` is the first by which both of its ends have been named."""
+    """An edge of a DOT graph. `line` is the first line of the file by which both endpoints have appeared."""
 
     source: str
     target: str
@@ -44,7 +44,7 @@ class Edge(NamedTuple):
 
 
 def find_body(text: str) -> int | None:
-    """The position behind the opening brace if the text starts like a DOT file, else None.
+    """Return the position after the opening brace if the text starts like a DOT file, else None.
 
     >>> find_body("digraph G { a -> b }"), find_body("graph theory")
     (11, None)
@@ -54,20 +54,20 @@ def find_body(text: str) -> int | None:
 
 
 def read(path: Path, text: str) -> tuple[list[str], list[Edge]]:
-    """The nodes and the edges of a DOT file, in the order of their statements.
+    """Parse a DOT file, and return its nodes and edges in the order of their statements.
 
-    An edge at a group in braces stands for one at each of its nodes. Ports are dropped, and the attribute `dir` is applied.
+    An edge to or from a group in braces expands to one edge per node. Ports are dropped, and the attribute `dir` is applied.
     """
     first_lines, operators = _scan(path, text)
     graphs = _parse(path, text)
     if len(graphs) > 1:
-        raise ValueError(f"{path} holds {len(graphs)} graphs. A file describes one. Remove the others.")
+        raise ValueError(f"{path} holds {len(graphs)} graphs, but only one is supported. Remove the others.")
     kind = graphs[0].get_type()
-    own, other = ("->", "--") if kind == "digraph" else ("--", "->")
-    if own in operators and other in operators:
+    expected, other = ("->", "--") if kind == "digraph" else ("--", "->")
+    if expected in operators and other in operators:
         raise NotDotError(
-            f"{path}, line {operators[other]}: {other} is no edge of a {kind}. Write {own}, and set the direction by "
-            "[dir=both] or [dir=forward]."
+            f"{path}, line {operators[other]}: {other} is not allowed in a DOT {kind}. Write {expected}, and set the "
+            "direction with [dir=both] or [dir=forward]."
         )
     collector = _Collector(first_lines)
     nodes = collector.visit(graphs[0], {"dir": "forward" if "->" in operators else "none"})
@@ -81,10 +81,13 @@ def read(path: Path, text: str) -> tuple[list[str], list[Edge]]:
 
 
 def _scan(path: Path, text: str) -> tuple[dict[str, int], dict[str, int]]:
-    """The first line of each word and of each edge operator, which pydot does not keep. Refuses a file that is too large."""
+    """Find the first line number of each word and edge operator, which pydot discards. Raise if the file is too large."""
     words: dict[str, int] = {}
     operators: dict[str, int] = {}
-    line, position, depth, size = 1, 0, 0, 0
+    line = 1
+    position = 0
+    depth = 0
+    size = 0
     for token in _TOKEN.finditer(text):
         line += text.count("\n", position, token.start())
         position = token.start()
@@ -94,15 +97,15 @@ def _scan(path: Path, text: str) -> tuple[dict[str, int], dict[str, int]]:
             operators.setdefault(token[0], line)
         elif token[0] in ("<-", "<="):
             raise NotDotError(
-                f"{path}, line {line}: {token[0]} is no edge of DOT. Write -> [dir=back] or -> [dir=both]."
+                f"{path}, line {line}: {token[0]} is not a DOT edge operator. Write -> [dir=back] or -> [dir=both]."
             )
         depth += (token[0] == "{") - (token[0] == "}")
         if token["word"] or token[0] == "{":
             size += 2 ** max(depth - 1, 0)
         if size > MAX_WORDS:
             raise ValueError(
-                f"{path} is too large for DOT from line {line} on. The limit is {MAX_WORDS:,} names and values, and each "
-                "enclosing subgraph doubles their count. Save the graph as an edge list or as GraphML."
+                f"{path} is too large for the DOT parser: line {line} exceeds the limit of {MAX_WORDS:,} names and values. "
+                "Each enclosing subgraph doubles their count. Save the graph as an edge list or as GraphML."
             )
     return words, operators
 
@@ -119,13 +122,13 @@ def _parse(path: Path, text: str) -> list["pydot.Dot"]:
             return list(graphparser.parse_string(_prepare(text), parse_all=True))
         except ParseBaseException as error:
             raise NotDotError(
-                f"{path}, line {error.lineno}: {error.line.strip()!r:.60} is not DOT from column {error.column} on. Correct "
-                "the statement. A name with other characters than letters, digits and _ needs double quotes."
+                f"{path}, line {error.lineno}: {error.line.strip()!r:.60} is not valid DOT at column {error.column}. Names "
+                "with characters other than letters, digits and _ need double quotes."
             ) from None
 
 
 def _prepare(text: str) -> str:
-    """The text without what pydot fails at: semicolons between attributes, bare names like gpu-1 or -1, and some attributes."""
+    """Rewrite what pydot cannot parse: semicolons between attributes, bare names like gpu-1 or -1, and reserved attributes."""
     in_attributes = False
 
     def replace(found: re.Match[str]) -> str:
@@ -157,7 +160,7 @@ class _Collector:
     def __init__(self, first_lines: dict[str, int]) -> None:
         self.first_lines = first_lines
         self.edges: list[Edge] = []
-        self.members: dict[str, dict[str, None]] = {}  # of named subgraphs, which may be opened again
+        self.members: dict[str, dict[str, None]] = {}  # the nodes of each named subgraph, which may be reopened
 
     def visit(self, graph: "pydot.Graph", defaults: dict[str, str]) -> list[str]:
         """Collect the edges of a graph under these default attributes, and return its nodes."""
@@ -166,10 +169,11 @@ class _Collector:
         name = graph.get_name() if isinstance(graph, pydot.Subgraph) else None
         nodes = self.members.setdefault(_unquote(name), {}) if name else {}
         statements = [*graph.get_nodes(), *graph.get_edges(), *graph.get_subgraphs()]
-        last_end, targets = None, list[str]()
+        last_end = None
+        targets: list[str] = []
         for statement in sorted(statements, key=lambda statement: statement.get_sequence() or 0):
             if isinstance(statement, pydot.Edge):
-                # In a chain a -> {…} -> b, two edges share the group, whose own edges count once.
+                # In a chain a -> {…} -> b, two edges share the group. Visit it once, or its inner edges would be repeated.
                 start = statement.get_source()
                 sources = targets if start is last_end else self._visit_end(start, defaults)
                 last_end = statement.get_destination()
@@ -185,7 +189,7 @@ class _Collector:
         return list(nodes)
 
     def _visit_end(self, end: Any, defaults: dict[str, str]) -> list[str]:
-        """The nodes at one end of an edge: a name with an optional port, or the contents of a subgraph."""
+        """Return the nodes at one end of an edge, which is a name with an optional port, or a subgraph."""
         import pydot
 
         if not isinstance(end, str):

@@ -1,4 +1,4 @@
-"""What edge lists and files of links share: the two columns with the ends of an edge, and the numbers of the workers."""
+"""Finds the source and target columns of edge lists and link tables, and maps their labels to worker ids."""
 
 import re
 import warnings
@@ -11,7 +11,7 @@ from graphs.limits import check_memory
 from graphs.numbers import MOST_WORKERS, worker_count
 
 _NODE = "(node|vertex|worker|host|rank|peer|city|site|router|endpoint|id|name)"
-ENDS = {  # the folded names of the columns of an edge's ends
+ENDS = {  # patterns for the names of the source and target columns, after `fold`
     "source": rf"{_NODE}?(source|src|from|sender|origin|start){_NODE}*|{_NODE}+[1a]|u|i",
     "target": rf"{_NODE}?(target|tgt|dst|dest|destination|to|receiver|end){_NODE}*|{_NODE}+[2b]|v|j",
 }
@@ -29,8 +29,11 @@ _BYTES_PER_WORKER = 64  # degrees, components and self weights
 
 
 def names_ends(row: list[str], below: Sequence[list[str]]) -> bool:
-    """Whether a row names the columns of source and target. Names such as node1 and node2 are workers if they recur."""
-    if len(row) > 2 and row == ["", *map(str, range(len(row) - 1))]:  # a frame of pandas without names
+    """Return whether `row` is a header that names the source and target columns.
+
+    Names such as node1 and node2 count as workers instead if they recur in the rows `below`.
+    """
+    if len(row) > 2 and row == ["", *map(str, range(len(row) - 1))]:  # the default header of a pandas DataFrame
         return True
     folded = [fold(cell) for cell in row]
     if sorted(folded) in (["length", "source"], ["length", "target"]):  # so that the missing end is reported
@@ -46,19 +49,20 @@ def names_ends(row: list[str], below: Sequence[list[str]]) -> bool:
 
 
 def names_other_thing(name: str) -> bool:
-    """Whether a column is known to be neither an end of an edge nor a link's latency or bandwidth, such as loss_rate."""
+    """Return whether a column name, such as loss_rate, is known not to mean a source, target, latency or bandwidth."""
     words = re.split(r"[\W_]+|(?<=[a-z])(?=[A-Z])", name)
     return fold(name) in ("time", "km", "w") or any(_OTHER.fullmatch(word.lower()) for word in words)
 
 
 def locate_ends(sheet: Sheet, taken: Collection[int], most: int) -> dict[str, int]:
-    """The columns of source and target under a header, among those that are not taken; fewer if the names do not tell.
+    """Find the source and target columns by their names, skipping the `taken` ones. A role that is not found is omitted.
 
     Names that are not known are accepted if they are the only ones left, or a pair such as a and b. Otherwise, among `most`
     columns or fewer, the first two are the ends, with a warning. A column such as row or id may number the rows or be an end.
     """
     found = sheet.locate(ENDS)
-    left, missing = sheet.remaining([*taken, *found.values()]), [end for end in ENDS if end not in found]
+    left = sheet.remaining([*taken, *found.values()])
+    missing = [end for end in ENDS if end not in found]
     pairs = [pair for pair in pairwise(left) if _PAIR.fullmatch(" ".join(fold(sheet.names[k]) for k in pair))]
     if len(pairs) == 1 and not found:
         return dict(zip(ENDS, pairs[0]))
@@ -75,7 +79,7 @@ def locate_ends(sheet: Sheet, taken: Collection[int], most: int) -> dict[str, in
 
 
 def locate_axes(sheet: Sheet) -> dict[str, int]:
-    """The ends of a sparse matrix, under names such as row and col, in the order of the file; else an empty dict."""
+    """Return the row and col columns of a sparse matrix as source and target, in file order, or {} if there are none."""
     rows, columns = ([k for k, name in enumerate(sheet.names) if axis.fullmatch(fold(name))] for axis in _AXES)
     if len(rows) != 1 or len(columns) != 1:
         return {}
@@ -83,14 +87,17 @@ def locate_axes(sheet: Sheet) -> dict[str, int]:
 
 
 def _locate_ends_with_index(sheet: Sheet, found: dict[str, int], free: list[int]) -> dict[str, int]:
-    """The ends if one is a column such as id, whose name or values show that it does not number the rows."""
-    used, others = sheet.remaining(), [*found.values(), *free]
+    """Find source and target if one is named like a row index, such as id, but holds workers. Otherwise return {}."""
+    used = sheet.remaining()
+    others = [*found.values(), *free]
     indices = [k for k, name in enumerate(sheet.names) if k not in used and _INDEX_OR_WORKER.fullmatch(fold(name))]
     if not indices or not others:
         return {}
-    k, partner = indices[-1], others[0]
+    k = indices[-1]
+    partner = others[0]
     ends = dict(zip(ENDS, (partner, k) if "source" in found else (k, partner)))
-    cells, workers = sheet.column(k), set(sheet.column(partner))
+    cells = sheet.column(k)
+    workers = set(sheet.column(partner))
 
     def has_same_workers(column: int) -> bool:
         labels = set(sheet.column(column))
@@ -109,22 +116,24 @@ def _locate_ends_with_index(sheet: Sheet, found: dict[str, int], free: list[int]
 def _warn_of_guess(sheet: Sheet, ends: dict[str, int]) -> None:
     sheet.warn(
         f"line {sheet.header_line}",
-        f"the columns {sheet.name(ends['source'])} and {sheet.name(ends['target'])} are taken for source and target, as no "
-        "others have these names. Name them so in the header, or by the option columns.",
+        f"the columns {sheet.name(ends['source'])} and {sheet.name(ends['target'])} are assumed to be source and target, as "
+        "no others have these names. To confirm, rename them in the header or with the option columns.",
     )
 
 
 def read_labels(sheet: Sheet, columns: dict[str, int]) -> tuple[list[str], list[int | None]]:
-    """The labels of the ends, two per row, and the whole number that each stands for, if any."""
+    """Return the source and target labels of all rows, interleaved, and each label parsed as an integer id or None."""
     source, target = ([notation.clean(cell) for cell in sheet.column(columns[end])] for end in ENDS)
     labels = [label for pair in zip(source, target) for label in pair]
     ids = [parse_id(label) for label in labels]
     numbered = 2 * ids.count(None) < len(ids)
     for k, label in enumerate(labels):
         if ids[k] is None and (label in notation.BLANK or (numbered and notation.is_missing(label))):
-            raise ValueError(f"{sheet.where(k // 2)} is no edge, as a worker is missing. Complete or remove the line.")
+            raise ValueError(f"{sheet.where(k // 2)} is missing a source or target. Complete or remove the line.")
+    if numbered:
+        return labels, ids
     spellings: dict[str, str] = {}
-    for label in dict.fromkeys(labels) if not numbered else ():
+    for label in dict.fromkeys(labels):
         if len(label) > 2 and (first := spellings.setdefault(label.casefold().rstrip("."), label)) != label:
             sheet.warn(
                 f"line {sheet.lines[labels.index(label) // 2]}",
@@ -135,19 +144,22 @@ def read_labels(sheet: Sheet, columns: dict[str, int]) -> tuple[list[str], list[
 
 
 def parse_id(label: str) -> int | None:
-    """The whole number that a label stands for, also as a spreadsheet's 1E+02."""
+    """Parse a label as a non-negative integer, also in a spreadsheet's notation 1E+02. Return None for other labels."""
     return whole_number(label if label.isdecimal() else re.sub(r"^(\d)e", r"\1.0e", label.lower()))
 
 
 def worker_numbers(
     sheet: Sheet, ids: list[int], n: int | None, renumber: bool
 ) -> tuple[list[int], int, list[int] | None]:
-    """The workers for the ids of a file (two per row, then any others), their count, and the sorted ids if renumbered."""
+    """Map the ids in a file to worker ids. Return these, the number of workers, and the sorted original ids if renumbered.
+
+    `ids` has two entries per row, followed by any other ids that the file declares.
+    """
     distinct = sorted(set(ids))
     largest = distinct[-1]
     if largest >= len(distinct) and (renumber or n == len(distinct)):
         if n not in (None, len(distinct)):
-            raise ValueError(f"n is {n}, and {sheet.path} names {len(distinct)} workers. Set n={len(distinct)}.")
+            raise ValueError(f"n is {n}, but {sheet.path} names {len(distinct)} workers. Set n={len(distinct)}.")
         sheet.notes.append(f"ids {distinct[0]} to {largest} are workers 0 to {len(distinct) - 1}")
         numbers = {label: number for number, label in enumerate(distinct)}
         return [numbers[label] for label in ids], len(distinct), distinct
@@ -156,7 +168,7 @@ def worker_numbers(
         limit = f"the limit of {MOST_WORKERS:,}" if n is None else f"n={n}"
         row = ids.index(largest) // 2
         place = sheet.where(row) if row < len(sheet.lines) else sheet.path
-        raise ValueError(f"{place}: worker {largest} is not below {limit}. {remedy}.")
+        raise ValueError(f"{place}: worker ids must be below {limit}, got {largest}. {remedy}.")
     if n is None and largest >= len(distinct):
         check_memory(f"The workers 0 to {largest} of {sheet.path}", _BYTES_PER_WORKER * (largest + 1), remedy)
         absent = next(number for number, label in enumerate(distinct) if number != label)

@@ -1,6 +1,6 @@
-"""Edge lists in which a word for the kind of link stands between the ends or before them, as in Cytoscape's `0 pp 1`.
+"""Edge lists with a column for the link type between or before the endpoints, as in Cytoscape's `0 pp 1`.
 
-The same three cells may be a worker, a worker with a name, and a length, as in `0 hub 12`. The whole columns tell which it is.
+Three such cells may also be a worker, a named worker and a length, as in `0 hub 12`. Whole columns are inspected to decide.
 """
 
 import re
@@ -14,7 +14,7 @@ _WORKER = re.compile(r"(hub|server|ps|master|root|cent(er|re)|switch|router|gate
 
 
 def locate_ends_beside_kind(sheet: Sheet) -> dict[str, int]:
-    """The columns of source and target among three, if the other holds the kinds of the links; else an empty dict."""
+    """Find the source and target among three columns if the remaining one holds link types. Otherwise return {}."""
     used = sheet.remaining()
     if len(used) != 3 or (sheet.named and (sheet.locate(ENDS) or names_other_thing(sheet.name(used[2])))):
         return {}
@@ -23,7 +23,8 @@ def locate_ends_beside_kind(sheet: Sheet) -> dict[str, int]:
             continue
         ends = [column for column in used if column != k]
         kinds, sources, targets = (sheet.column(column) for column in (k, *ends))
-        words, workers = set(kinds), {*sources, *targets}
+        words = set(kinds)
+        workers = {*sources, *targets}
         if not all(map(notation.is_word, words)) or not words.isdisjoint(workers):
             continue
         are_numbered = all(worker.isdecimal() for worker in workers)
@@ -34,24 +35,27 @@ def locate_ends_beside_kind(sheet: Sheet) -> dict[str, int]:
             continue
         if all(_WORKER.fullmatch(fold(word)) for word in words) or not _names_allow_kind(sheet, k, ends):
             continue
-        roles = ",".join(
-            "other" if c not in ends else "source" if c == ends[0] else "target" for c in range(sheet.width)
-        )
-        place, word = f"line {sheet.lines[0]}", f"{kinds[0]!r:.40}"
+        role_of = dict(zip(ends, ENDS))
+        roles = ",".join(role_of.get(column, "other") for column in range(sheet.width))
+        place = f"line {sheet.lines[0]}"
+        word = f"{kinds[0]!r:.40}"
         if _are_edges(sources, targets) or (are_numbered and _has_two_lengths(kinds, sources, targets)):
             sheet.warn(
                 place,
-                f"{word} is read as the kind of a link, and the cells beside it as workers. Set columns=[{roles}] to confirm "
-                "it, or name the columns otherwise if it is a worker.",
+                f"{word} is read as a link type, and the other two cells as workers. Set columns=[{roles}] to confirm this, "
+                "or name the columns differently if it is a worker.",
             )
             return dict(zip(ENDS, ends))
         if are_numbered and len(words) < len(kinds):
-            sheet.warn(place, f"{word} is read as a worker. If it is the kind of a link, set columns=[{roles}].")
+            sheet.warn(place, f"{word} is read as a worker. If it is a link type, set columns=[{roles}].")
     return {}
 
 
 def _names_allow_kind(sheet: Sheet, k: int, ends: list[int]) -> bool:
-    """Whether a header calls column k a kind, or names the ends alike, as gene1 and gene2, unlike user and rating."""
+    """Return whether the header, if there is one, is consistent with column k holding link types.
+
+    It is if k has a name such as type, or if the other two have matching names: gene1 and gene2, but not user and rating.
+    """
     if not sheet.named or _KIND_COLUMN.fullmatch(fold(sheet.name(k))):
         return True
     source, target = (fold(sheet.name(end)) for end in ends)
@@ -59,13 +63,14 @@ def _names_allow_kind(sheet: Sheet, k: int, ends: list[int]) -> bool:
 
 
 def _are_edges(sources: list[str], targets: list[str]) -> bool:
-    """Whether two columns share a third of their workers, and give no loops and enough pairs to connect them."""
-    pairs, workers = set(zip(sources, targets)), {*sources, *targets}
+    """Return whether two columns look like edges: a third of the workers in common, no loops, and at least n − 1 pairs."""
+    pairs = set(zip(sources, targets))
+    workers = {*sources, *targets}
     if 3 * len(set(sources) & set(targets)) < len(workers) or any(source == target for source, target in pairs):
         return False
     return len(pairs) >= len(workers) - 1
 
 
 def _has_two_lengths(kinds: list[str], sources: list[str], targets: list[str]) -> bool:
-    """Whether some edge would have different lengths if the kinds were workers."""
+    """Return whether reading `kinds` as workers and `targets` as lengths would give some edge two different lengths."""
     return len(set(zip(kinds, sources, targets))) > len(set(zip(kinds, sources)))

@@ -1,4 +1,4 @@
-"""Edge lists: a line holds two workers, and perhaps a length or a weight."""
+"""Edge lists: each line has two workers, and optionally a length or a weight."""
 
 import dataclasses
 import re
@@ -31,22 +31,22 @@ def read_edges(
     *,
     may_have_kinds: bool = True,
 ) -> Topology:
-    """The topology of a sheet with an edge in each row, once it has passed the `checks`.
+    """Build a topology from a sheet with one edge per row, after running the `checks` on it.
 
-    `workers` are labels that the file declares, perhaps without an edge. `may_have_kinds` is false if the notation or the user
-    has placed the ends, so that no word among them is the kind of a link. The other arguments are those of `from_file`.
+    `workers` are labels that the file declares, with or without an edge. `may_have_kinds` is false if the notation or the user
+    has fixed the endpoints, so that neither can be a link type. The other arguments are those of `from_file`.
     """
     if not sheet.lines:
         if n is None and not workers:
             raise ValueError(
-                f"{sheet.path} has no edges. Add lines of two workers, or give n for a graph without edges."
+                f"{sheet.path} has no edges. Add lines of two workers, or set n for a graph without edges."
             )
         return from_edges([], n or len(set(workers)))
     if not sheet.names:
         _drop_marker(sheet)
     if header is None and not sheet.header_line:
         n = _drop_counts(sheet, n)
-    columns = _locate(sheet, may_have_kinds)
+    columns = _locate_columns(sheet, may_have_kinds)
     labels, ids = read_labels(sheet, columns)
     for check in checks:
         check(sheet, columns, labels)
@@ -64,17 +64,20 @@ def read_edges(
         _check_names(sheet, labels, ids, header)
         names = list(dict.fromkeys(labels + isolated))
         if n is not None and n != len(names):
-            raise ValueError(f"n is {n}, and {sheet.path} names {len(names)} workers. Set n={len(names)}.")
+            raise ValueError(f"n is {n}, but {sheet.path} names {len(names)} workers. Set n={len(names)}.")
         number_of = {name: number for number, name in enumerate(names)}
-        numbers, n = [number_of[label] for label in labels], len(names)
+        numbers = [number_of[label] for label in labels]
+        n = len(names)
     ends = numbers[: len(labels)]
     topology = from_edges(zip(ends[::2], ends[1::2]), n, directed=directed, **values)
     return dataclasses.replace(topology, names=tuple(map(str, names))) if names else topology
 
 
 def _drop_marker(sheet: Sheet) -> None:
-    """Remove a column that has the same mark in every line, as in `e 0 1` or `0 to 1`."""
-    for k in (0, 1) if sheet.width > 2 else ():
+    """Remove a column that has the same marker in every line, as in `e 0 1` or `0 to 1`."""
+    if sheet.width <= 2:
+        return
+    for k in (0, 1):
         marks = set(sheet.column(k))
         if len(marks) == 1 and re.fullmatch(r"(?i)e|edge|link|to|[^\w\s]+", mark := marks.pop()):
             del sheet.packed[k]
@@ -83,7 +86,7 @@ def _drop_marker(sheet: Sheet) -> None:
 
 
 def _drop_counts(sheet: Sheet, n: int | None) -> int | None:
-    """Remove first lines that give the numbers of workers and edges; returns n, which they may have settled."""
+    """Remove leading lines that state the numbers of workers and edges. Return `n`, inferred from them if it was None."""
     if len(sheet.lines) < 3:
         return n
     first, second = ([cell for k in range(sheet.width) if (cell := sheet.cell(k, row))] for row in (0, 1))
@@ -105,19 +108,21 @@ def _drop_counts(sheet: Sheet, n: int | None) -> int | None:
         if workers == len(labels) and counts[0] != counts[-1]:
             sheet.warn(
                 f"line {sheet.lines[0]}",
-                f"{' '.join(first)} is read as an edge, but may count the workers and edges. Set header=True to skip the line, "
-                "or header=False to keep it without this warning.",
+                f"{' '.join(first)} is read as an edge, but may be the numbers of workers and edges. Set header=True to "
+                "skip the line, or header=False to keep it without this warning.",
             )
         return n
     sheet.notes.append(f"counts skipped in line {sheet.lines[0]}")
     for _ in range(1 + stacked):
         sheet.drop_first_row()
     from_one = ids == set(range(1, workers + 1))
-    return workers if n is None and (from_one or all(i is not None and i < workers for i in ids)) else n
+    if n is None and (from_one or all(i is not None and i < workers for i in ids)):
+        return workers
+    return n
 
 
-def _locate(sheet: Sheet, may_have_kinds: bool) -> dict[str, int]:
-    """The columns of the ends, and of length and weight if there are any."""
+def _locate_columns(sheet: Sheet, may_have_kinds: bool) -> dict[str, int]:
+    """Find the source and target columns, and the length and weight columns if there are any."""
     columns = sheet.locate({"length": _LENGTH, "weight": _WEIGHT}) if sheet.named else {}
     if may_have_kinds and not columns and (ends := locate_ends_beside_kind(sheet)):
         return ends
@@ -125,31 +130,33 @@ def _locate(sheet: Sheet, may_have_kinds: bool) -> dict[str, int]:
         in_km = [
             k for k in sheet.remaining() if LENGTH.get(sheet.unit(k, LENGTH)) and fold(sheet.name(k)).endswith("km")
         ]
-        columns = dict(zip(["length"], in_km if len(in_km) == 1 else [])) | columns
+        if len(in_km) == 1:
+            columns = {"length": in_km[0]} | columns
         columns = locate_ends(sheet, columns.values(), 3) | columns
     else:
         columns = sheet.locate({**ENDS, "length": _LENGTH})
     if not ENDS.keys() <= columns.keys():
         row = next((row for row, cell in enumerate(sheet.column(-1)) if cell), 0)
         raise ValueError(
-            f"{sheet.where(row)} has {sheet.width} cells and is no edge. A line holds two workers and perhaps a length. Name "
-            "the columns source and target in a header or by the option columns, or set separator or matrix=True."
+            f"{sheet.where(row)} has {sheet.width} cells and cannot be read as an edge. Expected two workers and optionally "
+            "a length. Name the source and target in a header or with the option columns, or set separator or matrix=True."
         )
     return columns
 
 
 def _read_values(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> dict[str, Any]:
-    """The `lengths` and `weights` of the rows, as far as the file has them. `columns` keeps only what was read."""
+    """Read the `lengths` and `weights` that the file has, and update `columns` in place to those that were used."""
     lengths = _read_lengths(sheet, columns)
     weights = _read_weights(sheet, columns)
     if lengths is not None and not sheet.named and not sheet.unit(columns["length"], LENGTH):
         on_loops = any(a == b and value for a, b, value in zip(labels[::2], labels[1::2], lengths))
-        if weights is None and np.abs(lengths).max() <= 1:  # no name says which of the two they are
-            weights, columns["weight"] = lengths, columns["length"]
+        if weights is None and np.abs(lengths).max() <= 1:  # an unnamed column may hold lengths or weights
+            weights = lengths
+            columns["weight"] = columns["length"]
             if on_loops or lengths.min() < 0:
                 del columns["length"]
                 return {"weights": weights}
-        sheet.notes.append("a third column without a name counts as km")
+        sheet.notes.append("the unnamed third column is read as lengths in km")
     if lengths is not None and (wrong := ~((lengths >= 0) & np.isfinite(lengths))).any():
         raise ValueError(
             f"{sheet.where(int(wrong.argmax()))}: the length {lengths[wrong][0]:g} is negative or infinite. Correct it. If the "
@@ -159,7 +166,7 @@ def _read_values(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> di
 
 
 def _read_lengths(sheet: Sheet, columns: dict[str, int]) -> np.ndarray | None:
-    """Kilometres of each row."""
+    """Read each edge's length in kilometres. Return None if there is no usable length column."""
     if (k := columns.get("length")) is None:
         return None
     cells = sheet.column(k)
@@ -169,29 +176,34 @@ def _read_lengths(sheet: Sheet, columns: dict[str, int]) -> np.ndarray | None:
     if sheet.named and not sheet.unit(k, LENGTH) and (unknown := parse_name(sheet.name(k), LENGTH).unknown):
         sheet.warn(
             f"line {sheet.header_line}",
-            f"column {sheet.name(k)} is ignored, as {unknown[-1]} is no known unit. If it holds kilometres, call it length_km in "
-            "the header or by the option columns.",
+            f"column {sheet.name(k)} is ignored, as {unknown[-1]} is not a known unit. If it holds kilometres, name it "
+            "length_km in the header or with the option columns.",
         )
         del columns["length"]
         return None
     if "" in cells:
         raise ValueError(
             f"{sheet.where(cells.index(''))}: {len(cells) - cells.count('')} of {len(cells)} lines have a length, but not "
-            "this one. Give one to all or to none."
+            "this one. Either all edges or none must have a length."
         )
     return sheet.quantity(k, "length", LENGTH)
 
 
 def _read_weights(sheet: Sheet, columns: dict[str, int]) -> np.ndarray | None:
-    """The weight of each row, from a column or from attributes. As most uses of a graph need none, a gap is only noted."""
+    """Read each edge's weight from a column or from its attributes.
+
+    Missing or invalid weights give None instead of an error, because most uses of a graph do not need them.
+    """
     weights = None
     try:
         if "weight" in columns:
             weights = sheet.quantity(columns["weight"], "weight")
-            weights = weights / 100 if "%" in sheet.packed[columns["weight"]] else weights
+            if "%" in sheet.packed[columns["weight"]]:
+                weights = weights / 100
         elif sheet.attributes:
-            found = [_ATTRIBUTE.search(sheet.attributes.get(row, "")) for row in range(len(sheet.lines))]
-            weights = np.array([float(each[1]) for each in found if each]) if all(found) else None
+            matches = [_ATTRIBUTE.search(sheet.attributes.get(row, "")) for row in range(len(sheet.lines))]
+            if all(matches):
+                weights = np.array([float(match[1]) for match in matches if match])
     except ValueError as error:
         sheet.notes.append(f"weights are not read ({error})")
         columns.pop("weight", None)
@@ -199,21 +211,21 @@ def _read_weights(sheet: Sheet, columns: dict[str, int]) -> np.ndarray | None:
 
 
 def _check_names(sheet: Sheet, labels: list[str], ids: list[int | None], header: bool | None) -> None:
-    """Refuse or warn of labels that are unlikely to be the names of workers."""
-    others, rows = set(labels[2:]), len(sheet.lines)
+    """Raise or warn if some labels are unlikely to be the names of workers."""
+    others = set(labels[2:])
+    rows = len(sheet.lines)
     if header is None and not sheet.names and others.isdisjoint(labels[:2]) and 2 < len(others) <= rows:
         raise ValueError(
-            f"{sheet.where(0)}: {labels[0]!r:.40} and {labels[1]!r:.40} occur in no other line. They may name the columns, or "
-            "two workers apart from all others. Set header=True or header=False."
+            f"{sheet.where(0)}: {labels[0]!r:.40} and {labels[1]!r:.40} occur in no other line. They may be column names, "
+            "or two workers that are disconnected from the rest. Set header=True or header=False."
         )
     if ids.count(None) == 1 and rows > 2:
         k = ids.index(None)
-        text = f"{labels[k]!r:.40} is the only label that is no worker's number, so all are read as names."
+        text = f"{labels[k]!r:.40} is the only label that is not an integer id, so all labels are read as names."
         sheet.warn(f"line {sheet.lines[k // 2]}", text)
-    elif (
-        k := next((k for k, label in enumerate(labels) if re.fullmatch(r"0[.,]\d*[1-9]\d*|[^\w\s]+", label)), None)
-    ) is not None:
-        text = (
-            f"{labels[k]!r:.40} is read as the name of a worker. If it is none, name the columns by the option columns."
-        )
-        sheet.warn(f"line {sheet.lines[k // 2]}", text)
+        return
+    for k, label in enumerate(labels):
+        if re.fullmatch(r"0[.,]\d*[1-9]\d*|[^\w\s]+", label):
+            text = f"{label!r:.40} is read as the name of a worker. If that is wrong, set the option columns."
+            sheet.warn(f"line {sheet.lines[k // 2]}", text)
+            return

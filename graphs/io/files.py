@@ -31,7 +31,7 @@ def from_file(
     encoding: str | None = None,
     columns: Sequence[str] | None = None,
 ) -> Topology:
-    """The topology in a file, by its suffix.
+    """Read a topology from a file, in the format that its suffix indicates.
 
     | suffix | content |
     |---|---|
@@ -45,14 +45,14 @@ def from_file(
     that does not fit, and the option that resolves it. A matrix may have labels above its columns, before its rows, or both.
 
     A line of an edge list holds two workers, and optionally a length in km. If there is a header, the columns source, target,
-    length and weight (or from, to, km and the like) may be in any order, and other columns are ignored. If all labels are whole
-    numbers, they are the workers' numbers. `given` turns the weights of a list or a matrix into a mixing matrix. In a sparse
+    length and weight (or from, to, km and the like) may be in any order, and other columns are ignored. If all labels are
+    integers, they are the worker ids. `given` turns the weights of a list or a matrix into a mixing matrix. In a sparse
     matrix, the columns row and col are the two ends of an edge. A word for the kind of link, as in `0 pp 1`, is ignored. A
     warning says how the file was read if that word might be a worker's name, or if all pairs have a line and a value of 0 might
     mean that there is no edge.
 
     A line may also read `0 -- 1`, `(0, 1)` or, for one direction, `0 -> 1`. A first line that counts the workers and edges is
-    skipped. Labels that are no numbers are numbered in the order in which they appear. The name of the column of lengths may have
+    skipped. Non-numeric labels are numbered in the order in which they appear. The name of the column of lengths may have
     a unit, as in `length_m`. A third column without a name can serve as weights if no value is larger than 1.
 
     In a GraphML or GML file, the length of an edge is its `length`, or else the great circle between the coordinates of its
@@ -76,22 +76,24 @@ def from_file(
     """
     path = Path(path).expanduser()
     if not path.is_file():
-        raise ValueError(f"{str(path)!r} is no file. Give the path of an edge list, a GraphML file or a matrix.")
+        raise ValueError(f"{str(path)!r} is not a file. Expected the path of an edge list, a GraphML file or a matrix.")
     suffix = find_suffix(path)
     if suffix not in SUFFIXES:
-        raise ValueError(f"{path.name!r} ends in {suffix!r}. Use one of {', '.join(SUFFIXES)}.")
+        raise ValueError(f"{path.name!r} has the unsupported suffix {suffix!r}. Use one of {', '.join(SUFFIXES)}.")
     if suffix in STORED:
         return read_stored_matrix(path, suffix)
     if suffix not in _TEXT:
         return read_graph(path, suffix, encoding)
     found = None if separator else notations.read(path, suffix, encoding, columns)
     if found is None:
-        form = {"separator": separator, "decimal": decimal, "encoding": encoding}
-        found = notations.Found(delimited.read(path, names_ends, header=header, columns=columns, **form), "table")
+        format_options = {"separator": separator, "decimal": decimal, "encoding": encoding}
+        sheet = delimited.read(path, names_ends, header=header, columns=columns, **format_options)
+        found = notations.Found(sheet, "table")
         edge_checks.check_cut_text(found.sheet)
     else:
         found.sheet.rename(columns)
-    sheet, topology = found.sheet, None
+    sheet = found.sheet
+    topology = None
     if found.kind in (notations.DOT, notations.ARROWS, notations.NEIGHBOURS):
         header = False
     elif matrix or (matrix is None and columns is None):
@@ -103,14 +105,14 @@ def from_file(
         topology = read_edges(
             sheet, n, directed, renumber, header, checks, found.workers, may_have_kinds=may_have_kinds
         )
-    if is_reporting():  # spares others the search for components
+    if is_reporting():  # str(topology) computes the connected components, so avoid it otherwise
         sheet.notes.append(f"read as {str(topology).removeprefix('Topology: ')}")
     sheet.report()
     return topology
 
 
 def _choose_checks(kind: str, directed: bool, matrix: bool | None, header: bool | None) -> list[edge_checks.Check]:
-    """The checks of an edge list whose doubts neither the notation nor an option has settled."""
+    """Select the checks for those ambiguities of an edge list that neither its notation nor an option has resolved."""
     if kind == notations.DOT:
         return []
     if kind == notations.NEIGHBOURS:

@@ -7,24 +7,24 @@ _TOKEN = re.compile(r'"[^"]*"|#.*|graph\s*\[|[^\s"#\[\]]+')
 
 
 def parse(text: str) -> Any:
-    """A networkx multigraph, whose nodes are the labels if each node has one of its own, and otherwise the ids.
+    """Parse GML into a networkx multigraph. Its nodes are the labels if every node has a unique one, and otherwise the ids.
 
     >>> list(parse("graph [ node [ id 0 ] node [ id 1 ] edge [ source 0 target 1 length 1e3 ] ]").edges(data="length"))
     [(0, 1, 1000.0)]
     """
     import networkx as nx
 
-    text = _TOKEN.sub(lambda found: _rewritten(found[0]), text)
+    text = _TOKEN.sub(lambda found: _rewrite_token(found[0]), text)
     try:
         return nx.parse_gml(text)
     except (nx.NetworkXError, TypeError):
         return nx.parse_gml(text, label="id")
 
 
-def _rewritten(token: str) -> str:
+def _rewrite_token(token: str) -> str:
     if token.startswith("#"):
         return ""
-    if token.startswith('"'):  # on one line, and the lines after it keep their numbers
+    if token.startswith('"'):  # join a multi-line string, and keep the later line numbers
         return re.sub(r"\n\s*", " ", token) + "\n" * token.count("\n")
     if token.endswith("["):  # many files, such as those of the Topology Zoo, do not declare their parallel edges
         return f"{token} multigraph 1 "

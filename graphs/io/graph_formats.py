@@ -20,12 +20,12 @@ MAP_SUFFIXES = (".graphml", ".gml")
 
 
 def find_suffix(path: Path) -> str:
-    """The suffix of a file in lower case, without that of its compression."""
+    """Return a file's suffix in lower case, ignoring a compression suffix such as .gz."""
     return (path.with_suffix("") if path.suffix.lower() in OPENERS else path).suffix.lower()
 
 
 def read_graph(path: Path, suffix: str, encoding: str | None) -> Topology:
-    """The topology of a .graphml or .gml file, with a worker for every node. It has lengths if those of all edges are known."""
+    """Read a .graphml or .gml file as a topology with one worker per node. It has lengths if those of all edges are known."""
     return _convert(path, _parse(path, suffix, encoding))[0]
 
 
@@ -36,47 +36,54 @@ def read_network(
     encoding: str | None = None,
     rate_unit: str | None = None,
 ) -> Topology:
-    """The physical network in a .graphml or .gml file, with its `maps.Map`.
+    """Read a physical network from a .graphml or .gml file, and attach its `maps.Map` to the topology.
 
     Args:
-        n: the number of workers. Junctions are no sites, unless n counts them.
-        names: of the workers. If they are the names of the sites, the sites get this order.
-        rate_unit: of capacities that state none, such as "Mbit/s".
+        n: the number of workers. Junction nodes are removed, unless n equals the number of all nodes.
+        names: the workers' names. If they match the names of the sites, the sites are put in this order.
+        rate_unit: the unit for capacities without one, such as "Mbit/s".
     """
     if not path.is_file():
-        raise ValueError(f"path={str(path)!r} is no file. Give the path of a map in GML or GraphML.")
+        raise ValueError(f"path={str(path)!r} is not a file. Expected the path of a map in GML or GraphML.")
     graph = _parse(path, find_suffix(path), encoding)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*(repeated edges|loops) removed")  # the rates of parallel cables add up
-        topology, found, places = _convert(path, graph, rate_unit)
+        topology, network_map, coordinates = _convert(path, graph, rate_unit)
     sites = list(range(topology.n))
     if n != topology.n:
-        sites = sorted(set(sites) - set(found.junctions))
-        found = maps.remove_junctions(found, places)._replace(junctions=())
+        sites = sorted(set(sites) - set(network_map.junctions))
+        network_map = maps.remove_junctions(network_map, coordinates)._replace(junctions=())
     if n not in (None, len(sites)):
-        raise ValueError(f"n is {n}, and {path} has {len(sites)} sites. Each site has one worker. Set n={len(sites)}.")
-    own_names = None if topology.names is None else [topology.names[site] for site in sites]
-    if own_names is not None and names is not None and list(names) != own_names and set(names) & set(own_names):
-        if absent := [name for name in own_names if name not in names]:
+        raise ValueError(f"n is {n}, but {path} has {len(sites)} sites. Each site has one worker. Set n={len(sites)}.")
+    site_names = None if topology.names is None else [topology.names[site] for site in sites]
+    if site_names is not None and names is not None and list(names) != site_names and set(names) & set(site_names):
+        if absent := [name for name in site_names if name not in names]:
             raise ValueError(
-                f"{path} has the site {absent[0]!r:.40}, and the topology has no worker of that name. Its names are "
+                f"{path} has the site {absent[0]!r:.40}, but the topology has no worker of that name. Its names are "
                 f"{', '.join(names):.200}. Use the same names in both files."
             )
-        sites.sort(key=dict(zip(sites, map(list(names).index, own_names))).__getitem__)
-        own_names.sort(key=list(names).index)
+        worker_names = list(names)
+        worker_of_site = {site: worker_names.index(name) for site, name in zip(sites, site_names)}
+        sites.sort(key=lambda site: worker_of_site[site])
+        site_names.sort(key=worker_names.index)
     rank = {site: k for k, site in enumerate(sites)}
-    lines = {(rank[a], rank[b]): line for (a, b), line in found.lines.items()}
+    lines = {(rank[a], rank[b]): line for (a, b), line in network_map.lines.items()}
     edges = torch.tensor(list(lines), dtype=torch.int64).reshape(-1, 2).T
     positions = None if topology.positions is None else topology.positions[sites]
-    network = Topology(len(sites), edges, None if own_names is None else tuple(own_names), positions=positions)
-    return _with_map(network, found._replace(lines=lines, junctions=tuple(rank[site] for site in found.junctions)))
+    network = Topology(len(sites), edges, None if site_names is None else tuple(site_names), positions=positions)
+    return _with_map(
+        network, network_map._replace(lines=lines, junctions=tuple(rank[site] for site in network_map.junctions))
+    )
 
 
 def _parse(path: Path, suffix: str, encoding: str | None) -> Any:
     import networkx as nx
 
     try:
-        graph: Any = nx.read_graphml(path) if suffix == ".graphml" else gml.parse(delimited.decode(path, encoding)[0])
+        if suffix == ".graphml":
+            graph: Any = nx.read_graphml(path)
+        else:
+            graph = gml.parse(delimited.decode(path, encoding)[0])
     except (nx.NetworkXError, SyntaxError) as error:
         raise ValueError(f"{path.name} cannot be read by networkx: {error}") from error
     for a, b, length in graph.edges(data="length", default=0):
@@ -84,28 +91,29 @@ def _parse(path: Path, suffix: str, encoding: str | None) -> Any:
             float(length)
         except (TypeError, ValueError):
             raise ValueError(
-                f"{path.name}: the length {length!r:.40} of edge {a}–{b} is no number. Write it without a unit."
+                f"{path.name}: the length {length!r:.40} of edge {a}–{b} is not a number. Write it without a unit."
             ) from None
     return graph
 
 
 def _convert(path: Path, graph: Any, rate_unit: str | None = None) -> tuple[Topology, maps.Map, torch.Tensor]:
-    """The topology of all nodes, their map, and their coordinates."""
-    topology, order = from_networkx(graph, length=None), order_nodes(graph)[0]
+    """Convert a networkx graph to a topology of all its nodes, a `Map` of its links, and the nodes' coordinates."""
+    topology = from_networkx(graph, length=None)
+    order, _ = order_nodes(graph)
     nodes = [{name.lower(): value for name, value in graph.nodes[node].items()} for node in order]
     labels = [str(node["label"]) for node in nodes if "label" in node]
     only_ids = topology.names is None or all(re.fullmatch(r"n?\d+", name) for name in topology.names)
     if only_ids and len(set(labels)) == len(nodes):
         topology = dataclasses.replace(topology, names=tuple(labels))
-    places = maps.read_places(graph, order)
-    if topology.positions is None and not places.isnan().any():
-        topology = dataclasses.replace(topology, positions=places)
-    found = maps.read_map(path, graph, order, places, rate_unit)
-    return _with_map(topology, found), found, places
+    coordinates = maps.read_places(graph, order)
+    if topology.positions is None and not coordinates.isnan().any():
+        topology = dataclasses.replace(topology, positions=coordinates)
+    network_map = maps.read_map(path, graph, order, coordinates, rate_unit)
+    return _with_map(topology, network_map), network_map, coordinates
 
 
-def _with_map(topology: Topology, found: maps.Map) -> Topology:
-    km = [found.lines[source, target].km for source, target in topology.edge_index.T.tolist()]
+def _with_map(topology: Topology, network_map: maps.Map) -> Topology:
+    km = [network_map.lines[source, target].km for source, target in topology.edge_index.T.tolist()]
     if km and not any(map(math.isnan, km)):
         topology = dataclasses.replace(topology, lengths=torch.tensor(km, dtype=torch.float64))
-    return maps.attach_map(topology, found)
+    return maps.attach_map(topology, network_map)

@@ -1,4 +1,4 @@
-"""Files of links: a line holds two hosts, the latency and the bandwidth."""
+"""Link tables: each line has two hosts, the latency and the bandwidth."""
 
 import dataclasses
 import re
@@ -16,7 +16,14 @@ FIBRE = 2.0e5  # km/s: light in glass, two thirds of its speed in vacuum
 
 
 class _Role(NamedTuple):
-    """A column of a link: its units, its folded names from the most to the least certain, and its usual values in s or B/s."""
+    """How to recognise the latency or the bandwidth column.
+
+    Attributes:
+        units: the units that it may have.
+        names: patterns for its name after `fold`, from the most to the least certain.
+        usual: the range of plausible values, in s or B/s.
+        example: a column name to suggest in messages.
+    """
 
     units: Dimension
     names: tuple[str, ...]
@@ -44,9 +51,9 @@ def read_links(
     latency: float | None = None,
     physical: bool = False,
 ) -> tuple[list[tuple[int, int, float, float]], int]:
-    """(source, target, seconds, bytes per second) of each row, and the number of workers. See `graphs.links.table`."""
-    _refuse_matrix(sheet)
-    columns, guessed = _locate(sheet)
+    """Return (source, target, seconds, bytes per second) for each row, and the number of workers. See `graphs.links.table`."""
+    _check_not_matrix(sheet)
+    columns, guessed = _locate_columns(sheet)
     if latency is not None:
         _release_latency_column(sheet, columns, guessed, latency, has_rates=bandwidth is None)
     elif "latency" not in columns:
@@ -55,26 +62,29 @@ def read_links(
             columns["length"] = in_km[0]
     needed = (*ENDS, "latency") if latency is None and "length" not in columns else ENDS
     if missing := [role for role in needed if role not in columns]:
+        hint = " The option latency gives all links the same latency in seconds." if missing[0] == "latency" else ""
         raise ValueError(
-            f"{sheet.where(0)} is no link, as none of its {sheet.width} columns is known to be the {missing[0]}. A link is "
-            "source, target, latency, bandwidth, as 0,1,0.02,1e6. Name the columns in a header or by the option columns, or set "
-            "separator." + " The option latency gives all links the same seconds." * (missing[0] == "latency")
+            f"{sheet.where(0)} is not a valid link: none of its {sheet.width} columns was recognised as the {missing[0]}. "
+            "Expected source, target, latency, bandwidth, as in 0,1,0.02,1e6. Name the columns in a header or with the "
+            f"option columns, or set separator.{hint}"
         )
     if bandwidth is None and "bandwidth" not in columns:
         raise ValueError(
-            f"{sheet.where(0)} is no link, as none of its {sheet.width} columns is known to be the bandwidth. Name it in a "
-            "header or by the option columns, or give all links the same bytes per second by the option bandwidth."
+            f"{sheet.where(0)} is not a valid link: none of its {sheet.width} columns was recognised as the bandwidth. Name "
+            "it in a header or with the option columns, or set the option bandwidth for all links, in bytes per second."
         )
     if bandwidth is not None and "bandwidth" in columns and "bandwidth" not in guessed:
         raise ValueError(
-            f"bandwidth is {bandwidth:g}, and column {sheet.name(columns['bandwidth'])} of {sheet.path} holds bandwidths, too. "
-            "The option is for files without them. Leave it out, or rename the column by the option columns."
+            f"bandwidth={bandwidth:g} was given, but column {sheet.name(columns['bandwidth'])} of {sheet.path} holds "
+            "bandwidths, too. Omit bandwidth, or rename the column with the option columns."
         )
     if latency is not None:
         seconds = np.full(len(sheet.lines), float(latency))
     elif "length" in columns:
         seconds = sheet.quantity(columns["length"], "length", LENGTH) / FIBRE
-        sheet.notes.append(f"latency of light in glass from column {sheet.name(columns['length'])}")
+        sheet.notes.append(
+            f"latency from the lengths in column {sheet.name(columns['length'])}, at the speed of light in fibre"
+        )
     else:
         seconds = _read_quantity(sheet, "latency", columns["latency"], "latency" in guessed)
     if bandwidth is None:
@@ -90,8 +100,8 @@ def read_links(
     wrong |= ((seconds < 0) | (rates <= 0)) & (ends[:, 0] != ends[:, 1])
     if wrong.any():
         raise ValueError(
-            f"{sheet.where(int(wrong.argmax()))} is no link. Workers are whole numbers from 0, the latency is at least 0, and "
-            "the bandwidth above 0. Correct the line."
+            f"{sheet.where(int(wrong.argmax()))} is not a valid link. Workers must be integers >= 0, the latency must be >= "
+            "0, and the bandwidth must be positive."
         )
     sheet.notes += [f"{role} from column {sheet.name(columns[role])}" for role in (*ENDS, *_ROLES) if role in columns]
     ids, n, _ = worker_numbers(sheet, [int(end) for end in ends.flat], n, renumber)
@@ -103,108 +113,127 @@ def read_links(
 def _release_latency_column(
     sheet: Sheet, columns: dict[str, int], guessed: list[str], latency: float, has_rates: bool
 ) -> None:
-    """Adapt `columns` to a latency that is given: a third column that only its place made the latency holds the rates."""
+    """Remove the latency column from `columns`, because the user has passed a fixed `latency`.
+
+    A column that was chosen only by position becomes the bandwidth column if one is still needed. Otherwise, a column that was
+    not a guess conflicts with the option and raises a `ValueError`.
+    """
     if "latency" not in columns:
         return
     k = columns.pop("latency")
-    is_by_place = "latency" in guessed or not (sheet.named or sheet.unit(k, TIME))
-    if is_by_place and has_rates and "bandwidth" not in columns:
+    is_positional = "latency" in guessed or not (sheet.named or sheet.unit(k, TIME))
+    if is_positional and has_rates and "bandwidth" not in columns:
         columns["bandwidth"] = k
         guessed.append("bandwidth")
     elif "latency" not in guessed:
         raise ValueError(
-            f"latency is {latency:g}, and column {sheet.name(k)} of {sheet.path} holds latencies, too. The option is for files "
-            "without them. Leave it out, or rename the column by the option columns."
+            f"latency={latency:g} was given, but column {sheet.name(k)} of {sheet.path} holds latencies, too. Omit latency, "
+            "or rename the column with the option columns."
         )
 
 
-def _refuse_matrix(sheet: Sheet) -> None:
-    """Refuse a square table of hosts, in which measured latencies are often published."""
+def _check_not_matrix(sheet: Sheet) -> None:
+    """Raise if the file is a host-by-host matrix, the form in which measured latencies are often published."""
     square = find_square(sheet)
     if square is None or (len(square.columns) < 3 and not square.has_equal_labels):
         return
     if not square.has_equal_labels:
         cells = [square.body.column(k) for k in square.columns]
-        is_hollow = all(not notation.parse(cells[k][k]) or notation.is_missing(cells[k][k]) for k in range(len(cells)))
-        if not is_hollow or any(map(notation.is_word, cells[0])) or names_ends(sheet.names, []):
+        has_zero_diagonal = all(
+            not notation.parse(cells[k][k]) or notation.is_missing(cells[k][k]) for k in range(len(cells))
+        )
+        if not has_zero_diagonal or any(map(notation.is_word, cells[0])) or names_ends(sheet.names, []):
             return
     header = "0" if square.column_labels else "None"
     options = f"header={header}, index_col={0 if square.row_labels else None}"
     raise ValueError(
-        f"{sheet.where(0)} starts a matrix of {len(square.columns)} hosts. A file of links has one link in each line. Convert "
-        f"it, as by t = pandas.read_csv(path, {options}); t.set_axis(t.index, axis=1).stack().dropna().to_csv('links.csv', "
+        f"{sheet.where(0)} starts a matrix of {len(square.columns)} hosts, but one link per line is expected. Convert "
+        f"it with t = pandas.read_csv(path, {options}); t.set_axis(t.index, axis=1).stack().dropna().to_csv('links.csv', "
         "header=False). Then set columns=[source,target,latency_ms], or rtt_ms for round trips, and the option bandwidth."
     )
 
 
 def _warn_of_repeats(sheet: Sheet, links: list[tuple[int, int, float, float]], physical: bool) -> None:
-    """Warn if the lines of one link differ, or may be parallel cables, as only the last one counts."""
+    """Warn if a link is listed repeatedly with different values, or may be parallel cables. Only its last row is used."""
     rows: dict[tuple[int, int], list[int]] = {}
     for row, (source, target, _, _) in enumerate(links):
         rows.setdefault((source, target), []).append(row)
-    repeated = [own for own in rows.values() if len({links[row] for row in own}) > 1]
+    repeated = [link_rows for link_rows in rows.values() if len({links[row] for row in link_rows}) > 1]
     if repeated:
         first, last = repeated[0][0], repeated[0][-1]
         median = np.median([links[row][2:] for row in repeated[0]], axis=0)
+        hint = " For parallel cables, give it the sum of their rates." if physical else ""
         sheet.warn(
             f"line {sheet.lines[last]}",
-            f"the link of line {sheet.lines[first]} is repeated with other values (such links: {len(repeated)}). The last line "
-            f"counts: {links[last][2]:g} s and {links[last][3]:g} B/s, where the median is {median[0]:g} s and {median[1]:g} "
-            "B/s. Keep one line for each link." + " For parallel cables, give it the sum of their rates." * physical,
+            f"the link of line {sheet.lines[first]} is repeated with other values (links affected: {len(repeated)}). The "
+            f"last line is used: {links[last][2]:g} s and {links[last][3]:g} B/s, while the median is {median[0]:g} s and "
+            f"{median[1]:g} B/s. Keep one line for each link.{hint}",
         )
-    equal = [own for (i, j), own in rows.items() if i != j and len(own) > 1 and len({links[row] for row in own}) == 1]
+    equal = [
+        link_rows
+        for (i, j), link_rows in rows.items()
+        if i != j and len(link_rows) > 1 and len({links[row] for row in link_rows}) == 1
+    ]
     if physical and equal:
         sheet.warn(
             f"line {sheet.lines[equal[0][-1]]}",
-            f"the link of line {sheet.lines[equal[0][0]]} is repeated (such links: {len(equal)}), and counts as one cable. For "
-            "parallel cables, write one line with the sum of their rates.",
+            f"the link of line {sheet.lines[equal[0][0]]} is repeated (links affected: {len(equal)}), and counts as one "
+            "cable. For parallel cables, write one line with the sum of their rates.",
         )
 
 
-def _locate(sheet: Sheet) -> tuple[dict[str, int], list[str]]:
-    """The column of each role, by its name or else its unit; and the roles whose column is a guess."""
+def _locate_columns(sheet: Sheet) -> tuple[dict[str, int], list[str]]:
+    """Find the source, target, latency and bandwidth columns by name, unit or position. Also return the guessed roles."""
     in_order = dict(zip((*ENDS, *_ROLES), sheet.remaining())) if len(sheet.remaining()) <= 4 else {}
-    columns = sheet.locate(ENDS) if sheet.named else {end: in_order[end] for end in ENDS if end in in_order}
+    if sheet.named:
+        columns = sheet.locate(ENDS)
+    else:
+        columns = {end: in_order[end] for end in ENDS if end in in_order}
     relevant = dataclasses.replace(sheet, names=["other" if names_other_thing(name) else name for name in sheet.names])
     for role, (units, patterns, _, _) in _ROLES.items():
-        named = (found for pattern in patterns if sheet.named and (found := relevant.locate({role: pattern})))
-        columns |= next(named, {})
-        in_unit = [k for k in _candidates(sheet, columns) if units.get(sheet.unit(k, units))]
+        for pattern in patterns:
+            if sheet.named and (found := relevant.locate({role: pattern})):
+                columns |= found
+                break
+        in_unit = [k for k in _candidate_columns(sheet, columns) if units.get(sheet.unit(k, units))]
         if role not in columns and len(in_unit) == 1:
             columns[role] = in_unit[0]
     if not sheet.named:
         unplaced = [role for role in _ROLES if role not in columns and in_order]
-        return columns | dict(zip(unplaced, _candidates(sheet, columns))), []
+        return columns | dict(zip(unplaced, _candidate_columns(sheet, columns))), []
     columns |= locate_ends(sheet, [k for role, k in columns.items() if role in _ROLES], 4)
     guessed = {}
-    for role in (role for role in _ROLES if role not in columns):
+    for role in _ROLES:
+        if role in columns:
+            continue
         free = sheet.remaining(columns.values())
-        by_name = [
-            k for k in free if re.fullmatch(_ROLES[role].names[0], fold(sheet.name(k)))
-        ]  # such as latency_per_hop
+        # This also matches names that were excluded above, such as latency_per_hop.
+        by_name = [k for k in free if re.fullmatch(_ROLES[role].names[0], fold(sheet.name(k)))]
         k = in_order.get(role)
         if len(by_name) == 1:
             guessed[role] = by_name[0]
-        elif k in free and (k in _candidates(sheet, columns) or _VAGUE.fullmatch(fold(sheet.name(k)))):
+        elif k in free and (k in _candidate_columns(sheet, columns) or _VAGUE.fullmatch(fold(sheet.name(k)))):
             guessed[role] = k
     return columns | guessed, list(guessed)
 
 
-def _candidates(sheet: Sheet, columns: dict[str, int]) -> list[int]:
+def _candidate_columns(sheet: Sheet, columns: dict[str, int]) -> list[int]:
     return [k for k in sheet.remaining(columns.values()) if not names_other_thing(sheet.name(k))]
 
 
 def _read_quantity(sheet: Sheet, role: str, k: int, guessed: bool) -> np.ndarray:
-    """Seconds or bytes per second. A column without a unit gets a warning if its name or its values are in doubt."""
+    """Read column k in seconds or bytes per second. Warn if it has no unit and its name or values are suspicious."""
     units, _, (low, high), example = _ROLES[role]
     values = sheet.quantity(k, role, units)
     if sheet.unit(k, units):
         return values
-    name, place = sheet.name(k), f"line {sheet.header_line or sheet.lines[0]}"
+    name = sheet.name(k)
+    place = f"line {sheet.header_line or sheet.lines[0]}"
     finite = values[np.isfinite(values) & (values > 0)]
     typical = float(np.median(finite)) if len(finite) else low
-    unknown, usual = parse_name(name, units).unknown if sheet.named else [], low <= typical < high
-    remedy = f"Give it a name such as {example}, in the header or by the option columns"
+    unknown = parse_name(name, units).unknown if sheet.named else []
+    usual = low <= typical < high
+    remedy = f"Put the unit in its name, such as {example}, in the header or with the option columns"
     # "mb" may be megabits or megabytes, but certainly not the base unit.
     if not usual and (ambiguous := [word for word in unknown if units.get(word.upper())]):
         raise ValueError(
@@ -212,13 +241,14 @@ def _read_quantity(sheet: Sheet, role: str, k: int, guessed: bool) -> np.ndarray
         )
     if guessed or unknown or _ROUND_TRIP.search(name) or not usual:
         sheet.warn(
-            place, f"column {name} has no known unit, and is read as the {role}: {typical:g} {units.base}. {remedy}."
+            place,
+            f"column {name} has no known unit, and is read as the {role}: {typical:g} {units.base} for a typical link. {remedy}.",
         )
     return values
 
 
 def _read_ends(sheet: Sheet, columns: dict[str, int], n: int | None, names: Sequence[str] | None) -> np.ndarray:
-    """(rows, 2) the ids of the hosts. Names are numbered as in `names`, or else in the order of their appearance."""
+    """Return the (rows, 2) source and target ids. Named hosts are numbered as in `names`, or else in order of appearance."""
     distinct = {cell for end in ENDS for cell in sheet.column(columns[end])}
     if 2 * sum(map(notation.is_word, distinct)) <= len(distinct):
         return np.stack([sheet.quantity(columns[end], end) for end in ENDS], 1)
@@ -232,7 +262,7 @@ def _read_ends(sheet: Sheet, columns: dict[str, int], n: int | None, names: Sequ
             )
         hosts = list(names)
     if n is not None and n != len(hosts):
-        raise ValueError(f"n is {n}, and {sheet.path} names {len(hosts)} hosts. Set n={len(hosts)}.")
+        raise ValueError(f"n is {n}, but {sheet.path} names {len(hosts)} hosts. Set n={len(hosts)}.")
     sheet.notes.append(f"workers 0, 1, … are {', '.join(hosts[:8])}{', …' * (len(hosts) > 8)}")
     numbers = {host: number for number, host in enumerate(hosts)}
     return np.array([numbers[label] for label in labels], dtype=np.float64).reshape(-1, 2)

@@ -21,7 +21,7 @@ STORED = (".npy", ".npz", ".mtx", ".pt")
 
 
 class Square(NamedTuple):
-    """A table that is square without its labels.
+    """A table that is square once its row and column labels are removed.
 
     Attributes:
         body: the sheet below the labels of the columns.
@@ -34,13 +34,13 @@ class Square(NamedTuple):
 
     @property
     def columns(self) -> list[int]:
-        """The columns of the body that hold entries, in the order of the rows if the labels tell it."""
+        """The indices of the body's columns with matrix entries, reordered to match the rows if their labels correspond."""
         if self.has_equal_labels:
             position = {label: k for k, label in enumerate(self.column_labels, 1)}
             return [position[label] for label in self.row_labels]
         if self.has_similar_labels:
-            position = {_simplify(label): k for k, label in enumerate(self.column_labels, 1)}
-            return [position[_simplify(label)] for label in self.row_labels]
+            position = {_normalize_label(label): k for k, label in enumerate(self.column_labels, 1)}
+            return [position[_normalize_label(label)] for label in self.row_labels]
         return list(range(bool(self.row_labels), self.body.width))
 
     @property
@@ -50,17 +50,18 @@ class Square(NamedTuple):
 
     @property
     def has_similar_labels(self) -> bool:
-        """Whether they are the same but for what R and pandas change, as in X1, V1 or 1.0 for 1, or New.York."""
-        rows = set(map(_simplify, self.row_labels))
-        return len(rows) == len(self.body.lines) and rows == set(map(_simplify, self.column_labels))
+        """Whether row and column labels match up to the renaming of R and pandas, such as X1, V1 or 1.0 for 1, or New.York."""
+        rows = set(map(_normalize_label, self.row_labels))
+        return len(rows) == len(self.body.lines) and rows == set(map(_normalize_label, self.column_labels))
 
 
 def find_square(sheet: Sheet, header: bool | None = None) -> Square | None:
-    """The sheet as a square table with labels above its columns, before its rows, both or neither; None if it is not square."""
+    """Interpret the sheet as a square table with optional row and column labels. Return None if it is not square."""
     if not sheet.names and header is None and (names := _find_numeric_header(sheet)):
         sheet = dataclasses.replace(sheet, names=names, header_line=sheet.lines[0])
         sheet.drop_first_row()
-    rows, names = len(sheet.lines), [name.strip() for name in sheet.names]
+    rows = len(sheet.lines)
+    names = [name.strip() for name in sheet.names]
     if rows and sheet.width == rows:
         return Square(sheet, [], names)
     if rows and sheet.width == rows + 1 and len(set(sheet.column(0))) == rows:
@@ -69,7 +70,7 @@ def find_square(sheet: Sheet, header: bool | None = None) -> Square | None:
 
 
 def _find_numeric_header(sheet: Sheet) -> list[str] | None:
-    """The first row if it labels the columns of a square table with numbers, which the reader of tables takes for data."""
+    """Return the first row if it holds numeric column labels of a square table, which the parser mistakes for data."""
     rows = len(sheet.lines) - 1
     if rows < 2 or sheet.width not in (rows, rows + 1):
         return None
@@ -81,16 +82,18 @@ def _find_numeric_header(sheet: Sheet) -> list[str] | None:
     if not first[-1] and sorted(first[:-1]) == labels:  # without a cell above the labels of the rows
         return ["", *first[:-1]]
     has_corner = not first[0] or (rows > 2 and notation.is_word(first[0]))
-    return first if has_corner and (sorted(first[1:]) == labels or _counts(first[1:])) else None
+    if has_corner and (sorted(first[1:]) == labels or _are_consecutive(first[1:])):
+        return first
+    return None
 
 
-def _simplify(label: str) -> str:
+def _normalize_label(label: str) -> str:
     number = parse_id(re.sub(r"^[XV](?=\d)", "", label))
     return fold(label) if number is None else str(number)
 
 
-def _counts(labels: list[str]) -> bool:
-    """Whether the labels count from 0 or 1, perhaps behind a common word, as in V1, V2 or [1,], [2,]."""
+def _are_consecutive(labels: list[str]) -> bool:
+    """Return whether the labels count up from 0 or 1, possibly inside a common text, as in V1, V2 or [1,], [2,]."""
     numbers = [parse_id(label) for label in labels]
     if None in numbers and len({re.sub(r"\d+", "#", label, count=1) for label in labels}) == 1:
         numbers = [parse_id(re.sub(r"\D", "", label)) for label in labels]
@@ -98,7 +101,7 @@ def _counts(labels: list[str]) -> bool:
 
 
 def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) -> Topology | None:
-    """The topology of a square table of numbers, with or without labels; None if the sheet is a list.
+    """Read the sheet as an adjacency matrix, with or without labels. Return None if it looks like an edge list instead.
 
     `certain` says that the user has asked for a matrix, and `header` is the option of `from_file`.
     """
@@ -106,8 +109,8 @@ def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) ->
     if square is None:
         if certain:
             raise ValueError(
-                f"{sheet.path} has {len(sheet.lines)} rows and {sheet.width} columns. A matrix is square. Check it, or set "
-                "header."
+                f"A matrix must be square, but {sheet.path} has {len(sheet.lines)} rows and {sheet.width} columns. Check "
+                "the file, or set the option header."
             )
         return None
     certain = certain or square.has_equal_labels or (square.has_similar_labels and len(square.row_labels) > 3)
@@ -117,18 +120,22 @@ def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) ->
     if not certain and not _is_matrix(square, A):
         return None
     sheet.notes.append("a matrix")
-    has_row_names = square.row_labels and (square.has_similar_labels or not _counts(square.row_labels))
+    has_row_names = square.row_labels and (square.has_similar_labels or not _are_consecutive(square.row_labels))
     names = square.row_labels if has_row_names else square.column_labels or square.row_labels
     topology = from_adjacency(A)
-    return topology if names in ([], [*map(str, range(len(A)))]) else dataclasses.replace(topology, names=tuple(names))
+    if names in ([], [*map(str, range(len(A)))]):
+        return topology
+    return dataclasses.replace(topology, names=tuple(names))
 
 
 def _may_be_matrix(square: Square) -> bool:
-    """Whether labels and cells allow a matrix: the header names no ends of edges, and the entries start with numbers."""
-    body, names, columns = square.body, square.column_labels, square.columns
+    """Return whether the table may be a matrix: its header names no source and target, and its first columns are numeric."""
+    body = square.body
+    names = square.column_labels
+    columns = square.columns
     if square.row_labels and len(columns) < 3:  # two edges with lengths
         return False
-    is_series = len(names) > 2 and (_counts(names) or all(len(name) == 1 for name in names) and len(names) > 3)
+    is_series = len(names) > 2 and (_are_consecutive(names) or all(len(name) == 1 for name in names) and len(names) > 3)
     if names_ends([name.strip() for name in body.names if name.strip()], []) and not is_series:
         return False
     if len(columns) < 4 or square.row_labels:
@@ -137,21 +144,23 @@ def _may_be_matrix(square: Square) -> bool:
 
 
 def _is_matrix(square: Square, A: np.ndarray) -> bool:
-    """Whether the entries are those of a matrix rather than of edges. Raises `ValueError` if they may be both."""
+    """Return whether the values look like an adjacency matrix rather than an edge list. Raise `ValueError` if ambiguous."""
     where = square.body.where(0)
-    hollow, symmetric, weights = not A.diagonal().any(), bool((A == A.T).all()), bool(((A >= 0) & (A <= 1)).all())
-    has_fractions = bool((A[:, :2] != A[:, :2].round()).any())  # which are no workers
+    zero_diagonal = not A.diagonal().any()
+    symmetric = bool((A == A.T).all())
+    weights = bool(((A >= 0) & (A <= 1)).all())
+    has_fractions = bool((A[:, :2] != A[:, :2].round()).any())  # fractions cannot be worker ids
     if square.row_labels:
-        if not (hollow or symmetric or weights or (has_fractions and not square.body.named)):
+        if not (zero_diagonal or symmetric or weights or (has_fractions and not square.body.named)):
             return False
-        rows_count, columns_count = _counts(square.row_labels), _counts(square.column_labels)
+        rows_are_numbered = _are_consecutive(square.row_labels)
+        columns_are_numbered = _are_consecutive(square.column_labels)
         are_ids = all(map(notation.is_number, square.row_labels))
-        if not (
-            rows_count or square.has_similar_labels or (not are_ids and (columns_count or not square.column_labels))
-        ):
+        only_rows_are_named = not are_ids and (columns_are_numbered or not square.column_labels)
+        if not (rows_are_numbered or square.has_similar_labels or only_rows_are_named):
             raise ValueError(
-                f"{where}: the label {square.row_labels[0]!r:.40} of the row is not that of a column. Give rows and columns the "
-                "same labels, or set matrix=True to match them by their order. For an edge list, set matrix=False."
+                f"{where}: the row label {square.row_labels[0]!r:.40} does not match a column label. Use the same labels "
+                "for rows and columns, or set matrix=True to match them by position. For an edge list, set matrix=False."
             )
         return True
     if has_fractions:
@@ -159,7 +168,7 @@ def _is_matrix(square: Square, A: np.ndarray) -> bool:
     if len(A) < 4:  # as a list it would have loops or repeated edges
         edges = {tuple(row[:2]) for row in A.tolist() if set(row[:2]) == {0, 1}}
         has_loop = len(A) == 3 and bool((A[:, 0] == A[:, 1]).any())
-        if (weights and len(edges) < len(A)) or (len(A) == 3 and hollow and (symmetric or has_loop)):
+        if (weights and len(edges) < len(A)) or (len(A) == 3 and zero_diagonal and (symmetric or has_loop)):
             raise ValueError(
                 f"{where} may start a matrix of {len(A)} workers or an edge list. Set matrix=True or matrix=False."
             )
@@ -167,13 +176,14 @@ def _is_matrix(square: Square, A: np.ndarray) -> bool:
     counts = np.arange(len(A))
     if not square.column_labels and (A[0] == counts).all() and (A[:, 0] == counts).all() and A[1:, 1:].max() <= 1:
         raise ValueError(
-            f"{where} may hold the labels of the columns or the first row. Set header=True or matrix=True."
+            f"{where} may be the column labels or the first row of the matrix. Set header=True for labels, or matrix=True "
+            "for a row."
         )
-    return hollow or weights or symmetric
+    return zero_diagonal or weights or symmetric
 
 
 def read_stored_matrix(path: Path, suffix: str) -> Topology:
-    """The topology of a file with one of the suffixes `STORED`."""
+    """Read a topology from an adjacency matrix in a .npy, .npz, .mtx or .pt file."""
     try:
         return from_adjacency(_load(path, suffix))
     except (ValueError, EOFError, BadZipFile) as error:
@@ -185,7 +195,7 @@ def _load(path: Path, suffix: str) -> Any:
         try:
             return torch.load(path, map_location="cpu", weights_only=True)
         except (RuntimeError, LookupError, pickle.UnpicklingError):
-            raise ValueError("It holds no plain tensor. Save it by torch.save(W, path).") from None
+            raise ValueError("The file does not contain a plain tensor. Save it with torch.save(W, path).") from None
     if suffix == ".npy":
         mapped = np.load(path, mmap_mode="r")
         check_memory(f"A matrix of shape {mapped.shape}", mapped.nbytes + 8 * mapped.size, "Save it as a sparse matrix")
@@ -194,7 +204,7 @@ def _load(path: Path, suffix: str) -> Any:
         from scipy.sparse import load_npz
 
         with np.load(path) as archive:
-            if len(archive.files) == 1:  # of numpy.savez
+            if len(archive.files) == 1:  # a dense array from numpy.savez
                 size = archive.zip.infolist()[0].file_size
                 check_memory(f"A matrix of {size:,} bytes", 2 * size, "Save it as a sparse matrix")
                 return archive[archive.files[0]]

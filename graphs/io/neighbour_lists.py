@@ -1,4 +1,4 @@
-"""Lists of neighbours: a worker and its neighbours in each line, or in each entry of a dictionary."""
+"""Adjacency lists: a worker and its neighbours in each line, or in each entry of a dictionary."""
 
 import re
 from collections.abc import Sequence
@@ -8,7 +8,7 @@ from typing import NamedTuple
 from graphs.delimited.layout import HEAD
 from graphs.io.edge_ends import names_ends, parse_id
 
-Lines = Sequence[tuple[int, str]]  # each with its number
+Lines = Sequence[tuple[int, str]]  # (line number, text)
 
 _NAME = r"""(?:"[^"\n]*"|'[^'\n]*'|[^\s,;:()\[\]{}"'][^\s,;:()\[\]{}"]*+)"""
 _NAMES = rf"(?:[\s,;]*+{_NAME})*+[\s,;]*+"
@@ -26,18 +26,18 @@ class Entry(NamedTuple):
 
 
 def is_from_networkx(text: str) -> bool:
-    """Whether the text starts with the comment that `networkx.write_adjlist` writes."""
+    """Return whether the text starts with the comment that `networkx.write_adjlist` writes."""
     return bool(re.match(r"#.*\n# GMT \w{3} \w{3} ", text))
 
 
 def have_colons(lines: Lines) -> bool:
-    """Whether the lines are a dictionary, or each starts with a name and a colon."""
+    """Return whether the lines form a dictionary, or each starts with a name and a colon."""
     is_dictionary = re.match(rf"\{{\s*{_NAME}\s*:\s*[\[({{]", "\n".join(line for _, line in lines[:2]))
     return bool(is_dictionary) or all(re.match(r"[^\s,;:]+ ?:(\s|$)", line) for _, line in lines)
 
 
 def are_mutual(lines: Lines, is_whole_file: bool) -> bool:
-    """Whether each line starts with a worker of its own, and every other cell is a worker whose line names it, too."""
+    """Return whether the lines are an undirected adjacency list: one line per worker, whose neighbours list it in turn."""
     rows = [re.split(r"[\s,;]+", line) for _, line in lines]
     known = {row[0]: set(row[1:]) for row in rows}
     if len(known) < len(rows) or max(map(len, rows)) < 3:
@@ -50,7 +50,7 @@ def are_mutual(lines: Lines, is_whole_file: bool) -> bool:
 
 
 def read(path: Path, lines: Lines, from_networkx: bool) -> list[Entry]:
-    """The entries of the lines. Raises `ValueError` at the first text that is no part of one."""
+    """Parse an adjacency list into workers with their neighbours. Raise `ValueError` at the first text that does not fit."""
     if lines[0][1].startswith("{"):
         entries = _read_dictionary(path, lines)
     else:
@@ -60,8 +60,8 @@ def read(path: Path, lines: Lines, from_networkx: bool) -> list[Entry]:
     if from_networkx and (unlisted := others.difference(workers)):
         line, name = next((entry.line, name) for entry in entries for name in entry.neighbours if name in unlisted)
         raise ValueError(
-            f"{path}, line {line}: {name!r:.40} has no line of its own, although networkx writes one for each node. If names "
-            "contain spaces, save the graph as GraphML."
+            f"{path}, line {line}: no line starts with the neighbour {name!r:.40}, although networkx writes a line for each "
+            "node. If names contain spaces, save the graph as GraphML."
         )
     if others.isdisjoint(workers) and names_ends(workers, []):
         raise ValueError(
@@ -81,9 +81,8 @@ def _is_count(first: str, workers: set[str]) -> bool:
 
 
 def _to_entry(line: int, found: re.Match[str]) -> Entry:
-    worker, *neighbours = (
-        name[1:-1] if name[0] in "\"'" else name for name in [found["worker"], *re.findall(_NAME, found["others"])]
-    )
+    names = [found["worker"], *re.findall(_NAME, found["others"])]
+    worker, *neighbours = (name[1:-1] if name[0] in "\"'" else name for name in names)
     return Entry(line, worker, neighbours)
 
 
@@ -91,8 +90,8 @@ def _read_line(path: Path, number: int, line: str) -> Entry:
     if found := _LINE.fullmatch(line):
         return _to_entry(number, found)
     raise ValueError(
-        f"{path}, line {number}: {line!r:.60} is no worker with its neighbours, such as 0 1 5 or 0: [1, 5]. Put names with "
-        "brackets, commas or colons in quotes. If the file is an edge list, set separator."
+        f"{path}, line {number}: expected a worker and its neighbours, such as 0 1 5 or 0: [1, 5], got {line!r:.60}. Quote "
+        "names that contain brackets, commas or colons. If the file is an edge list, set separator."
     )
 
 
@@ -106,8 +105,9 @@ def _read_dictionary(path: Path, lines: Lines) -> list[Entry]:
         row += found[0].count("\n")
         position = found.end()
     if text[position:] != "}" or not entries:
+        unparsed = text[position:].partition("\n")[0]
         raise ValueError(
-            f"{path}, line {lines[row][0]}: {text[position:].partition(chr(10))[0]!r:.60} is no entry of a dictionary of "
+            f"{path}, line {lines[row][0]}: {unparsed!r:.60} is not a valid entry in a dictionary of "
             "neighbours, such as {0: [1, 5], 1: [0, 2]}. Save the graph as an edge list or as GraphML."
         )
     return entries

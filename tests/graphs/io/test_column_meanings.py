@@ -44,7 +44,7 @@ def test_a_column_named_like_an_index_may_be_an_end(file, names, form, edges):
 
 
 def test_an_id_that_repeats_is_an_end(file):
-    with pytest.warns(UserWarning, match="id and friend are taken for source and target"):
+    with pytest.warns(UserWarning, match="id and friend are assumed to be source and target"):
         assert edges_of(graphs.from_file(file("id,friend,since\n" + lines("{},{},{}", BOTH_WAYS)))) == BOTH_WAYS
 
 
@@ -73,7 +73,7 @@ def test_a_kind_of_link_may_stand_between_names(file, form):
 )
 def test_another_word_beside_two_workers_is_ignored_with_a_warning(file, form, edges, columns):
     path = file(lines(form, edges))
-    with pytest.warns(UserWarning, match=rf"kind of a link.*columns=\[{columns}\]"):
+    with pytest.warns(UserWarning, match=rf"read as a link type.*columns=\[{columns}\]"):
         assert graphs.from_file(path) == graphs.from_edges(edges)
     assert graphs.from_file(path, columns=columns.split(",")) == graphs.from_edges(edges)
 
@@ -82,7 +82,7 @@ def test_a_named_worker_among_numbered_ones_stays_a_worker(file):
     assert graphs.from_file(file(lines("{} hub {}"))).degree.max() == 5
     with pytest.warns(UserWarning, match=r"'Bern' is read as a worker.*\[source,other,target\]"):
         assert graphs.from_file(file(lines("{0} Bern {2}"))).lengths.max() == 24
-    with pytest.warns(UserWarning, match="user and item are taken for source and target"):
+    with pytest.warns(UserWarning, match="user and item are assumed to be source and target"):
         assert "film" in graphs.from_file(file("user,item,rating\n" + lines("{},film,{}"))).names
 
 

@@ -53,10 +53,10 @@ def test_an_invisible_edge_is_warned_of(file):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("graph {\na -- b\nb -- ;\n}", "line 3: 'b -- ;' is not DOT"),
-        ("graph { a -- b }\nc -- d }", "line 2: .* is not DOT"),
+        ("graph {\na -- b\nb -- ;\n}", "line 3: 'b -- ;' is not valid DOT"),
+        ("graph { a -- b }\nc -- d }", "line 2: .* is not valid DOT"),
         ("graph { a -- b }\ngraph { c -- d }", "holds 2 graphs"),
-        ("graph { a -- {b c}\nb -> c }", "line 2: -> is no edge of a graph"),
+        ("graph { a -- {b c}\nb -> c }", "line 2: -> is not allowed in a DOT graph"),
         ("graph {" + "{" * 30 + "a -- b" + "}" * 31, "too large.*200,000.*edge list"),
         ("graph {" + "a -- b\n" * (dot.MAX_WORDS // 2) + "}", "too large.*200,000.*edge list"),
     ],

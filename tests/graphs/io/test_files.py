@@ -220,7 +220,7 @@ def test_units_of_lengths(file, name, cell):
 def test_columns_that_are_not_understood_are_named(file):
     with pytest.warns(UserWarning, match="line 1: column distance_hops is ignored"):
         assert graphs.from_file(file("source,target,distance_hops\n0,1,3\n")).lengths is None
-    with pytest.warns(UserWarning, match="line 1: the columns p and q are taken for source and target"):
+    with pytest.warns(UserWarning, match="line 1: the columns p and q are assumed to be source and target"):
         assert graphs.from_file(file("p,q,r\n" + lines("{},{},9"))) == graphs.from_edges(SQUARE)
     with pytest.warns(UserWarning, match="line 2: 'Bern' and 'BERN' are read as two workers"):
         graphs.from_file(file("Oslo Bern\nBERN Oslo\n"))
@@ -262,7 +262,7 @@ def test_each_link_may_have_its_own_unit(file):
     ("names", "cells", "words"),
     [
         ("latency,bandwidth_mb", "0.02,100", "line 1: column bandwidth_mb is not understood.*option columns"),
-        ("loss,bandwidth", "0.01,1e6", "line 2 is no link.*latency"),
+        ("loss,bandwidth", "0.01,1e6", "line 2 is not a valid link.*latency"),
         ("latency (10 ms),bandwidth", "2,1e6", "line 1: .* unknown unit 10 ms"),
         ("latency,rate_GB_per_hour", "0.02,1e6", "line 1: .* unknown unit GB_per_hour"),
         ("latency,bandwidth", "0.02,100M", "line 2: .* unknown unit M"),

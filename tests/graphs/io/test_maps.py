@@ -69,7 +69,7 @@ def test_lengths_need_no_coordinates(tmp_path, name):
 
 def test_a_map_without_geography_says_so(tmp_path):
     planar = {"A": {"lon": 283.0, "lat": 248.0}, "B": {"lon": 45.0, "lat": 20.0}, "C": {"lon": 4.0, "lat": 2.0}}
-    with pytest.warns(UserWarning, match="no link has a latency. The option latency"):
+    with pytest.warns(UserWarning, match="all latencies are 0. The option latency"):
         links = graphs.routed(write_map(tmp_path, planar, [("A", "B", {}), ("B", "C", {})]), 1e6)
     assert not links.lines.latency.any()
     with pytest.warns(UserWarning, match="its distances may not be kilometres"):
@@ -78,7 +78,7 @@ def test_a_map_without_geography_says_so(tmp_path):
 
 def test_a_capacity_needs_a_unit(tmp_path):
     path = write_map(tmp_path, {"A": 0, "B": 1}, [("A", "B", {"capacity": 2000.0})])
-    with pytest.raises(ValueError, match="capacity of its lines without a unit.*rate_unit='Mbit/s'"):
+    with pytest.raises(ValueError, match="capacity of its links without a unit.*rate_unit='Mbit/s'"):
         graphs.routed(path)
     assert by_line(graphs.routed(path, rate_unit="Mbit/s")) == {"AB": [DEGREE, 2 * GIGABIT]}
     for attributes in ({"capacity_Gbps": 2}, {"bandwidth": "250 MB/s"}):

@@ -14,19 +14,27 @@ ENDS = ["source", "target"]
     [
         (
             "0,0,1\n1,0,3\n2,1,2\n3,2,3\n",
-            r"line 1: column 1 may number.*\[index,source,target\]",
+            r"line 1: column 1 may be a row index.*\[index,source,target\]",
             {"columns": ["index", *ENDS]},
         ),
-        ("0,1,2\n0,1,0.5\n1,2,0.5\n2,3,0.5\n3,0,0.5\n", "line 1 may number the columns.*header=True", {"header": True}),
+        (
+            "0,1,2\n0,1,0.5\n1,2,0.5\n2,3,0.5\n3,0,0.5\n",
+            "line 1 may be a header of column numbers.*header=True",
+            {"header": True},
+        ),
         ("(0, 0)\t(0, 1)\n(0, 1)\t(1, 1)\n(1, 1)\t(1, 0)\n(1, 0)\t(0, 0)\n", "line 1.*separator", {"separator": "tab"}),
         ("0,1,2,3,4\n1,0,1,0,1\n2,1,0,1,0\n3,0,1,0,1\n4,1,0,1,0\n", "line 1.*header=True", {"header": True}),
         (
             ",p,q,r,s\nw,0,1,0,1\nx,1,0,1,0\ny,0,1,0,1\nz,1,0,1,0\n",
-            "line 2: the label 'w'.*matrix=True",
+            "line 2: the row label 'w'.*matrix=True",
             {"matrix": True},
         ),
         ("0 1 2\n1 2 3\n2 3 0\n3 0 1\n", r"line 1.*\[source,target,length\]", {"columns": [*ENDS, "length"]}),
-        ("-1 0\n0 1\n1 2\n2 -1\n", r"line 1: '-1' is no worker.*columns=\[source,target\]", {"columns": ENDS}),
+        (
+            "-1 0\n0 1\n1 2\n2 -1\n",
+            r"line 1: '-1' is not a valid worker label.*columns=\[source,target\]",
+            {"columns": ENDS},
+        ),
         (
             "a: 0 1 0 1\nb: 1 0 1 0\nc: 0 1 0 1\nd: 1 0 1 0\n",
             "line 1.*separator",
@@ -46,15 +54,15 @@ def test_the_named_option_settles_the_doubt(file, text, words, options):
         ("node,left,right\n0,4,1\n1,0,2\n2,1,3\n3,2,4\n4,3,0\n", "line 2 may be an edge, or the neighbours"),
         ("6 6\n2 6\n1 3\n2 4\n3 5\n4 6\n1 5\n", "line 1 may be an edge, or the neighbours"),
         ("1 a\n2 b\n3 c\n#\n1 2\n2 3\n", "line 1 may name a worker"),
-        ("src=0 dst=1\nsrc=1 dst=2\n", "line 1: 'src=0' is no worker"),
+        ("src=0 dst=1\nsrc=1 dst=2\n", "line 1: 'src=0' is not a valid worker label"),
         ("hub,rack#1\nhub,rack#2\n", "line 1: '#1' may be a comment"),
         ("0 1\n{1, 2}\n2 3\n", r"line 2: '\{1, 2\}' is not understood"),
         ("0 1 {2, 3}\n", "line 1: .* is not understood"),
         ("0 1\n1 2\nsource target\n0 2\n", "line 3 holds words"),
-        ("0.31 0.77\n0.12 0.5\n0.9 0.1\n", "line 1: '0.31' is no worker"),
+        ("0.31 0.77\n0.12 0.5\n0.9 0.1\n", "line 1: '0.31' is not a valid worker label"),
         ("[(0, 1), (1, 2), (2, 0)", "line 1: the brackets do not match"),
-        ("{0: [1, 2],\n 1: {2: 0.5}}", "line 2: .* is no entry"),
-        ("0: 1 2\n1: 2 (5 km)\n", "line 2: .* is no worker with its neighbours"),
+        ("{0: [1, 2],\n 1: {2: 0.5}}", "line 2: .* is not a valid entry"),
+        ("0: 1 2\n1: 2 (5 km)\n", "line 2: expected a worker and its neighbours"),
         ("*vertices 3\n1 a 0 0 box\n2 b 0 0 box\n3 c 0 0 box\n*edges\n" + "1 2\n2 1\n" * 5, "line 4 is neither"),
         ("*vertices 2\n*arcs\n1 2\n2 1\n", "line 2.*directed=True"),
     ],
@@ -105,7 +113,7 @@ def test_an_option_gives_the_bandwidth_that_a_file_lacks(file):
     with pytest.raises(ValueError, match="option bandwidth"):
         graphs.links.table(path)
     assert graphs.links.table(path, bandwidth=1e6).message(0, 1, 1e6) == 1.02
-    with pytest.raises(ValueError, match="bandwidth is 0"):
+    with pytest.raises(ValueError, match="bandwidth must be a positive number.*got 0"):
         graphs.links.table(path, bandwidth=0)
     with pytest.raises(ValueError, match="holds bandwidths, too"):
         graphs.links.table(file("0 1 0.02 1e6\n"), bandwidth=5e6)
@@ -116,6 +124,6 @@ def test_a_matrix_of_latencies_is_refused_with_a_conversion_that_works(file, tmp
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ValueError, match="matrix of 3 hosts") as error:
         graphs.links.table(file(text), bandwidth=1e6)
-    exec(str(error.value).partition("as by ")[2].partition(". Then")[0], {"pandas": pd, "path": file(text)})
+    exec(str(error.value).partition("Convert it with ")[2].partition(". Then")[0], {"pandas": pd, "path": file(text)})
     links = graphs.links.table("links.csv", columns=[*ENDS, "latency_ms"], bandwidth=1e6)
     assert links.message(1, 2, 1e6) == pytest.approx(1.07)
