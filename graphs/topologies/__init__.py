@@ -1,1 +1,1 @@
-"""Who may talk to whom: classical, random and real graphs."""
+"""Communication graphs: classical families, random graphs and real networks."""

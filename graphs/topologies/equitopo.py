@@ -13,7 +13,7 @@ from graphs.topology import Topology
 __all__ = ["equistatic", "equistatic_weights"]
 
 
-def _equi_offsets(n: int, seed: int, degree: int | None) -> np.ndarray:
+def _sample_offsets(n: int, seed: int, degree: int | None) -> np.ndarray:
     n = worker_count(n)
     count = (n - 1).bit_length() if degree is None else whole("degree", degree, 1)
     if n == 1:
@@ -22,7 +22,7 @@ def _equi_offsets(n: int, seed: int, degree: int | None) -> np.ndarray:
 
 
 def equistatic(n: int, seed: int = 0, directed: bool = True, degree: int | None = None) -> Topology:
-    """The EquiStatic graph, which has a constant spectral gap at degree O(ln n).
+    """Build the EquiStatic graph, which has a constant spectral gap at degree O(ln n).
 
     For `degree` random offsets a, worker i + a sends to i. If it is undirected, i also sends to i + a.
 
@@ -34,13 +34,13 @@ def equistatic(n: int, seed: int = 0, directed: bool = True, degree: int | None 
     >>> t.regular, int(t.in_degree[0]), t.neighbours(0)[:3]
     (True, 9, (10, 48, 118))
     """
-    return circulant(n, (-_equi_offsets(n, seed, degree)).tolist(), directed)
+    return circulant(n, (-_sample_offsets(n, seed, degree)).tolist(), directed)
 
 
 def equistatic_weights(n: int, seed: int = 0, directed: bool = True, degree: int | None = None) -> Tensor:
-    """The mixing matrix that the EquiStatic paper uses on `equistatic`.
+    """Return the mixing matrix that the EquiStatic paper uses on `equistatic`.
 
-    The paper's W on `equistatic`: the mean of basis matrices with (n−1)/n at offset a and 1/n on the diagonal.
+    W is the mean of basis matrices with (n−1)/n at offset a and 1/n on the diagonal.
 
     λ_k = 1/n + ((n−1)/n) mean_a ω^{ka}, or cos in place of ω^{…} if undirected; doubly stochastic. Uniform weights on
     the same graph have a larger self weight.
@@ -49,15 +49,19 @@ def equistatic_weights(n: int, seed: int = 0, directed: bool = True, degree: int
     >>> [round(slem(equistatic_weights(300, 0, directed)), 6) for directed in (False, True)]
     [0.634469, 0.708909]
     """
-    offsets = _equi_offsets(n, seed, degree)
+    offsets = _sample_offsets(n, seed, degree)
     i = torch.arange(n)
     if n == 1:
         return matrix(i, i, torch.ones(1), 1)
-    share = (n - 1) / n / len(offsets)
-    rows, columns = [i], [i]
+    offset_weight = (n - 1) / n / len(offsets)
+    rows = [i]
+    columns = [i]
     for a in offsets.tolist():
-        rows += [i] if directed else [i, i]
-        columns += [(i + a) % n] if directed else [(i + a) % n, (i - a) % n]
-    values = torch.full((len(rows), n), share if directed else share / 2, dtype=torch.float64)
+        rows.append(i)
+        columns.append((i + a) % n)
+        if not directed:
+            rows.append(i)
+            columns.append((i - a) % n)
+    values = torch.full((len(rows), n), offset_weight if directed else offset_weight / 2, dtype=torch.float64)
     values[0] = 1 / n
     return matrix(torch.cat(rows), torch.cat(columns), values.flatten(), n)

@@ -29,7 +29,7 @@ __all__ = [
 
 
 def ring(n: int, directed: bool = False) -> Topology:
-    """A ring of n workers. If it is directed, each worker sends only to the next.
+    """Build a ring of n workers. If it is directed, each worker sends only to the next.
 
     Degree 2, diameter ⌊n/2⌋ (directed: 1 and n−1). With weights 1/3 the eigenvalues are (1 + 2cos(2πk/n))/3, the
     gap ≈ 4π²/(3n²); directed with weights 1/2 their moduli are |cos(πk/n)|. n = 2 is one edge, n = 1 none.
@@ -44,7 +44,7 @@ def ring(n: int, directed: bool = False) -> Topology:
 
 
 def path(n: int) -> Topology:
-    """n workers in a line. Degree at most 2, diameter n−1; Metropolis eigenvalues 1 − (2/3)(1 − cos(πk/n)).
+    """Build a path of n workers. Degree at most 2, diameter n−1; Metropolis eigenvalues 1 − (2/3)(1 − cos(πk/n)).
 
     >>> from graphs import metropolis, slem
     >>> round(slem(metropolis(path(8))), 6)
@@ -56,7 +56,7 @@ def path(n: int) -> Topology:
 
 
 def star(n: int) -> Topology:
-    """A star with worker 0 at its centre, like a parameter server.
+    """Build a star with worker 0 at its centre, like a parameter server.
 
     Degree n−1 and 1, diameter 2; Metropolis eigenvalues 1, 1 − 1/n (n−2 times) and 0.
 
@@ -70,7 +70,7 @@ def star(n: int) -> Topology:
 
 
 def complete(n: int) -> Topology:
-    """The complete graph. With W = 11ᵀ/n, one round of n(n−1) messages gives the exact average.
+    """Build the complete graph. With W = 11ᵀ/n, one round of n(n−1) messages gives the exact average.
 
     >>> from graphs import gap, metropolis
     >>> round(gap(metropolis(complete(5))), 12)
@@ -84,7 +84,7 @@ def complete(n: int) -> Topology:
 
 
 def torus(*sides: int, n: int | None = None) -> Topology:
-    """A grid with wrap-around, in any number of dimensions. Workers are numbered in row-major order.
+    """Build a grid with wrap-around, in any number of dimensions. Workers are numbered in row-major order.
 
     Args:
         sides: the side lengths, torus(4, 4). A side of 2 gives one edge, not two, and a side of 1 none: a 2×2 torus is a
@@ -102,7 +102,7 @@ def torus(*sides: int, n: int | None = None) -> Topology:
 
 
 def grid(*sides: int, n: int | None = None) -> Topology:
-    """A grid in any number of dimensions, without wrap-around. Workers are numbered in row-major order.
+    """Build a grid in any number of dimensions, without wrap-around. Workers are numbered in row-major order.
 
     Args: as for `torus`. Degree 2 to 4 in two dimensions, diameter Σ(side − 1). With max-degree weights the eigenvalues
     are 1 − (4 − 2cos(πi/a) − 2cos(πj/b))/5; Metropolis weights mix a little faster.
@@ -114,11 +114,11 @@ def grid(*sides: int, n: int | None = None) -> Topology:
     return _lattice(_shape("grid", sides, n, "path"), wrap=False)
 
 
-def _shape(name: str, sides: tuple[int, ...], n: int | None, other: str) -> tuple[int, ...]:
-    """The given sides, or the two most nearly equal sides whose product is n."""
+def _shape(name: str, sides: tuple[int, ...], n: int | None, alternative: str) -> tuple[int, ...]:
+    """Return the given sides, or the two most nearly equal sides whose product is n."""
     if (n is None) == (not sides):
         raise ValueError(
-            f"{name} got the sides {sides} and n={n}. Exactly one is needed. Give {name}(4, 4) or {name}(n=16)."
+            f"{name} needs either side lengths or n, as in {name}(4, 4) or {name}(n=16), got sides {sides} and n={n}"
         )
     if n is None:
         return tuple(whole(f"a side of the {name}", side, 1) for side in sides)
@@ -126,13 +126,13 @@ def _shape(name: str, sides: tuple[int, ...], n: int | None, other: str) -> tupl
     a = next((a for a in range(math.isqrt(n), 1, -1) if n % a == 0), 1)
     if a == 1 and n > 1:
         raise ValueError(
-            f"n is {n}, which is not a product a×b of two sides of at least 2. Choose another n (such as {_composite(n)}). "
-            f"Or give the sides (1, {n}), or use {other}({n})."
+            f"n is {n}, which is not a product a×b of two sides of at least 2. Choose another n (such as {_next_composite(n)}). "
+            f"Or pass the sides (1, {n}), or use {alternative}({n})."
         )
     return a, n // a
 
 
-def _composite(n: int) -> int:
+def _next_composite(n: int) -> int:
     return max(4, n + 1 if n > 2 else 4)
 
 
@@ -140,7 +140,8 @@ def _lattice(shape: tuple[int, ...], wrap: bool) -> Topology:
     n = worker_count(math.prod(shape))
     check_messages(n, 2 * len(shape) * n)
     index = torch.arange(n).reshape(shape)
-    source, target = [], []
+    source = []
+    target = []
     for axis, side in enumerate(shape):
         if wrap:
             source.append(index.flatten())
@@ -153,7 +154,7 @@ def _lattice(shape: tuple[int, ...], wrap: bool) -> Topology:
 
 
 def hypercube(dimension: int | None = None, *, n: int | None = None) -> Topology:
-    """The hypercube of 2^m workers. Worker i is linked to i xor 2^k.
+    """Build the hypercube of 2^m workers. Worker i is linked to i xor 2^k.
 
     Degree and diameter m = log₂ n; with weights 1/(m+1) the eigenvalues are 1 − 2k/(m+1), C(m, k) times each.
 
@@ -167,14 +168,15 @@ def hypercube(dimension: int | None = None, *, n: int | None = None) -> Topology
     """
     if (dimension is None) == (n is None):
         raise ValueError(
-            f"hypercube got dimension={dimension} and n={n}. Exactly one is needed. Give hypercube(4) or hypercube(n=16)."
+            f"hypercube needs either dimension or n, as in hypercube(4) or hypercube(n=16), got dimension={dimension} and n={n}"
         )
     if n is not None:
         n = worker_count(n)
         if n & (n - 1):
             near = 1 << (n.bit_length() - 1)
             raise ValueError(
-                f"n is {n}. A hypercube needs a power of two, such as {near} or {2 * near}. exponential({n}) takes any n."
+                f"n must be a power of two for a hypercube, such as {near} or {2 * near}, got {n}. Or use exponential({n}), "
+                "which works for any n."
             )
         dimension = n.bit_length() - 1
     m = whole("dimension", dimension, 0)
@@ -185,7 +187,7 @@ def hypercube(dimension: int | None = None, *, n: int | None = None) -> Topology
 
 
 def exponential(n: int, directed: bool = True) -> Topology:
-    """The exponential graph: worker i sends to i + 2^k (mod n) for every 2^k < n. If undirected, also to i − 2^k.
+    """Build the exponential graph: worker i sends to i + 2^k (mod n) for every 2^k < n. If undirected, also to i − 2^k.
 
     Degree τ = ⌈log₂ n⌉ (directed), diameter at most τ. Uniform weights 1/(τ+1) make a normal circulant with
     SLEM (τ−1)/(τ+1) for even n, less for odd n: a gap of 2/(τ+1) for τ messages, which no sparse undirected graph
@@ -200,7 +202,7 @@ def exponential(n: int, directed: bool = True) -> Topology:
 
 
 def circulant(n: int, offsets: Sequence[int], directed: bool = False) -> Topology:
-    """A circulant graph: worker i sends to i + s (mod n) for every offset s.
+    """Build a circulant graph: worker i sends to i + s (mod n) for every offset s.
 
     If it is undirected, i also sends to i − s. With uniform weights, λ_k = (1 + Σ_s ω^{ks})/(d + 1).
 
@@ -211,7 +213,7 @@ def circulant(n: int, offsets: Sequence[int], directed: bool = False) -> Topolog
     shifts = [whole("an offset", s) % n for s in offsets]
     if 0 in shifts:
         raise ValueError(
-            f"offsets {list(offsets)} hold a multiple of n = {n}, and no worker sends to itself. Leave it out."
+            f"offsets must not contain a multiple of n={n}, because no worker sends to itself, got {list(offsets)}"
         )
     check_messages(n, n * len(shifts) * (1 if directed else 2))
     i = torch.arange(n)
@@ -220,7 +222,7 @@ def circulant(n: int, offsets: Sequence[int], directed: bool = False) -> Topolog
 
 
 def tree(n: int, branching: int = 2) -> Topology:
-    """A complete k-ary tree. The parent of worker i > 0 is ⌊(i − 1)/k⌋, and the degree is at most k + 1.
+    """Build a complete k-ary tree. The parent of worker i > 0 is ⌊(i − 1)/k⌋, and the degree is at most k + 1.
 
     Diameter about 2 log_k n, but the root is a bottleneck: the gap is only of order 1/n.
 
@@ -228,13 +230,14 @@ def tree(n: int, branching: int = 2) -> Topology:
     >>> [round(slem(metropolis(tree(n))), 6) for n in (7, 15, 31)]
     [0.933013, 0.975803, 0.989922]
     """
-    n, k = worker_count(n), whole("branching", branching, 1)
+    n = worker_count(n)
+    k = whole("branching", branching, 1)
     i = torch.arange(1, n)
     return join(n, (i - 1) // k, i)
 
 
 def relay_tree(n: int) -> Topology:
-    """The binary tree of the RelaySGD paper. Worker 0 is linked to 1, and each w ≥ 1 to 2w and 2w + 1.
+    """Build the binary tree of the RelaySGD paper. Worker 0 is linked to 1, and each w ≥ 1 to 2w and 2w + 1.
 
     Relayed sums (RelaySum) are exact on any tree after diameter rounds, about 2 log₂ n here, n − 1 on `path`.
     Source: Vogels et al. 2021, arXiv 2110.04175.
@@ -249,7 +252,7 @@ def relay_tree(n: int) -> Topology:
 
 
 def double_tree(n: int) -> Topology:
-    """Two binary trees on the same workers, in which the leaves of one are inner nodes of the other.
+    """Build two binary trees on the same workers, in which the leaves of one are inner nodes of the other.
 
     The second tree is the first with the workers numbered backwards.
 
@@ -264,7 +267,7 @@ def double_tree(n: int) -> Topology:
 
 
 def cliques(n: int, count: int) -> Topology:
-    """A chain of `count` cliques of nearly equal size, joined by single edges.
+    """Build a chain of `count` cliques of nearly equal size, joined by single edges.
 
     It mixes fast inside the groups and slowly between them. The spectral gap is tiny, although each worker has about n/count − 1
     neighbours.
@@ -272,9 +275,10 @@ def cliques(n: int, count: int) -> Topology:
     >>> cliques(6, 3).degree.tolist()
     [1, 2, 2, 2, 2, 1]
     """
-    n, count = worker_count(n), whole("count", count, 1)
+    n = worker_count(n)
+    count = whole("count", count, 1)
     if count > n:
-        raise ValueError(f"count is {count} and n is {n}. Every clique needs a worker. Try count={n}.")
+        raise ValueError(f"count must be at most n={n}, got {count}. Every clique needs a worker.")
     check_messages(n, n * n // count)
     group = torch.arange(n) * count // n
     later = torch.arange(n)[:, None] + torch.arange(1, n // count + 1)
@@ -285,7 +289,7 @@ def cliques(n: int, count: int) -> Topology:
 
 
 def barbell(n: int) -> Topology:
-    """Two cliques of n/2 workers joined by one edge. It equals `cliques(n, 2)`.
+    """Build two cliques of n/2 workers joined by one edge. It equals `cliques(n, 2)`.
 
     With m = n/2 and Metropolis weights λ₂ = (m + √(m² + 4(m − 1))) / (2(m + 1)).
 

@@ -31,16 +31,16 @@ log = logging.getLogger(__name__)
 def random_regular(
     n: int, degree: int, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 100
 ) -> Topology:
-    """A random regular graph. From degree 3 on, it is an expander with high probability.
+    """Sample a random regular graph. From degree 3 on, it is an expander with high probability.
 
     λ₂ of the adjacency tends to 2√(d−1) (Friedman 2003), so uniform weights give a SLEM near (1 + 2√(d−1))/(d+1) for
     every n. Made by the pairing model, with random switches that remove loops and repeated edges. A seed gives the same
     graph on every machine. A disconnected graph is drawn again.
 
     Args:
-        n: workers; n·degree must be even and degree < n.
-        degree: neighbours of each.
-        seed: of the draw.
+        n: the number of workers; n·degree must be even and degree < n.
+        degree: the number of neighbours of each worker.
+        seed: the random seed.
         allow_disconnected: accept the first draw, connected or not.
         tries: draws before giving up with a `ValueError`.
 
@@ -48,11 +48,12 @@ def random_regular(
     >>> g.regular, g.connected, g == random_regular(32, 3, seed=1)
     (True, True, True)
     """
-    n, degree = worker_count(n), whole("degree", degree, 0)
+    n = worker_count(n)
+    degree = whole("degree", degree, 0)
     if degree >= n or n * degree % 2:
         rule = "smaller than n" if degree >= n else "such that n·degree is even"
         raise ValueError(
-            f"degree is {degree} and n is {n}. The degree must be {rule}. Try degree={max(0, min(degree, n) - 1)}."
+            f"degree must be {rule}, got degree={degree} and n={n}. Try degree={max(0, min(degree, n) - 1)}."
         )
     random = stream(seed)
     check_messages(n, n * degree)
@@ -62,17 +63,19 @@ def random_regular(
         pairs = _pairing(n, n - 1 - degree if complement else degree, random)
         if complement:
             absent = np.ones((n, n), dtype=bool)
-            absent[pairs[:, 0], pairs[:, 1]] = absent[pairs[:, 1], pairs[:, 0]] = False
+            absent[pairs[:, 0], pairs[:, 1]] = False
+            absent[pairs[:, 1], pairs[:, 0]] = False
             pairs = np.argwhere(np.triu(absent, 1))
         return join(n, pairs[:, 0], pairs[:, 1])
 
     remedy = f"Raise the degree to 3, or use ring({n})"
-    return _until_connected(
+    return _draw_until_connected(
         draw, f"random_regular(n={n}, degree={degree}, seed={seed})", allow_disconnected, tries, remedy
     )
 
 
 def _pairing(n: int, degree: int, random: np.random.RandomState) -> np.ndarray:
+    """Sample the (E, 2) edges of a simple regular graph with the pairing model."""
     pairs = random.permutation(np.repeat(np.arange(n), degree)).reshape(-1, 2)
     for _ in range(10_000):
         key = pairs.min(1) * n + pairs.max(1)
@@ -82,8 +85,8 @@ def _pairing(n: int, degree: int, random: np.random.RandomState) -> np.ndarray:
         if not bad.any():
             return pairs
         # bad pairs are repaired by shuffling their ends with those of some good pairs
-        worst = np.flatnonzero(bad)
-        mixed = np.union1d(worst, random.randint(0, len(pairs), size=len(worst) + 1))
+        bad_indices = np.flatnonzero(bad)
+        mixed = np.union1d(bad_indices, random.randint(0, len(pairs), size=len(bad_indices) + 1))
         pairs[mixed] = random.permutation(pairs[mixed].ravel()).reshape(-1, 2)
     raise ValueError(
         f"No simple {degree}-regular graph on {n} workers was found in 10000 rounds of switching. Try another seed."
@@ -91,15 +94,15 @@ def _pairing(n: int, degree: int, random: np.random.RandomState) -> np.ndarray:
 
 
 def erdos_renyi(n: int, p: float, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 1000) -> Topology:
-    """An Erdős–Rényi graph, in which each edge is present with probability p. It is drawn again until it is connected.
+    """Sample an Erdős–Rényi graph, in which each edge is present with probability p. It is redrawn until it is connected.
 
     Mean degree p(n−1). Connected with high probability only above p = ln n / n: n = 8, p = 0.2 is disconnected in six
     draws of seven. Redraws are logged with their number. The distribution is that of connected graphs.
 
     Args:
-        n: workers.
+        n: the number of workers.
         p: probability of an edge, 0 … 1.
-        seed: of the draw (NumPy's frozen `RandomState`).
+        seed: the random seed (for NumPy's frozen `RandomState`).
         allow_disconnected: accept the first draw, connected or not.
         tries: draws before giving up with a `ValueError`.
 
@@ -109,16 +112,18 @@ def erdos_renyi(n: int, p: float, seed: int = 0, *, allow_disconnected: bool = F
     """
     n = worker_count(n)
     if not 0 <= number("p", p) <= 1:
-        raise ValueError(f"p is {p!r}. It must lie between 0 and 1. For a mean degree of k, take p = k/(n−1).")
-    random, total = stream(seed), n * (n - 1) // 2
+        raise ValueError(f"p must be between 0 and 1, got {p!r}. For a mean degree of k, use p = k/(n−1).")
+    random = stream(seed)
+    total = n * (n - 1) // 2
     check_messages(n, 2 * p * total)
 
     def draw() -> Topology:
         # geometric gaps between present edges: O(edges) time and exactly independent trials
-        parts, last = [np.empty(0, dtype=np.int64)], -1
+        parts = [np.empty(0, dtype=np.int64)]
+        last = -1
         while p > 0 and last < total:
             steps = random.geometric(p, size=max(16, int(1.1 * p * (total - last))))
-            # every gap past the end counts as one past the end; for a tiny p NumPy's overflow to negative numbers
+            # Clamp gaps to one past the end, including those that overflow to negative numbers for a tiny p.
             keys = last + np.cumsum(np.where((steps < 1) | (steps > total), total + 1, steps))
             parts.append(keys[keys < total])
             last = int(keys[-1])
@@ -130,10 +135,10 @@ def erdos_renyi(n: int, p: float, seed: int = 0, *, allow_disconnected: bool = F
         return join(n, key - i * (i - 1) // 2, i)
 
     remedy = f"Raise p above ln n / n = {math.log(max(n, 2)) / max(n, 2):.3g}"
-    return _until_connected(draw, f"erdos_renyi(n={n}, p={p}, seed={seed})", allow_disconnected, tries, remedy)
+    return _draw_until_connected(draw, f"erdos_renyi(n={n}, p={p}, seed={seed})", allow_disconnected, tries, remedy)
 
 
-def _until_connected(
+def _draw_until_connected(
     draw: Callable[[], Topology], call: str, allow_disconnected: bool, tries: int, remedy: str
 ) -> Topology:
     fewest = math.inf
@@ -145,15 +150,15 @@ def _until_connected(
             return topology
         fewest = min(fewest, int(topology.component_of.max()) + 1)
     raise ValueError(
-        f"{call} was disconnected in all {tries} draws (at best {fewest} components). Most algorithms refuse such a "
-        f"graph. {remedy}, or accept it by allow_disconnected=True."
+        f"{call} was disconnected in all {tries} draws (at best {fewest} components). Most algorithms need a connected "
+        f"graph. {remedy}, or pass allow_disconnected=True."
     )
 
 
 def watts_strogatz(
     n: int, degree: int = 4, p: float = 0.1, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 100
 ) -> Topology:
-    """A Watts–Strogatz small-world graph.
+    """Sample a Watts–Strogatz small-world graph.
 
     Workers on a ring are linked to their `degree` nearest, and the far end of each edge is rewired with probability p.
 
@@ -163,12 +168,13 @@ def watts_strogatz(
     >>> watts_strogatz(64, 4, 0.1, seed=1).messages
     256
     """
-    n, degree = worker_count(n), whole("degree", degree, 0)
+    n = worker_count(n)
+    degree = whole("degree", degree, 0)
     if degree % 2 or degree >= max(n, 1):
         raise ValueError(
-            f"degree is {degree} and n is {n}. It must be even and below n. Try degree={min(n - 1, degree) // 2 * 2}."
+            f"degree must be even and smaller than n, got degree={degree} and n={n}. Try degree={min(n - 1, degree) // 2 * 2}."
         )
-    _probability(p)
+    _check_probability(p)
     check_messages(n, n * degree)
     random = stream(seed)
 
@@ -187,14 +193,14 @@ def watts_strogatz(
                         edges.remove(old)
                         edges.add(new)
                         break
-        return _of_pairs(n, sorted(edges))
+        return _from_pairs(n, sorted(edges))
 
     call = f"watts_strogatz(n={n}, degree={degree}, p={p}, seed={seed})"
-    return _until_connected(draw, call, allow_disconnected, tries, "raise the degree")
+    return _draw_until_connected(draw, call, allow_disconnected, tries, "Raise the degree")
 
 
 def barabasi_albert(n: int, links: int = 2, seed: int = 0) -> Topology:
-    """A scale-free Barabási–Albert graph.
+    """Sample a scale-free Barabási–Albert graph.
 
     Each new worker links to `links` earlier ones, which are drawn in proportion to their degree.
 
@@ -204,9 +210,10 @@ def barabasi_albert(n: int, links: int = 2, seed: int = 0) -> Topology:
     >>> t.connected, t.messages // 2
     (True, 60)
     """
-    n, links = worker_count(n), whole("links", links, 1)
+    n = worker_count(n)
+    links = whole("links", links, 1)
     if n <= links:
-        raise ValueError(f"links is {links} and n is {n}. links must be smaller than n. Choose fewer.")
+        raise ValueError(f"links must be smaller than n, got links={links} and n={n}")
     random = stream(seed)
     check_messages(n, 2 * (n - links) * links)
     pairs = [(0, j) for j in range(1, links + 1)]
@@ -218,11 +225,11 @@ def barabasi_albert(n: int, links: int = 2, seed: int = 0) -> Topology:
         for old in sorted(chosen):
             pairs.append((old, new))
             ends += [old, new]
-    return _of_pairs(n, pairs)
+    return _from_pairs(n, pairs)
 
 
 def geometric(n: int, radius: float, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 1000) -> Topology:
-    """A random geometric graph: random points in the unit square, linked if they are at most `radius` apart.
+    """Sample a random geometric graph: random points in the unit square, linked if they are at most `radius` apart.
 
     Connected with high probability above √(ln n / (πn)); mixes slowly, like a grid. `positions` holds the points.
 
@@ -234,7 +241,8 @@ def geometric(n: int, radius: float, seed: int = 0, *, allow_disconnected: bool 
     n = worker_count(n)
     if not number("radius", radius) > 0:
         raise ValueError(
-            f"radius is {radius!r}. It must be positive. Random graphs connect above √(ln n / (πn)) = {_radius(n):.3g}."
+            f"radius must be positive, got {radius!r}. The graph is likely to be connected above √(ln n / (πn)) = "
+            f"{_connectivity_radius(n):.3g}."
         )
     random = stream(seed)
     check_messages(n, n * n * min(1.0, math.pi * radius**2))
@@ -245,10 +253,12 @@ def geometric(n: int, radius: float, seed: int = 0, *, allow_disconnected: bool 
         return join(n, pairs[:, 0], pairs[:, 1], positions=torch.from_numpy(points))
 
     call = f"geometric(n={n}, radius={radius}, seed={seed})"
-    return _until_connected(draw, call, allow_disconnected, tries, f"Raise the radius above {_radius(n):.3g}")
+    return _draw_until_connected(
+        draw, call, allow_disconnected, tries, f"Raise the radius above {_connectivity_radius(n):.3g}"
+    )
 
 
-def _radius(n: int) -> float:
+def _connectivity_radius(n: int) -> float:
     return math.sqrt(math.log(max(n, 2)) / (math.pi * n))
 
 
@@ -261,7 +271,7 @@ def stochastic_block(
     allow_disconnected: bool = False,
     tries: int = 1000,
 ) -> Topology:
-    """A stochastic block model, with edge probability `inside` within a community and `across` between communities.
+    """Sample a stochastic block model, with edge probability `inside` within a community and `across` between communities.
 
     >>> stochastic_block([10, 10, 12], 0.6, 0.05, seed=0).n
     32
@@ -269,24 +279,24 @@ def stochastic_block(
     n = whole("the number of workers", sum(whole("a group size", size, 1) for size in sizes), 1)
     check_memory(f"Drawing all pairs of {n} workers", 18 * n * n, "Use smaller groups")
     group = np.repeat(np.arange(len(sizes)), list(sizes))
-    _probability(inside)
-    _probability(across)
+    _check_probability(inside)
+    _check_probability(across)
     random = stream(seed)
 
     def draw() -> Topology:
-        chance = np.where(group[:, None] == group[None, :], inside, across)
-        pairs = np.argwhere(np.triu(random.random_sample((n, n)) < chance, 1))
+        probability = np.where(group[:, None] == group[None, :], inside, across)
+        pairs = np.argwhere(np.triu(random.random_sample((n, n)) < probability, 1))
         return join(n, pairs[:, 0], pairs[:, 1])
 
     call = f"stochastic_block({list(sizes)}, {inside}, {across}, seed={seed})"
-    return _until_connected(draw, call, allow_disconnected, tries, "raise `across`")
+    return _draw_until_connected(draw, call, allow_disconnected, tries, "Raise `across`")
 
 
-def _probability(p: float) -> None:
+def _check_probability(p: float) -> None:
     if not 0 <= number("The probability", p) <= 1:
-        raise ValueError(f"The probability is {p!r}. It must lie between 0 and 1.")
+        raise ValueError(f"The probability must be between 0 and 1, got {p!r}")
 
 
-def _of_pairs(n: int, pairs: list[tuple[int, int]]) -> Topology:
+def _from_pairs(n: int, pairs: list[tuple[int, int]]) -> Topology:
     table = np.array(pairs, dtype=np.int64).reshape(-1, 2)
     return join(n, table[:, 0], table[:, 1])

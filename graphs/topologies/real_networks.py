@@ -36,7 +36,7 @@ DATA = Path(__file__).parents[1] / "data"
 FLAT = {"atlanta", "di-yuan", "france", "giul39", "newyork", "norway", "pioro40", "sun", "ta1", "ta2", "zib54"}
 
 
-def _folder() -> Path:
+def _topohub_folder() -> Path:
     data = os.environ.get("GOSSIP_DATA")
     if data and (Path(data) / "topohub").is_dir():
         return Path(data) / "topohub"
@@ -49,17 +49,17 @@ def _folder() -> Path:
 
 
 def real_names() -> list[str]:
-    """The names that `real` takes, such as "sndlib/germany50" or "topozoo/Geant2012", sorted.
+    """Return the names that `real` takes, such as "sndlib/germany50" or "topozoo/Geant2012", sorted.
 
     >>> "topozoo/Arpanet196912" in real_names()
     True
     """
-    folder = _folder()
+    folder = _topohub_folder()
     return sorted(path.relative_to(folder).with_suffix("").as_posix() for path in folder.rglob("*.json"))
 
 
 def real(name: str) -> Topology:
-    """Any real network of TopoHub, by name.
+    """Load a real network from TopoHub by name.
 
     It has cities as `names`, `lengths` in km per link, and `positions` as longitude and latitude.
 
@@ -71,18 +71,19 @@ def real(name: str) -> Topology:
     (50, 88, 'Aachen', 252)
     """
     name = str(name)
-    names = [name] if (_folder() / f"{name}.json").is_file() else real_names()
-    matches = [full for full in names if full == name] or [full for full in names if full.split("/")[-1] == name]
-    matches = matches or [
-        full for full in names if full.lower().split("/")[-1] == name.lower() or full.lower() == name.lower()
-    ]
+    names = [name] if (_topohub_folder() / f"{name}.json").is_file() else real_names()
+    matches = [full for full in names if full == name]
+    if not matches:
+        matches = [full for full in names if full.split("/")[-1] == name]
+    if not matches:
+        matches = [full for full in names if name.lower() in (full.lower().split("/")[-1], full.lower())]
     if len(matches) != 1:
         near = matches or [full for full in names if name.lower()[:4] in full.lower()][:8] or names[:8]
         problem = "ambiguous" if matches else "unknown"
         raise ValueError(
             f"The network {name!r} is {problem}. There are {len(names)} networks, among them {', '.join(near)}."
         )
-    return _read(_folder() / f"{matches[0]}.json", flat=matches[0].split("/")[-1] in FLAT)
+    return _read(_topohub_folder() / f"{matches[0]}.json", flat=matches[0].split("/")[-1] in FLAT)
 
 
 def _read(path: Path, flat: bool = False) -> Topology:
@@ -104,33 +105,33 @@ def _read(path: Path, flat: bool = False) -> Topology:
 
 
 def geant(year: int = 2012) -> Topology:
-    """GÉANT, Europe's research network: 2001, 2009, 2010 or 2012.
+    """Load GÉANT, Europe's research network, as of 2001, 2009, 2010 or 2012.
 
     >>> from graphs import gap, metropolis
     >>> geant(2012).n, round(gap(metropolis(geant(2012))), 3)
     (37, 0.023)
     """
-    return _dated("GÉANT", year, {year: f"topozoo/Geant{year}" for year in (2001, 2009, 2010, 2012)})
+    return _load_by_year("GÉANT", year, {year: f"topozoo/Geant{year}" for year in (2001, 2009, 2010, 2012)})
 
 
 def arpanet(year: int = 1969) -> Topology:
-    """ARPANET at the end of 1969 (four hosts), in June 1970, September 1971 or August 1972.
+    """Load ARPANET as of the end of 1969 (four hosts), June 1970, September 1971 or August 1972.
 
     >>> arpanet(1969).n, arpanet(1969).names[0]
     (4, 'SRI')
     """
     months = {1969: "196912", 1970: "19706", 1971: "19719", 1972: "19728"}
-    return _dated("ARPANET", year, {year: f"topozoo/Arpanet{month}" for year, month in months.items()})
+    return _load_by_year("ARPANET", year, {year: f"topozoo/Arpanet{month}" for year, month in months.items()})
 
 
-def _dated(name: str, year: int, names: dict[int, str]) -> Topology:
+def _load_by_year(name: str, year: int, names: dict[int, str]) -> Topology:
     if year not in names:
-        raise ValueError(f"There is no map of {name} of the year {year!r}. Choose from {', '.join(map(str, names))}.")
+        raise ValueError(f"There is no map of {name} for the year {year!r}. Choose from {', '.join(map(str, names))}.")
     return real(names[year])
 
 
 def nsfnet() -> Topology:
-    """NSFNET, the American backbone of the early 1990s.
+    """Load NSFNET, the American backbone of the early 1990s.
 
     >>> nsfnet().n
     13
@@ -139,7 +140,7 @@ def nsfnet() -> Topology:
 
 
 def abilene() -> Topology:
-    """Abilene, Internet2's backbone of the 2000s (SNDlib's map).
+    """Load Abilene, Internet2's backbone of the 2000s (SNDlib's map).
 
     >>> abilene().n, abilene().messages // 2
     (12, 15)
@@ -148,7 +149,7 @@ def abilene() -> Topology:
 
 
 def germany50() -> Topology:
-    """Fifty German cities (SNDlib).
+    """Load SNDlib's network of fifty German cities.
 
     >>> germany50().n
     50
@@ -157,7 +158,7 @@ def germany50() -> Topology:
 
 
 def gaia() -> Topology:
-    """Gaia: 11 regions of Amazon EC2 round the world, each linked to every other.
+    """Load Gaia: 11 regions of Amazon EC2 around the world, each linked to every other.
 
     Regions of Hsieh et al. 2017 (NSDI), great-circle kilometres of Marfoq et al. 2020, arXiv 2010.12229.
 
@@ -168,7 +169,7 @@ def gaia() -> Topology:
 
 
 def aws_na() -> Topology:
-    """AWS North America: 22 cities with Amazon data centres, each linked to every other.
+    """Load AWS North America: 22 cities with Amazon data centres, each linked to every other.
 
     Great-circle kilometres of Marfoq et al. 2020, arXiv 2010.12229, who placed San José in Costa Rica. This map does the
     same, because the published cycle times depend on it.
@@ -180,7 +181,7 @@ def aws_na() -> Topology:
 
 
 def geant40() -> Topology:
-    """GÉANT in 2012 with one host for each of 40 countries, as the literature on graph design uses it.
+    """Load GÉANT as of 2012 with one host for each of 40 countries, as the literature on graph design uses it.
 
     The Internet Topology Zoo (Knight et al. 2011), kilometres of Marfoq et al. 2020, arXiv 2010.12229. `geant(2012)` is
     the same network as topohub has it, with 37 hosts.
@@ -192,7 +193,7 @@ def geant40() -> Topology:
 
 
 def exodus() -> Topology:
-    """Exodus: the backbone of an American provider in 2002, 79 routers in 22 cities.
+    """Load Exodus, the backbone of an American provider in 2002, with 79 routers in 22 cities.
 
     Rocketfuel's map of AS 3967 (Spring et al. 2002, SIGCOMM), kilometres of Marfoq et al. 2020, arXiv 2010.12229, who placed
     Herndon in Kansas. Routers of one city are 0 km apart.
@@ -204,7 +205,7 @@ def exodus() -> Topology:
 
 
 def ebone() -> Topology:
-    """Ebone: the backbone of a European provider in 2002, 87 routers in 23 cities.
+    """Load Ebone, the backbone of a European provider in 2002, with 87 routers in 23 cities.
 
     Rocketfuel's map of AS 1755 (Spring et al. 2002, SIGCOMM), kilometres of Marfoq et al. 2020, arXiv 2010.12229. Routers
     of one city are 0 km apart.

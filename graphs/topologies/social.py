@@ -7,7 +7,7 @@ __all__ = ["davis", "florentine", "karate", "les_miserables"]
 
 
 def karate() -> Topology:
-    """Zachary's karate club (1977): 34 members, 78 friendships.
+    """Load Zachary's karate club (1977): 34 members, 78 friendships.
 
     >>> karate().n, karate().messages // 2
     (34, 78)
@@ -18,7 +18,7 @@ def karate() -> Topology:
 
 
 def davis() -> Topology:
-    """Davis's Southern women (1941), the social graph of the CHOCO-SGD paper.
+    """Load Davis's Southern women (1941), the social graph of the CHOCO-SGD paper.
 
     It is bipartite: 89 edges join 18 women to the 14 events that they attended.
 
@@ -32,7 +32,7 @@ def davis() -> Topology:
 
 
 def florentine() -> Topology:
-    """Marriages of 15 Florentine families (Padgett, Ansell 1993), 20 edges.
+    """Load the marriage network of 15 Florentine families (Padgett, Ansell 1993), with 20 edges.
 
     >>> florentine().names[int(florentine().degree.argmax())]
     'Medici'
@@ -43,7 +43,7 @@ def florentine() -> Topology:
 
 
 def les_miserables() -> Topology:
-    """Characters of Les Misérables that share a scene (Knuth 1993): 77 characters, 254 edges.
+    """Load the graph of the characters of Les Misérables that share a scene (Knuth 1993): 77 characters, 254 edges.
 
     >>> les_miserables().n, les_miserables().messages // 2
     (77, 254)

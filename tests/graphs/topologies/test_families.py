@@ -126,7 +126,7 @@ def test_exponential(n):
 @pytest.mark.parametrize("make", [ring, path, star, complete, exponential])
 @pytest.mark.parametrize("n", [0, -1, 2.0, "3", True, None])
 def test_a_bad_n_is_named(make, n):
-    with pytest.raises(ValueError, match="n is"):
+    with pytest.raises(ValueError, match="n must be an integer >= 1"):
         make(n)
 
 

@@ -71,7 +71,7 @@ def test_erdos_renyi_has_the_right_distribution():
     off = present[~torch.eye(n, dtype=torch.bool)] / draws
     assert abs(float(off.mean()) - p) < 4 * math.sqrt(p * (1 - p) / (draws * n * (n - 1) / 2))
     assert float((off - p).abs().max()) < 5 * math.sqrt(p * (1 - p) / draws)
-    with pytest.raises(ValueError, match="p is '0.5'.*without quotes"):
+    with pytest.raises(ValueError, match="p must be a number, got '0.5'.*without quotes"):
         erdos_renyi(10, "0.5")
     with pytest.raises(ValueError, match="between 0 and 1"):
         erdos_renyi(4, 1.5)
@@ -109,16 +109,16 @@ def test_the_other_families_have_their_shape(seed):
 def test_their_bad_arguments_are_named():
     for make, message in [
         (lambda: watts_strogatz(10, 3), "must be even"),
-        (lambda: watts_strogatz(10, 4, 1.5), "The probability is"),
+        (lambda: watts_strogatz(10, 4, 1.5), "The probability must be between"),
         (lambda: barabasi_albert(3, 3), "smaller than n"),
         (lambda: geometric(9, 0.0), "must be positive"),
         (lambda: geometric(50, 0.01, tries=3), "all 3 draws"),
         (lambda: stochastic_block([5, 5], 0.9, 0.0, tries=3), "all 3 draws"),
         (lambda: stochastic_block([5, 0], 0.9, 0.1), "group size"),
-        (lambda: erdos_renyi(8, 0.5, seed=None), "seed is None"),  # to NumPy another graph on every worker
-        (lambda: barabasi_albert(8, seed=-1), "seed is -1"),
-        (lambda: random_regular(8, 3, seed=2**32), "seed is 4294967296.*below 2³²"),
-        (lambda: drop(0.1, ring(8), seed=1.5)(0), "seed is 1.5"),
+        (lambda: erdos_renyi(8, 0.5, seed=None), "seed must be .*got None"),  # to NumPy another graph on every worker
+        (lambda: barabasi_albert(8, seed=-1), "seed must be .*got -1"),
+        (lambda: random_regular(8, 3, seed=2**32), "seed must be below 2³².*got 4294967296"),
+        (lambda: drop(0.1, ring(8), seed=1.5)(0), "seed must be .*got 1.5"),
     ]:
         with pytest.raises(ValueError, match=message):
             make()

@@ -24,7 +24,7 @@ def test_names_are_found_in_any_case_or_refused():
     assert real("geant2012") == real("Geant2012") == real("topozoo/Geant2012")
     with pytest.raises(ValueError, match="'Atlantis' is unknown"):
         real("Atlantis")
-    with pytest.raises(ValueError, match="no map of ARPANET of the year 1968"):
+    with pytest.raises(ValueError, match="no map of ARPANET for the year 1968"):
         arpanet(1968)
 
 
