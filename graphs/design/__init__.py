@@ -1,4 +1,4 @@
-"""Graphs made for given links: trees, rings, clusters, matchings, and a search for the fastest agreement.
+"""Topology design for given latencies and bandwidths: trees, rings, clusters, matchings, and a search for fast consensus.
 
 Each function takes `graphs.Links`, the bytes M of a message and the seconds c of a round's local steps. It returns a
 `Topology` with the hosts' names, positions and kilometres, or a `Schedule`.

@@ -1,5 +1,6 @@
-"""What all designs share: the number of hosts, the delays of messages between them, and the conversion to a topology."""
+"""Helpers for all designs: the number of hosts, the delays of messages between them, and the conversion to a topology."""
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -10,26 +11,29 @@ from graphs.links import FIBRE, Links, routes
 from graphs.numbers import worker_count
 from graphs.topology import Topology
 
+PerHost = float | Sequence[float] | np.ndarray | torch.Tensor  # one value for all hosts, or one for each
 
-def host_count(links: Links, compute: Any = 0.0, n: int | None = None) -> int:
-    """The number of hosts: `n`, or that of the tables, the compute times or the underlay."""
+
+def host_count(links: Links, compute: PerHost = 0.0, n: int | None = None) -> int:
+    """Return `n` if given, or else infer the number of hosts from the link tables, the compute times or the underlay."""
     if n is None:
         n = links.n
     if n is None and np.ndim(compute):
-        n = len(compute)
+        n = np.shape(compute)[0]
     if n is None and links.underlay is not None:
         n = links.underlay.n
     if n is None:
         raise ValueError(
-            "The links are alike for all, so they do not say how many hosts there are. A design needs their number. Give n=8."
+            "Cannot infer the number of hosts, because all links have the same latency and bandwidth. Pass n, for example n=8."
         )
     return worker_count(n)
 
 
-def message_delays(links: Links, n: int, bytes: Any, compute: Any = 0.0, cards: bool = True) -> np.ndarray:
-    """(n, n) seconds d_ij from the start of i's round until its message reaches j, alone on the network; infinite without a link.
+def message_delays(links: Links, n: int, bytes: PerHost, compute: PerHost = 0.0, cards: bool = True) -> np.ndarray:
+    """Return the (n, n) seconds from the start of host i's round until its message reaches j on an otherwise idle network.
 
-    Without `cards`, the limits of the hosts' network cards are ignored. `ValueError` if the links do not join all hosts.
+    The delay is infinite without a link. If `cards` is false, the limits of the hosts' network cards are ignored. Raises
+    `ValueError` if the links do not connect all hosts.
     """
     delays = Delays(links, n, bytes, compute)
     i, j = np.divmod(np.arange(n * n), n)
@@ -41,11 +45,11 @@ def message_delays(links: Links, n: int, bytes: Any, compute: Any = 0.0, cards: 
     if links.handshake:
         d = d + latency.reshape(n, n).T
     np.fill_diagonal(d, np.inf)
-    _refuse_islands(d)
+    _check_connected(d)
     return d
 
 
-def _refuse_islands(d: np.ndarray) -> None:
+def _check_connected(d: np.ndarray) -> None:
     from scipy.sparse.csgraph import connected_components
 
     groups, label = connected_components(np.isfinite(d), connection="strong")
@@ -53,27 +57,27 @@ def _refuse_islands(d: np.ndarray) -> None:
         others = np.flatnonzero(label != label[0])
         shown = ", ".join(map(str, others[:8])) + (" …" if len(others) > 8 else "")
         raise ValueError(
-            f"The links leave {groups} groups of hosts apart: host 0 cannot both reach and hear {shown}. No graph along them is "
-            "connected. Give at least one pair across a finite latency each way, or leave these hosts out."
+            f"The links split the hosts into {groups} components: host 0 has no two-way connection to {shown}. Set a finite "
+            "latency in both directions between the components, or remove these hosts."
         )
 
 
 def mean_delays(d: np.ndarray) -> np.ndarray:
-    """(n, n) mean of the delays in both directions: the length of a round for two neighbours that wait for each other.
+    """Average the (n, n) delays over both directions, which gives the round time of two neighbours that wait for each other.
 
-    `ValueError` if the links that exist in both directions do not join all hosts.
+    Raises `ValueError` if the links that exist in both directions do not connect all hosts.
     """
     mean = (d + d.T) / 2
-    _refuse_islands(mean)
+    _check_connected(mean)
     return mean
 
 
 def checked_graph(name: str, graph: Topology, links: Links, n: int) -> Topology:
-    """The graph from the argument `name`; `ValueError` unless it joins all hosts, along links in both directions."""
+    """Return `graph`, or raise `ValueError` unless it connects all hosts over two-way links. `name` is used in the message."""
     if graph.n != n or not graph.connected:
         raise ValueError(
-            f"{name} has {graph.n} workers in {len(graph.components)} components, and there are {n} hosts. It is a connected "
-            f"graph of all hosts. Give one, or leave out {name}."
+            f"{name} has {graph.n} workers in {len(graph.components)} components, but must be a connected graph of all {n} "
+            f"hosts. Pass such a graph, or omit {name}."
         )
     source, target = graph.edge_index.numpy()
     links.refuse_gaps(np.concatenate((source, target)), np.concatenate((target, source)))
@@ -81,7 +85,7 @@ def checked_graph(name: str, graph: Topology, links: Links, n: int) -> Topology:
 
 
 def topology(pairs: Any, links: Links, n: int, directed: bool = False) -> Topology:
-    """The topology of (E, 2) pairs of hosts, with the names, positions and kilometres of the underlay.
+    """Build a topology from (E, 2) pairs of hosts, with the names, positions and distances of the links' underlay network.
 
     Without an underlay, the length of a link is the distance that light travels in fibre during its latency.
     """
@@ -90,7 +94,10 @@ def topology(pairs: Any, links: Links, n: int, directed: bool = False) -> Topolo
         i, j = np.concatenate([i, j]), np.concatenate([j, i])
     i, j = np.divmod(np.unique(i * n + j), n)
     underlay = links.underlay if links.underlay is not None and links.underlay.n == n else None
-    km = links.of(i, j)[0] * FIBRE if underlay is None or underlay.lengths is None else routes(underlay)[0][i, j]
+    if underlay is None or underlay.lengths is None:
+        km = links.of(i, j)[0] * FIBRE
+    else:
+        km = routes(underlay)[0][i, j]
     return Topology(
         n,
         torch.from_numpy(np.stack([i, j])),

@@ -1,12 +1,11 @@
 """Two-level graphs: many edges inside clusters of near hosts, few between them, as for data centres."""
 
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
 from graphs.design.edge_swaps import consensus_rate
-from graphs.design.hosts import host_count, mean_delays, message_delays, topology
+from graphs.design.hosts import PerHost, host_count, mean_delays, message_delays, topology
 from graphs.design.tours import improved
 from graphs.design.trees import spanning_tree
 from graphs.links import Links
@@ -14,18 +13,18 @@ from graphs.numbers import whole
 from graphs.topologies.families import complete, exponential
 from graphs.topology import Topology
 
-MOST_CLUSTERS = 12  # tried if their number is not given
+MOST_CLUSTERS = 12  # the largest number of clusters that is tried by default
 
 
 def two_level(
     links: Links,
-    bytes: Any,
-    compute: Any = 0.0,
+    bytes: PerHost,
+    compute: PerHost = 0.0,
     *,
     clusters: int | Sequence[int] | None = None,
     n: int | None = None,
 ) -> Topology:
-    """Clusters of nearby hosts, each `complete` or `exponential`, joined into a ring by single edges.
+    """Build clusters of nearby hosts, each `complete` or `exponential`, joined into a ring by single edges.
 
     Hosts are near if c + ℓ + M/B between them is small (average linkage). Each edge between clusters is the fastest one,
     if possible between hosts that have no such edge yet. The number of clusters is the one with the largest
@@ -33,7 +32,7 @@ def two_level(
 
     Args:
         links, bytes, compute, n: as for `spanning_tree`.
-        clusters: their number, or the cluster of each host.
+        clusters: the number of clusters, or the cluster of each host.
 
     >>> from graphs import Links
     >>> near, far = [0.0, 0.001, 0.1, 0.1], [0.1, 0.1, 0.001, 0.0]
@@ -47,26 +46,28 @@ def two_level(
     if n < 3:
         return tree
     graphs = []
-    for label in _labels(weight, clusters):
-        between = _between(label, weight)
+    for label in _clusterings(weight, clusters):
+        between = _inter_cluster_edges(label, weight)
         for dense in (complete, exponential):
-            edges = between + _inside(label, dense)
+            edges = between + _intra_cluster_edges(label, dense)
             graph = topology([(i, j) for i, j in edges if np.isfinite(weight[i, j])], links, n)
             if not graph.connected:  # some pairs of a cluster have no link
                 graph = topology(np.concatenate([graph.edge_index.T, tree.edge_index.T]), links, n)
             graphs.append(graph)
-    return max(graphs, key=lambda graph: consensus_rate(graph, links, bytes, compute)) if len(graphs) > 1 else graphs[0]
+    if len(graphs) > 1:
+        return max(graphs, key=lambda graph: consensus_rate(graph, links, bytes, compute))
+    return graphs[0]
 
 
-def _labels(weight: np.ndarray, clusters: Any) -> Iterator[np.ndarray]:
-    """(n,) the cluster of each host: the given ones, or one result for each number of clusters."""
+def _clusterings(weight: np.ndarray, clusters: int | Sequence[int] | None) -> Iterator[np.ndarray]:
+    """Yield (n,) cluster labels of the hosts: the user's labels, or one clustering for each number of clusters to try."""
     from scipy.cluster.hierarchy import fcluster, linkage
 
     n = len(weight)
     if clusters is not None and np.ndim(clusters):
         if np.shape(clusters) != (n,):
             raise ValueError(
-                f"clusters has shape {np.shape(clusters)}, and there are {n} hosts. Give the cluster of each, or their number."
+                f"clusters must be the number of clusters or one label for each of the {n} hosts, got shape {np.shape(clusters)}"
             )
         yield np.unique(np.asarray(clusters), return_inverse=True)[1]
         return
@@ -77,8 +78,8 @@ def _labels(weight: np.ndarray, clusters: Any) -> Iterator[np.ndarray]:
         yield fcluster(merges, count, "maxclust") - 1
 
 
-def _inside(label: np.ndarray, dense: Any) -> list[tuple[int, int]]:
-    """The edges of `dense(size)` within each cluster."""
+def _intra_cluster_edges(label: np.ndarray, dense: Callable[..., Topology]) -> list[tuple[int, int]]:
+    """Return the edges that connect the hosts within each cluster as the graph `dense(size)`."""
     edges = []
     for c in range(label.max() + 1):
         members = np.flatnonzero(label == c)
@@ -88,8 +89,8 @@ def _inside(label: np.ndarray, dense: Any) -> list[tuple[int, int]]:
     return edges
 
 
-def _between(label: np.ndarray, weight: np.ndarray) -> list[tuple[int, int]]:
-    """A short ring through the clusters, one edge from each to the next."""
+def _inter_cluster_edges(label: np.ndarray, weight: np.ndarray) -> list[tuple[int, int]]:
+    """Return edges that join the clusters into a short ring, with one edge from each cluster to the next."""
     k = int(label.max()) + 1
     members = [np.flatnonzero(label == c) for c in range(k)]
     delays = np.array([[weight[np.ix_(a, b)].min() for b in members] for a in members])
@@ -97,11 +98,12 @@ def _between(label: np.ndarray, weight: np.ndarray) -> list[tuple[int, int]]:
     np.fill_diagonal(finite, 0.0)
     tour = improved(np.arange(k), finite) if k > 3 else np.arange(k)
     steps = [(tour[c], tour[(c + 1) % k]) for c in range(k if k > 2 else k - 1)]
-    used, edges = np.zeros(len(label), dtype=bool), []
+    used = np.zeros(len(label), dtype=bool)
+    edges = []
     for a, b in steps:
         block = weight[np.ix_(members[a], members[b])]
         taken = used[members[a]][:, None] | used[members[b]]
-        # hosts that have such an edge count as slower, so that each edge gets its own hosts if they are fast enough
+        # Penalise hosts that already have such an edge, to spread these edges over hosts that are fast enough.
         cost = np.where(taken & (block > 0.9 * block.min()), 1.5 * block, block)
         i, j = np.unravel_index(int(np.argmin(cost)), block.shape)
         edges.append((int(members[a][i]), int(members[b][j])))

@@ -1,4 +1,4 @@
-"""Spanning trees for links: the fewest edges that connect all hosts, with fast links.
+"""Spanning trees that connect all hosts over fast links.
 
 Marfoq et al. 2020, "Throughput-optimal topology design for cross-silo federated learning", arXiv 2010.12229.
 """
@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 
 from graphs.analysis.max_plus import cycle_time
-from graphs.design.hosts import host_count, mean_delays, message_delays, topology
+from graphs.design.hosts import PerHost, host_count, mean_delays, message_delays, topology
 from graphs.links import Links
 from graphs.topology import Topology
 
 
-def spanning_tree(links: Links, bytes: Any, compute: Any = 0.0, *, n: int | None = None) -> Topology:
-    """The minimum spanning tree of the links.
+def spanning_tree(links: Links, bytes: PerHost, compute: PerHost = 0.0, *, n: int | None = None) -> Topology:
+    """Build the minimum spanning tree of the links.
 
     No undirected graph has a shorter cycle time, unless network cards are the bottleneck.
 
@@ -23,8 +23,8 @@ def spanning_tree(links: Links, bytes: Any, compute: Any = 0.0, *, n: int | None
     keeps its degree low.
 
     Args:
-        links: between the hosts.
-        bytes: M, of a message.
+        links: the latencies and bandwidths between the hosts.
+        bytes: M, the size of a message.
         compute: c, seconds of the local steps of a round; (n,) if hosts differ.
         n: the number of hosts, needed if the links have no tables.
 
@@ -39,9 +39,9 @@ def spanning_tree(links: Links, bytes: Any, compute: Any = 0.0, *, n: int | None
 
 
 def bottleneck_tree(
-    links: Links, bytes: Any, compute: Any = 0.0, *, pipelined: bool = False, n: int | None = None
+    links: Links, bytes: PerHost, compute: PerHost = 0.0, *, pipelined: bool = False, n: int | None = None
 ) -> Topology:
-    """A bottleneck spanning tree of degree at most δ, which limits the load on each host's network card.
+    """Build a bottleneck spanning tree of degree at most δ, which limits the load on each host's network card.
 
     Candidates are a path through all hosts, each step at most three edges of the minimum spanning tree (Sekanina 1960), and
     for every δ ≥ 2 the tree of Prim's algorithm with at most δ edges at each host. The candidate of shortest cycle time is
@@ -58,18 +58,20 @@ def bottleneck_tree(
     n = host_count(links, compute, n)
     minimum = _minimum_tree(mean_delays(message_delays(links, n, bytes, compute, cards=False)))
     weight = mean_delays(message_delays(links, n, bytes, compute))
-    best, shortest = None, np.inf
+    best = None
+    shortest = np.inf
     for pairs in _bounded_trees(minimum, weight):
         tree = topology(pairs, links, n)
         tau = cycle_time(tree, links, bytes, compute, pipelined=pipelined)
         if best is None or tau < shortest * (1 - 1e-12):
-            best, shortest = tree, tau
+            best = tree
+            shortest = tau
     assert best is not None
     return best
 
 
 def _minimum_tree(weight: np.ndarray) -> Any:
-    """The minimum spanning tree, as a networkx graph."""
+    """Return the minimum spanning tree, as a networkx graph."""
     import networkx as nx
 
     i, j = np.nonzero(np.triu(np.isfinite(weight), 1))
@@ -80,7 +82,7 @@ def _minimum_tree(weight: np.ndarray) -> Any:
 
 
 def _bounded_trees(tree: Any, weight: np.ndarray) -> Iterator[list[tuple[int, int]]]:
-    """Trees of degree at most 2, 2, 3, … as lists of edges, up to the first whose bound has no effect."""
+    """Yield candidate trees as edge lists: a path, then Prim's trees of degree at most 2, 3, … until the bound is slack."""
     n = len(weight)
     if n > 2:
         circle = sekanina_circle(tree)
@@ -97,9 +99,11 @@ def _bounded_trees(tree: Any, weight: np.ndarray) -> Iterator[list[tuple[int, in
 
 
 def _prim(weight: np.ndarray, degree: int) -> list[tuple[int, int]] | None:
-    """Prim's tree in which no host gets more than `degree` neighbours; None if the links allow no such tree."""
-    n, pairs = len(weight), []
-    free, inside = np.full(n, degree), np.zeros(n, dtype=bool)
+    """Run Prim's algorithm with at most `degree` neighbours per host. Return the edges, or None if it gets stuck."""
+    n = len(weight)
+    pairs = []
+    free = np.full(n, degree)
+    inside = np.zeros(n, dtype=bool)
     inside[0] = True
     # rows are hosts that may take a neighbour, columns those not yet reached
     cost = np.where(inside[:, None], weight, np.inf)
@@ -119,13 +123,14 @@ def _prim(weight: np.ndarray, degree: int) -> list[tuple[int, int]] | None:
 
 
 def sekanina_circle(tree: Any) -> np.ndarray:
-    """All nodes of a tree in a circle; neighbours in it are at most three edges of the tree apart (Sekanina 1960).
+    """Order a tree's nodes in a cycle such that consecutive ones are at most three tree edges apart (Sekanina 1960).
 
     Nodes at even depth come before their descendants, those at odd depth after them.
     """
     import networkx as nx
 
-    depth, order = {0: 0}, []
+    depth = {0: 0}
+    order = []
     for u, v, step in nx.dfs_labeled_edges(tree, 0):
         if step == "forward":
             depth[v] = 0 if u == v else depth[u] + 1

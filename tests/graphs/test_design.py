@@ -147,11 +147,11 @@ def test_matchings_are_drawn_from_fast_links():
 def test_links_that_allow_no_graph_are_named(name):
     make, inf = getattr(design, name), math.inf
     apart = Links([[0, 1, inf, inf], [1, 0, inf, inf], [inf, inf, 0, 1], [inf, inf, 1, 0]])
-    with pytest.raises(ValueError, match="leave 2 groups of hosts apart: host 0 cannot both reach and hear 2, 3"):
+    with pytest.raises(ValueError, match="hosts into 2 components: host 0 has no two-way connection to 2, 3"):
         make(apart, 1)
-    with pytest.raises(ValueError, match=r"Give n=8"):
+    with pytest.raises(ValueError, match=r"Pass n, for example n=8"):
         make(Links(0.1), 1)
-    with pytest.raises(ValueError, match="bytes holds nan"):
+    with pytest.raises(ValueError, match="bytes .* must be finite and >= 0, got nan"):
         make(Links(0.1), math.nan, n=4)
 
 
@@ -162,7 +162,7 @@ def test_links_that_go_one_way_allow_a_directed_ring_alone(name):
     if name == "ring":
         assert design.ring(links, 0).edge_index.T.tolist() == [[0, 1], [1, 2], [2, 0]]
     else:
-        with pytest.raises(ValueError, match="host 0 cannot both reach and hear 1, 2"):
+        with pytest.raises(ValueError, match="host 0 has no two-way connection to 1, 2"):
             getattr(design, name)(links, 0)
 
 
@@ -214,19 +214,22 @@ def test_the_command_compares_designs(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["n=8", "bandwidth=0"], "bandwidth holds 0"),
-        (["latency=0.1"], "Give n=8"),
-        (["web", "n=8"], "'web' is no design"),
-        (["ring", "n=4", "bytes=much"], "bytes is 'much'. It holds numbers"),
+        (["n=8", "bandwidth=0"], "bandwidth must be > 0 bytes per second, got 0"),
+        (["latency=0.1"], "Pass n, for example n=8"),
+        (["web", "n=8"], "Unknown graph design 'web'"),
+        (
+            ["ring", "n=4", "bytes=much"],
+            "bytes must be a number or a table of numbers with rows of equal length, got 'much'",
+        ),
         (
             ["ring", "n=4", "latency=[[0, 1], [1]]"],
-            "latency is [[0, 1], [1]]. It holds numbers, equally many in each row",
+            "latency must be a number or a table of numbers with rows of equal length, got [[0, 1], [1]]",
         ),
-        (["ring", "on=gaia", "hop=-1"], "hop=-1 is not in [0, inf)"),
-        (["ring", "on=gaia", "speed=0"], "speed=0 is not in"),
+        (["ring", "on=gaia", "hop=-1"], "hop must be in [0, inf), got hop=-1"),
+        (["ring", "on=gaia", "speed=0"], "speed must be in [1e-09, inf), got speed=0"),
         (["on=gaia", "hosts=3"], "no option 'hosts'"),
-        (["links=links.txt", "n=4"], "leave 2 groups of hosts apart"),
-        (["links=nan.txt", "n=2"], "nan.txt, line 1: the latency 'nan' is no number"),
+        (["links=links.txt", "n=4"], "hosts into 2 components"),
+        (["links=nan.txt", "n=2"], "nan.txt, line 1: the latency 'nan' is not a number"),
     ],
 )
 def test_the_command_names_links_that_do_not_work(words, said, tmp_path, monkeypatch, capsys):
