@@ -198,8 +198,8 @@ def test_slow_link_determines_cycle_time_without_pipelining():
         (lambda: cycle_time(graphs.ring(4), Links(), 1.0, math.nan), "compute .* must be finite and >= 0, got nan"),
         (lambda: cycle_time(graphs.ring(4), Links(), 1.0, [1.0, 2.0]), r"compute .* got shape \(2,\)"),
         (lambda: cycle_time(graphs.ring(3), Links([[0, 1, math.inf], [1, 0, 1], [1, 1, 0]]), 1), "worker 0 sends to 2"),
-        (lambda: Links(bandwidth=[[1, 1], [0, 1]]), "bandwidth holds 0.0 from worker 1 to 0"),
-        (lambda: Links(latency=[[1, math.nan], [0, 1]]), "latency holds nan from worker 0 to 1"),
+        (lambda: Links(bandwidth=[[1, 1], [0, 1]]), "bandwidth must .*got 0.0 from worker 1 to 0"),
+        (lambda: Links(latency=[[1, math.nan], [0, 1]]), "latency must .*got nan from worker 0 to 1"),
         (lambda: Links(nic=(1.0, 0.0)), r"nic=\(1.0, 0.0\)"),
     ],
 )

@@ -246,7 +246,7 @@ def test_random_schedules_reject_invalid_arguments():
         (lambda: epidemic(5, 3), "n·s must be even.*got n=5 and s=3"),
         (lambda: epidemic(5, 5), "at most 4 others"),
         (lambda: participation(ring(5), 6), "count must be at most the number of workers"),
-        (lambda: participation(ring(5), 1), "at least 2"),
+        (lambda: participation(ring(5), 1), "an integer >= 2"),
         (lambda: equidyn(5, 0.0), "eta must .*got 0"),
         (lambda: matcha(ring(4), 1.5), "budget must .*got 1.5"),
         (lambda: matcha(ring(4), 1e-7), "budget must .*got 1e-07"),
