@@ -34,7 +34,7 @@ def measured(n, seed=0, **more):
     "links",
     [published(graphs.gaia()), slow_unless(False, measured(7, nic=1e7)), measured(7, nic=(1e6,) + 6 * (1e8,))],
 )
-def test_a_design_connects_the_hosts_and_keeps_what_is_known_of_them(name, links):
+def test_design_is_connected_and_keeps_host_names_and_distances(name, links):
     graph = getattr(design, name)(links, 1e6, 0.01)
     assert graph.connected
     assert graph.n == links.n
@@ -49,13 +49,13 @@ def test_a_design_connects_the_hosts_and_keeps_what_is_known_of_them(name, links
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("n", [1, 2, 3])
-def test_few_hosts(name, n):
+def test_designs_work_for_one_to_three_hosts(name, n):
     graph = getattr(design, name)(Links(0.01, nic=1e6), 1e6, n=n)
     assert (graph.n, graph.connected) == (n, True)
 
 
 @pytest.mark.slow
-def test_links_that_take_no_time_allow_every_graph():
+def test_designs_work_with_zero_delays():
     for name in NAMES:
         assert getattr(design, name)(Links(), 0, n=5).connected
 
@@ -68,7 +68,7 @@ def trees(n):
         yield graphs.from_edges(list(nx.from_prufer_sequence(list(code)).edges()), n)
 
 
-def test_no_tree_is_faster_than_the_spanning_tree_without_cards_and_the_bottleneck_tree_is_near_the_best_with():
+def test_spanning_tree_is_optimal_without_nic_limit_and_bottleneck_tree_near_optimal_with_it():
     links = measured(5, 3)
     best = min(cycle_time(tree, links, 1e6) for tree in trees(5))
     assert cycle_time(design.spanning_tree(links, 1e6), links, 1e6) == pytest.approx(best, rel=1e-12)
@@ -77,7 +77,7 @@ def test_no_tree_is_faster_than_the_spanning_tree_without_cards_and_the_bottlene
     assert cycle_time(design.bottleneck_tree(links, 1e6), links, 1e6) <= 1.2 * best
 
 
-def test_the_ring_is_near_the_best_of_all():
+def test_designed_ring_is_within_five_percent_of_optimal():
     links = measured(6)
     for pipelined in (False, True):
         all_rings = (
@@ -89,7 +89,7 @@ def test_the_ring_is_near_the_best_of_all():
         assert ours <= 1.05 * best
 
 
-def test_christofides_is_within_half_of_the_shortest_round_trip_and_the_moves_make_it_no_longer():
+def test_christofides_meets_its_approximation_bound_and_local_search_does_not_worsen_it():
     draw = np.random.default_rng(0)
     for n in (4, 8):
         places = draw.random((n, 2))
@@ -124,7 +124,7 @@ def test_a_two_level_graph_has_one_edge_between_clusters():
 
 
 @pytest.mark.slow
-def test_the_search_agrees_sooner_than_what_it_begins_with():
+def test_search_doubles_the_consensus_rate_of_other_designs():
     links = published(graphs.aws_na(), nic=12.5e6)
     rates = {
         name: design.consensus_rate(getattr(design, name)(links, 5.6e6, 0.025), links, 5.6e6, 0.025) for name in NAMES
@@ -133,7 +133,7 @@ def test_the_search_agrees_sooner_than_what_it_begins_with():
 
 
 @pytest.mark.slow
-def test_matchings_are_drawn_from_fast_links():
+def test_designed_matchings_and_matcha_are_at_least_as_fast_as_untuned_ones():
     links = published(graphs.gaia())
     schedule = design.matchings(links, 5.6e6)
     assert schedule.doubly_stochastic
@@ -144,7 +144,7 @@ def test_matchings_are_drawn_from_fast_links():
 
 
 @pytest.mark.parametrize("name", [*NAMES, "matchings", "matcha"])
-def test_links_that_allow_no_graph_are_named(name):
+def test_designs_reject_disconnected_links_missing_n_and_nan_bytes(name):
     make, inf = getattr(design, name), math.inf
     apart = Links([[0, 1, inf, inf], [1, 0, inf, inf], [inf, inf, 0, 1], [inf, inf, 1, 0]])
     with pytest.raises(ValueError, match="hosts into 2 components: host 0 has no two-way connection to 2, 3"):
@@ -156,7 +156,7 @@ def test_links_that_allow_no_graph_are_named(name):
 
 
 @pytest.mark.parametrize("name", [*NAMES, "matchings", "matcha"])
-def test_links_that_go_one_way_allow_a_directed_ring_alone(name):
+def test_one_way_links_allow_only_a_directed_ring(name):
     inf = math.inf
     links = Links([[0, 1, inf], [inf, 0, 1], [1, inf, 0]])
     if name == "ring":
@@ -166,14 +166,14 @@ def test_links_that_go_one_way_allow_a_directed_ring_alone(name):
             getattr(design, name)(links, 0)
 
 
-def test_a_ring_avoids_gaps_among_links_that_take_no_time():
+def test_ring_avoids_missing_links_when_delays_are_zero():
     latency = torch.full((6, 6), math.inf)
     only = graphs.from_edges([(0, 2), (2, 4), (4, 1), (1, 3), (3, 5), (5, 0)])
     latency[only.source, only.target] = 0
     assert torch.equal(design.ring(Links(latency), 0, directed=False).edge_index, only.edge_index)
 
 
-def test_a_ring_of_both_directions_takes_no_link_that_goes_one_way():
+def test_undirected_ring_avoids_one_way_links():
     latency = torch.ones(5, 5)
     latency[0, 1] = latency[2, 3] = math.inf
     ring = design.ring(Links(latency), 0, directed=False)
@@ -182,7 +182,7 @@ def test_a_ring_of_both_directions_takes_no_link_that_goes_one_way():
 
 
 @pytest.mark.parametrize(("make", "name"), [(design.search, "start"), (design.matcha, "along")])
-def test_a_graph_that_is_given_joins_all_hosts_along_links(make, name):
+def test_user_graph_must_connect_all_hosts_over_existing_links(make, name):
     for graph in (graphs.ring(5), graphs.from_edges([(0, 1)], n=4)):
         with pytest.raises(ValueError, match=f"{name} has {graph.n} workers"):
             make(Links(0.1), 0, n=4, **{name: graph})
@@ -232,7 +232,7 @@ def test_the_command_compares_designs(tmp_path, capsys):
         (["links=nan.txt", "n=2"], "nan.txt, line 1: the latency 'nan' is not a number"),
     ],
 )
-def test_the_command_names_links_that_do_not_work(words, said, tmp_path, monkeypatch, capsys):
+def test_design_command_reports_invalid_arguments(words, said, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "links.txt").write_text("0 1 0.1 1e6\n2 3 0.1 1e6\n")
     (tmp_path / "nan.txt").write_text("0 1 nan 1e6\n")

@@ -41,12 +41,12 @@ def grant(monkeypatch, tmp_path):
         ({"own": "2:cpu:/\n", "cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, 64),
     ],
 )
-def test_cores(grant, files, count):
+def test_core_count_respects_affinity_cgroups_and_slurm(grant, files, count):
     grant(files)
     assert resources.cores() == count
 
 
-def test_memory(grant):
+def test_memory_limits_are_read_from_cgroups_and_slurm(grant):
     assert resources.find_granted_memory() == math.inf
     grant({"SLURM_CPUS_PER_TASK": "4", "SLURM_MEM_PER_CPU": "100"})
     assert resources.find_granted_memory() == 400 * 2**20
@@ -73,7 +73,7 @@ def test_memory_per_cpu_counts_the_granted_cores_and_not_the_usable_ones(grant, 
         {"memory.max": "100000000"},
     ],
 )
-def test_a_size_beyond_the_limit_of_the_job_is_refused(grant, monkeypatch, files):
+def test_check_memory_raises_above_the_cgroup_limit(grant, monkeypatch, files):
     monkeypatch.setattr(limits, "memory", limits.memory.__wrapped__)  # without its cache
     grant(files)
     limits.check_memory("x", 10**8, "y")

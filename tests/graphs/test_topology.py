@@ -49,7 +49,7 @@ def quiet(edges, n, directed=False):
 
 
 @given(edge_lists(), st.booleans())
-def test_every_edge_list_becomes_a_proper_topology(case, directed):
+def test_from_edges_gives_sorted_unique_edges_without_loops(case, directed):
     n, edges = case
     t = quiet(edges, n, directed)
     wanted = {(a, b) for a, b in edges if a != b}
@@ -62,7 +62,7 @@ def test_every_edge_list_becomes_a_proper_topology(case, directed):
 
 
 @given(edge_lists(), st.booleans())
-def test_round_trips_and_the_same_numbers_in_every_representation(case, directed):
+def test_topology_round_trips_through_networkx_pyg_and_adjacency(case, directed):
     n, edges = case
     t = quiet(edges, n, directed)
     g = t.to_networkx()
@@ -93,7 +93,7 @@ def test_digest_is_the_same_on_every_machine():
     assert ring(5).digest == "445d2596d698d3f2e662f01988c88f8e4133564eea98ceba743d23fb11bad7ac"
 
 
-def test_labels_are_ranks_not_insertion_order():  # GRAPH-09
+def test_integer_labels_are_worker_ids_regardless_of_insertion_order():  # GRAPH-09
     t = from_edges([(3, 0), (1, 2), (0, 1)], n=4)
     assert t.neighbours(0) == (1, 3)
     assert t.names is None
@@ -113,11 +113,11 @@ def test_labels_are_ranks_not_insertion_order():  # GRAPH-09
         lambda: from_networkx(nx.parse_edgelist(["3 0", "1 2", "0 1"])),
     ],
 )
-def test_whole_numbers_are_ranks_also_as_text_or_floats(same):  # GRAPH-09, networkx#2856, node2vec#9
+def test_integer_labels_as_text_or_floats_are_worker_ids(same):  # GRAPH-09, networkx#2856, node2vec#9
     assert same() == from_edges([(3, 0), (1, 2), (0, 1)])
 
 
-def test_numbers_with_gaps_keep_their_order_and_their_names():
+def test_integer_labels_with_gaps_are_sorted_and_kept_as_names():
     assert from_networkx(nx.Graph([("10", "9"), ("9", "2")])).names == ("2", "9", "10")
     assert from_networkx(nx.Graph([("1", 1), ("0", 1)])).n == 3
 
@@ -134,7 +134,7 @@ def test_a_large_sparse_adjacency_stays_sparse():
     assert from_adjacency(torch.ones(3, 3, dtype=torch.bfloat16, requires_grad=True).triu(1)).messages == 3
 
 
-def test_data_brings_lengths_and_places_only_where_they_are_one_each():
+def test_imported_lengths_and_positions_are_kept_only_with_matching_shapes():
     data = Data(edge_index=torch.tensor([[0], [1]]), num_nodes=2, length=torch.tensor([5]), pos=torch.ones(2, 3))
     assert from_data(data).lengths.tolist() == [5]
     assert from_data(data).positions is None
@@ -142,7 +142,7 @@ def test_data_brings_lengths_and_places_only_where_they_are_one_each():
     assert from_networkx(nx.Graph([(0, 1, {"length": "2.5"})])).lengths.tolist() == [2.5, 2.5]  # GraphML without types
 
 
-def test_other_labels_are_mapped_openly():
+def test_renumbered_labels_are_kept_as_names_and_out_of_range_ids_raise():
     t = from_networkx(nx.Graph([(30, 10), (10, 20)]))
     assert t.names == ("10", "20", "30")
     assert t.neighbours(0) == (1, 2)
@@ -177,7 +177,7 @@ def test_repeated_edges_are_reported_and_collapsed():  # GRAPH-14
         Topology(2, torch.tensor([[0, 0], [1, 1]]))
 
 
-def test_a_list_that_counts_from_one_is_told():  # the graph would not be connected
+def test_one_based_edge_list_warns():  # the graph would not be connected
     with pytest.warns(UserWarning, match="Worker 0 has no edge.*subtract 1"):
         from_edges([(1, 2), (2, 3)])
     assert from_edges([(1, 2), (2, 3)], n=4).isolated == (0,)
@@ -192,14 +192,14 @@ def test_loops_are_stripped_before_degrees_are_taken():  # GRAPH-15
         Topology(2, torch.tensor([[1], [1]]))
 
 
-def test_edge_weights_are_left_behind():
+def test_metropolis_is_stochastic_despite_networkx_edge_weights():
     karate = from_networkx(nx.karate_club_graph())
     W = metropolis(karate).to_dense()
     assert W.min() >= 0
     assert torch.allclose(W.sum(1), torch.ones(34, dtype=torch.float64), atol=1e-14)
 
 
-def test_no_edges_and_one_worker():  # GRAPH-27, GRAPH-04
+def test_edgeless_and_single_worker_topologies_are_valid():  # GRAPH-27, GRAPH-04
     empty = from_edges([], n=4)
     assert empty.isolated == (0, 1, 2, 3)
     assert not empty.connected
@@ -290,13 +290,13 @@ def test_a_topology_is_frozen():
         (lambda: push(4), "push takes a graphs.Topology, not int"),
     ],
 )
-def test_errors_name_the_value(make, message):
+def test_invalid_topology_input_raises_a_specific_error(make, message):
     with pytest.raises(ValueError, match=message):
         make()
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.uint8, torch.float32, torch.complex64])
-def test_edges_that_are_no_whole_numbers_are_refused_with_their_type(dtype):
+def test_non_integer_edge_endpoints_are_rejected(dtype):
     edges = torch.tensor([[0, 1], [1, 0]]).to(dtype)
     for make in (lambda: Topology(2, edges), lambda: from_data(Data(edge_index=edges, num_nodes=2))):
         with pytest.raises(ValueError, match=f"must be a .2, E. tensor of signed integers.* dtype {dtype}"):

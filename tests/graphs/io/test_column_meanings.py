@@ -39,26 +39,26 @@ def edges_of(topology):
         ("id,p,q", "{0},{0},{1}"),
     ],
 )
-def test_a_column_named_like_an_index_may_be_an_end(file, names, form, edges):
+def test_index_like_column_names_can_be_edge_endpoints(file, names, form, edges):
     assert edges_of(graphs.from_file(file(f"{names}\n{lines(form, edges)}"))) == BOTH_WAYS
 
 
-def test_an_id_that_repeats_is_an_end(file):
+def test_id_column_with_repeated_values_is_read_as_source(file):
     with pytest.warns(UserWarning, match="id and friend are assumed to be source and target"):
         assert edges_of(graphs.from_file(file("id,friend,since\n" + lines("{},{},{}", BOTH_WAYS)))) == BOTH_WAYS
 
 
-def test_links_may_stand_under_row_and_col(file):
+def test_link_table_accepts_row_and_col_headers(file):
     assert graphs.links.table(file("row,col,latency,bandwidth\n0,1,0.5,1e6\n")).message(0, 1, 1e6) == 1.5
 
 
 @pytest.mark.parametrize("text", [lines("{} pp {}"), lines("{}\tinteracts with\t{}"), "p,q,r\n" + lines("{},pd,{}")])
-def test_a_known_kind_of_link_is_ignored(file, text):
+def test_known_link_type_column_is_ignored(file, text):
     assert graphs.from_file(file(text)) == graphs.ring(5)
 
 
 @pytest.mark.parametrize("form", ["gpu{} pp gpu{}", "10.0.0.{} pp 10.0.0.{}"])
-def test_a_kind_of_link_may_stand_between_names(file, form):
+def test_link_type_between_named_workers_is_ignored(file, form):
     assert graphs.from_file(file(lines(form))).degree.tolist() == [2] * 5
 
 
@@ -71,14 +71,14 @@ def test_a_kind_of_link_may_stand_between_names(file, form):
         ("{0} fibre {1}", [(0, 1), (0, 2), (0, 3), (0, 4)], "source,other,target"),
     ],
 )
-def test_another_word_beside_two_workers_is_ignored_with_a_warning(file, form, edges, columns):
+def test_unknown_link_type_is_ignored_with_a_warning(file, form, edges, columns):
     path = file(lines(form, edges))
     with pytest.warns(UserWarning, match=rf"read as a link type.*columns=\[{columns}\]"):
         assert graphs.from_file(path) == graphs.from_edges(edges)
     assert graphs.from_file(path, columns=columns.split(",")) == graphs.from_edges(edges)
 
 
-def test_a_named_worker_among_numbered_ones_stays_a_worker(file):
+def test_named_worker_is_not_mistaken_for_a_link_type(file):
     assert graphs.from_file(file(lines("{} hub {}"))).degree.max() == 5
     with pytest.warns(UserWarning, match=r"'Bern' is read as a worker.*\[source,other,target\]"):
         assert graphs.from_file(file(lines("{0} Bern {2}"))).lengths.max() == 24
@@ -95,7 +95,7 @@ def test_a_named_worker_among_numbered_ones_stays_a_worker(file):
         ("", 35, product(range(4), repeat=2)),
     ],
 )
-def test_a_full_mesh_may_have_a_value_of_zero(file, names, value, pairs):
+def test_full_mesh_with_zero_values_keeps_all_edges_and_warns(file, names, value, pairs):
     text = "".join(f"{a},{b},{value * (a // 2 != b // 2)}\n" for a, b in pairs)
     with pytest.warns(UserWarning, match="Every line is read as an edge|loops removed") as caught:
         assert graphs.from_file(file(names + text)).degree.tolist() == [3] * 4
@@ -103,7 +103,7 @@ def test_a_full_mesh_may_have_a_value_of_zero(file, names, value, pairs):
 
 
 @pytest.mark.parametrize(("names", "value"), [("", 1), ("", 7), ("row,col,data\n", 0.25), ("from,to,connected\n", 1)])
-def test_the_zeros_of_a_matrix_do_not_become_edges(file, names, value):
+def test_long_format_matrix_with_zeros_is_rejected(file, names, value):
     text = "".join(f"{a},{b},{value * ((a, b) in BOTH_WAYS)}\n" for a, b in product(range(5), repeat=2))
     with pytest.raises(ValueError, match="all pairs of workers have a line"):
         graphs.from_file(file(names + text))
@@ -111,7 +111,7 @@ def test_the_zeros_of_a_matrix_do_not_become_edges(file, names, value):
 
 @pytest.mark.parametrize("names", ["V1,V2,V3", "a,b,c", "x,y,z", "V1,V2,V3,V4"])
 @pytest.mark.parametrize("extra", [(0, 0), (0, 1)])
-def test_a_long_list_with_a_loop_or_a_repeat_is_no_matrix(file, names, extra):
+def test_edge_list_with_loop_or_duplicate_is_not_mistaken_for_a_matrix(file, names, extra):
     text = lines("{},{}" + ",0.25" * (names.count(",") - 1), [*RING, extra])
     with pytest.warns(UserWarning, match="loop|repeated"):
         assert edges_of(graphs.from_file(file(f"{names}\n{text}"))) == BOTH_WAYS
@@ -125,11 +125,11 @@ def test_a_long_list_with_a_loop_or_a_repeat_is_no_matrix(file, names, extra):
         ('graph { -1--2; {-1 gpu-1} -- "-3" }', ("-1", "2", "-3", "gpu-1")),
     ],
 )
-def test_numerals_of_dot_may_be_negative(file, text, names):
+def test_dot_accepts_negative_numbers_as_node_names(file, text, names):
     assert graphs.from_file(file(text, "f.dot")).names == names
 
 
-def test_the_commands_print_their_reading_in_one_line(file, capsys):
+def test_commands_report_how_the_graph_file_was_parsed(file, capsys):
     path = file(lines("{} pp {}"))
     [line] = build(make_config(["task=quadratic", "topology=file", f"topology.path={path}"])).read
     assert "source from column 1; target from column 3; column 2 is ignored" in line

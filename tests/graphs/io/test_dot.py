@@ -26,15 +26,15 @@ def arrows(topology):
         "graph {\n node [shape=box]\n a <-> b -- c\n c -- d -- a\n}",
     ],
 )
-def test_forms_of_a_ring(file, text):
+def test_dot_syntax_variants_parse_to_the_same_ring(file, text):
     assert arrows(graphs.from_file(file(text, "f.dot"))) == {"ab", "ba", "bc", "cb", "cd", "dc", "da", "ad"}
 
 
-def test_a_group_in_a_chain_has_its_own_edges_once(file):
+def test_subgraph_in_an_edge_chain_adds_its_inner_edges_once(file):
     assert arrows(graphs.from_file(file("digraph { a -> {b -> c} -> d }"))) == {"ab", "ac", "bc", "bd", "cd"}
 
 
-def test_edges_number_the_workers_and_nodes_without_edges_follow(file):
+def test_dot_workers_are_numbered_in_edge_order_with_isolated_nodes_last(file):
     topology = graphs.from_file(file('graph { z; gpu-2; "node"; node [shape=box]; gpu-1 -- gpu-2 }'))
     assert (topology.names, topology.connected) == (("gpu-1", "gpu-2", "z", "node"), False)
     assert graphs.from_file(file("graph { 2; 1 -- 0 }")) == graphs.from_edges([(0, 1)], n=3)
@@ -45,7 +45,7 @@ def test_default_weights_apply_to_later_edges(file):
     assert graphs.given(topology).to_dense()[1].tolist() == [0.25, 0.25, 0.5]
 
 
-def test_an_invisible_edge_is_warned_of(file):
+def test_invisible_dot_edge_warns(file):
     with pytest.warns(UserWarning, match="from 'a' to 'b' is invisible"):
         graphs.from_file(file("graph { a -- b [style=invis] }"))
 
@@ -62,7 +62,7 @@ def test_an_invisible_edge_is_warned_of(file):
     ],
     ids=range(6),
 )
-def test_other_text_is_refused_without_printing(file, capsys, text, words):
+def test_invalid_or_oversized_dot_raises_without_printing(file, capsys, text, words):
     with pytest.raises(ValueError, match=words):
         graphs.from_file(file(text, "f.dot"))
     assert capsys.readouterr().out == ""

@@ -16,7 +16,7 @@ from tests.support import forms
 TOWNS = ["Malmö", "San José", "Paris, TX", "L'Aquila", "Ulm", "NA", "Graz", "Pisa"]
 
 
-def test_an_edge_list_in_a_random_form_reads_back(tmp_path):
+def test_edge_list_round_trips_through_random_file_formats(tmp_path):
     for seed in range(300):
         random = Random(seed)
         n, labels = random.randint(4, 8), random.choice([range(8), TOWNS])
@@ -34,7 +34,7 @@ def test_an_edge_list_in_a_random_form_reads_back(tmp_path):
         assert not km or found.lengths.tolist() == expected.lengths.tolist(), seed
 
 
-def test_a_matrix_and_links_in_a_random_form_read_back(tmp_path):
+def test_matrix_and_link_table_round_trip_through_random_file_formats(tmp_path):
     for seed in range(100):
         random = Random(seed)
         graph = graphs.erdos_renyi(random.randint(4, 8), 0.6, seed)
@@ -61,7 +61,7 @@ def test_a_matrix_and_links_in_a_random_form_read_back(tmp_path):
         ",0,1,2\n0,0,1,0\n1,1,0,1\n2,0,1,0\n",
     ],
 )
-def test_forms_of_a_path(file, text):
+def test_table_variants_parse_to_the_same_path_graph(file, text):
     assert graphs.from_file(file(text)).edge_index.tolist() == graphs.path(3).edge_index.tolist()
 
 
@@ -75,7 +75,7 @@ def test_forms_of_a_path(file, text):
         ("0/1\n1/2\n2/0\n", "line 1.*separator", {"separator": "/"}),
     ],
 )
-def test_an_ambiguous_file_names_the_option_that_settles_it(file, text, words, option):
+def test_ambiguous_file_error_suggests_an_option_that_works(file, text, words, option):
     with pytest.raises(ValueError, match=f"f.csv, {words}"):
         graphs.from_file(file(text))
     assert graphs.from_file(file(text), **option).degree.tolist() == [2, 2, 2]
@@ -122,18 +122,18 @@ def gml(node="", edge=""):
 @pytest.mark.filterwarnings("ignore:.*repeated edges")
 @pytest.mark.parametrize("node", ["", 'Note "two\n\nparagraphs [1]"', "_private 1", 'label "second"'])
 @pytest.mark.parametrize("edge", ["length 1e+03", 'key 0 id "e1" length 1.0E3', "length 10000e-1"])
-def test_gml_of_other_tools(file, node, edge):
+def test_gml_dialects_of_other_tools_keep_lengths_and_labels(file, node, edge):
     topology = graphs.from_file(file(gml(node, edge), "f.gml"))
     assert topology.lengths.tolist() == [1000, 1000]
     assert "label" in node or topology.names == ("key #1e3", "b")
 
 
-def test_a_length_in_words_is_named(file):
+def test_non_numeric_gml_length_raises(file):
     with pytest.raises(ValueError, match=r"f\.gml: the length '10 km' of edge"):
         graphs.from_file(file(gml(edge='length "10 km"'), "f.gml"))
 
 
-def test_sizes_are_refused_before_memory_is_taken(file, monkeypatch):
+def test_oversized_graphs_raise_before_allocating(file, monkeypatch):
     monkeypatch.setattr(limits, "memory", lambda: 10**9)
     for make in (
         lambda: graphs.complete(50_000),
@@ -150,7 +150,7 @@ def test_sizes_are_refused_before_memory_is_taken(file, monkeypatch):
             make()
 
 
-def test_a_limit_on_the_address_space_counts(file, monkeypatch):
+def test_memory_check_respects_ulimit(file, monkeypatch):
     resource = pytest.importorskip("resource")
     limit = psutil.Process().memory_info().vms + 2 * 10**9
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (limit if kind == resource.RLIMIT_AS else -1, -1))
@@ -189,7 +189,7 @@ def lines(form, edges=SQUARE):
         "# a b weight\n" + lines("{} {} 3"),
     ],
 )
-def test_forms_of_a_square_without_lengths(file, text):
+def test_edge_notations_parse_to_the_same_four_cycle_without_lengths(file, text):
     assert graphs.from_file(file(text)) == graphs.from_edges(SQUARE)
 
 
@@ -201,7 +201,7 @@ def test_arrows_keep_names_directions_and_weights(file):
     assert graphs.given(topology).to_dense().tolist() == [[0.5, 0.5], [0.25, 0.75]]
 
 
-def test_a_line_of_counts_is_no_edge(file):
+def test_leading_node_and_edge_counts_are_skipped_unless_ambiguous(file):
     edges = [(1, 2), (2, 3), (3, 4), (4, 5), (5, 1), (1, 3), (2, 4)]
     assert graphs.from_file(file("5 7\n" + lines("{} {}", edges))).names == tuple("12345")
     assert graphs.from_file(file("4 4\n" + lines("{} {} 9"))) == graphs.from_edges(SQUARE, lengths=[9] * 4)
@@ -213,11 +213,11 @@ def test_a_line_of_counts_is_no_edge(file):
 
 
 @pytest.mark.parametrize(("name", "cell"), [("length_metres", "2000"), ("cable (km)", "2"), ("dist", "2km")])
-def test_units_of_lengths(file, name, cell):
+def test_edge_lengths_are_converted_to_kilometres(file, name, cell):
     assert graphs.from_file(file(f"source,target,{name}\n0,1,{cell}\n")).lengths.tolist() == [2, 2]
 
 
-def test_columns_that_are_not_understood_are_named(file):
+def test_unrecognised_columns_and_similar_labels_warn_or_raise(file):
     with pytest.warns(UserWarning, match="line 1: column distance_hops is ignored"):
         assert graphs.from_file(file("source,target,distance_hops\n0,1,3\n")).lengths is None
     with pytest.warns(UserWarning, match="line 1: the columns p and q are assumed to be source and target"):
@@ -248,7 +248,7 @@ def test_columns_that_are_not_understood_are_named(file):
         (None, "100Mbit,20ms"),
     ],
 )
-def test_links_in_any_unit_and_order(file, names, cells):
+def test_link_columns_are_recognised_in_any_unit_and_order(file, names, cells):
     links = graphs.links.table(file(f"src,dst,{names}\n" * bool(names) + lines("{},{}," + cells)))
     assert np.concatenate(links.of(np.array([0]), np.array([2]))).tolist() == pytest.approx([0.02, 12.5e6])
 
@@ -268,7 +268,7 @@ def test_each_link_may_have_its_own_unit(file):
         ("latency,bandwidth", "0.02,100M", "line 2: .* unknown unit M"),
     ],
 )
-def test_a_link_column_that_is_not_understood_is_refused(file, names, cells, words):
+def test_unrecognised_link_column_or_unit_raises(file, names, cells, words):
     with pytest.raises(ValueError, match=f"f.csv, {words}"):
         graphs.links.table(file(f"source,target,{names}\n0,1,{cells}\n"))
 
@@ -277,12 +277,12 @@ def test_a_link_column_that_is_not_understood_is_refused(file, names, cells, wor
     ("names", "cells", "seconds"),
     [("latency_ticks,bandwidth", "20,1e6", 20), ("p,q", "10,20", 10), ("rtt,bandwidth", "40,1e6", 20)],
 )
-def test_unknown_names_above_unusual_values_are_read_in_seconds_with_a_warning(file, names, cells, seconds):
+def test_latency_without_a_known_unit_is_read_in_seconds_with_a_warning(file, names, cells, seconds):
     with pytest.warns(UserWarning, match="line 1: column .* has no known unit, and is read as the .*option columns"):
         assert graphs.links.table(file(f"source,target,{names}\n0,1,{cells}\n")).message(0, 1, 0) == seconds
 
 
-def test_doubtful_links_are_warned_of_and_columns_settle_them(file):
+def test_suspicious_link_columns_warn_unless_columns_option_gives_units(file):
     with pytest.warns(UserWarning, match="line 1: column (Latenz|Bandbreite) has no known unit"):
         assert graphs.links.table(file("von,nach,Latenz,Bandbreite\n0,1,0.02,1e6\n")).message(0, 1, 1e6) == 1.02
     path = file("source,target,latency,bandwidth\n0,1,20,8\n")
@@ -301,7 +301,7 @@ def test_named_hosts_are_numbered_as_in_the_topology(file):
 
 
 @pytest.mark.parametrize("suffix", ["graphml", "gml"])
-def test_a_map_has_its_labels_and_distances(tmp_path, suffix):
+def test_map_keeps_labels_and_computes_great_circle_lengths(tmp_path, suffix):
     places, graph = {"Pole": (90, 0), "Gulf": (0, 0), "East": (0, 1)}, nx.path_graph(3)
     for k, (name, (north, east)) in enumerate(places.items()):
         graph.add_node(k, label=name, Latitude=float(north), Longitude=float(east))
@@ -319,6 +319,6 @@ def test_a_map_has_its_labels_and_distances(tmp_path, suffix):
         "step,worker,seconds\n0,1,0.2\n0,0,0.1\n1,0,0.3\n1,1,0.4\n",
     ],
 )
-def test_a_trace_has_only_times(file, text):
+def test_trace_reads_step_times_from_wide_and_long_tables(file, text):
     steps = gossip.work.Trace(file(text))(torch.tensor([0, 1, 0, 1]), torch.tensor([0, 0, 1, 1]))
     assert steps.tolist() == pytest.approx([0.1, 0.2, 0.3, 0.4])

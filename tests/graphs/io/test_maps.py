@@ -44,7 +44,7 @@ def test_speeds_are_bits_per_second_and_parallel_cables_add_up(tmp_path, suffix)
 
 
 @suffixes
-def test_what_a_map_lacks_is_the_median_of_the_rest(tmp_path, suffix):
+def test_missing_map_latencies_and_rates_default_to_the_median(tmp_path, suffix):
     edges = [("A", "B", speed(1)), ("B", "C", speed(2)), ("C", "D", speed(9)), ("D", "E", {"LinkLabel": "10-20Gbps"})]
     path = write_map(tmp_path, {"A": 0, "B": 1, "C": 3, "D": 13, "E": {}}, edges, suffix)
     with pytest.warns(
@@ -61,13 +61,13 @@ def test_what_a_map_lacks_is_the_median_of_the_rest(tmp_path, suffix):
 
 
 @pytest.mark.parametrize("name", ["dist", "distance", "length"])
-def test_lengths_need_no_coordinates(tmp_path, name):
+def test_map_lengths_are_read_from_edge_attributes_without_coordinates(tmp_path, name):
     path = write_map(tmp_path, {"A": {}, "B": {}}, [("A", "B", {name: 1000.0})])
     assert graphs.from_file(path).lengths.tolist() == [1000, 1000]
     assert by_line(graphs.routed(path, 1e6)) == {"AB": [0.005, 1e6]}
 
 
-def test_a_map_without_geography_says_so(tmp_path):
+def test_map_without_geographic_coordinates_warns(tmp_path):
     planar = {"A": {"lon": 283.0, "lat": 248.0}, "B": {"lon": 45.0, "lat": 20.0}, "C": {"lon": 4.0, "lat": 2.0}}
     with pytest.warns(UserWarning, match="all latencies are 0. The option latency"):
         links = graphs.routed(write_map(tmp_path, planar, [("A", "B", {}), ("B", "C", {})]), 1e6)
@@ -86,7 +86,7 @@ def test_a_capacity_needs_a_unit(tmp_path):
         assert by_line(graphs.routed(path)) == {"AB": [DEGREE, 2 * GIGABIT]}
 
 
-def test_a_junction_is_no_site_unless_n_counts_it(tmp_path):
+def test_junction_nodes_are_removed_unless_n_includes_them(tmp_path):
     edges = [("A", "J", speed(1)), ("B", "J", speed(2)), ("C", "J", speed(4)), ("C", "D", speed(8))]
     path = write_map(tmp_path, {"A": 0, "J": {"hyperedge": 1}, "B": 1, "C": 3, "D": 4}, edges)
     assert by_line(graphs.routed(path)) == {
@@ -100,7 +100,7 @@ def test_a_junction_is_no_site_unless_n_counts_it(tmp_path):
         graphs.routed(path, n=16)
 
 
-def test_sites_get_the_order_of_the_workers_names(tmp_path):
+def test_map_sites_are_reordered_to_match_worker_names(tmp_path):
     path = write_map(tmp_path, {"A": 0, "B": 1, "C": 3}, [("A", "B", speed(1)), ("B", "C", speed(2))])
     links = graphs.routed(path, names=["C", "A", "B"])
     assert links.underlay.names == ("C", "A", "B")
@@ -120,7 +120,7 @@ def test_names_may_hold_commas_in_a_file_with_spaces(tmp_path, header):
     assert graphs.from_file(path).names == ("Oslo,+Norway1", "Bern,+Switzerland2", "Monaco3")
 
 
-def test_equal_lines_of_a_file_count_once_with_a_warning(tmp_path):
+def test_duplicate_physical_links_count_once_with_a_warning(tmp_path):
     path = tmp_path / "lines.csv"
     path.write_text("source,target,latency_ms,bandwidth_Gbps\n0,1,5,10\n0,1,5,10\n1,0,5,10\n")
     with pytest.warns(UserWarning, match="line 3: the link of line 2 is repeated.*counts as one cable"):

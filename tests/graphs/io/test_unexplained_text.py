@@ -42,7 +42,7 @@ ENDS = ["source", "target"]
         ),
     ],
 )
-def test_the_named_option_settles_the_doubt(file, text, words, options):
+def test_option_suggested_by_ambiguity_error_reads_the_file(file, text, words, options):
     with pytest.raises(ValueError, match=f"f.csv, {words}"):
         graphs.from_file(file(text))
     assert graphs.from_file(file(text), **options).edge_index.tolist() == SQUARE.edge_index.tolist()
@@ -67,18 +67,18 @@ def test_the_named_option_settles_the_doubt(file, text, words, options):
         ("*vertices 2\n*arcs\n1 2\n2 1\n", "line 2.*directed=True"),
     ],
 )
-def test_unexplained_text_is_refused(file, text, words):
+def test_malformed_graph_file_raises_with_line_number(file, text, words):
     with pytest.raises(ValueError, match=words):
         graphs.from_file(file(text))
 
 
-def test_all_pairs_with_weights_of_zero_are_warned_of(file):
+def test_all_pairs_table_with_zero_weights_warns(file):
     lines = "".join(f"{i},{j},{(abs(i - j) == 1) / 4}\n" for i in range(3) for j in range(3))
     with pytest.warns(UserWarning, match="line 4: all pairs.*edges of weight 0"):
         graphs.from_file(file(f"source,target,weight\n{lines}"))
 
 
-def test_workers_with_the_names_of_columns_stay_workers(file):
+def test_worker_names_like_i_and_j_are_not_mistaken_for_a_header(file):
     assert graphs.from_file(file("a b\nb i\ni j\nc a\n")).names == tuple("abijc")
 
 
@@ -95,20 +95,20 @@ def test_vague_names_of_link_columns_are_read_with_a_warning(file, names):
         assert graphs.links.table(file(f"source,target,{names}\n0,1,0.02,1e6\n")).message(0, 1, 1e6) == 1.02
 
 
-def test_unusual_links_without_a_header_are_warned_of(file):
+def test_implausible_link_values_without_a_header_warn(file):
     with pytest.warns(UserWarning, match="read as the (latency: 20 s|bandwidth: 100 B/s)") as caught:
         graphs.links.table(file("0 1 20 100\n"))
     assert len(caught) == 2
     assert graphs.links.table(file("0 1 20 100\n"), columns=[*ENDS, "s", "B/s"]).message(0, 1, 100) == 21
 
 
-def test_a_link_with_different_lines_is_warned_of(file):
+def test_repeated_link_with_different_values_warns_and_uses_the_last(file):
     graphs.links.table(file("0 1 0.02 1e6\n0 1 0.02 1e6\n1 0 0.03 1e6\n"))
     with pytest.warns(UserWarning, match="line 3: the link of line 1 .* 0.4 s .* median is 0.03 s"):
         assert graphs.links.table(file("0 1 0.02 1e6\n0 1 0.03 1e6\n0 1 0.4 1e6\n")).message(0, 1, 0) == 0.4
 
 
-def test_an_option_gives_the_bandwidth_that_a_file_lacks(file):
+def test_bandwidth_option_applies_only_to_files_without_bandwidths(file):
     path = file("src,dst,rtt_ms\neast,west,40\n")
     with pytest.raises(ValueError, match="option bandwidth"):
         graphs.links.table(path)

@@ -42,7 +42,7 @@ FAMILIES = [ring, path, star, complete, exponential, tree, double_tree, barbell]
     "family", [*FAMILIES, lambda n: ring(n, directed=True), lambda n: exponential(n, directed=False)]
 )
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 8, 9, 33])
-def test_n_workers_connected_and_without_surprises(family, n):
+def test_every_family_builds_a_connected_graph_of_n_workers(family, n):
     t = family(n)
     assert t.n == n
     assert t.connected
@@ -52,7 +52,7 @@ def test_n_workers_connected_and_without_surprises(family, n):
 
 
 @pytest.mark.parametrize("n", [3, 4, 7, 16])
-def test_against_networkx(n):
+def test_ring_path_star_and_complete_match_networkx(n):
     assert ring(n) == from_networkx(nx.cycle_graph(n))
     assert path(n) == from_networkx(nx.path_graph(n))
     assert star(n) == from_networkx(nx.star_graph(n - 1))
@@ -89,7 +89,7 @@ def test_torus_by_n_is_nearly_square():
 
 
 @pytest.mark.parametrize("n", [2, 3, 7, 31])
-def test_torus_of_a_prime_is_refused_in_one_paragraph(n):
+def test_torus_with_prime_n_raises_and_suggests_alternatives(n):
     with pytest.raises(ValueError, match=f"n is {n}") as caught:
         torus(n=n)
     message = str(caught.value)
@@ -125,12 +125,12 @@ def test_exponential(n):
 
 @pytest.mark.parametrize("make", [ring, path, star, complete, exponential])
 @pytest.mark.parametrize("n", [0, -1, 2.0, "3", True, None])
-def test_a_bad_n_is_named(make, n):
+def test_invalid_worker_count_raises(make, n):
     with pytest.raises(ValueError, match="n must be an integer >= 1"):
         make(n)
 
 
-def test_a_hundred_thousand_workers_at_once():
+def test_large_graphs_are_built_without_a_python_loop_over_workers():
     with at_most_lines(50_000):
         for make in (ring, path, star, exponential):
             assert make(100_000).n == 100_000
@@ -178,23 +178,25 @@ def test_margulis_against_networkx(m):
     ("graph", "n", "bound"),
     [(margulis, 2500, 0.95), (chordal, 2003, 0.985), pytest.param(chordal, 20_011, 0.985, marks=pytest.mark.slow)],
 )
-def test_expanders_keep_their_gap(graph, n, bound):
+def test_large_expanders_keep_their_spectral_gap(graph, n, bound):
     assert slem(metropolis(graph(n))) < bound
 
 
-def test_chords_need_a_prime():
+def test_chordal_requires_a_prime_worker_count():
     assert chordal(2).n == 2
     with pytest.raises(ValueError, match="prime number of workers, such as 17"):
         chordal(15)
 
 
 @pytest.mark.parametrize("n", [7, 11, 13, 17, 19, 29, 31])
-def test_chords_that_coincide_leave_the_rows_whole(n):  # ChocoSGD's expander summed to 2/3 for n = ±1 mod 5
+def test_chordal_weights_stay_row_stochastic_when_edges_coincide(
+    n,
+):  # ChocoSGD's expander summed to 2/3 for n = ±1 mod 5
     W = metropolis(chordal(n)).to_dense()
     assert float((W.sum(1) - 1).abs().max()) < 1e-14
 
 
-def test_social_graphs_are_unweighted():
+def test_social_graphs_have_the_expected_sizes_and_mix():
     for make, n, edges in [(karate, 34, 78), (davis, 32, 89), (florentine, 15, 20), (les_miserables, 77, 254)]:
         assert (make().n, make().messages // 2) == (n, edges)
         assert slem(metropolis(make())) < 1
@@ -205,13 +207,13 @@ def test_social_graphs_are_unweighted():
 @pytest.mark.parametrize(
     "make", [ring, path, star, tree, double_tree, lambda n: torus(n=n), lambda n: grid(n=n), margulis]
 )
-def test_a_million_workers_without_a_loop_over_them(make):
+def test_million_worker_mixing_matrix_is_built_without_a_python_loop(make):
     with at_most_lines(50_000):
         assert metropolis(make(1_000_000)).shape == (1_000_000, 1_000_000)
 
 
 @pytest.mark.parametrize(("p", "q", "n"), [(13, 5, 120), (17, 13, 1092)])
-def test_ramanujan_graphs_are(p, q, n):
+def test_ramanujan_graphs_are_regular_and_meet_the_eigenvalue_bound(p, q, n):
     t = ramanujan(p, q)
     assert (t.n, t.connected) == (n, True)
     assert set(t.degree.tolist()) == {p + 1}
@@ -222,7 +224,7 @@ def test_ramanujan_graphs_are(p, q, n):
         assert slem(metropolis(t)) <= (1 + 2 * math.sqrt(p)) / (p + 2)
 
 
-def test_ramanujan_errors():
+def test_ramanujan_rejects_invalid_primes():
     with pytest.raises(ValueError, match="both 1 mod 4"):
         ramanujan(5, 7)
     with pytest.raises(ValueError, match="too small for p = 29"):

@@ -36,12 +36,12 @@ def test_random_regular_for_every_degree(n):
         assert t == random_regular(n, degree, seed=n, allow_disconnected=True)
 
 
-def test_random_regular_is_the_same_graph_everywhere():
+def test_random_regular_is_determined_by_its_seed():
     assert random_regular(32, 3, seed=0).digest.startswith("6ce6409256dfdc11")
     assert random_regular(32, 3, seed=0) != random_regular(32, 3, seed=1)
 
 
-def test_random_regular_gives_up_with_a_count():  # GRAPH-07
+def test_random_regular_raises_if_always_disconnected_or_degree_too_large():  # GRAPH-07
     with pytest.raises(ValueError, match="all 20 draws .at best 3 components"):
         random_regular(6, 1, tries=20)
     with pytest.raises(ValueError, match="smaller than n"):
@@ -78,7 +78,7 @@ def test_erdos_renyi_has_the_right_distribution():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_other_families_have_their_shape(seed):
+def test_random_families_have_their_defining_structure_and_are_reproducible(seed):
     small = watts_strogatz(40, 4, 0.3, seed)
     assert small.messages == 160
     assert small.connected
@@ -106,7 +106,7 @@ def test_the_other_families_have_their_shape(seed):
         assert make() == make()
 
 
-def test_their_bad_arguments_are_named():
+def test_random_families_reject_invalid_arguments():
     for make, message in [
         (lambda: watts_strogatz(10, 3), "must be even"),
         (lambda: watts_strogatz(10, 4, 1.5), "The probability must be between"),

@@ -7,7 +7,7 @@ import pytest
 from graphs import abilene, arpanet, geant, nsfnet, real, real_names
 
 
-def test_well_known_networks():
+def test_well_known_networks_have_the_expected_sizes_and_geography():
     assert [arpanet(year).n for year in (1969, 1970, 1971, 1972)] == [4, 9, 18, 29]
     assert [geant(year).n for year in (2001, 2009, 2010, 2012)] == [27, 34, 37, 37]
     assert nsfnet().connected
@@ -20,7 +20,7 @@ def test_networks_without_geography_have_unit_lengths():
     assert set(real("atlanta").lengths.tolist()) == {1.0}
 
 
-def test_names_are_found_in_any_case_or_refused():
+def test_network_lookup_ignores_case_and_rejects_unknown_names_and_years():
     assert real("geant2012") == real("Geant2012") == real("topozoo/Geant2012")
     with pytest.raises(ValueError, match="'Atlantis' is unknown"):
         real("Atlantis")
@@ -28,7 +28,7 @@ def test_names_are_found_in_any_case_or_refused():
         arpanet(1968)
 
 
-def test_a_folder_of_ones_own_comes_first(tmp_path, monkeypatch):
+def test_gossip_data_folder_overrides_installed_topohub(tmp_path, monkeypatch):
     (tmp_path / "topohub" / "mine").mkdir(parents=True)
     data = {
         "nodes": [{"id": 7, "name": "B", "pos": [1, 2]}, {"id": 3, "name": "A", "pos": [0, 0]}],
