@@ -52,7 +52,7 @@ def test_a_budget_is_fitted_under_the_asynchronous_clock(algorithm):
     assert simulate(algorithm, None, budget="simulated:0.5") == expected
 
 
-def test_options_of_synchronous_rounds_are_errors():
+def test_adpsgd_rejects_overlap_and_lockstep_clock():
     with pytest.raises(gossip.Incompatible, match="ADPSGD cannot be used with overlap=True"):
         simulate(gossip.ADPSGD(), overlap=True)
     optimizer = SGD(torch.nn.Linear(1, 1).parameters())
@@ -62,12 +62,12 @@ def test_options_of_synchronous_rounds_are_errors():
         build(make_config(["task=quadratic", "algorithm._target_=gossip.ADPSGD"]))
 
 
-def test_it_passes_the_checks_of_its_clocks():
+def test_adpsgd_passes_asynchronous_and_live_conformance_checks():
     report = check_algorithm(gossip.ADPSGD(), processes=True, only=["asynchronous", "live", "wrap"])
     assert "obeys: asynchronous, live" in str(report)
 
 
-def test_a_notebook_gives_the_run_of_the_command():
+def test_adpsgd_by_name_and_by_object_train_the_same_model():
     x = torch.randn(40, 3)
     data = x, x[:, 0] > 0
     options = {"n": 4, "rounds": 5, "lr": 0.1, "folder": None, "progress": False, "cost": "stragglers"}

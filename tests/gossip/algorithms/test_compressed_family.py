@@ -50,7 +50,7 @@ class Same:
 
 
 @pytest.mark.parametrize("compressor", [TopK(0.01), Sign(), gossip.RandK(0.01), gossip.WarmUp(), Same()])
-def test_differences_of_long_rows_are_compressed_one_by_one_with_the_same_result(compressor):
+def test_compress_difference_of_large_models_needs_scratch_for_one_worker(compressor):
     """Their memory is that of one row."""
     net, again = (Network(graphs.as_schedule(graphs.ring(3))) for _ in range(2))
     x, hat = torch.randn(2, 3, 300_000, generator=torch.Generator().manual_seed(0))
@@ -65,7 +65,7 @@ def test_differences_of_long_rows_are_compressed_one_by_one_with_the_same_result
 
 
 @pytest.mark.parametrize("cls", [gossip.Choco, gossip.BEER, gossip.DeepSqueeze])
-def test_a_payload_may_lie_in_the_rows_that_it_was_made_of(cls):
+def test_payload_may_alias_the_compressor_input(cls):
     """Algorithms write there before the message is read."""
     b = torch.arange(4.0)[:, None]
     same, copied = (
@@ -181,18 +181,18 @@ FORMULAS = {
 
 
 @pytest.mark.parametrize("name", FORMULAS)
-def test_it_is_its_formula(name):
+def test_compressed_algorithm_matches_reference_formula(name):
     algorithm, step = FORMULAS[name]
     assert same(trajectory(algorithm, RING, overlap="order B" in name), recursion(step))
 
 
 @pytest.mark.parametrize("algorithm", [ECDPSGD(sgd(LR)), EFDPSGD(sgd(LR), gamma=1.0, discount=0.0)], ids=["ECD", "DCD"])
-def test_without_compression_it_is_the_original_dpsgd(algorithm):
+def test_uncompressed_algorithm_matches_overlapped_dpsgd(algorithm):
     assert same(trajectory(algorithm, RING), trajectory(gossip.DPSGD(sgd(LR)), RING, overlap=True))
 
 
 @pytest.mark.parametrize(("algorithm", "rows"), [(BEER(compressor=Sign()), 2), (ECDPSGD(compressor=gossip.LInf(8)), 1)])
-def test_a_message_is_so_many_compressed_rows(algorithm, rows):
+def test_bits_sent_match_the_number_of_compressed_vectors_per_message(algorithm, rows):
     *_, last = gossip.simulate(lambda x, *_: x, algorithm, RING, 3, x0=torch.ones(1000))
     assert (
         last.bits == 3 * 16 * rows * algorithm.compressor(torch.ones(1, 1000), torch.zeros(1, dtype=torch.int64)).bits
@@ -203,7 +203,7 @@ def test_a_message_is_so_many_compressed_rows(algorithm, rows):
 
 
 @pytest.mark.parametrize(("lr", "stable"), [(0.215, True), (0.23, False)])
-def test_beer_without_compression_is_stable_as_diging_is(lr, stable):
+def test_uncompressed_beer_has_the_stability_limit_of_diging(lr, stable):
     """η h < (1 + λ_n)² / 2 = 2/9 on an even ring (algorithms.md 1.7)."""
     x = final(BEER(sgd(lr)), RING, Problem.drawn(noise=0.0, curvature=1.0), 500)
     assert bool(x.abs().max() < 100) == stable
@@ -212,7 +212,7 @@ def test_beer_without_compression_is_stable_as_diging_is(lr, stable):
 @pytest.mark.parametrize(
     ("momentum", "lr", "stable"), [(1.0, 0.36, True), (1.0, 0.39, False), (0.5, 0.8, True), (0.5, 1.1, False)]
 )
-def test_overlapped_beer_is_stable_where_its_roots_say(momentum, lr, stable):
+def test_overlapped_beer_stability_matches_characteristic_roots(momentum, lr, stable):
     def largest_root(w):
         mixing = np.polymul([1, -2 * w, w * w], [1, momentum - 1])
         return abs(np.roots(np.polyadd(mixing, lr * momentum * np.polymul([1, -1], [1, 1 - w])))).max()
@@ -223,7 +223,7 @@ def test_overlapped_beer_is_stable_where_its_roots_say(momentum, lr, stable):
 
 
 @pytest.mark.parametrize(("alpha", "stable"), [(1.0, False), (0.2, True)])
-def test_slower_copies_stand_a_quantiser_that_is_no_contraction(alpha, stable):
+def test_small_alpha_stabilizes_beer_with_non_contractive_quantizer(alpha, stable):
     """QSGD with one level has ω = √13: α ≤ 1 / (1 + ω) = 0.217."""
     algorithm = BEER(sgd(0.05), gossip.QSGD(levels=1), 0.1, alpha=alpha)
     x = final(algorithm, RING, Problem.drawn(noise=0.0), 150)
@@ -235,7 +235,7 @@ def test_slower_copies_stand_a_quantiser_that_is_no_contraction(alpha, stable):
 SHAPES = ((20, 30), (30,), (10, 5))
 
 
-def test_power_gossip_sends_a_side_of_each_matrix_and_vectors_whole():
+def test_power_gossip_sends_one_factor_per_matrix_and_vectors_uncompressed():
     x = torch.randn(N, 680, generator=torch.Generator().manual_seed(0))
     rounds = gossip.simulate(lambda x, *_: 0 * x, PowerGossip(rank=2, layout=SHAPES), RING, 4, x0=x)
     bits = [record.bits for record in rounds]
@@ -263,7 +263,7 @@ def test_power_gossip_gets_the_shapes_of_the_model():
 
 
 @pytest.mark.parametrize("compressor", [gossip.TopK(), gossip.RandK(), gossip.BlockTopK(), gossip.LowRank()], ids=repr)
-def test_a_model_without_parameters_is_exchanged_like_any_other(compressor):
+def test_choco_runs_on_a_model_without_parameters(compressor):
     algorithm = gossip.Choco(compressor=compressor, gamma="auto")
     *_, last = gossip.simulate(lambda x, *_: x, algorithm, RING, 2, x0=torch.zeros(0))
     assert last.x.shape == (N, 0)
@@ -275,7 +275,7 @@ COMPRESSING = [cls for cls in ALGORITHMS if "compressor" in choices(cls)]
 
 
 @pytest.mark.parametrize("cls", COMPRESSING, ids=lambda cls: cls.__name__)
-def test_no_algorithm_knows_where_zero_is(cls):
+def test_compressed_algorithms_are_translation_invariant(cls):
     """A pretrained start is no worse than 0: moved by 1000 with its data, a run is the same run. Public copies start there."""
     algorithm = cls(**needed(cls), compressor=choices(cls)["compressor"][1])
     algorithm = dataclasses.replace(algorithm, **({"gamma": 0.1} if hasattr(algorithm, "gamma") else {}))
@@ -288,7 +288,7 @@ def test_no_algorithm_knows_where_zero_is(cls):
     assert (there - far - here).abs().max() < 1e-8
 
 
-def test_a_common_start_is_known_in_all_processes():
+def test_all_processes_agree_on_the_common_start():
     """Equal models are it; others have 0 in common, or after a restart their average, which is metered."""
 
     def known(placement, transport):
@@ -306,7 +306,7 @@ def test_a_common_start_is_known_in_all_processes():
             assert metered
 
 
-def test_after_a_restart_copies_start_near_the_models():
+def test_restart_initializes_public_copies_near_the_models():
     """Three workers that go on at 100 ± 0.1 have messages of the size of what they differ by."""
     x = 100 + 0.1 * start(3)
     net = Network(graphs.as_schedule(graphs.ring(3)))
@@ -353,13 +353,13 @@ def digits(algorithm) -> float:
     ],
     ids=["top-6", "QSGD", "sign", "DCD"],
 )
-def test_on_shuffled_data_compression_costs_nothing(algorithm):
+def test_compressed_algorithms_converge_like_dpsgd_on_iid_data(algorithm):
     """2.07e-3 without, and 2.06e-3 to 2.31e-3 with it."""
     assert digits(gossip.DPSGD()) == pytest.approx(2.07e-3, rel=0.2)
     assert digits(algorithm) == pytest.approx(digits(gossip.DPSGD()), rel=0.2)
 
 
 @pytest.mark.slow
-def test_extrapolations_diverge_where_differences_do_not():
+def test_ecd_psgd_diverges_with_qsgd():
     """ECD-PSGD ends at 3e3 with the quantiser that costs DCD-PSGD nothing."""
     assert not digits(ECDPSGD(compressor=gossip.QSGD(16))) < 1

@@ -23,7 +23,7 @@ def end(algorithm, rounds, x0=None, gradient=lambda x, *_: x - B, **options):
     return last.x
 
 
-def test_it_is_the_rule_with_the_share_inside_the_momentum():
+def test_corrected_choco_with_momentum_matches_reference_formula():
     """Written independently: the gossip update enters torch's momentum buffer, and a correction in units of the gradient."""
     rates = [0.1 * 0.9**t for t in range(12)]
     x, hat, m, correction = (torch.zeros_like(B) for _ in range(4))
@@ -66,7 +66,7 @@ def test_a_skipped_step_adds_the_correction_once():
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_it_reaches_the_optimum_where_choco_does_not(overlap):
+def test_corrected_choco_reaches_the_optimum_where_choco_does_not(overlap):
     bits = gossip.NearestRounding(bits=3)
     plain, corrected = (
         end(kind(compressor=bits), 500, overlap=overlap) for kind in (gossip.Choco, gossip.CorrectedChoco)
@@ -76,7 +76,7 @@ def test_it_reaches_the_optimum_where_choco_does_not(overlap):
 
 
 @pytest.mark.parametrize(("correction", "stable"), [(0.02, True), (0.25, False)])
-def test_the_analysis_tells_when_random_k_diverges(correction, stable):
+def test_noise_gain_predicts_divergence_with_random_k(correction, stable):
     assert (noise_gain(EIGENVALUES, 0.5, 0.5, correction, 4 * correction, 0.9) < 1) == stable
     algorithm = gossip.CorrectedChoco(
         compressor=gossip.RandK(0.5), gamma=0.5, correction=correction, share=4 * correction
@@ -86,12 +86,12 @@ def test_the_analysis_tells_when_random_k_diverges(correction, stable):
     assert distance < 0.1 if stable else distance > 100
 
 
-def test_the_limit_without_compression_is_the_closed_form():
+def test_uncompressed_stability_limit_matches_closed_form():
     limit = 2 / (1 - float(EIGENVALUES[0])) / (1 + 0.1 / 2 + 0.9 * 0.4 / 1.9)
     assert [noise_gain(EIGENVALUES, limit * factor, 1.0, 0.1, 0.4, 0.9) for factor in (0.999, 1.001)] == [0, math.inf]
 
 
-def test_coarser_messages_get_weaker_defaults():
+def test_default_correction_shrinks_with_coarser_compression():
     cube = graphs.as_schedule(graphs.hypercube(4))
     compressors = gossip.NearestRounding(bits=4), gossip.NearestRounding(bits=2), gossip.Sign(bucket=256)
     fine, coarse, signs = (default_correction(cube, c, 10_000, c.gamma, 0.9) for c in compressors)
@@ -99,7 +99,7 @@ def test_coarser_messages_get_weaker_defaults():
     assert default_correction(cube, compressors[2], 10_000, 0.4, 0.9) > 0
 
 
-def test_without_room_it_is_choco_and_says_so(caplog):
+def test_falls_back_to_choco_with_warning_if_compression_is_too_coarse(caplog):
     end(gossip.CorrectedChoco(compressor=gossip.NearestRounding(bits=3)), 1)
     assert not caplog.text
     sparse = gossip.TopK(0.11)
@@ -108,12 +108,12 @@ def test_without_room_it_is_choco_and_says_so(caplog):
 
 
 @pytest.mark.parametrize("option", [{"correction": -0.1}, {"share": 2.5}, {"beta": 1.0}])
-def test_strengths_out_of_range_are_refused(option):
+def test_out_of_range_options_raise(option):
     with pytest.raises(ValueError, match=next(iter(option))):
         gossip.CorrectedChoco(**option)
 
 
 @pytest.mark.integration
-def test_it_obeys_the_laws_with_compression_and_under_wrap():
+def test_corrected_choco_passes_conformance_checks_including_wrap():
     algorithm = gossip.CorrectedChoco(compressor=gossip.NearestRounding(bits=3))
     assert "wrap" in str(check_algorithm(algorithm, processes=True)).splitlines()[0]

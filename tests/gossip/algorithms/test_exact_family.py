@@ -43,7 +43,7 @@ def same(a: torch.Tensor, b: torch.Tensor) -> bool:
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_extra_is_its_two_term_form_in_both_orders(overlap):
+def test_extra_matches_two_term_recursion_with_and_without_overlap(overlap):
     """x^{t+2} = (I + W) x^{t+1} − W̃ x^t − η (g^{t+1} − g^t), x¹ = W x⁰ − η g⁰."""
 
     def step(k, x, g, past, old):
@@ -52,7 +52,7 @@ def test_extra_is_its_two_term_form_in_both_orders(overlap):
     assert same(trajectory(gossip.EXTRA(sgd(LR)), overlap=overlap), recursion(step))
 
 
-def test_nids_is_its_formula_and_lead_without_compression():
+def test_nids_matches_reference_formula_and_uncompressed_lead():
     """x^{t+1} = W̄ (2x^t − x^{t−1} − η g^t + η g^{t−1}), x¹ = x⁰ − η g⁰."""
     nids = trajectory(gossip.ExactDiffusion(sgd(LR), nids=True))
     assert same(nids, recursion(lambda k, x, g, p, o: LAZY @ (2 * x - p - LR * g + LR * o) if k else x - LR * g))
@@ -61,7 +61,7 @@ def test_nids_is_its_formula_and_lead_without_compression():
 
 @pytest.mark.parametrize("schedule", ["ring", "directed", "one peer"])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_diging_is_its_formula_in_both_orders(schedule, overlap):
+def test_diging_matches_reference_formula_with_and_without_overlap(schedule, overlap):
     """y^k = W y^{k−1} + g^k − g^{k−1}, x^{k+1} = W x^k − η y^k."""
     y, schedule = torch.zeros(N, D, dtype=torch.float64), SCHEDULES[schedule]
 
@@ -73,7 +73,7 @@ def test_diging_is_its_formula_in_both_orders(schedule, overlap):
     assert same(trajectory(gossip.DIGing(sgd(LR)), schedule, overlap=overlap), recursion(step))
 
 
-def test_aug_dgm_is_its_formula():
+def test_aug_dgm_matches_reference_formula():
     """y^k = W (y^{k−1} + g^k − g^{k−1}), x^{k+1} = W (x^k − η y^k), y⁰ = g⁰."""
     y = torch.zeros(N, D, dtype=torch.float64)
 
@@ -85,7 +85,7 @@ def test_aug_dgm_is_its_formula():
     assert same(trajectory(gossip.AugDGM(sgd(LR))), recursion(step))
 
 
-def test_push_diging_is_its_formula_and_gradient_tracking_on_doubly_stochastic_weights():
+def test_push_diging_matches_formula_and_reduces_to_gradient_tracking():
     P, problem = pushed(), Problem.drawn()
     x = y = old = torch.zeros(N, D, dtype=torch.float64)
     w, found = torch.ones(N, 1, dtype=torch.float64), []
@@ -99,7 +99,7 @@ def test_push_diging_is_its_formula_and_gradient_tracking_on_doubly_stochastic_w
 
 
 @pytest.mark.parametrize("eta_s", [1.0, 0.5])
-def test_k_gt_is_its_formula(eta_s):
+def test_k_gt_matches_reference_formula(eta_s):
     """In the paper's letters, with c = 0 at first."""
     problem, K = Problem.drawn(), 3
     x = c = torch.zeros(N, D, dtype=torch.float64)
@@ -167,7 +167,7 @@ def factor(algorithm, W: torch.Tensor, rounds: int = 200) -> float:
 
 @pytest.mark.parametrize("share", [slow_unless(False, 2 / 3), 0.75], ids=["λ_n = −1/3", "λ_n = −1/2"])
 @pytest.mark.parametrize("name", [slow_unless(m != "nids", m) for m in MODES])
-def test_stability_limits_and_mode_polynomials(name, share):
+def test_convergence_rate_and_stability_match_characteristic_polynomial(name, share):
     make, polynomial = MODES[name]
     A = torch.eye(N, dtype=torch.float64).roll(1, 0) / 2
     mixing = (1 - share) * torch.eye(N, dtype=torch.float64) + share * (A + A.T)
@@ -187,7 +187,7 @@ TRACKED = {gossip.DIGing: "r", gossip.AugDGM: "", gossip.PushDIGing: ""}  # and 
 
 @pytest.mark.parametrize("cls", TRACKED, ids=lambda c: c.__name__)
 @pytest.mark.parametrize("optimizer", [sgd(LR), functools.partial(torch.optim.Adam, lr=0.01)], ids=["sgd", "adam"])
-def test_the_sum_of_tracked_gradients_is_that_of_gradients(cls, optimizer):
+def test_trackers_sum_to_the_sum_of_gradients(cls, optimizer):
     schedule = SCHEDULES["push"] if "column_stochastic" in cls.requires else SCHEDULES["one peer"]
     algorithm, net, last = cls(optimizer), Network(schedule), {}
 
@@ -210,7 +210,7 @@ def test_corrections_sum_to_zero(cls):
 
 
 @pytest.mark.parametrize("cls", [gossip.DIGing, gossip.AugDGM], ids=lambda c: c.__name__)
-def test_who_steps_in_the_exchange_needs_one_a_gradient(cls):
+def test_algorithms_that_step_during_exchange_reject_asynchronous_clocks(cls):
     with pytest.raises(gossip.Incompatible, match=f"{cls.__name__} steps when .* asynchronous clock"):
         gossip.Asynchronous().check(cls(), RING)
     with pytest.raises(gossip.Incompatible, match="steps when .* live clock|has no overlapped form"):
@@ -232,7 +232,7 @@ def errors(algorithm, rounds: tuple[int, ...], schedule=RING, **options) -> list
     return [float((r.x - 3.6).abs().max()) for r in run if r.round in rounds]
 
 
-def test_local_steps_with_and_without_correction():
+def test_exact_diffusion_with_local_steps_converges_where_dpsgd_stalls():
     """Local exact diffusion, τ = 5, α = 0.05, after 10 and 100 rounds; periodic gossip stalls."""
     tenth, hundredth, end = errors(gossip.ExactDiffusion(sgd(0.05)), (10, 100, 200), local_steps=5)
     assert tenth == pytest.approx(0.5252566601, abs=1e-10)
@@ -248,7 +248,7 @@ def test_local_steps_with_and_without_correction():
     [gossip.KGT, gossip.GradientTracking, gossip.EXTRA, gossip.ExactDiffusion, gossip.LEAD],
     ids=lambda c: c.__name__,
 )
-def test_exact_with_local_steps(cls):
+def test_exact_methods_reach_the_optimum_with_local_steps(cls):
     assert errors(cls(sgd(0.04)), (300,), local_steps=4)[0] < 1e-6
     if cls is gossip.KGT:
         assert errors(cls(sgd(0.04)), (300,), SCHEDULES["one peer"], local_steps=4)[0] < 1e-6
@@ -281,7 +281,7 @@ def hops(topology) -> torch.Tensor:
     return len(reached) - torch.stack(reached).sum(0).long()
 
 
-def test_relayed_updates_leave_a_bias_and_relayed_models_none():
+def test_relay_grad_is_biased_and_relay_sgd_is_exact():
     problem = Problem.drawn(noise=0.0)
     biased, exact = (
         trajectory(cls(sgd(0.1)), graphs.path(N), 500, problem, every=500)[-1]
@@ -295,7 +295,7 @@ def test_relayed_updates_leave_a_bias_and_relayed_models_none():
 
 
 @pytest.mark.parametrize("n", [5, 6, 11])
-def test_ceca_is_its_matrix_form(n):
+def test_ceca_matches_matrix_form(n):
     """[x; x̂] ← W_k ([x; x̂] − η [g; g]), W_k of `graphs.ceca`, g at the state that is sent."""
     problem, rounds = Problem.drawn(n=n), graphs.ceca(n)
     both, found = torch.zeros(2, n, D, dtype=torch.float64), []
@@ -308,7 +308,7 @@ def test_ceca_is_its_matrix_form(n):
     assert same(trajectory(gossip.CECA(sgd(LR)), graphs.one_peer_ceca(n), problem=problem), torch.stack(found))
 
 
-def test_ceca_is_dpsgd_for_a_power_of_two_and_wants_its_own_schedule():
+def test_ceca_matches_dpsgd_for_power_of_two_and_rejects_wrong_schedule():
     one_peer = SCHEDULES["one peer"]
     assert same(trajectory(gossip.CECA(sgd(LR)), one_peer), trajectory(gossip.DPSGD(sgd(LR)), one_peer))
     with pytest.raises(gossip.Incompatible, match=r"CECA needs .* round 1 of this schedule.*one_peer_ceca\(6\)"):
@@ -319,7 +319,7 @@ def test_ceca_is_dpsgd_for_a_power_of_two_and_wants_its_own_schedule():
 
 
 @pytest.mark.parametrize("tau", [1, 3])
-def test_overlapped_sgp_applies_a_message_after_as_many_steps_as_it_took(tau):
+def test_overlapped_sgp_applies_messages_after_the_local_steps(tau):
     """x ← x − η g(x / w) τ times while P x, P w are on their way; then Σ x and Σ w are as if nothing had been."""
     P, problem = pushed(), Problem.drawn()
     x, w, found = torch.zeros(N, D, dtype=torch.float64), torch.ones(N, 1, dtype=torch.float64), []
@@ -340,7 +340,7 @@ def test_overlapped_sgp_applies_a_message_after_as_many_steps_as_it_took(tau):
 PATH = graphs.path(4)
 
 
-def test_a_walking_model_learns_where_it_is():
+def test_random_walk_takes_importance_weighted_step_at_visited_worker():
     """x ← x − η / (n π_i) g_i(x) along its way, on weights under which it visits worker 3 more often."""
     L = torch.tensor([1.0, 1.0, 1.0, 9.0], dtype=torch.float64)
     problem, net = Problem.drawn(n=4), Network(graphs.static(graphs.by_samples(PATH, L.tolist()).to_dense().T))
@@ -358,7 +358,7 @@ def test_a_walking_model_learns_where_it_is():
 
 
 @pytest.mark.parametrize("jump", [0.0, 0.4])
-def test_models_move_by_the_columns_of_w_and_average_where_they_meet(jump):
+def test_random_walk_models_move_by_columns_of_w_and_average_on_meeting(jump):
     """2000 models, 500 at each worker, in one round."""
     W = graphs.push(PATH).to_dense()
     algorithm, net = gossip.RandomWalk(models=2000, jump=jump), Network(graphs.static(W))
@@ -374,12 +374,12 @@ def test_models_move_by_the_columns_of_w_and_average_where_they_meet(jump):
     assert torch.allclose(state.x, moved @ x / moved.sum(1, keepdim=True))
 
 
-def test_momentum_waits_for_the_model():
+def test_walkman_with_momentum_converges_to_the_optimum():
     """It faded at workers without the model, so Walkman was not exact, and a random walk leaned to where it often returns."""
     assert errors(gossip.Walkman(sgd(0.01, momentum=0.8)), (500,), graphs.complete(N))[0] < 1e-2
 
 
-def test_a_walk_must_not_be_periodic_and_sends_only_what_moves():
+def test_random_walk_rejects_periodic_graph_and_meters_only_moves():
     with pytest.raises(gossip.Incompatible, match="periodic"):
         gossip.check(gossip.RandomWalk(), graphs.static(graphs.metropolis(graphs.ring(4), self_term=False)))
     run = gossip.simulate(r8, gossip.RandomWalk(models=2), RING, 50, x0=torch.zeros(1, dtype=torch.float64))
@@ -440,7 +440,7 @@ def d2(optimizer):
     (gossip.GradientTracking, graphs.ring, 6, 0.3125, 51), (gossip.GradientTracking, graphs.ring, 12, 0.048828125, 211),
 ])  # fmt: skip
 @pytest.mark.filterwarnings("ignore:forced although incompatible")  # even rings have λ_n = −1/3
-def test_published_rounds_to_the_optimum_by_workers(make, graph, n, lr, rounds):
+def test_rounds_to_optimum_by_worker_count_match_relaysgd_paper(make, graph, n, lr, rounds):
     """RelaySGD, Fig. 2. Its tuner halves a learning rate before it notes it: the rounds are those of twice the one given."""
     A, b = random_quadratics(n, 10, 0.5, 1.0, 100.0, seed=0)
     assert rounds_to(1e-6, make(sgd(2 * lr)), graph(n), A, b, 20_000) == rounds
@@ -456,7 +456,7 @@ def test_published_rounds_to_the_optimum_by_workers(make, graph, n, lr, rounds):
     (gossip.RelaySGD, graphs.path, 10.0, 0.8984375, 54),
 ])  # fmt: skip
 @pytest.mark.filterwarnings("ignore:forced although incompatible")
-def test_published_rounds_to_the_optimum_by_heterogeneity(make, graph, zeta2, lr, rounds):
+def test_rounds_to_optimum_by_heterogeneity_match_relaysgd_paper(make, graph, zeta2, lr, rounds):
     """RelaySGD, appendix, Fig. 7: 32 workers."""
     A, b = random_quadratics(32, 10, 0.5, zeta2, 1.0, seed=0)
     assert rounds_to(1e-6, make(sgd(2 * lr)), graph(32), A, b, 10_000) == rounds
@@ -464,7 +464,7 @@ def test_published_rounds_to_the_optimum_by_heterogeneity(make, graph, zeta2, lr
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:forced although incompatible")
-def test_published_errors_by_the_weight_of_neighbours():
+def test_errors_by_gossip_weight_match_published_values():
     """32 workers, d = 100, η = 0.1; the figure's last point is that of round 995. Gossip weights 0.001, 0.01, 0.1, 0.33."""
     A, b = random_quadratics(32, 100, 0.01, 1.0, 10.0, seed=3)
     best, one_peer = optimum(A, b), graphs.one_peer_exponential(32)
@@ -488,7 +488,7 @@ def test_published_errors_by_the_weight_of_neighbours():
 
 
 @pytest.mark.slow
-def test_logistic_regression_on_sorted_digits():
+def test_logistic_regression_on_sorted_digits_matches_reference_values():
     """9 workers on a ring, digits below 5 first, full gradients, η = 2: f(x̄) − f* and disagreement after 1,000 rounds."""
     from sklearn.datasets import load_digits
 

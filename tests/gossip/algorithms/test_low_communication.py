@@ -35,7 +35,7 @@ def two_quadratics(x, workers, step):
 
 
 @pytest.mark.parametrize(("overlap", "known"), [(0, (-0.7053962119, -0.4519382149)), (1, (0.47385656, -0.6958231232))])
-def test_streaming_diloco_gives_the_known_numbers(overlap, known):
+def test_streaming_diloco_matches_reference_values(overlap, known):
     """algorithms_more.md A2: two fragments of one coordinate, H = 4 steps between two exchanges of one, φ after 8 steps."""
     net = Network(graphs.as_schedule(graphs.complete(2)))
     algorithm = DiLoCo(sgd(0.1), fragments=2, alpha=0.0)
@@ -46,7 +46,7 @@ def test_streaming_diloco_gives_the_known_numbers(overlap, known):
 
 
 @pytest.mark.parametrize(("overlap", "limit"), [(0, -0.37687987), (1, -0.386 / 0.928)])
-def test_steps_while_a_message_is_in_flight_are_lost_by_the_papers_rule(overlap, limit):
+def test_diloco_with_alpha_zero_discards_overlapped_steps(overlap, limit):
     """With α = 0 the fixed point is that of DiLoCo with H − τ steps, here 4 − 1."""
     x0, algorithm = torch.tensor([5.0], dtype=torch.float64), DiLoCo(sgd(0.1), alpha=0.0)
     x = trajectory(algorithm, graphs.complete(2), 200, two_quadratics, x0, local_steps=4, overlap=overlap)[-1]
@@ -60,7 +60,7 @@ def test_overlapped_diloco_with_a_plain_outer_step_is_overlapped_local_sgd():
 
 
 @pytest.mark.parametrize(("lr", "momentum"), [(0.7, 0.9), (1.0, 0.99), (0.8, 0.0)])
-def test_overlapped_diloco_obeys_its_polynomial_which_is_stable(lr, momentum):
+def test_overlapped_diloco_follows_stable_characteristic_polynomial(lr, momentum):
     """(z − 1)(z + a)(z − μ) + λ a ((1 + μ) z − μ) = 0, where an outer step of the round before diverges from λ a = 0.25 on."""
     outer = partial(torch.optim.SGD, lr=lr, momentum=momentum, nesterov=momentum > 0)
     for a in (0.05, 0.62, 1.0):
@@ -72,7 +72,7 @@ def test_overlapped_diloco_obeys_its_polynomial_which_is_stable(lr, momentum):
         assert np.abs(np.convolve(x, p, "valid")).max() < 1e-14
 
 
-def test_an_average_in_flight_is_saved_and_posted_again():
+def test_in_flight_average_can_be_saved_and_replayed():
     """Of an average, too, `in_flight` is what `replay` sends; the model moves meanwhile."""
 
     def run(placement, transport, broken):
@@ -102,14 +102,14 @@ def test_an_average_in_flight_is_saved_and_posted_again():
 
 
 @pytest.mark.parametrize("pull", [1.0, 0.5])
-def test_noloco_is_diloco_where_all_average(pull):
+def test_noloco_matches_diloco_on_complete_graph(pull):
     outer = partial(torch.optim.Adam, lr=0.1)
     for fragments in (1, 3):
         a = trajectory(NoLoCo(sgd(), outer, pull, fragments), local_steps=3)
         assert (a - trajectory(DiLoCo(sgd(), outer, fragments), local_steps=3)).abs().max() < 1e-8
 
 
-def test_noloco_sends_one_row_where_the_paper_sends_two():
+def test_noloco_matches_paper_formula_with_one_vector_per_message():
     """m_i ← α m_i − β Σ_j W_ij Δ_j + γ (Σ_j W_ij φ_j − φ_i), φ_i ← φ_i + m_i."""
     alpha, beta, gamma, lr = 0.5, 0.7, 0.4, 0.05
     W, phi = graphs.metropolis(graphs.ring(N)).to_dense(), start()
@@ -126,7 +126,7 @@ def test_noloco_sends_one_row_where_the_paper_sends_two():
 
 
 @pytest.mark.parametrize(("lr", "momentum", "factor"), [(0.7, 0.5, 0.700101), (0.7, 0.9, 1.098494), (1.0, 0.0, 0.5)])
-def test_noloco_over_random_pairs_meets_at_the_known_factor(lr, momentum, factor):
+def test_noloco_consensus_rate_on_random_pairs_matches_theory(lr, momentum, factor):
     """algorithms_more.md A4: of the mean square, per round, in a large population; DiLoCo's own 0.7 and 0.9 drift apart."""
     n, numbers = 600, np.random.default_rng(0)
 
@@ -147,7 +147,7 @@ def test_noloco_over_random_pairs_meets_at_the_known_factor(lr, momentum, factor
     assert (distance[-1] / distance[9]) ** (1 / 30) == pytest.approx(factor, rel=0.01)
 
 
-def test_a_pull_beyond_its_limit_is_refused():
+def test_noloco_rejects_pull_above_stability_limit():
     """On a fixed W models without gradients follow z² − (1 + α − c β (1 − λ_n)) z + α = 0 at the latest."""
     flat = lambda x, *_: torch.zeros_like(x)  # noqa: E731
     for nesterov, factor in ((False, 1.0), (True, 1 + 2 * 0.5)):
@@ -164,7 +164,7 @@ def test_a_pull_beyond_its_limit_is_refused():
         trajectory(NoLoCo(pull=5), graphs.matchings(graphs.complete(N)))
 
 
-def test_momentum_that_drives_models_apart_on_a_periodic_schedule_is_refused():
+def test_noloco_rejects_unstable_momentum_on_periodic_schedule():
     outer, schedule = partial(torch.optim.SGD, lr=0.7, momentum=0.9), graphs.one_peer_exponential(N)
     NoLoCo().check(schedule)
     with pytest.raises(graphs.Incompatible, match="pull below 0.0985 on .* pull=1[.]"):
@@ -172,7 +172,7 @@ def test_momentum_that_drives_models_apart_on_a_periodic_schedule_is_refused():
     NoLoCo(outer=outer, pull=0.09).check(schedule)
 
 
-def test_the_limit_of_a_pull_is_that_after_a_warm_up_from_zero():
+def test_noloco_pull_limit_uses_learning_rate_after_warmup():
     warm = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda round: min(1.0, round / 10))
     outer = gossip.scheduled(partial(torch.optim.SGD, lr=0.5), warm)
     NoLoCo(outer=outer, pull=2.9).check(graphs.as_schedule(graphs.ring(N)))
@@ -180,7 +180,7 @@ def test_the_limit_of_a_pull_is_that_after_a_warm_up_from_zero():
         NoLoCo(outer=outer, pull=3.1).check(graphs.as_schedule(graphs.ring(N)))
 
 
-def test_fragments_with_an_outer_muon_are_refused_by_name():
+def test_diloco_rejects_fragments_with_outer_muon():
     layout = gossip.Layout.of(torch.nn.Linear(3, 2))
     muon = ByShape(partial(gossip.BatchedMuon, lr=0.1), partial(torch.optim.SGD, lr=0.1), layout=layout)
     outer = gossip.scheduled(muon, partial(torch.optim.lr_scheduler.ConstantLR))
@@ -190,7 +190,7 @@ def test_fragments_with_an_outer_muon_are_refused_by_name():
         DiLoCo(outer=outer, fragments=2).init(torch.zeros(N, layout.d), Network(COMPLETE))
 
 
-def test_fragments_bound_the_message_and_meet_every_round_of_a_schedule():
+def test_fragments_shrink_messages_and_invalid_options_raise():
     schedule = graphs.one_peer_exponential(N)
     *_, last = gossip.simulate(PROBLEM.gradient, NoLoCo(fragments=13), schedule, 1, x0=torch.zeros(D))
     assert last.bits == N * 32
@@ -213,7 +213,7 @@ def test_fragments_bound_the_message_and_meet_every_round_of_a_schedule():
 
 
 @pytest.mark.parametrize("over_senders", [True, False])
-def test_sparseloco_gives_the_known_numbers(over_senders):
+def test_sparseloco_matches_reference_values(over_senders):
     """algorithms_more.md A5: constant changes, k = 1 of 4; over all workers exactly half."""
     delta = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]], dtype=torch.float64)
     algorithm = SparseLoCo(sgd(1.0), gossip.TopK(0.25), over_senders=over_senders)
@@ -227,7 +227,7 @@ def test_sparseloco_without_compression_is_diloco():
     assert (a - trajectory(DiLoCo(sgd()), local_steps=3)).abs().max() < 1e-13
 
 
-def test_demo_gives_the_known_numbers():
+def test_demo_matches_reference_values():
     """algorithms_more.md A6, with a momentum that is not in units of the learning rate 0.1."""
     g = torch.tensor([[1.0, 2.0, 3.0, 4.0], [4.0, 3.0, 2.0, 2.0]], dtype=torch.float64)
     net = Network(graphs.as_schedule(graphs.complete(2)))
@@ -241,7 +241,7 @@ def test_demo_gives_the_known_numbers():
     assert (m[0] - torch.tensor([-0.15, -0.05, 0.05, 0.15])).abs().max() < 1e-7
 
 
-def test_one_worker_that_sends_all_its_momentum_is_signsgd():
+def test_uncompressed_demo_on_one_worker_matches_signsgd():
     """Also where a gradient is 0 and the transforms leave a rounding error, whose sign says nothing."""
     task = lambda x, workers, step: PROBLEM.gradient(x, workers, step) * (torch.arange(D) % 3 > 0)  # noqa: E731
     x = trajectory(DeMo(sgd(0.1), gossip.Identity(), chunk=5), graphs.complete(1), 5, task)
@@ -251,7 +251,7 @@ def test_one_worker_that_sends_all_its_momentum_is_signsgd():
         assert torch.equal(x[k], expected)
 
 
-def test_demo_is_its_formula_where_chunks_do_not_fit_the_row():
+def test_demo_matches_reference_formula_with_padded_last_chunk():
     """Five numbers in chunks of three: the padding has a momentum, too."""
     B, problem = cosines(3), Problem.drawn(d=5)
     x, m, found = torch.zeros(N, 5, dtype=torch.float64), torch.zeros(N, 6, dtype=torch.float64), []
@@ -307,7 +307,7 @@ def test_desloc_mixes_each_of_adams_states_at_its_own_period():
 # -- local steps that adapt ------------------------------------------------------------------------------------------------
 
 
-def test_a_function_says_how_many_local_steps_a_round_has():
+def test_callable_local_steps_sets_steps_per_round():
     """Rounds of 1, 2, 3, … steps, by hand; they take 1, 2, 3, … seconds."""
     W, x, t = graphs.metropolis(graphs.ring(N)).to_dense(), torch.zeros(N, D, dtype=torch.float64), 0
     options = {"local_steps": lambda k, x: 1 + k, "cost": gossip.Cost(gossip.work.Constant(1.0))}
@@ -326,7 +326,7 @@ def test_a_function_says_how_many_local_steps_a_round_has():
 
 
 @pytest.mark.parametrize("accumulate", ["gradient", "update"])
-def test_demo_under_warm_up_is_its_formula(accumulate):
+def test_demo_matches_reference_formula_during_warmup(accumulate):
     from scipy.fft import dct, idct
 
     gradients = torch.randn(12, 1, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

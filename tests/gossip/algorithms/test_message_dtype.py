@@ -36,7 +36,7 @@ def run(algorithm, overlap, placement=None, transport=None, gradient=lambda x, b
 
 
 @pytest.mark.parametrize(("algorithm", "overlap"), CASES)
-def test_the_mean_is_that_of_exact_messages(algorithm, overlap, monkeypatch):
+def test_low_precision_messages_preserve_the_mean_model(algorithm, overlap, monkeypatch):
     monkeypatch.setattr(diloco, "SMALLEST_PIECE", 700)
     (x, bits), (exact, all_bits) = run(algorithm, overlap), run(replace(algorithm, message_dtype=None), overlap)
     torch.testing.assert_close(x.mean(0), exact.mean(0), rtol=0, atol=1e-13)
@@ -53,7 +53,7 @@ def test_diloco_with_8_bits_reaches_the_optimum():
     assert (x.mean(0) - TARGETS.mean(0)).abs().max() < 5e-3
 
 
-def test_other_dtypes_are_refused():
+def test_dpsgd_rejects_int8_messages():
     with pytest.raises(ValueError, match="message_dtype='int8' is not supported.*bfloat16 or float16"):
         gossip.DPSGD(message_dtype="int8")
 
@@ -94,5 +94,5 @@ def _wrapped(rank, size, store, folder):
 
 
 @pytest.mark.integration
-def test_wrapped_workers_send_and_resume(tmp_path):
+def test_wrap_trains_and_resumes_with_low_precision_messages(tmp_path):
     values(launch(_wrapped, 3, tmp_path, tmp_path))

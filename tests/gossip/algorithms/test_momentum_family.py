@@ -66,12 +66,12 @@ FORMULAS = {
 
 
 @pytest.mark.parametrize("name", FORMULAS)
-def test_each_is_its_formula(name):
+def test_momentum_algorithm_matches_reference_formula(name):
     algorithm, step = FORMULAS[name]
     assert same(trajectory(algorithm, RING), recursion(step))
 
 
-def test_without_momentum_they_are_their_ancestors():
+def test_zero_momentum_reduces_to_dpsgd_or_gradient_tracking():
     plain = trajectory(gossip.DPSGD(sgd(0.05)), RING, local_steps=2)
     for cls in (gossip.DecentLaM, gossip.QGDSGDm):
         assert same(trajectory(cls(sgd(0.05), beta=0.0), RING, local_steps=2), plain)
@@ -82,7 +82,7 @@ def test_without_momentum_they_are_their_ancestors():
 @pytest.mark.parametrize(
     "cls", [gossip.DecentLaM, gossip.QGDSGDm, gossip.MomentumTracking, gossip.QGAdam, gossip.DAMSGrad]
 )
-def test_two_momenta_do_not_add_up(cls):
+def test_momentum_in_both_algorithm_and_optimizer_raises(cls):
     for optimizer in (sgd(0.05, momentum=0.9), functools.partial(torch.optim.Adam, lr=0.01)):
         with pytest.raises(ValueError, match="has momentum of its own, 0.9"):
             trajectory(cls(optimizer), RING)
@@ -93,7 +93,7 @@ def test_two_momenta_do_not_add_up(cls):
         ModelRow(users).init_state(cls(), gossip.Network(graphs.as_schedule(graphs.complete(1))))
 
 
-def test_quasi_global_momentum_on_one_worker_takes_the_known_steps():
+def test_quasi_global_momentum_on_one_worker_matches_reference_values():
     """f = x²/2 from 5, η = 0.05, β = μ = 0.9: it is not heavy-ball momentum, whose second step is 4.2875."""
     wanted = [4.75, 4.49, 4.22185, 3.947339, 3.66818941]
     start = torch.tensor([5.0], dtype=torch.float64)
@@ -101,7 +101,7 @@ def test_quasi_global_momentum_on_one_worker_takes_the_known_steps():
     assert [float(r.x) for r in records] == pytest.approx(wanted, abs=1e-12)
 
 
-def test_momentum_does_not_amplify_the_bias_where_it_says_so():
+def test_decentlam_and_quasi_global_momentum_have_the_bias_of_dpsgd():
     """They stop where D-PSGD does; the Nesterov form where D-PSGD with η (1 + β) does, for a step is then (1 + β) η g."""
     problem = Problem.drawn(noise=0.0)
 
@@ -130,7 +130,7 @@ WARMED = functools.partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda k
 @pytest.mark.parametrize(
     "algorithm", [gossip.DecentLaM, gossip.QGDSGDm, gossip.MomentumTracking, gossip.SlowMo], ids=lambda c: c.__name__
 )
-def test_a_warm_up_from_zero_ends_where_it_does_without(algorithm):
+def test_warmup_from_zero_learning_rate_reaches_the_same_solution(algorithm):
     """Reference codes divide by the learning rate, which is NaN at the first step."""
     problem = Problem.drawn(noise=0.0)
     plain = final(algorithm(sgd(0.1)), RING, problem, 400)
@@ -166,7 +166,7 @@ def test_slow_momentum_keeps_resets_or_averages_the_buffers(optimizer):
 
 
 @pytest.mark.parametrize("optimizer", [sgd(0.05, momentum=0.9), functools.partial(torch.optim.NAdam, lr=0.05)])
-def test_after_a_reset_a_step_is_like_the_first_also_from_a_checkpoint(optimizer, tmp_path):
+def test_slowmo_buffer_reset_restarts_optimizer_also_after_resume(optimizer, tmp_path):
     algorithm, models = gossip.SlowMo(optimizer, beta=0.0, buffers="reset"), []
     for resumed in (False, True):
         net, task = gossip.Network(RING), lambda x, k: torch.ones_like(x)
@@ -180,7 +180,7 @@ def test_after_a_reset_a_step_is_like_the_first_also_from_a_checkpoint(optimizer
     assert models == pytest.approx([k * models[0] for k in (1, 2, 3, 4, 3, 4)], rel=1e-9)
 
 
-def test_averaged_momentum_is_its_formula():
+def test_state_gossip_matches_reference_formula_and_validates_buffers():
     """m ← W (β m + g), x ← W (x − η (β m + g)); the second buffer of Adam is averaged alone if only it is named."""
     m = torch.zeros(N, D, dtype=torch.float64)
 
@@ -207,7 +207,7 @@ def test_averaged_momentum_is_its_formula():
             gossip.StateGossip(buffers=buffers)
 
 
-def test_quasi_global_adam_is_its_formula():
+def test_quasi_global_adam_matches_reference_formula():
     m = v = torch.zeros(N, D, dtype=torch.float64)
 
     def step(k, x, g):
@@ -221,7 +221,7 @@ def test_quasi_global_adam_is_its_formula():
     assert same(trajectory(gossip.QGAdam(sgd(0.01)), RING), recursion(step))
 
 
-def test_tracked_amsgrad_is_that_of_torch_on_one_worker():
+def test_damsgrad_on_one_worker_matches_torch_amsgrad():
     problem, x = Problem.drawn(n=1), torch.nn.Parameter(torch.zeros(1, D, dtype=torch.float64))
     alone = torch.optim.Adam([x], lr=0.01, amsgrad=True)
     records = gossip.simulate(
@@ -238,7 +238,7 @@ R8 = Problem(
 )  # x* = 3.6
 
 
-def test_second_moments_of_their_own_weigh_the_workers():
+def test_sharing_second_moments_removes_the_bias_of_local_amsgrad():
     """Local AMSGrad stops far from the optimum; with the second moment tracked, or averaged, near it."""
     adam = functools.partial(torch.optim.Adam, lr=0.1, amsgrad=True)
     algorithms = gossip.DPSGD(adam), gossip.DAMSGrad(sgd(0.1)), gossip.StateGossip(adam)
@@ -249,7 +249,7 @@ def test_second_moments_of_their_own_weigh_the_workers():
     assert averaged < 0.02
 
 
-def test_tracked_amsgrad_stops_where_the_paper_s_does():
+def test_damsgrad_fixed_point_matches_reference_values():
     """Without corrections (t large), from v̂ = 1, unmixed steps with η = 0.01: mean 3.6011207, rms distance to x* 0.0438766."""
     algorithm, net = gossip.DAMSGrad(sgd(0.01)), gossip.Network(RING)
     state = algorithm.init(torch.zeros(8, 1, dtype=torch.float64), net)
@@ -271,7 +271,7 @@ def test_combine_then_adapt_is_adapt_then_combine_half_a_step_later():
     assert same(trajectory(gossip.DPSGD(sgd(lr)), RING), torch.stack(p))
 
 
-def test_a_parameter_server_is_all_reduce_by_its_busiest_worker():
+def test_parameter_server_matches_allreduce_and_is_limited_by_server_bandwidth():
     """Worker 0 sends n − 1 models and receives as many; a round takes 2 (ℓ + (n − 1) M / B)."""
     ring, served = (trajectory(gossip.AllReduce(sgd(0.05), by=by), RING) for by in ("ring", "server"))
     assert same(ring, served)
@@ -302,7 +302,7 @@ def test_gossip_on_gradients_never_mixes_the_models():
         gossip.check(algorithm, graphs.static(graphs.uniform(graphs.star(N))))
 
 
-def test_a_first_step_that_is_left_out_makes_buffers_and_moves_nothing():
+def test_skipped_first_step_creates_zero_buffers_and_keeps_weights():
     """After an overflow. Adam's first step along weight decay alone has the length of the learning rate."""
     adam = functools.partial(torch.optim.Adam, lr=0.02, weight_decay=0.1)
     for algorithm in (gossip.StateGossip(adam), gossip.SlowMo(adam, buffers="average")):
@@ -312,7 +312,7 @@ def test_a_first_step_that_is_left_out_makes_buffers_and_moves_nothing():
         assert not any(state.opt.tensors[name].any() for name in ("exp_avg", "exp_avg_sq"))
 
 
-def test_buffers_are_averaged_by_pairs():
+def test_state_gossip_converges_under_asynchronous_clock():
     adam = functools.partial(torch.optim.Adam, lr=0.02)
     problem, start = Problem.drawn(noise=0.0), torch.zeros(D, dtype=torch.float64)
     *_, last = gossip.simulate(

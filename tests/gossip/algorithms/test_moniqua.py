@@ -46,7 +46,7 @@ def mod(x, a):
 
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize(("bits", "gamma"), [(8, 1.0), (2, 0.1)])
-def test_moniqua_is_its_formula(bits, gamma, overlap):
+def test_moniqua_matches_reference_formula(bits, gamma, overlap):
     """x̂_ij = (q_j − x_i) mod B + x_i, x̂_ii = q_i − x_i mod B + x_i, x_i += γ Σ_j W_ij (x̂_ij − x̂_ii) − η g_i."""
     W, lr, net = RING(0).to_dense(), 0.05, Network(RING)
     algorithm = MoniquaSGD(sgd(lr), 4.0, bits, gamma)
@@ -92,7 +92,7 @@ class Fine(MoniquaSGD):
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_without_rounding_it_is_dpsgd_in_both_orders(overlap):
+def test_unrounded_moniqua_matches_dpsgd_with_and_without_overlap(overlap):
     x0 = torch.full((D,), 100.0, dtype=torch.float64)
     a, b = Fine(sgd(0.05), 4.0), gossip.DPSGD(sgd(0.05))
     assert torch.allclose(
@@ -101,7 +101,7 @@ def test_without_rounding_it_is_dpsgd_in_both_orders(overlap):
 
 
 @pytest.mark.parametrize("bits", [2, 4, 8])
-def test_the_distance_to_dpsgd_is_that_of_the_grid(bits):
+def test_deviation_from_dpsgd_scales_with_quantization_step(bits):
     algorithm = MoniquaSGD(sgd(0.05), 4.0, bits)
     apart = (trajectory(algorithm, overlap=True) - trajectory(gossip.DPSGD(sgd(0.05)), overlap=True)).abs().amax((1, 2))
     unit = algorithm.quantiser.modulus / 2**bits
@@ -128,14 +128,14 @@ def floor(bits, gamma, rounds) -> float:
         (1 / 255, 1.6e-5, 8, 1.0, 300),
     ],
 )
-def test_the_consensus_distance_stops_at_the_published_numbers(delta, published, bits, gamma, rounds):
+def test_consensus_distance_floor_matches_reference_values(delta, published, bits, gamma, rounds):
     """Those of algorithms.md 1.13 are for a grid of 2^k − 1 steps; both are 0.061 (γ δ B)², and 2^k steps are finer."""
     coarse, fine = 4 * delta / (1 - 2 * delta), 4 * 2.0**-bits / (1 - 2 * 2.0**-bits)
     assert floor(bits, gamma, rounds) == pytest.approx(published * (fine / coarse) ** 2, rel=0.09)
 
 
 @pytest.mark.slow
-def test_dither_that_is_not_shared_doubles_it(monkeypatch):
+def test_independent_dither_doubles_consensus_distance_floor(monkeypatch):
     """5.9e-3 against 1.14e-2 (algorithms.md 1.13)."""
     shared, keys = floor(4, 1.0, 200), Network.keys
     monkeypatch.setattr(Network, "keys", lambda net, shared=False: keys(net))
@@ -143,7 +143,7 @@ def test_dither_that_is_not_shared_doubles_it(monkeypatch):
 
 
 @pytest.mark.slow
-def test_two_who_meet_share_their_dither_too():
+def test_asynchronous_pairs_share_dither_and_conserve_the_mean():
     """Under the asynchronous clock; the mean stays, and the models agree on it."""
     net = SubsetNetwork(graphs.as_schedule(graphs.ring(6)))
     net.enter(0, (5, 2, 4, 3), [(HALF, (0, 2)), (HALF, (1, 3))], events=(8, 9, 8, 9))
@@ -162,7 +162,7 @@ def test_two_who_meet_share_their_dither_too():
 
 
 @pytest.mark.parametrize("bits", [2, 4, 8])
-def test_what_is_nearer_than_theta_is_read_and_what_is_farther_than_it_can_be_read_stops_the_run(bits):
+def test_decoding_succeeds_within_theta_and_raises_far_beyond(bits):
     """One coordinate of 40 is `apart`, both models are around 100 B or around 0; in between, chance decides."""
     algorithm = MoniquaSGD(sgd(), 1.0, bits)
     B, unit = algorithm.quantiser.modulus, algorithm.quantiser.modulus / 2**bits
@@ -179,14 +179,14 @@ def test_what_is_nearer_than_theta_is_read_and_what_is_farther_than_it_can_be_re
                     gossiped(algorithm, x, 1)
 
 
-def test_a_lap_up_and_a_lap_down_do_not_cancel():
+def test_opposite_wraparounds_are_still_detected():
     x = torch.zeros(N, 40, dtype=torch.float64)
     x[5, 17], x[5, 18] = 1.5, -1.5
     with pytest.raises(ValueError, match="larger theta, a smaller learning rate or gamma, or more bits than 8"):
         gossiped(MoniquaSGD(theta=1.0), x, 1)
 
 
-def test_models_that_drift_apart_stop_the_run_in_the_round_in_which_they_do():
+def test_drift_beyond_theta_raises_in_the_same_round():
     """Worker 2 alone is pulled away, harder from round to round."""
     pull, zero = torch.zeros(N, 3, dtype=torch.float64), torch.zeros(3, dtype=torch.float64)
     pull[2] = -1.0
@@ -223,7 +223,7 @@ def _misread(rank, size, store):
 
 
 @pytest.mark.integration
-def test_messages_from_other_processes_are_checked(tmp_path):
+def test_decoding_failure_is_detected_across_processes(tmp_path):
     first, second = values(launch(_misread, 2, tmp_path))
     assert "Worker 0 cannot decode" in first
     assert "Worker 2 cannot decode" in second
@@ -253,7 +253,7 @@ def configured(*overrides):
 
 
 @pytest.mark.integration
-def test_the_command_wants_theta_and_runs(tmp_path):
+def test_cli_requires_theta_and_runs_with_it(tmp_path):
     with pytest.raises(Exception, match="theta=None") as caught:
         train.run(configured("algorithm=moniqua"), tmp_path)
     assert "MoniquaSGD needs theta" in command_line.format_error(caught.value)

@@ -195,7 +195,7 @@ LATE += ("+optimizer.matrices.momentum=0.8", "+optimizer.matrices.weight_decay=0
     ("compresses", "overlap", "ahead"),
     [(True, True, 1.0), (True, True, 0.0), (True, False, 1.0), (False, True, 0.5), (False, False, 1.0)],
 )
-def test_the_compressed_allreduce_is_a_plain_loop(compresses, overlap, ahead):
+def test_compressed_allreduce_matches_reference_loop(compresses, overlap, ahead):
     by_role, compressor = muon(gossip.BatchedMuon, 0.8), Grid() if compresses else gossip.Identity()
     expected, finished = plain_allreduce(by_role, to_grid if compresses else torch.clone, overlap, ahead)
     algorithm = CompressedAllReduce(gossip.scheduled(by_role, SCHEDULER), compressor, ahead=ahead)
@@ -206,7 +206,7 @@ def test_the_compressed_allreduce_is_a_plain_loop(compresses, overlap, ahead):
 
 
 @pytest.mark.integration
-def test_the_command_runs_and_resumes_the_late_allreduce(tmp_path):
+def test_cli_runs_and_resumes_overlapped_allreduce(tmp_path):
     expected, _ = plain_allreduce(muon(gossip.BatchedMuon, 0.8), to_grid, True)
     same(commanded(tmp_path / "half", *LATE, "rounds=3", "checkpoint_every=3")[1:], expected[:3])
     same(commanded(tmp_path / "rest", *LATE, f"resume={tmp_path / 'half'}")[-1], expected[-1])
@@ -218,7 +218,7 @@ def _late_loop(rank, size, store):
 
 
 @pytest.mark.slow
-def test_processes_that_relay_in_the_background_have_the_plain_loop_s_models(tmp_path):
+def test_overlapped_allreduce_in_real_processes_matches_reference_loop(tmp_path):
     expected, finished = plain_allreduce(muon(gossip.BatchedMuon, 0.8), to_grid, True)
     found = torch.stack(values(launch(_late_loop, N, tmp_path)), 1)
     same(found, torch.cat([expected, finished.expand(1, N, -1)]))
@@ -243,7 +243,7 @@ def test_one_worker_compresses_nothing():
 
 
 @pytest.mark.parametrize(("beta", "ahead", "limit"), [(0.9, 1, 0.27), (0.9, 0, 0.1), (0, 1, 0.61), (0, 0, 1.0)])
-def test_the_late_allreduce_is_stable_where_its_roots_say(beta, ahead, limit):
+def test_overlapped_allreduce_stability_matches_characteristic_roots(beta, ahead, limit):
     for lr, stable in ((0.9 * limit, True), (1.1 * limit, False)):
         roots = np.roots([1, -1 - beta, beta + lr * (1 + ahead), -lr * ahead])
         algorithm, x0 = CompressedAllReduce(sgd(lr, momentum=beta), ahead=ahead), torch.ones(1, dtype=torch.float64)
@@ -253,12 +253,12 @@ def test_the_late_allreduce_is_stable_where_its_roots_say(beta, ahead, limit):
 
 
 @pytest.mark.parametrize("ahead", [-1, 3, None, "1"])
-def test_ahead_is_a_number_in_its_range(ahead):
+def test_invalid_ahead_option_raises(ahead):
     with pytest.raises(ValueError, match="ahead must be in"):
         CompressedAllReduce(ahead=ahead)
 
 
-def test_a_late_gradient_steps_the_parameters_that_were_used_for_it():
+def test_delayed_gradient_updates_only_parameters_used_in_its_step():
     """`often` has a gradient of 1 in each step, `once` in step 2 at worker 0, and `never` in none."""
 
     def run(transport):
@@ -275,7 +275,7 @@ def test_a_late_gradient_steps_the_parameters_that_were_used_for_it():
     assert wrapped_in_threads(2, run) == [pytest.approx([1 - 0.1 * (0.5 + 0.5), 1.0], abs=1e-12)] * 2
 
 
-def test_late_replicas_stay_equal_if_one_worker_freezes_a_layer_and_another_overflows():
+def test_overlapped_replicas_stay_equal_despite_frozen_layer_and_overflow():
     def run(transport):
         model, algorithm = make_model(), CompressedAllReduce(compressor=gossip.Sign(bucket=16))
         inner, scaler = torch.optim.AdamW(model.parameters(), lr=0.01), torch.amp.GradScaler("cpu", init_scale=1.0)

@@ -32,7 +32,7 @@ def zero(x, workers, step):
     [DPSGD, RelaySGD, gossip.RelayGrad, gossip.MoniquaSGD, ClippedGossip, gossip.RobustGossip],
     ids=lambda cls: cls.__name__,
 )
-def test_rows_that_do_not_fit_the_cache_give_the_same_models(cls, monkeypatch):
+def test_mixing_in_cache_sized_blocks_gives_the_same_models(cls, monkeypatch):
     """Some workers or columns are mixed after the others then: here one at a time."""
     algorithm = cls(**needed(cls))
     schedule = schedule_for(algorithm)
@@ -61,7 +61,7 @@ def hops(topology) -> torch.Tensor:
 
 @pytest.mark.parametrize("counts", [False, True])
 @pytest.mark.parametrize("topology", TREES.values(), ids=TREES)
-def test_relay_sum_is_the_mean_of_models_as_old_as_they_are_far(topology, counts):
+def test_relay_sum_averages_models_delayed_by_hop_distance(topology, counts):
     """x_i^{t+1} = (1/n) Σ_j y_j^{t − d_ij}, y the stepped models; from the round on that is the diameter of the tree."""
     n, distance = topology.n, hops(topology)
     problem = Problem.drawn(n=n)
@@ -85,7 +85,7 @@ def test_relay_sgd_reaches_the_optimum_although_data_differ(topology):
     assert (biased - problem.optimum).abs().max() > 1e-3
 
 
-def test_relay_sgd_wants_a_tree_and_sends_a_model_and_a_number_to_each_neighbour():
+def test_relay_sgd_requires_a_tree_and_sends_model_plus_one_scalar():
     with pytest.raises(gossip.Incompatible, match=r"8 workers and 8 edges.*graphs\.tree"):
         gossip.check(RelaySGD(), RING)
     *_, last = gossip.simulate(zero, RelaySGD(), graphs.path(4), 5, x0=torch.zeros(10))
@@ -110,7 +110,7 @@ def test_without_a_bound_clipped_gossip_is_dpsgd(schedule):
     assert edges == wanted
 
 
-def test_clipped_gossip_is_its_formula():
+def test_clipped_gossip_matches_reference_formula():
     W, tau, x = RING(0).to_dense(), 0.4, start()
     wanted = x.clone()
     for i in range(N):
@@ -122,7 +122,7 @@ def test_clipped_gossip_is_its_formula():
     assert (last.x.sum(0) - x.sum(0)).abs().max() < 1e-14
 
 
-def test_one_bad_worker_pulls_no_harder_than_the_radius():
+def test_clipped_gossip_bounds_outlier_influence_by_tau():
     x = torch.zeros(N, 3, dtype=torch.float64)
     x[2] = 1e6
     *_, last = gossip.simulate(zero, ClippedGossip(tau=0.1), RING, 1, x0=x)
@@ -131,7 +131,7 @@ def test_one_bad_worker_pulls_no_harder_than_the_radius():
 
 
 @pytest.mark.parametrize("tau", [0.0, -1, "inf"])
-def test_a_radius_is_positive(tau):
+def test_clipped_gossip_requires_positive_tau(tau):
     with pytest.raises(ValueError, match="tau must be positive"):
         ClippedGossip(tau=tau)
 
@@ -163,7 +163,7 @@ def two_quadratics(x, workers, step):
     return h[workers] * (x - b[workers])
 
 
-def test_diloco_gives_the_known_numbers():
+def test_diloco_matches_reference_values():
     """algorithms_more.md A1: φ after 1, 2, 3, 10 rounds, and the limit."""
     x0 = torch.tensor([5.0], dtype=torch.float64)
     shown = {
@@ -191,7 +191,7 @@ def test_diloco_with_a_plain_outer_step_is_local_sgd():
     assert (a - b).abs().max() < 1e-14
 
 
-def test_a_state_may_hold_several_optimizers_of_one_factory():
+def test_inner_and_outer_optimizers_from_one_factory_have_separate_state():
     factory = sgd(0.1, momentum=0.9)
     state = DiLoCo(factory, factory).init(start(), Network(RING))
     assert list(tree.optimizers(state)) == ["opt", "outer.0"]

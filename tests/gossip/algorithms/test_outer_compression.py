@@ -53,7 +53,7 @@ def test_compressed_diloco_follows_its_formula():
 
 @pytest.mark.parametrize("options", [{}, {"overlap": 1}])
 @pytest.mark.parametrize("alpha", [None, 0.5])
-def test_a_compressor_that_keeps_all_is_plain_diloco(alpha, options):
+def test_diloco_with_lossless_compressor_matches_uncompressed(alpha, options):
     layered = gossip.PerLayer(TopK(1.0), layout=[(3, 5), (9,)])
     plain, kept = (DiLoCo(fragments=5, alpha=alpha, compressor=c) for c in (gossip.Identity(), layered))
     assert (models(plain, local_steps=2, **options) - models(kept, local_steps=2, **options)).abs().max() < 1e-12
@@ -77,12 +77,12 @@ def test_compressed_noloco_follows_its_formula():
         assert (x - phi).abs().max() < 1e-12
 
 
-def test_public_copies_that_lose_nothing_are_plain_noloco():
+def test_noloco_with_lossless_compressor_matches_uncompressed():
     plain, kept = (NoLoCo(pull=0.8, fragments=2, compressor=c, gamma=1.0) for c in (gossip.Identity(), TopK(1.0)))
     assert (models(plain) - models(kept)).abs().max() < 1e-12
 
 
-def test_the_default_gamma_of_noloco_stands_a_large_outer_momentum():
+def test_noloco_default_gamma_is_stable_with_large_outer_momentum():
     b = torch.randn(8, 256, generator=torch.Generator().manual_seed(0))
 
     def distance(gamma):
@@ -93,7 +93,7 @@ def test_the_default_gamma_of_noloco_stands_a_large_outer_momentum():
     assert distance(None) < gossip.consensus_distance(b) / 10 < distance(NearestRounding.gamma)
 
 
-def test_options_that_do_not_go_together_are_refused():
+def test_incompatible_compression_options_raise():
     with pytest.raises(gossip.Incompatible, match="static"):
         models(NoLoCo(compressor=Sign()), graphs.one_peer_exponential(N))
     with pytest.raises(gossip.Incompatible, match=r"below 0\.38"):
@@ -108,7 +108,7 @@ def test_options_that_do_not_go_together_are_refused():
 
 
 @pytest.mark.parametrize("cls", [DiLoCo, NoLoCo])
-def test_layers_in_fragments_obey_the_laws(cls):
+def test_per_layer_compression_with_fragments_passes_conformance_checks(cls):
     algorithm = cls(
         fragments=3, compressor=gossip.PerLayer(gossip.LowRank(1), small=gossip.WarmUp(TopK(0.3), rounds=1))
     )
@@ -181,7 +181,7 @@ def embeddings_under_wrap(rank, size, store, folder):
 
 
 @pytest.mark.integration
-def test_under_wrap_runs_resume_and_max_norm_leaves_the_common_model_equal(tmp_path):
+def test_wrapped_runs_resume_and_keep_outer_model_in_sync_with_max_norm(tmp_path):
     ranks = values(launch(embeddings_under_wrap, 3, tmp_path, tmp_path))
     for (algorithm, _), ends in zip(WRAPPED, zip(*ranks)):
         assert all(resumed for _, resumed in ends), algorithm
@@ -190,7 +190,7 @@ def test_under_wrap_runs_resume_and_max_norm_leaves_the_common_model_equal(tmp_p
 
 
 @pytest.mark.parametrize("algorithm", [case for case, _ in WRAPPED[1:]], ids=lambda a: type(a).__name__)
-def test_a_worker_fails_and_returns(algorithm):
+def test_training_recovers_after_worker_fails_and_rejoins(algorithm):
     faults = Faults((Kill(1, round=2, back=4),))
     x = models(algorithm, rounds=30, faults=faults)
     assert x[3, 1].isnan().all()  # while it is away

@@ -47,14 +47,14 @@ def simulated(algorithm, rounds, dtype=torch.float64, **options):
 
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize(("overlap", "overlapped"), [(False, 0), (1, 1), (2, 2), (True, 4)])
-def test_a_round_waits_only_for_what_its_overlapped_steps_do_not_hide(name, overlap, overlapped):
+def test_round_time_includes_only_latency_not_hidden_by_overlap(name, overlap, overlapped):
     algorithm, hops = METHODS[name]
     cost = gossip.Cost(gossip.work.Constant(1.0), gossip.Links(latency=0.75), processing=0.125)
     last = simulated(algorithm, 3, local_steps=4, overlap=overlap, cost=cost)
     assert last.seconds == pytest.approx(3 * (4 + max(0, 0.75 * hops - overlapped) + 0.125))
 
 
-def test_a_message_that_is_not_relayed_follows_the_steps():
+def test_non_relayed_message_is_timed_after_the_local_steps():
     timeline = gossip.Timeline(gossip.Cost(gossip.work.Constant(10.0), gossip.Links(latency=1.0)), N, overlap=True)
     timeline.round(0, RING(0), gossip.Sent(8), gossip.Sent(8, relayed=True), gossip.Sent(8))
     assert timeline.seconds == pytest.approx(11)
@@ -88,7 +88,7 @@ def test_overlapped_sparseloco_has_its_characteristic_polynomial():
 
 @pytest.mark.parametrize("name", [name for name in METHODS if name != "sparse, ring"])  # whose bytes no thread counts
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_all_hops_leave_before_the_step_and_change_neither_state_nor_meter(name, dtype):
+def test_background_relay_sends_early_and_matches_foreground_run(name, dtype):
     """In chunks, and with several workers in a process. The run with a thread must be the one without, bit for bit."""
     algorithm, _ = METHODS[name]
 
@@ -160,7 +160,7 @@ def _wrapped(rank, size, store, folder, surviving):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("surviving", ["4 bits", slow_unless(False, "int8"), slow_unless(False, "sparse, ring")])
-def test_under_wrap_all_hops_leave_between_steps_and_runs_resume_and_survive(tmp_path, surviving):
+def test_wrapped_overlap_matches_simulation_resumes_and_survives_failure(tmp_path, surviving):
     *outcomes, killed = launch(_wrapped, N, tmp_path, tmp_path, surviving)
     assert ([outcome.error for outcome in outcomes], killed.exitcode) == ([None] * (N - 1), -signal.SIGKILL)
     for name, (algorithm, _) in METHODS.items():
@@ -177,7 +177,7 @@ def test_under_wrap_all_hops_leave_between_steps_and_runs_resume_and_survive(tmp
 @pytest.mark.integration
 @pytest.mark.parametrize("method", ["algorithm=diloco compressor=nearest", "algorithm=sparseloco"])
 @pytest.mark.parametrize("where", ["simulated", slow_unless(False, "workers")])
-def test_the_command_hides_all_hops(tmp_path, method, where):
+def test_cli_overlap_hides_all_communication_time(tmp_path, method, where):
     words = f"task=quadratic n={N} rounds=3 local_steps=6 overlap=4 cost=wan track=off progress=false {method}".split()
     run = config(*words, *["launch=workers"] * (where == "workers"))
     train.run(run, tmp_path)

@@ -83,7 +83,7 @@ def both(worker, size, store):
 
 
 @pytest.mark.integration
-def test_the_models_are_those_of_torchs_hook(tmp_path):
+def test_powersgd_matches_torch_ddp_hook(tmp_path):
     first, second = values(launch(both, N, tmp_path))
     for (own, hooked), (other, _) in zip(first, second):
         torch.testing.assert_close(own, hooked, rtol=0, atol=1e-10)
@@ -91,13 +91,13 @@ def test_the_models_are_those_of_torchs_hook(tmp_path):
     assert (first[0][0] - first[1][0]).abs().max() > 1e-3, "the rank makes no difference, so nothing was compressed"
 
 
-def test_the_laws_hold_where_matrices_are_compressed():
+def test_powersgd_passes_conformance_checks():
     report = check_algorithm(PowerSGD(rank=1), graphs.ring(3))
     assert {"placement", "resume", "exact", "restart"} <= set(report.passed)
 
 
 @pytest.mark.parametrize("scale", [0.0, 1e-30, 1.0])
-def test_a_gradient_of_lower_rank_is_applied_whole(scale):
+def test_low_rank_gradient_is_applied_exactly(scale):
     g = scale * torch.outer(torch.arange(1.0, 21), torch.arange(20.0).cos()).flatten()
     *_, last = gossip.simulate(
         lambda x, *_: g.expand_as(x), PowerSGD(sgd(1.0), 3), graphs.ring(3), 4, x0=torch.zeros(400)
@@ -106,7 +106,7 @@ def test_a_gradient_of_lower_rank_is_applied_whole(scale):
 
 
 @pytest.mark.parametrize("rank", [0, 1.5, "2"])
-def test_a_rank_is_a_positive_whole_number(rank):
+def test_rank_must_be_a_positive_integer(rank):
     with pytest.raises(ValueError, match="rank is"):
         PowerSGD(rank=rank)
 

@@ -18,7 +18,7 @@ def step(g, by="ring", dtype="bfloat16", **options):
 
 @pytest.mark.parametrize("by", ["ring", "doubling", "direct"])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_all_step_along_the_rounded_mean_for_half_the_bits(by, dtype):
+def test_half_precision_allreduce_applies_rounded_mean_with_half_the_bits(by, dtype):
     sent = G.to(dtype).float().view(4, 4, 16)
     sent[range(4), range(4)] = G.view(4, 4, 16)[range(4), range(4)]  # a worker does not send its own segment
     after = step(G, by, dtype)
@@ -27,7 +27,7 @@ def test_all_step_along_the_rounded_mean_for_half_the_bits(by, dtype):
 
 
 @pytest.mark.parametrize("by", ["ring", "graph"])
-def test_a_gradient_that_is_not_finite_stops_the_run_or_is_left_out(by):
+def test_nonfinite_gradient_raises_or_is_skipped(by):
     g = G.clone()
     g[2, 5] = torch.nan
     with pytest.raises(ValueError, match="worker 2"):
@@ -35,11 +35,11 @@ def test_a_gradient_that_is_not_finite_stops_the_run_or_is_left_out(by):
     torch.testing.assert_close(step(g, by, nonfinite="skip").x, -G[[0, 1, 3]].mean(0).expand(4, -1), rtol=0, atol=0.02)
 
 
-def test_neighbours_send_half_the_bits():
+def test_half_precision_neighbour_averaging_halves_the_bits():
     assert 2 * step(G, "neighbours").bits == step(G, "neighbours", None).bits
 
 
-def test_a_server_and_other_dtypes_are_refused():
+def test_message_dtype_rejects_parameter_server_and_int8():
     with pytest.raises(ValueError, match="by='server'"):
         gossip.AllReduce(by="server", message_dtype="bfloat16")
     with pytest.raises(ValueError, match="bfloat16 or float16"):

@@ -67,7 +67,7 @@ def test_spice_follows_its_formula(peers, local_steps, overlap):
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_under_wrap_it_follows_its_formula_too(overlap):
+def test_wrapped_spice_matches_reference_formula(overlap):
     circle = graphs.random_circle(N, 3, seed=2)
 
     def train(transport):
@@ -101,7 +101,7 @@ def test_the_recipe_gasloc_is_algorithm_1_of_its_paper():
 
 
 @pytest.mark.parametrize("mixing", [graphs.star(N), graphs.epidemic(N, 2), NO_SELF_WEIGHTS])
-def test_dense_messages_mix_by_any_weights(mixing):
+def test_dense_spice_matches_noloco_and_dpsgd_for_any_mixing_matrix(mixing):
     assert models(SMALL(), mixing).isfinite().all()
     outer = sgd(0.5, momentum=0.3, nesterov=True)
     dense = models(SMALL(outer, density=1.0), mixing, local_steps=2)
@@ -129,11 +129,11 @@ def test_an_index_takes_12_bits(d):
     assert net.meter.bits.tolist() == [2 * (32 * k + 8 * math.ceil(12 * k / 8))] * 3
 
 
-def test_the_laws_hold_for_several_blocks_on_the_random_circle():
+def test_spice_passes_conformance_checks_on_random_circle():
     check_algorithm(SMALL(), graphs.random_circle(5, 3))
 
 
-def test_an_attack_changes_the_values_and_not_their_places():
+def test_sign_flip_attack_changes_values_but_not_indices():
     steps = torch.tensor([[2.0, 0.0, 1.0], [0.0, 4.0, 1.0]])
     algorithm = SPICE(sgd(1.0), sgd(1.0), density=1 / 3)
     *_, last = gossip.simulate(
@@ -147,7 +147,7 @@ def test_the_live_clock_is_refused():
         refuse_unless_pairwise(SPICE())
 
 
-def test_a_worker_fails_and_returns():
+def test_training_recovers_after_worker_fails_and_rejoins():
     x = models(SMALL(), graphs.random_circle(N, 4), rounds=30, faults=Faults((Kill(1, round=2, back=4),)))
     assert x[5:].isfinite().all()
     assert (x[-1].mean(0) - PROBLEM.optimum).norm() < 0.5 * (X0 - PROBLEM.optimum).norm()

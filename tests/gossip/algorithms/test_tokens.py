@@ -18,7 +18,7 @@ def gradient(x, *_):
     return H * (x - B)
 
 
-def test_walk_proximal_gradient_after_one_and_two_rounds_of_a_ring():
+def test_walk_proximal_gradient_matches_reference_values():
     """x after 4 and 8 visits, from an independent computation."""
     algorithm = gossip.Walkman(sgd(0.05), dual=False)
     run = gossip.simulate(gradient, algorithm, graphs.static(ROUND), 8, x0=START, every=4, force=True)
@@ -28,7 +28,7 @@ def test_walk_proximal_gradient_after_one_and_two_rounds_of_a_ring():
 
 
 @pytest.mark.parametrize("dual", [True, False])
-def test_walkman_is_its_formula_along_its_way_and_x_is_the_mean_of_y_minus_z(dual):
+def test_walkman_matches_reference_formula(dual):
     problem, net, eta = Problem.drawn(noise=0.0), Network(SCHEDULES["ring"]), 0.2
     algorithm, zero = gossip.Walkman(sgd(eta), dual=dual), torch.zeros(N, D, dtype=torch.float64)
     x, y, z, at, visited = zero[0], zero.clone(), zero.clone(), 0, set()
@@ -47,7 +47,7 @@ def test_walkman_is_its_formula_along_its_way_and_x_is_the_mean_of_y_minus_z(dua
 
 
 @pytest.mark.parametrize("tokens", [slow_unless(False, 1), 3])
-def test_api_bcd_comes_to_rest_at_its_closed_form(tokens):
+def test_api_bcd_converges_to_closed_form_fixed_point(tokens):
     a = H / (H + tokens)
     z = (a * B).sum() / a.sum()
     algorithm = gossip.APIBCD(sgd(0.1), tokens=tokens)

@@ -45,7 +45,7 @@ def test_dsgd_ac_mixes_by_the_cube_of_the_learning_rate(first, ratios, overlap):
     close(final(gossip.DSGDAC(WARM, start=first), RING, PROBLEM, 6, start(), overlap=overlap), x)
 
 
-def test_dsgd_ac_remembers_its_peak_after_a_loss():
+def test_dsgd_ac_keeps_peak_learning_rate_after_worker_failure():
     algorithm, net = gossip.DSGDAC(WARM), gossip.Network(RING)
     *_, (_, state) = gossip.lockstep(algorithm, g, net, algorithm.init(start(), net), 5)
     smaller = gossip.Network(graphs.as_schedule(graphs.ring(3)))
@@ -70,7 +70,7 @@ def test_adagossip_follows_its_formula():
 
 
 @pytest.mark.parametrize(("accelerated", "rounds"), [(False, 1072), (True, 104)])
-def test_a_ring_of_32_needs_the_predicted_rounds(accelerated, rounds):
+def test_consensus_on_ring_takes_the_predicted_mixing_time(accelerated, rounds):
     ring = graphs.metropolis(graphs.ring(32))
     x = torch.cos(2 * torch.pi * torch.arange(32).double() / 32)  # the slowest mode
     y, distance = gossip.consensus(x + 5, ring, rounds, accelerated=accelerated, history=True)
@@ -83,7 +83,7 @@ def test_a_ring_of_32_needs_the_predicted_rounds(accelerated, rounds):
 
 @pytest.mark.parametrize("cls", [gossip.DPSGD, gossip.GradientTracking])
 @pytest.mark.parametrize("accelerated", [False, True])
-def test_several_exchanges_are_one_with_a_polynomial_of_w(cls, accelerated):
+def test_multiple_gossip_steps_equal_mixing_with_a_polynomial_of_w(cls, accelerated):
     theta = graphs.gossip_momentum(W) * accelerated
     P = previous = torch.eye(N).double()
     for _ in range(3):
@@ -95,7 +95,7 @@ def test_several_exchanges_are_one_with_a_polynomial_of_w(cls, accelerated):
     assert thrice == 3 * once
 
 
-def test_acceleration_is_refused_where_it_would_be_wrong():
+def test_accelerated_gossip_rejects_unstable_or_unsupported_mixing():
     with pytest.raises(gossip.Incompatible, match=r"by 1\.3 .*Set gossip_steps=\d+"):
         gossip.check(gossip.DPSGD(accelerated=True), graphs.as_schedule(graphs.ring(32)))
     with pytest.raises(gossip.Incompatible, match="DPSGD with these options has no overlapped"):
@@ -145,12 +145,12 @@ class Undeclared(gossip.DFedSAM):
 
 
 @pytest.mark.parametrize("algorithm", [gossip.DFedSAM(), Undeclared(), Curious()], ids=lambda a: type(a).__name__)
-def test_the_asynchronous_clock_does_not_pass_off_one_gradient_as_another(algorithm):
+def test_asynchronous_clock_rejects_algorithms_with_extra_gradient_evaluations(algorithm):
     with pytest.raises(gossip.Incompatible, match="at other models.*clock=lockstep"):
         final(algorithm, RING, PROBLEM, 2, clock=gossip.Asynchronous())
 
 
-def test_the_command_records_the_loss_at_the_model():
+def test_dfedsam_logs_loss_at_unperturbed_weights():
     sam, plain = last_row("algorithm=dfedsam", "algorithm.rho=2", "rounds=1"), last_row("rounds=1")
     assert sam["train/loss"] == plain["train/loss"]
     assert sam["consensus/distance"] != plain["consensus/distance"]
@@ -201,7 +201,7 @@ def _wrapped(rank, size, store):
 
 
 @pytest.mark.integration
-def test_wrap_has_the_models_statistics_and_losses_of_the_simulation(tmp_path):
+def test_wrap_matches_simulated_weights_batchnorm_statistics_and_losses(tmp_path):
     for algorithm, *ends in zip(WRAPPED, *values(launch(_wrapped, 3, tmp_path))):
         task, (x, means, losses) = Normalized(), map(torch.stack, zip(*ends))
         *_, last = gossip.simulate(task, algorithm, graphs.path(3), 4)
@@ -239,7 +239,7 @@ LAYOUT = gossip.Layout.of(nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1)))
 @pytest.mark.parametrize(
     ("private", "columns"), [(None, [9, 10, 11, 12]), ("*.bias", [6, 7, 8, 12]), ([0], [*range(9)])]
 )
-def test_private_columns_are_local_sgd_and_the_others_dpsgd(private, columns):
+def test_private_heads_train_locally_while_other_parameters_follow_dpsgd(private, columns):
     algorithm, alone = gossip.PrivateHeads(private=private).bind(LAYOUT), start()
     for t in range(4):
         alone = alone - 0.1 * g(alone, t)
@@ -251,12 +251,12 @@ def test_private_columns_are_local_sgd_and_the_others_dpsgd(private, columns):
 
 
 @pytest.mark.parametrize(("private", "error"), [("head", "matches no.*1.weight"), ("*", "whole model")])
-def test_private_names_must_fit_the_model(private, error):
+def test_invalid_private_parameter_names_raise(private, error):
     with pytest.raises(ValueError, match=error):
         gossip.PrivateHeads(private=private).bind(LAYOUT)
 
 
-def test_private_heads_fit_their_own_test_sets():
+def test_private_heads_improve_local_accuracy_with_fewer_bits():
     options = "n=5", "partition=by_label", "worker_tests=0.2", "rounds=30"
     private, shared = last_row("algorithm=private_heads", *options), last_row(*options)
     assert private["eval/mean/local_accuracy"] > shared["eval/mean/local_accuracy"]

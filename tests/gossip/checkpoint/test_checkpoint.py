@@ -41,7 +41,7 @@ def written(algorithm, path, rounds=3):
     return net, state
 
 
-def test_another_graph_is_refused_where_memory_depends_on_it_and_warned_of_elsewhere(tmp_path):
+def test_resume_on_different_graph_raises_for_choco_and_warns_for_dpsgd(tmp_path):
     path, other = tmp_path / "c.pt", graphs.static(graphs.metropolis(graphs.star(N)))
     for algorithm in (gossip.Choco(compressor=gossip.TopK(0.5)), gossip.DPSGD()):
         written(algorithm, path)
@@ -65,7 +65,7 @@ ALGORITHMS = {
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("blocks", [[range(N)], [[0, 1, 2], [3, 4, 5]], [[5, 0], [3], [4, 1, 2]]], ids=len)
-def test_the_table_is_the_same_from_any_placement_and_restores_in_any(name, blocks, tmp_path):
+def test_checkpoint_saves_and_restores_independently_of_placement(name, blocks, tmp_path):
     algorithm = ALGORITHMS[name]
     net, state = written(algorithm, tmp_path / "whole.pt")
     whole = checkpoint.read(tmp_path / "whole.pt")
@@ -94,7 +94,7 @@ def test_the_table_is_the_same_from_any_placement_and_restores_in_any(name, bloc
         assert len({str(sorted(c.items())) for c in counted.values()}) == 1
 
 
-def test_wire_bytes_are_counted_on_not_twice(tmp_path):
+def test_wire_bytes_are_not_double_counted_after_restore(tmp_path):
     algorithm = ALGORITHMS["dpsgd"]
     blocks = [[0, 1, 2], [3, 4, 5]]
 
@@ -129,7 +129,7 @@ def test_a_file_holds_tensors_and_plain_types_only(name, tmp_path):
     )
 
 
-def test_a_crash_while_writing_leaves_the_former_file(tmp_path, monkeypatch):
+def test_crash_while_writing_keeps_previous_checkpoint(tmp_path, monkeypatch):
     path = tmp_path / "c.pt"
     written(ALGORITHMS["dpsgd"], path, rounds=2)
     whole = path.read_bytes()
@@ -151,7 +151,7 @@ def test_a_crash_while_writing_leaves_the_former_file(tmp_path, monkeypatch):
     assert sorted(p.name for p in tmp_path.iterdir()) == ["c.pt"]
 
 
-def test_a_full_disk_is_told_and_leaves_the_former_file(tmp_path):
+def test_full_disk_raises_and_keeps_previous_checkpoint(tmp_path):
     path, wide = tmp_path / "c.pt", {"version": checkpoint.VERSION, "x": torch.ones(100_000)}
     checkpoint.write(path, wide)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -169,7 +169,7 @@ def test_a_full_disk_is_told_and_leaves_the_former_file(tmp_path):
     assert [p.name for p in tmp_path.iterdir()] == ["c.pt"]
 
 
-def test_a_bit_that_flipped_is_noticed(tmp_path):
+def test_checksum_detects_flipped_bit(tmp_path):
     path = tmp_path / "é ☃" / "c.pt"
     checkpoint.write(path, {"version": checkpoint.VERSION, "x": torch.ones(1000)})
     content = bytearray(path.read_bytes())
@@ -184,7 +184,7 @@ def test_a_bit_that_flipped_is_noticed(tmp_path):
 # -- refusals ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_missing_file_is_named(tmp_path):
+def test_missing_checkpoint_error_names_the_path(tmp_path):
     with pytest.raises(FileNotFoundError, match="no checkpoint at .*nothing.pt"):
         checkpoint.read(tmp_path / "nothing.pt")
 
@@ -204,13 +204,13 @@ def test_another_version_or_a_foreign_file_is_refused(content, says, tmp_path):
         checkpoint.read(tmp_path / "d.pt")
 
 
-def test_code_in_a_file_is_not_run(tmp_path):
+def test_read_does_not_execute_pickled_code(tmp_path):
     torch.save({"version": checkpoint.VERSION, "evil": os.system}, tmp_path / "e.pt")
     with pytest.raises(Exception, match="[Ww]eights.only"):
         checkpoint.read(tmp_path / "e.pt")
 
 
-def test_another_number_of_workers_is_refused(tmp_path):
+def test_restore_rejects_different_worker_count(tmp_path):
     written(ALGORITHMS["dpsgd"], tmp_path / "f.pt")
     for n in (4, 9):
         net = Network(graphs.static(graphs.metropolis(graphs.ring(n))))
@@ -233,7 +233,7 @@ def restored(saved, wanted, path, d=D):
 
 
 @pytest.mark.parametrize("cls", variants.ALGORITHMS)
-def test_every_algorithm_goes_on_with_half_of_the_workers(cls):
+def test_every_algorithm_resumes_with_half_the_workers(cls):
     """DECOR's keys, of which a worker has one for each neighbour, did not fit."""
     algorithm, b = cls(**needed(cls)), torch.arange(8.0)[:, None]
     makers = (graphs.ring, graphs.relay_tree, graphs.one_peer_exponential, graphs.complete)
@@ -252,13 +252,13 @@ def test_every_algorithm_goes_on_with_half_of_the_workers(cls):
     ("saved", "wanted", "leaf"),
     [("dpsgd", "choco", "hat"), ("choco", "dpsgd", "hat"), ("tracking", "dpsgd", "y"), ("sgp", "tracking", "y")],
 )
-def test_another_algorithm_is_refused(saved, wanted, leaf, tmp_path):
+def test_restore_rejects_different_algorithm(saved, wanted, leaf, tmp_path):
     algorithms = {k: type(a)() for k, a in ALGORITHMS.items()}
     with pytest.raises(ValueError, match=rf"{leaf}.*Resume with the same algorithm"):
         restored(algorithms[saved], algorithms[wanted], tmp_path / "g.pt")
 
 
-def test_a_checkpoint_of_choco_from_a_former_version_loads():
+def test_legacy_choco_checkpoint_loads():
     """It has one more leaf, the scratch space for x − x̂."""
     algorithm, net = gossip.Choco(), Network(graphs.as_schedule(graphs.ring(4)))
     state = algorithm.init(torch.rand(4, 5), net)
@@ -269,7 +269,7 @@ def test_a_checkpoint_of_choco_from_a_former_version_loads():
     assert torch.equal(again.x, state.x)
 
 
-def test_another_model_is_refused(tmp_path):
+def test_restore_rejects_different_model_size(tmp_path):
     with pytest.raises(
         ValueError,
         match=r"rows of shape \(5,\) for x, and this run needs float64 rows of shape \(7,\). Resume with the same",
@@ -278,12 +278,12 @@ def test_another_model_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize(("saved", "wanted"), [(ADAM, MOMENTUM), (MOMENTUM, ADAM)])
-def test_another_optimizer_is_refused(saved, wanted, tmp_path):
+def test_restore_rejects_different_optimizer(saved, wanted, tmp_path):
     with pytest.raises(ValueError, match="Resume with the same optimizer"):
         restored(gossip.DPSGD(saved), gossip.DPSGD(wanted), tmp_path / "i.pt")
 
 
-def test_with_and_without_a_scheduler_are_not_the_same(tmp_path):
+def test_restore_rejects_added_or_removed_scheduler(tmp_path):
     ticking = gossip.scheduled(MOMENTUM, functools.partial(torch.optim.lr_scheduler.StepLR, step_size=2))
     for saved, wanted in ((ticking, MOMENTUM), (MOMENTUM, ticking)):
         with pytest.raises(ValueError, match="scheduler"):
@@ -302,7 +302,7 @@ def test_with_and_without_a_scheduler_are_not_the_same(tmp_path):
         ("plain.opt.group.lr", lambda lr: "fast", "plain.opt.group.lr is 'fast', and was 0.05"),
     ],
 )
-def test_every_altered_field_is_named_with_both_values(field, change, told, tmp_path):
+def test_modified_checkpoint_error_names_the_field(field, change, told, tmp_path):
     written(gossip.DPSGD(MOMENTUM), tmp_path / "c.pt")
     whole = torch.load(tmp_path / "c.pt", weights_only=True)
     parts = field.split(".", 2 if "leaves.opt" in field else -1) if "leaves" not in field else field.split(".", 1)
@@ -323,12 +323,12 @@ def test_every_altered_field_is_named_with_both_values(field, change, told, tmp_
             checkpoint.restore(checkpoint.read(tmp_path / "c.pt"), state, net)
 
 
-def test_former_files_are_kept_on_request(tmp_path):
+def test_keep_retains_previous_checkpoints(tmp_path):
     for k in range(5):
         checkpoint.write(tmp_path / "run.pt", {"version": checkpoint.VERSION, "round": k}, keep=2)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["run.1.pt", "run.2.pt", "run.pt"]
     assert [checkpoint.read(tmp_path / f"run{k}.pt")["round"] for k in ("", ".1", ".2")] == [4, 3, 2]
 
 
-def test_altered_files_crash_nothing_and_never_say_something_else():
+def test_fuzzed_checkpoints_are_rejected_or_load_unchanged():
     assert fuzzed.fuzz(200, seed=1) == []

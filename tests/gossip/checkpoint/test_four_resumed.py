@@ -44,7 +44,7 @@ def ends(folder: Path) -> list[dict[str, list[torch.Tensor]]]:
 
 
 @pytest.mark.slow
-def test_killed_and_started_again_four_algorithms_end_as_if_nothing_had_happened(tmp_path):
+def test_four_algorithms_resume_bitwise_after_kill(tmp_path):
     killed, steps = tmp_path / "killed", tmp_path / "killed" / "steps"
     process = start(killed)
     try:

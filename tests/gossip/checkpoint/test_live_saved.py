@@ -41,7 +41,7 @@ def stepped(worker, steps=1):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_worker_goes_on_from_its_state_dict_without_the_memory_of_edges(tmp_path, algorithm, leaves):
+def test_live_worker_resumes_from_state_dict_without_per_edge_state(tmp_path, algorithm, leaves):
     worker = stepped(alone(tmp_path, algorithm), 3)
     saved = worker.state_dict()
     assert set(saved["leaves"]) == leaves
@@ -92,7 +92,7 @@ def resumed(rank, size, store):
 
 
 @pytest.mark.slow
-def test_a_wrapped_worker_averages_with_no_neighbour_that_has_not_loaded(tmp_path):
+def test_resumed_worker_exchanges_only_with_neighbours_that_have_loaded(tmp_path):
     for weight, exchanges in values(launch(resumed, 2, tmp_path)):
         assert weight == pytest.approx(100.0, abs=1e-9)
         assert exchanges > 0
@@ -160,9 +160,7 @@ def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     ],
     ids=["all files are missing", "n", "algorithm", "optimizer", "nothing is left to do"],
 )
-def test_what_cannot_be_resumed_is_refused_before_any_process_starts(
-    before, tmp_path, monkeypatch, change, lacks, told
-):
+def test_invalid_resume_raises_before_any_process_starts(before, tmp_path, monkeypatch, change, lacks, told):
     folder = tmp_path / "there"
     folder.mkdir()
     for path in before.glob("*.pt"):

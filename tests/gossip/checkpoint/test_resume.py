@@ -216,7 +216,7 @@ def saved(tmp_path_factory):
 
 
 @pytest.mark.integration
-def test_a_run_goes_on_bit_by_bit_in_other_processes(saved, tmp_path):
+def test_run_resumes_bitwise_in_new_processes(saved, tmp_path):
     folder, unbroken = saved
     resumed = values(launch(_goes_on, N, tmp_path, str(folder)))
     for case in CASES:
@@ -239,7 +239,7 @@ def test_a_file_holds_tensors_and_plain_types_only(saved):
 
 
 @pytest.mark.integration
-def test_another_number_of_workers_starts_at_the_average(saved, tmp_path):
+def test_resume_with_fewer_workers_starts_from_averaged_model(saved, tmp_path):
     said = values(launch(_with_fewer, 2, tmp_path, str(saved[0])))
     for case, (warned, steps, distance, state, inner) in said[0].items():
         table = checkpoint.read(saved[0] / f"{case}.pt")
@@ -259,7 +259,7 @@ def test_another_number_of_workers_starts_at_the_average(saved, tmp_path):
         assert int(said[0][case][3][-2]) == per_worker
 
 
-def test_every_algorithm_is_resumed_bit_by_bit(tmp_path):
+def test_every_algorithm_resumes_bitwise(tmp_path):
     """Saved between two exchanges, if it has local steps. Those with a number that all rows share, as EXTRA, were refused."""
     transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
     for cls in ALGORITHMS:
@@ -304,7 +304,7 @@ def _plain_loop(rank, size, store, folder):
 
 
 @pytest.mark.integration
-def test_a_simulation_goes_on_from_real_workers(tmp_path):
+def test_simulation_resumes_from_checkpoint_of_real_processes(tmp_path):
     said = values(launch(_plain_loop, N, tmp_path, str(tmp_path)))
     for name, make in {"momentum": MOMENTUM, "adam": partial(Adam, lr=0.01)}.items():
         algorithm = gossip.Choco(make, gossip.TopK(0.3), 0.3)
@@ -325,7 +325,7 @@ def test_a_simulation_goes_on_from_real_workers(tmp_path):
     ("case", "reason"),
     [("choco, overlapped", "a message is in flight"), ("sgp", "step 5, in the middle of a round")],
 )
-def test_a_simulation_refuses_what_rows_do_not_have(saved, case, reason):
+def test_simulation_rejects_checkpoint_saved_mid_round_or_mid_exchange(saved, case, reason):
     net = gossip.Network(ring())
     table, state = checkpoint.read(saved[0] / f"{case}.pt"), gossip.DPSGD().init(torch.zeros(N, 34), net)
     with pytest.raises(ValueError, match=f"{reason}.*Load it with gossip.load"):

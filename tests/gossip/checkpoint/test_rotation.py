@@ -23,7 +23,7 @@ def rounds_in(folder):
 
 @pytest.mark.parametrize("options", [{}, {"keep": 0}, {"sharded": True}])
 @pytest.mark.parametrize("latest_first", [False, True])
-def test_a_file_per_epoch_beside_the_latest_one_keeps_its_epoch(tmp_path, options, latest_first):
+def test_rotation_does_not_overwrite_per_epoch_checkpoints(tmp_path, options, latest_first):
     for epoch in range(1, 5):
         if latest_first:
             save(tmp_path / "ck.pt", epoch)
@@ -34,7 +34,7 @@ def test_a_file_per_epoch_beside_the_latest_one_keeps_its_epoch(tmp_path, option
 
 
 @pytest.mark.parametrize("copy", [shutil.copyfile, shutil.copy2])
-def test_copies_of_the_latest_file_are_not_replaced(tmp_path, copy):
+def test_rotation_does_not_overwrite_manual_copies(tmp_path, copy):
     for epoch in range(1, 5):
         save(tmp_path / "ck.pt", epoch)
         copy(tmp_path / "ck.pt", tmp_path / f"ck.{epoch}.pt")
@@ -63,7 +63,7 @@ def test_the_rotation_of_an_earlier_release_continues(tmp_path, caplog):
     assert not caplog.text
 
 
-def test_equal_states_a_change_of_keep_and_a_copied_folder_rotate_as_usual(tmp_path, caplog):
+def test_rotation_handles_identical_saves_changed_keep_and_copied_folder(tmp_path, caplog):
     save(tmp_path / "first" / "ck.pt", 1, keep=0)
     for _ in range(4):
         save(tmp_path / "first" / "ck.pt", 1)

@@ -73,7 +73,7 @@ def _saves_around_a_loss(rank, size, store, folder, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_way_before_and_after_a_death_in_a_background_save(kind, tmp_path):
+def test_all_save_modes_work_around_worker_death_in_background_save(kind, tmp_path):
     dead, *survivors = launch(_saves_around_a_loss, 3, tmp_path, tmp_path, kind)
     assert dead.exitcode == -signal.SIGKILL, dead.error
     values(survivors)
@@ -95,14 +95,14 @@ def _loses_a_rank(rank, size, store, folder):
         pending.result()
 
 
-def test_a_plain_run_notices_a_death_in_a_background_save_without_the_timeout(tmp_path):
+def test_worker_death_in_background_save_is_detected_before_timeout(tmp_path):
     first, dead, last = launch(_loses_a_rank, 3, tmp_path, tmp_path)
     assert dead.exitcode == -signal.SIGKILL
     values([first, last])
 
 
 @pytest.mark.parametrize("way", [slow_unless(way == "background", way) for way in ("background", "sharded")])
-def test_the_command_saves_after_a_loss(way, tmp_path):
+def test_cli_saves_checkpoint_after_worker_failure(way, tmp_path):
     words = ["task=quadratic", "n=4", "rounds=12", "launch=workers", "checkpoint_every=2", f"checkpoint_{way}=true"]
     command.run(config(*words, "faults=kill", "faults.worker=3", "faults.round=3", "track=off"), tmp_path)
     table = checkpoint.read(tmp_path / "checkpoint.pt")

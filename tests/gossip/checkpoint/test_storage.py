@@ -130,7 +130,7 @@ def _at_each_rank(rank, size, store, check, folder):
         _dcp_keeps_the_workers_apart,
     ],
 )
-def test_three_workers(check, tmp_path):
+def test_save_modes_work_across_three_processes(check, tmp_path):
     values(launch(_at_each_rank, 3, tmp_path, check, tmp_path))
 
 
@@ -285,7 +285,7 @@ def _dies_in_a_save(rank, size, store, path):
 
 
 @pytest.mark.integration
-def test_the_others_save_again_if_a_worker_dies_in_the_middle_of_the_file(tmp_path):
+def test_survivors_retry_save_if_worker_dies_mid_write(tmp_path):
     *survivors, dead = launch(_dies_in_a_save, 3, tmp_path, tmp_path / "run.pt")
     values(survivors)
     assert dead.exitcode == 9

@@ -117,7 +117,7 @@ def test_a_teacher_is_saved_and_a_frozen_base_is_not(wrap, path, caplog, change,
     assert_equal(gossip.export(path)["teacher.0.weight"], expected["teacher.0.weight"])
 
 
-def test_no_copy_of_a_frozen_model_is_kept_and_a_renamed_one_stays_out(wrap):
+def test_frozen_weights_are_not_copied_and_are_saved_only_if_changed(wrap):
     model = nn.Sequential(nn.Linear(311, 313).requires_grad_(False), nn.Linear(313, 1))
     optimizer = wrap(SGD(model[1].parameters()), model)
     model[0] = nn.Sequential(model[0])
@@ -196,7 +196,7 @@ def test_two_optimizers_share_a_file_and_load_in_any_order(wrap, path, caplog, o
     assert not caplog.text
 
 
-def test_nothing_is_loaded_unless_all_optimizers_fit(wrap, path):
+def test_load_changes_nothing_if_any_optimizer_mismatches(wrap, path):
     gossip.save(path, two_optimizers(wrap, network()))
     model = network(1)
     model[3] = nn.Linear(8, 5)
@@ -213,7 +213,7 @@ def test_nothing_is_loaded_unless_all_optimizers_fit(wrap, path):
     assert_equal(weights_of(model), before)
 
 
-def test_separate_files_are_complete_and_an_older_one_does_not_undo_a_newer_one(wrap, tmp_path, caplog):
+def test_per_optimizer_checkpoints_are_complete_and_keep_newer_weights(wrap, tmp_path, caplog):
     model = network()
     first, second = two_optimizers(wrap, model)
     train(model, first, second)
@@ -256,7 +256,7 @@ def test_an_optimizer_of_a_submodule_is_exported_with_the_whole_model(wrap, path
 
 
 @pytest.mark.parametrize("registers_first", [False, True])
-def test_a_registered_module_is_saved_but_a_scheduler_stays_as_it_is(wrap, path, registers_first):
+def test_checkpoint_restores_registered_module_but_not_scheduler(wrap, path, registers_first):
     def register(optimizer, ema):
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5)
         optimizer.register_state(ema=ema, scheduler=scheduler)
@@ -299,7 +299,7 @@ def test_modules_that_are_missing_or_do_not_fit_are_reported(wrap, path, caplog)
     assert caplog.text.count("['ema'], which are not registered") == 1
 
 
-def test_average_model_averages_further_modules_only_on_request():
+def test_average_model_includes_extra_modules_only_on_request():
     def worker(transport):
         model, ema = nn.Linear(2, 1), nn.BatchNorm1d(1)
         optimizer = gossip.wrap(
@@ -325,7 +325,7 @@ def test_average_model_averages_further_modules_only_on_request():
 
 
 @pytest.mark.parametrize("source", ["wrapped", "inner"])
-def test_wrap_warns_of_a_wrapped_state_that_was_loaded_before(wrap, caplog, source):
+def test_wrap_warns_if_gossip_state_was_loaded_before_wrapping(wrap, caplog, source):
     model = network()
     plain = SGD(model.parameters(), lr=0.1, momentum=0.9)
     plain.load_state_dict(plain.state_dict())
@@ -343,7 +343,7 @@ def test_wrap_warns_of_a_wrapped_state_that_was_loaded_before(wrap, caplog, sour
 
 
 @pytest.mark.parametrize("sharded", [False, True])
-def test_arguments_are_saved_and_no_class_is_pickled(wrap, path, sharded):
+def test_namespace_extras_are_saved_without_pickling_classes(wrap, path, sharded):
     model = network()
     optimizer = wrap(SGD(model.parameters()), model)
     args = Namespace(lr=0.1, data=[Path("a/b")], device=torch.device("cpu"), inner=SimpleNamespace(out=Path("/x")))
@@ -359,7 +359,7 @@ def test_arguments_are_saved_and_no_class_is_pickled(wrap, path, sharded):
 
 
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
-def test_forward_says_how_a_batch_is_passed(wrap, clock):
+def test_average_model_uses_custom_forward_to_recompute_batchnorm(wrap, clock):
     class TwoInputs(nn.BatchNorm1d):
         def forward(self, x, shift):
             return super().forward(x + shift)

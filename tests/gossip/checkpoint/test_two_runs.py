@@ -55,7 +55,7 @@ def interrupt(patch, moment, other):
 @pytest.mark.parametrize("system", ["ordinary", "without links", "without locks"])
 @pytest.mark.parametrize(("first", "second"), [(False, False), (True, True), (True, False), (False, True)])
 @pytest.mark.parametrize("keep", [0, 2])
-def test_a_whole_save_at_any_moment_of_another(tmp_path, monkeypatch, system, first, second, keep):
+def test_interleaved_saves_leave_a_valid_checkpoint(tmp_path, monkeypatch, system, first, second, keep):
     if system == "without links":
         monkeypatch.setattr(os, "link", unsupported)
     if system == "without locks":
@@ -94,7 +94,7 @@ def test_simultaneous_saves_all_succeed_and_leave_nothing_over(tmp_path, sharded
     assert len([file for file in tmp_path.rglob("*") if file.is_file()]) == (4 if sharded else 2)
 
 
-def test_an_export_in_the_middle_of_another(tmp_path, monkeypatch):
+def test_interleaved_exports_leave_a_valid_file(tmp_path, monkeypatch):
     models = {number: torch.nn.Linear(49, 1) for number in (1, 2)}
     for number in models:
         save(tmp_path / f"{number}.pt", number)
@@ -108,7 +108,7 @@ def test_an_export_in_the_middle_of_another(tmp_path, monkeypatch):
     assert (torch.load(tmp_path / "model.pt")["weight"] == 1).all()
 
 
-def test_lightning_replaces_its_file_at_once_also_from_another_disk_than_the_temporary_one(tmp_path, monkeypatch):
+def test_lightning_save_is_atomic_across_filesystems(tmp_path, monkeypatch):
     pytest.importorskip("lightning")
     from gossip.integrations.lightning import GossipStrategy
 

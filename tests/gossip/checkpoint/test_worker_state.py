@@ -54,7 +54,7 @@ def train(model, optimizer, steps=3, inputs=INPUTS):
     ("algorithm", "options"),
     [(gossip.DPSGD(), {"overlap": True}), (gossip.DiLoCo(), {"local_steps": 2}), (gossip.DPSGD(), {"clock": "live"})],
 )
-def test_another_order_prefix_and_memory_format_resume(wrap, tmp_path, wrapper, algorithm, options):
+def test_resume_tolerates_changed_parameter_order_prefix_and_memory_format(wrap, tmp_path, wrapper, algorithm, options):
     def start(model):
         groups = [{"params": layer.parameters()} for layer in model.modules() if isinstance(layer, nn.Sequential)]
         return wrap(model, torch.optim.Adam(groups, fused=True), algorithm, **options)
@@ -70,7 +70,7 @@ def test_another_order_prefix_and_memory_format_resume(wrap, tmp_path, wrapper, 
     torch.testing.assert_close(train(other, optimizer, inputs=INPUTS.double()), expected)
 
 
-def test_what_cannot_be_matched_by_name_is_warned_of_or_refused(wrap, caplog):
+def test_mismatched_parameter_names_warn_or_raise_on_load(wrap, caplog):
     model, renamed = Layers(), Layers("cd")
     saved = wrap(model).state_dict()
     wrap(renamed).load_state_dict(saved)
@@ -159,7 +159,7 @@ def test_unusual_optimizers_and_buffers_resume_to_the_last_bit(wrap, tmp_path, k
 
 
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
-def test_all_four_hooks_run_once(wrap, tmp_path, clock):
+def test_state_dict_hooks_run_once_per_save_and_load(wrap, tmp_path, clock):
     optimizer, calls = wrap(Layers(), clock=clock), []
     optimizer.register_state_dict_pre_hook(lambda _: calls.append("saving"))
     optimizer.register_state_dict_post_hook(lambda _, saved: saved | {"note": "loading"})
@@ -171,7 +171,7 @@ def test_all_four_hooks_run_once(wrap, tmp_path, clock):
     assert calls == ["saving", "loading", "loaded"] * 2
 
 
-def test_a_subclass_decides_what_is_saved(wrap, tmp_path):
+def test_overriding_worker_state_changes_what_is_saved(wrap, tmp_path):
     class Forgetful(gossip.GossipOptimizer):
         def worker_state(self):
             return dataclasses.replace(super().worker_state(), steps=0)
@@ -187,7 +187,7 @@ def test_a_subclass_decides_what_is_saved(wrap, tmp_path):
 
 
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
-def test_the_state_of_another_worker_warns_unless_it_is_handed_over(wrap, caplog, clock):
+def test_loading_another_workers_state_warns_except_when_joining(wrap, caplog, clock):
     model, other = Layers(), Layers()
     donor, newcomer = wrap(model, clock=clock), wrap(other, clock=clock)
     train(model, donor)

@@ -103,7 +103,7 @@ def by_formula(run: AsynchronousRun, updates: int, make=PLAIN, problem=PROBLEM) 
 
 @pytest.mark.parametrize("local_steps", [1, 3])
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
-def test_a_run_is_its_formula_event_by_event(options, local_steps):
+def test_run_matches_event_by_event_reference(options, local_steps):
     run, _ = started(local_steps=local_steps, **options)
     for updates in (7, 60, 120):
         run.advance(updates=updates)
@@ -119,7 +119,7 @@ DECAYED = gossip.scheduled(
 
 
 @pytest.mark.parametrize("make", [sgd(momentum=0.9, nesterov=True, weight_decay=0.01), ADAM, DECAYED])
-def test_every_worker_has_an_optimizer_of_its_own(make):
+def test_workers_have_independent_optimizer_state(make):
     run, _ = started(DPSGD(make))
     run.advance(updates=160)
     assert len(set(run.queue.steps)) > 1
@@ -136,7 +136,7 @@ def test_a_gradient_with_nan_stops_the_run_and_its_worker_is_named(algorithm):
         list(records)
 
 
-def test_every_gradient_is_asked_for_once_and_many_together():
+def test_gradients_are_computed_once_and_batched_across_workers():
     run, asked = started()
     run.advance(updates=400)
     pairs = Counter(p for workers, steps in asked for p in zip(workers, steps))
@@ -149,7 +149,7 @@ def test_every_gradient_is_asked_for_once_and_many_together():
     assert max(len(workers) for workers, _ in asked) == N
 
 
-def test_where_a_run_pauses_changes_nothing():
+def test_advancing_in_increments_gives_the_same_run():
     one, _ = started(Choco(sgd(), gossip.RandK(0.3), gamma=0.2))
     one.advance(updates=150)
     other, _ = started(Choco(sgd(), gossip.RandK(0.3), gamma=0.2))
@@ -160,7 +160,7 @@ def test_where_a_run_pauses_changes_nothing():
     assert one.queue.state_dict() == other.queue.state_dict()
 
 
-def test_the_same_seed_is_the_same_run_and_another_one_is_not():
+def test_seed_determines_the_run():
     runs = [started()[0] for _ in range(2)]
     for run in runs:
         run.advance(updates=100)
@@ -182,7 +182,7 @@ def throughput(cost, schedule, seconds, **options) -> float:
 
 
 @pytest.mark.parametrize(("n", "s"), [(16, 2), (16, 10), (16, 100), (128, 2), (7, 3.5), (40, 25), (2, 8), (5, 1)])
-def test_what_a_straggler_costs(n, s):
+def test_throughput_with_straggler_matches_theory(n, s):
     """s (n − 1 + 1/s)/n times the gradients of a synchronous run, whose round takes s (algorithms.md 1.8)."""
     cost = gossip.Cost(gossip.work.Slow(gossip.work.Constant(), factor=s, workers=(n // 2,)))
     fast = throughput(cost, graphs.as_schedule(graphs.complete(n)), 10 * s + 1e-9)
@@ -221,7 +221,7 @@ def moments(topology) -> tuple[torch.Tensor, torch.Tensor, float]:
     [graphs.ring(6), graphs.star(6), slow_unless(False, graphs.barbell(3)), slow_unless(False, graphs.complete(5))],
     ids=["ring", "star", "barbell", "all"],
 )
-def test_pairwise_gossip_shrinks_as_the_spectral_radius_says(topology):
+def test_pairwise_gossip_contraction_matches_spectral_radius(topology):
     """1 − the mean-square contraction per event against 1 − ρ(E[W ⊗ W]) within 2 %; and E[x_t] = E[W]^t x_0."""
     n = topology.n
     first, M, rho = moments(topology)
@@ -263,7 +263,7 @@ THREE = [DPSGD(), Choco(compressor=gossip.TopK(0.3), gamma=0.3), gossip.Gradient
     ("name", "algorithm"),
     [slow_unless(i % 3 == j, name, algorithm) for i, name in enumerate(OPTIONS) for j, algorithm in enumerate(THREE)],
 )
-def test_without_gradients_the_mean_stays_and_agreement_grows(name, algorithm):
+def test_pure_gossip_conserves_mean_and_reduces_consensus_distance(name, algorithm):
     run = Asynchronous(**OPTIONS[name]).start(algorithm, zero, RING, START.clone(), cost=UNEVEN, local_steps=2)
     before = gossip.consensus_distance(START)
     run.advance(updates=300)
@@ -286,7 +286,7 @@ def test_push_sum_keeps_its_sums_and_finds_the_average_on_a_directed_graph():
     assert {bits / messages for messages, bits in run.net.meter.edges.values()} == {(D + 1) * 64}
 
 
-def test_push_sum_needs_its_gradients_weighed_where_weights_become_small():
+def test_push_sum_diverges_unless_gradients_are_weighted():
     problem, schedule = Problem.drawn(N, D, noise=0.0, curvature=1.0), graphs.as_schedule(graphs.exponential(N))
     found = []
     for weigh in (False, True):
@@ -298,7 +298,7 @@ def test_push_sum_needs_its_gradients_weighed_where_weights_become_small():
 
 
 @pytest.mark.parametrize("make", [sgd(momentum=0.9, weight_decay=0.1), ADAM], ids=["momentum", "adam"])
-def test_the_model_of_push_sum_moves_as_its_optimizer_says_whatever_its_weight(make):
+def test_debiased_optimizer_step_is_independent_of_push_sum_weight(make):
     model, alone = torch.ones(2, D).double(), gossip.LocalOptimizer(make, torch.ones(2, D).double())
     weighed = RowOptimizers(make, model).select_rows(torch.arange(2))
     for weight in (1.0, 0.01, 3.0):
@@ -356,7 +356,7 @@ def test_choco_keeps_a_public_copy_for_each_neighbour():
 # -- time and staleness ------------------------------------------------------------------------------------------------
 
 
-def test_equal_workers_are_stale_by_all_others():
+def test_equal_speed_workers_have_staleness_n_minus_one():
     run, _ = started(cost=gossip.Cost())
     run.advance(updates=10 * N)
     assert run.queue.time == 10
@@ -367,7 +367,7 @@ def test_equal_workers_are_stale_by_all_others():
     assert run.queue.staleness == {k: first.get(k, 0) + later.get(k, 0) for k in first | later}
 
 
-def test_answers_take_time_unless_nobody_waits_for_them():
+def test_reply_latency_causes_idle_time_unless_wait_is_false():
     cost = gossip.Cost(gossip.work.Constant(1.0), gossip.Links(latency=0.25))
     run, _ = started(cost=cost)
     run.advance(seconds=15 + 1e-9)
@@ -388,7 +388,7 @@ def test_a_worker_that_does_not_wait_begins_one_exchange_at_a_time():
 
 
 @pytest.mark.parametrize("bound", [0, 1, 4])
-def test_nobody_is_farther_ahead_than_the_bound(bound):
+def test_staleness_bound_limits_step_gap_between_workers(bound):
     cost = gossip.Cost(gossip.work.Slow(gossip.work.Exponential(), factor=20))
     for options in ({}, {"groups": 3}):
         run, _ = started(cost=cost, bound=bound, **options)
@@ -399,7 +399,7 @@ def test_nobody_is_farther_ahead_than_the_bound(bound):
         assert max(run.queue.idle) > 10
 
 
-def test_local_steps_are_as_many_as_said():
+def test_fixed_and_geometric_local_steps_set_the_exchange_rate():
     fixed, _ = started(cost=RANDOM, local_steps=4)
     drawn, _ = started(cost=RANDOM, local_steps=4, geometric=True)
     for run in (fixed, drawn):
@@ -441,7 +441,7 @@ def test_one_synchronous_phase_is_lockstep(algorithm, schedule, local_steps):
     assert run.queue.staleness == {0: 12 * N} if local_steps == 1 else True
 
 
-def test_groups_reach_from_lockstep_to_ad_psgd():
+def test_one_group_matches_lockstep_and_n_groups_match_ad_psgd():
     whole, _ = started(groups=1, cost=RANDOM)
     whole.advance(updates=10 * N)
     expected, edges = synchronous(DPSGD(sgd()), RING, 10)
@@ -455,7 +455,7 @@ def test_groups_reach_from_lockstep_to_ad_psgd():
     assert single.queue.time == plain.queue.time
 
 
-def test_within_a_group_lost_weight_goes_to_the_diagonal():
+def test_group_mixing_matrix_moves_outside_weights_to_diagonal():
     graph = Graph(RING, ((0, 1, 2), (3, 4, 5, 6, 7)))
     W = graph.weights(("group", 0))
     assert torch.allclose(W, torch.tensor([[2, 1, 0], [1, 1, 1], [0, 1, 2]]).double() / 3)
@@ -463,7 +463,7 @@ def test_within_a_group_lost_weight_goes_to_the_diagonal():
     assert torch.allclose(P.sum(0), torch.ones(5).double())
 
 
-def test_a_straggler_turns_a_run_asynchronous_and_even_workers_turn_it_back():
+def test_adaptive_mode_is_asynchronous_only_while_a_worker_straggles():
     def changing(workers, steps):
         """Worker 0 is ten times slower from its step 5 to its step 8."""
         return torch.where((workers == 0) & (steps >= 5) & (steps < 8), 10.0, 1.0).double()
@@ -478,7 +478,7 @@ def test_a_straggler_turns_a_run_asynchronous_and_even_workers_turn_it_back():
     assert torch.allclose(run.models, by_formula(run, run.queue.updates), rtol=0, atol=1e-12)
 
 
-def test_a_server_whose_workers_keep_step_is_all_reduce():
+def test_parameter_server_with_zero_staleness_matches_allreduce():
     run, _ = started(AllReduce(sgd()), bound=0, cost=gossip.Cost(gossip.work.Slow(factor=3.0)))
     expected, _ = synchronous(AllReduce(sgd()), RING, 10)
     run.advance(updates=10 * N)
@@ -490,7 +490,7 @@ def test_a_server_whose_workers_keep_step_is_all_reduce():
 
 
 @pytest.mark.parametrize("bound", [None, 3])
-def test_a_server_steps_along_each_gradient_as_it_comes(bound):
+def test_parameter_server_applies_each_gradient_on_arrival(bound):
     make = sgd(momentum=0.9)
     run, _ = started(AllReduce(make), bound=bound)
     run.advance(updates=120)
@@ -507,7 +507,7 @@ def test_a_server_steps_along_each_gradient_as_it_comes(bound):
     assert torch.allclose(run.models, begun, rtol=0, atol=1e-12)
 
 
-def test_with_many_gradients_ad_psgd_finds_the_neighbourhood_of_the_optimum():
+def test_ad_psgd_converges_near_the_optimum():
     run, _ = started(DPSGD(sgd(0.04)), problem=Problem.drawn(N, D, noise=0.0))
     run.advance(updates=1000)
     optimum = Problem.drawn(N, D).optimum
@@ -614,7 +614,7 @@ def compare(expected, parts, blocks):
     assert edges == expected["edges"]
 
 
-def test_a_resumed_run_is_the_unbroken_one(here):
+def test_resumed_run_matches_uninterrupted_run(here):
     assert here[1]
     for through, resumed in here[1]:
         compare(through, [resumed], [range(N)])
@@ -637,7 +637,7 @@ def test_real_processes_replay_the_trace(here, blocks, tmp_path):
     assert any(resumed is not None for _, resumed in ranks[0])
 
 
-def test_in_a_notebook():
+def test_simulate_runs_asynchronous_clock_and_checks_compatibility():
     cost = gossip.Cost(gossip.work.Slow(factor=4.0))
     start = torch.zeros(D, dtype=torch.float64)
     options: dict[str, Any] = {"x0": start, "every": 4, "seed": 3, "cost": cost, "clock": Asynchronous()}
@@ -668,7 +668,7 @@ def test_in_a_notebook():
         ({"waiting": (0.1, 0.2), "phases": [[0, "synchronous"]]}, r"cannot both be set"),
     ],
 )
-def test_options_that_mean_nothing(options, says):
+def test_invalid_clock_options_raise(options, says):
     with pytest.raises(ValueError, match=says):
         Asynchronous(**options)
 
@@ -694,18 +694,18 @@ def test_options_that_mean_nothing(options, says):
         (gossip.NoLoCo(outer=sgd(0.7, momentum=0.9)), RING, {}, r"needs a pull below 0.543 on"),
     ],
 )
-def test_what_cannot_run_is_refused_with_a_remedy(algorithm, schedule, options, says):
+def test_incompatible_algorithm_or_schedule_raises_with_remedy(algorithm, schedule, options, says):
     with pytest.raises(gossip.Incompatible, match=says):
         Asynchronous(**options).check(algorithm, schedule)
 
 
-def test_messages_hold_the_buffers_that_are_averaged():
+def test_message_size_includes_averaged_optimizer_buffers():
     adam = partial(torch.optim.Adam, lr=0.01)
     sizes = [message_bytes(gossip.StateGossip(adam, b), torch.zeros(10)) for b in (None, ["exp_avg_sq"])]
     assert sizes == [120, 80]
 
 
-def test_other_refusals():
+def test_invalid_groups_unbounded_advance_and_lockstep_checkpoint_raise():
     with pytest.raises(ValueError, match=r"groups must be between 1 and n=8.*got 9"):
         Asynchronous(groups=9).parted(8)
     with pytest.raises(ValueError, match=r"must contain each of the workers 0…3 exactly once"):
@@ -753,7 +753,7 @@ def test_evaluations_lie_on_a_grid_of_virtual_seconds(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_grid_finer_than_events_are_apart_is_evaluated_where_something_happened(tmp_path):
+def test_tiny_evaluation_interval_evaluates_only_after_events(tmp_path):
     run_config(config(*SLOW, "clock.every_seconds=1e-9"), tmp_path)
     times = [row["simulated"] for row in rows(tmp_path)]
     assert 3 < len(times) < 500
@@ -761,7 +761,7 @@ def test_a_grid_finer_than_events_are_apart_is_evaluated_where_something_happene
 
 
 @pytest.mark.integration
-def test_options_of_the_algorithm_reach_the_clock(tmp_path):
+def test_clock_presets_converge_with_local_steps(tmp_path):
     for clock in ("swarm", "hybrid", "adaptive"):
         extra = ["clock.groups=2"] if clock == "hybrid" else []
         run_config(config(f"clock={clock}", "local_steps=2", *extra), tmp_path / clock)
@@ -797,7 +797,7 @@ def test_a_checkpoint_of_the_other_clock_is_refused(tmp_path):
         run_config(config(f"resume={tmp_path / 'asynchronous'}"), tmp_path / "b")
 
 
-def test_a_warm_up_of_the_messages_is_refused():
+def test_warmup_compressor_is_rejected():
     algorithm = gossip.Choco(compressor=gossip.RangeCoded(gossip.WarmUp(gossip.TopK(0.1))))
     with pytest.raises(gossip.Incompatible, match="WarmUp cannot run under the asynchronous clock"):
         gossip.Asynchronous().check(algorithm, graphs.as_schedule(graphs.ring(4)))
@@ -822,7 +822,7 @@ def test_stragglers_make_fewer_steps_in_rounds_of_equal_time():
         Asynchronous(interval=0)
 
 
-def test_a_checkpoint_of_a_former_version_loads_and_a_damaged_one_is_refused():
+def test_legacy_checkpoint_loads_and_damaged_trace_raises():
     run, _ = started(cost=RANDOM)
     run.advance(updates=40)
     table = run.table()

@@ -50,12 +50,12 @@ def test_fedavg_is_the_published_rule_and_computes_only_the_sampled_gradients():
         lambda x, workers, step: x - B + 0 * workers[:, None],
     ],
 )
-def test_a_gradient_that_expects_all_rows_gets_them(task):
+def test_gradient_function_that_needs_all_workers_gives_the_same_run(task):
     walk = gossip.RandomWalk(models=2)
     assert torch.equal(run(walk, task)[-1].x, run(walk)[-1].x)
 
 
-def test_a_walk_with_its_own_compute_gets_all_rows_unless_it_selects():
+def test_overridden_compute_gets_all_workers_unless_it_selects_active_ones():
     seen = []
 
     with pytest.warns(UserWarning, match="Own overrides compute but not select_active_rows"):
@@ -100,7 +100,7 @@ def test_a_budget_charges_the_active_workers():
     assert last.seconds <= 30 < further.seconds
 
 
-def test_a_clock_without_rounds_is_refused():
+def test_fedavg_rejects_asynchronous_clock():
     with pytest.raises(gossip.Incompatible, match="FedAvg with the asynchronous clock"):
         run(gossip.FedAvg(), clock=gossip.Asynchronous())
 
@@ -116,7 +116,7 @@ def save_walk(rank, size, store, path):
 
 
 @pytest.mark.slow
-def test_a_saved_walk_exports_its_model_and_goes_on_in_a_simulation(tmp_path):
+def test_random_walk_checkpoint_exports_and_resumes_in_simulation(tmp_path):
     algorithm, path = gossip.RandomWalk(ADAMW), tmp_path / "run.pt"
     values(launch(save_walk, N, tmp_path, path))
     records, net = run(algorithm), gossip.Network(graphs.as_schedule(GRAPH))

@@ -61,7 +61,7 @@ def assert_same(one, other):
 
 
 @pytest.mark.parametrize(("name", "overlap"), RUNS)
-def test_equal_speeds_give_the_run_with_so_many_local_steps(name, overlap):
+def test_interval_with_equal_speeds_matches_fixed_local_steps(name, overlap):
     algorithm, work = CASES[name], gossip.work.Constant(0.1)
     cosine = partial(CosineAnnealingLR, T_max=3 * ROUNDS)
     algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, cosine))
@@ -91,7 +91,7 @@ def train_wrapped(algorithm, overlap, clock, transport):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("name", "overlap"), [run for run in RUNS if run[0] not in SHARED_COUNT])
-def test_a_simulation_gives_the_models_of_wrap(name, overlap, monkeypatch):
+def test_simulated_interval_run_matches_wrap(name, overlap, monkeypatch):
     clock = threading.local()
     monkeypatch.setattr("time.perf_counter", lambda: getattr(clock, "now", 0.0))
     models = wrapped_in_threads(N, partial(train_wrapped, CASES[name], overlap, clock))
@@ -120,7 +120,7 @@ def test_placements_agree_even_if_a_process_hosts_only_the_straggler(name):
 
 
 @pytest.mark.parametrize("name", SHARED_COUNT)
-def test_methods_that_divide_by_the_steps_of_a_round_stay_exact(name):
+def test_exact_methods_reach_the_optimum_with_unequal_step_counts(name):
     algorithm = dataclasses.replace(CASES[name], optimizer=partial(torch.optim.SGD, lr=0.1))
     work, task = gossip.work.Constant([1.0, 1.5, 3.0, 1.0] * 2), lambda x, workers, steps: x - B[workers]
     (last,) = simulated(algorithm, work, 150, task, interval=INTERVAL, every=150)
@@ -170,7 +170,7 @@ def test_an_accumulated_step_takes_the_time_of_all_its_batches():
     assert found.seconds == expected.seconds
 
 
-def test_the_schedule_follows_the_mean_number_of_steps():
+def test_lr_schedule_follows_mean_step_count():
     """Half of the workers take 3 steps in a round and half take 1, so the means before the steps are 0, 1, 1 and 2, 3, 3."""
     factory = gossip.scheduled(partial(torch.optim.SGD, lr=1.0), partial(LambdaLR, lr_lambda=lambda t: 10.0**t))
     work, task = gossip.work.Constant([1.0, 3.0] * 4), lambda x, *_: -torch.ones_like(x)
@@ -178,7 +178,7 @@ def test_the_schedule_follows_the_mean_number_of_steps():
     assert float((last.x - X0).mean()) == pytest.approx((2121 + 101) / 2)
 
 
-def test_a_worker_that_returns_has_its_donors_optimizer_and_its_own_pace():
+def test_rejoining_worker_copies_optimizer_state_and_keeps_its_speed():
     options = RunOptions(interval=3.0, cost=gossip.Cost(gossip.work.Constant([1.0, 3.0, 1.0, 1.0])))
     options = dataclasses.replace(options, faults=gossip.Faults(gossip.faults.Kill(1, round=1, back=2)))
     run = LockstepRun(gradient, gossip.DiLoCo(ADAMW), graphs.as_schedule(graphs.ring(4)), X0.repeat(4, 1), options)
@@ -187,7 +187,7 @@ def test_a_worker_that_returns_has_its_donors_optimizer_and_its_own_pace():
     assert run.simulated == 9.0
 
 
-def test_after_a_loss_in_mid_exchange_all_go_on_with_the_largest_step_count():
+def test_recovery_mid_exchange_continues_from_largest_step_count():
     options = RunOptions(interval=3.0, cost=gossip.Cost(gossip.work.Constant([1.0, 3.0])))
     schedule = graphs.as_schedule(graphs.complete(2))
 
@@ -202,7 +202,7 @@ def test_after_a_loss_in_mid_exchange_all_go_on_with_the_largest_step_count():
     assert in_threads([[0], [1]], train) == [[6], [4]]
 
 
-def test_a_worker_that_is_left_out_forgets_buffers_that_are_not_finite():
+def test_nonfinite_skip_resets_the_workers_optimizer_buffers():
     def task(x, workers, steps):
         return torch.where(((workers == 3) & (steps == 1))[:, None], math.nan, x)
 
@@ -212,7 +212,7 @@ def test_a_worker_that_is_left_out_forgets_buffers_that_are_not_finite():
     assert_same(last.x, expected[-1].x)
 
 
-def test_many_rounds_of_random_steps_follow_the_rule():
+def test_step_counts_with_random_step_times_match_reference_loop():
     intervals, times = Intervals(RANDOM, N, 20.0), RANDOM(torch.zeros(3000, dtype=torch.int64), torch.arange(3000))
     ends, elapsed = [], 0.0
     for step, seconds in enumerate(times.tolist(), 1):
@@ -223,7 +223,7 @@ def test_many_rounds_of_random_steps_follow_the_rule():
     assert [intervals.count_steps(k + 1)[0] for k in range(len(ends))] == ends
 
 
-def test_a_number_of_steps_that_whole_rounds_reach_exactly_needs_no_further_round():
+def test_count_rounds_adds_no_round_at_exact_step_boundary():
     intervals = Intervals(gossip.work.Constant([1.0, 3.0]), 2, 3.0)  # a mean of two steps in a round
     assert [intervals.count_rounds(steps) for steps in (5.9, 6, 6 + 1e-12, 6.1)] == [3, 3, 3, 4]
 
@@ -246,7 +246,7 @@ def test_rounding_of_the_step_times_adds_no_step():
         ({"algorithm": gossip.AllReduce()}, "so it has no local steps"),
     ],
 )
-def test_refusals(options, message):
+def test_invalid_interval_options_raise(options, message):
     options = {"algorithm": gossip.DPSGD(), "interval": 1.0, "cost": gossip.Cost()} | options
     with pytest.raises(ValueError, match=message):
         list(gossip.simulate(gradient, mixing=graphs.ring(N), rounds=1, x0=X0, **options))

@@ -117,7 +117,7 @@ def chat_in_step(worker, steps):
     ],
     ids=["star", "complete, top-k", "complete", "star, signs"],
 )
-def test_the_sum_is_conserved_and_the_models_meet(topology, compressor):
+def test_live_gossip_conserves_sum_and_approaches_consensus(topology, compressor):
     def act(worker):
         chat_in_step(worker, 100)
         return worker.finish(rounds=0)
@@ -133,7 +133,7 @@ def test_the_sum_is_conserved_and_the_models_meet(topology, compressor):
     assert sum(r["bits"] for r in reports) == bits * 2 * sum(r["exchanges"] for r in reports)
 
 
-def test_both_ends_use_the_two_snapshots_although_they_move_meanwhile():
+def test_exchange_uses_snapshots_despite_concurrent_updates():
     """x_i and x_j move while the answer is on its way; each still gets half the difference of the snapshots 0 and 8."""
     asked = threading.Event()
 
@@ -154,7 +154,7 @@ def test_both_ends_use_the_two_snapshots_although_they_move_meanwhile():
     assert x.tolist() == [[104.0], [-46.0]]
 
 
-def test_the_last_rounds_bring_the_exact_average_of_a_small_graph_near():
+def test_finish_runs_gossip_rounds_to_near_consensus():
     _, x = together(graphs.ring(5), lambda worker: worker.finish())
     before = start(5)
     assert torch.allclose(x.sum(0), before.sum(0), rtol=0, atol=1e-12)
@@ -164,7 +164,7 @@ def test_the_last_rounds_bring_the_exact_average_of_a_small_graph_near():
     assert torch.allclose(x, W @ W @ W @ before, rtol=0, atol=1e-12)
 
 
-def test_lost_exchanges_touch_neither_end():
+def test_dropped_exchanges_conserve_the_sum():
     def act(worker):
         chat_in_step(worker, 200)
         return worker.finish(rounds=0)
@@ -175,7 +175,7 @@ def test_lost_exchanges_touch_neither_end():
     assert 0.3 < lost / (lost + kept) < 0.7
 
 
-def test_a_late_answer_is_awaited_in_proportion_to_the_mean_time_of_an_exchange():
+def test_overdue_reply_does_not_block_exchange_with_another_neighbour():
     tried = []
 
     def act(worker):
@@ -207,7 +207,7 @@ def test_a_link_that_is_cut_carries_nothing():
     assert reports[2]["exchanges"] == reports[2]["answers"] == 0
 
 
-def test_everybody_knows_everybodys_steps_in_the_end_and_waits_for_the_slow():
+def test_finish_waits_for_slow_workers_and_reports_step_shares():
     def act(worker):
         for _ in range(10 * (worker.rank + 1)):
             with worker.hold():
@@ -222,7 +222,7 @@ def test_everybody_knows_everybodys_steps_in_the_end_and_waits_for_the_slow():
     assert all(r["staleness/gradient/max"] >= r["staleness/gradient/mean"] >= 0 for r in reports)
 
 
-def test_steps_are_scaled_by_how_rare_they_are():
+def test_reweighting_scale_is_inverse_to_step_count_and_capped():
     worker = object.__new__(Live)
     worker.rank, worker.step_counts = 1, torch.tensor([10, 30, 20])
     assert worker.scale() == pytest.approx(20 / 30)
@@ -289,7 +289,7 @@ def test_processes_of_any_speed_conserve_the_sum(tmp_path, exchanges):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seconds", [0.0, pytest.param(5.0, marks=pytest.mark.slow)])
-def test_while_one_is_paused_the_others_go_on(tmp_path, seconds):
+def test_paused_worker_does_not_block_the_others(tmp_path, seconds):
     reports, rows = zip(*values(launch(with_a_signal, 4, tmp_path, tmp_path, signal.SIGSTOP, seconds)))
     assert_conserved(rows)
     assert all(r["lost"] == {} for r in reports)
@@ -297,7 +297,7 @@ def test_while_one_is_paused_the_others_go_on(tmp_path, seconds):
 
 
 @pytest.mark.slow  # tests/experiments/runners/test_faults.py has a death in a live run, and the next test
-def test_a_death_costs_its_edges_and_not_the_run(tmp_path):
+def test_survivors_reach_consensus_after_worker_death(tmp_path):
     outcomes = launch(with_a_signal, 4, tmp_path, tmp_path, signal.SIGKILL)
     assert outcomes[3].exitcode == -signal.SIGKILL
     survivors = values(outcomes[:3])
@@ -329,7 +329,7 @@ def restarted(rank, size, store, folder):
 
 
 @pytest.mark.integration
-def test_a_restarted_worker_takes_a_neighbours_model_and_is_back(tmp_path):
+def test_restarted_worker_rejoins_with_a_neighbours_model(tmp_path):
     outcomes = launch(restarted, 4, tmp_path, str(tmp_path))
     assert outcomes.pop(2).exitcode == -signal.SIGKILL
     said = values(outcomes)
@@ -414,7 +414,7 @@ if child:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("trouble", [pytest.param("none", marks=pytest.mark.slow), "a mistake"])
-def test_scripts_end_with_their_exit_codes(tmp_path, trouble):
+def test_scripts_exit_with_correct_code_without_abort(tmp_path, trouble):
     """In an interpreter of its own, and one forked from it, whose finalization aborts while a thread waits for a message."""
     exitcode, _ = script(LOOP, tmp_path, trouble, str(tmp_path))
     one, two = ((tmp_path / f"said {rank}").read_text() for rank in range(2))
@@ -443,7 +443,7 @@ def unfinished(rank, size, store):
 
 
 @pytest.mark.integration
-def test_disconnect_finishes_a_live_run_that_nobody_holds_any_more(tmp_path):
+def test_disconnect_finishes_unreferenced_live_run(tmp_path):
     assert values(launch(unfinished, 3, tmp_path)) == [([1.0, 1.0], [])] * 3
 
 
@@ -476,7 +476,7 @@ def automatic(rank, size, store):
 
 
 @pytest.mark.integration
-def test_gamma_is_found_and_layers_are_bound_before_a_live_run(tmp_path):
+def test_live_run_resolves_auto_gamma_and_binds_layout(tmp_path):
     for gamma, shrunk, bound in values(launch(automatic, 2, tmp_path)):
         assert 0.05 < gamma <= 1
         assert shrunk < 0.1
@@ -484,7 +484,7 @@ def test_gamma_is_found_and_layers_are_bound_before_a_live_run(tmp_path):
 
 
 @pytest.mark.slow
-def test_fast_workers_pull_the_model_to_their_data_and_reweighting_mends_it(tmp_path):
+def test_reweighting_reduces_bias_towards_fast_workers(tmp_path):
     """Worker 0 steps most often, so that D-PSGD ends near Σ share_i b_i; with `reweight` nearer to the mean 1."""
     biased = values(launch(wrapped, 3, tmp_path, Pace((1, 3, 3)), False, False))[0]
     mended = values(launch(wrapped, 3, tmp_path, Pace((1, 3, 3)), False, True))[0]
@@ -495,7 +495,7 @@ def test_fast_workers_pull_the_model_to_their_data_and_reweighting_mends_it(tmp_
     assert abs(mended[0] - 1) < 0.5 * abs(biased[0] - 1)
 
 
-def test_what_cannot_be_live_is_refused():
+def test_live_clock_rejects_incompatible_algorithms_and_options():
     with pytest.raises(gossip.Incompatible, match="AllReduce averages over all workers"):
         refuse_unless_pairwise(gossip.AllReduce())
     with pytest.raises(gossip.Incompatible, match="GradientTracking has no overlapped form"):
@@ -520,7 +520,7 @@ def test_what_cannot_be_live_is_refused():
         gossip.wrap(inner, gossip.DPSGD(), graphs.ring(3), clock="live", overlap=True)
 
 
-def test_edges_are_those_of_w():
+def test_edges_of_recovers_topology_from_mixing_matrix():
     topology = edges_of(graphs.static(graphs.metropolis(graphs.star(5))))
     assert torch.equal(topology.edge_index, graphs.star(5).edge_index)
 
@@ -597,7 +597,7 @@ FORGED = {
 
 
 @pytest.mark.parametrize("wrong", FORGED)
-def test_a_header_that_cannot_be_true_closes_the_edge_and_nothing_else(wrong):
+def test_invalid_header_closes_only_the_affected_edge(wrong):
     """Worker 1 of a path of three speaks nonsense to 0 once; these part, and 1 and 2 go on."""
 
     def act(worker):
@@ -639,7 +639,7 @@ def test_a_header_that_cannot_be_true_closes_the_edge_and_nothing_else(wrong):
     assert x.isfinite().all()
 
 
-def test_a_worker_that_is_not_finite_ends_alone_and_the_last_rounds_mix_nothing_of_it():
+def test_nonfinite_worker_is_excluded_from_final_mixing():
     def act(worker):
         chat(worker, 30, 0.001)
         if worker.rank != 1:
@@ -657,7 +657,7 @@ def test_a_worker_that_is_not_finite_ends_alone_and_the_last_rounds_mix_nothing_
     assert not any(report["averaged"] for report in reports)
 
 
-def test_an_exchange_that_could_not_be_sent_has_not_begun():
+def test_failed_send_leaves_no_pending_exchange():
     """The worker leaves the step out, and goes on with all neighbours."""
     mended = threading.Event()  # no message may arrive before, as its answer would be refused in a thread
 
@@ -681,7 +681,7 @@ def test_an_exchange_that_could_not_be_sent_has_not_begun():
     assert all(r["lost"] == {} for r in reports)
 
 
-def test_a_neighbour_that_comes_late_keeps_no_other_waiting(monkeypatch):
+def test_late_neighbour_does_not_block_other_connections(monkeypatch):
     """The edges of a worker share the connection to the store, and each waits there for its neighbour."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     host = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)

@@ -21,7 +21,7 @@ def gaussian(m: int, d: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("bits", WIDTHS)
 @pytest.mark.parametrize(("d", "bucket"), [(5, 256), (1003, 24), (TILE + 777, 256), (2 * TILE + 99, TILE + 8)])
-def test_each_number_becomes_the_nearest_level_of_its_bucket(bits, d, bucket):
+def test_elements_round_to_nearest_level_of_their_bucket(bits, d, bucket):
     x = gaussian(3, d) * torch.logspace(-3, 3, d, dtype=torch.float64)
     expected = []
     for part in x.split(bucket, 1):
@@ -36,7 +36,7 @@ def test_each_number_becomes_the_nearest_level_of_its_bucket(bits, d, bucket):
 
 
 @pytest.mark.parametrize(("bits", "loss"), [(1, 0.363), (2, 0.119), (3, 0.0374), (4, 0.0115)])
-def test_bytes_and_the_loss_on_gaussian_rows(bits, loss):
+def test_bits_and_gaussian_quantization_error_match_theory(bits, loss):
     """The losses are those of Max's best uniform quantisers."""
     x = gaussian(1, 256 * 400).float()
     payload = made(bits)(x)
@@ -45,7 +45,7 @@ def test_bytes_and_the_loss_on_gaussian_rows(bits, loss):
 
 
 @pytest.mark.parametrize("bits", WIDTHS)
-def test_delta_holds_for_spikes_of_every_width(bits):
+def test_contraction_bound_holds_for_spikes_of_every_width(bits):
     x = torch.ones(256, 256, dtype=torch.float64).tril()
     gain = 1 - (made(bits)(x).dense() - x).square().sum(1) / x.square().sum(1)
     assert float(gain.min()) >= made(bits).delta(600) * (1 - 1e-9) > 0.7 / 256
@@ -57,7 +57,7 @@ def test_four_bits_keep_most_of_a_heavy_tail():
     assert (made(4)(x).dense() - x).square().sum() < 0.2 * x.square().sum()
 
 
-def test_signs_with_one_scale_stay_as_released():
+def test_unbucketed_sign_keeps_backward_compatible_repr_and_gamma():
     @dataclasses.dataclass(frozen=True)
     class Own(gossip.Sign):
         factor: float
@@ -70,7 +70,7 @@ def test_signs_with_one_scale_stay_as_released():
 @pytest.mark.parametrize(
     "options", [{"bits": 1}, {"bits": 5}, {"bits": 2.0}, {"bits": "2"}, {"bucket": 0}, {"bucket": 100}]
 )
-def test_bad_options_are_named(options):
+def test_invalid_option_error_names_option_and_value(options):
     ((name, value),) = options.items()
     with pytest.raises(ValueError, match=f"{name} must be .*got {value!r}"):
         gossip.NearestRounding(**options)

@@ -154,7 +154,7 @@ def test_sign_of_gaussian_rows_has_delta_two_over_pi():
     assert torch.allclose(error, torch.full((4,), 1 - 2 / math.pi, dtype=torch.float64), rtol=0, atol=0.02)
 
 
-def test_reference_bits():
+def test_message_bits_match_reference_values():
     """Bits at d = 2000: 64-bit values with 32-bit indices, a key, and one bit a coordinate (algorithms.md, section 4)."""
     x = torch.ones(1, 2000, dtype=torch.float64)
     assert Identity()(x).bits == 128_000
@@ -223,7 +223,7 @@ def test_top_k_of_a_long_row_is_exact_with_ties_to_the_lowest_index(kind, ratio)
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float16, torch.bfloat16])
-def test_top_k_of_a_long_row_in_other_dtypes(dtype):
+def test_top_k_of_long_vector_is_exact_across_dtypes(dtype):
     x = long_rows()["normal"].to(dtype)[None]  # coarse dtypes have many ties
     expected = x.abs().sort(dim=1, descending=True, stable=True).indices[:, : kept(0.01, LONG)].sort(1).values
     assert torch.equal(TopK(0.01)(x).index.long().sort(1).values, expected)
@@ -231,7 +231,7 @@ def test_top_k_of_a_long_row_in_other_dtypes(dtype):
 
 @pytest.mark.parametrize("bad", [1, 5000, LONG])
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_a_long_diverged_row_is_refused(bad, value):
+def test_top_k_rejects_long_nonfinite_vector(bad, value):
     x = long_rows()["normal"].expand(3, -1).clone()
     x[1, torch.randperm(LONG, generator=torch.Generator().manual_seed(1))[:bad]] = value
     with pytest.raises(ValueError, match=r"Row 1 holds NaN or an infinity"):
@@ -245,7 +245,7 @@ def draws(compressor, x, count=4000) -> torch.Tensor:
     return compressor(x.expand(count, -1).contiguous(), keys(count)).dense().double()
 
 
-def test_the_relative_errors_of_the_literature():
+def test_relative_compression_errors_match_reference_values():
     """One Gaussian row of 2,000 (algorithms.md, section 4): errors that follow from the row's own norms."""
     x = torch.randn(2000, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
     square, one, largest = float(x.square().sum()), float(x.abs().sum()), float(x.abs().max())
@@ -265,7 +265,7 @@ def test_the_relative_errors_of_the_literature():
     assert found(QSGD(16, rescaled=True)) == pytest.approx(rescaled, rel=0.02)
 
 
-def test_two_means_are_the_projection():
+def test_one_bit_decodes_to_means_of_positive_and_negative_elements():
     x = torch.randn(5, 100, generator=torch.Generator().manual_seed(0), dtype=torch.float64) + 1
     q = OneBit()(x).dense()
     for row, out in zip(x, q):
@@ -277,7 +277,7 @@ def test_two_means_are_the_projection():
 
 
 @given(st.lists(st.floats(-1e3, 1e3), min_size=1, max_size=30), st.integers(0, 1000), st.sampled_from([1, 2, 5, 8]))
-def test_stochastic_rounding_stays_between_the_levels_around(numbers, seed, bits):
+def test_stochastic_rounding_error_is_at_most_one_level(numbers, seed, bits):
     """Constant rows and single numbers are exact, nothing is off by a step (hivemind 202, 591)."""
     x = torch.tensor([numbers], dtype=torch.float64)
     q = StochasticRounding(bits)(x, keys(1, seed)).dense()
@@ -288,7 +288,7 @@ def test_stochastic_rounding_stays_between_the_levels_around(numbers, seed, bits
 
 
 @given(st.sampled_from(ALL), st.integers(1, 40), st.integers(0, 2**30), st.sampled_from([torch.float32, torch.float64]))
-def test_values_are_levels_of_the_row(compressor, d, seed, dtype):
+def test_quantized_values_stay_in_range_and_preserve_zeros(compressor, d, seed, dtype):
     """Codes stay in range whatever is rounded: dense values are within the norm, and zeros stay zero where zero is a level."""
     x = torch.randn(2, d, generator=torch.Generator().manual_seed(seed)).to(dtype)
     x[1, 0] = 0
@@ -305,7 +305,7 @@ def test_values_are_levels_of_the_row(compressor, d, seed, dtype):
 
 
 @given(st.sampled_from([2, 3, 8]), st.floats(0.1, 10), st.integers(0, 10_000), st.floats(-1e3, 1e3))
-def test_moniqua_is_read_near_the_receiver(bits, theta, seed, offset):
+def test_moniqua_decodes_within_one_level_if_receiver_is_within_theta(bits, theta, seed, offset):
     g = torch.Generator().manual_seed(seed)
     y = torch.randn(1, 50, generator=g, dtype=torch.float64) * 3 + offset
     x = y + (2 * torch.rand(1, 50, generator=g, dtype=torch.float64) - 1) * theta * 0.999
@@ -330,7 +330,7 @@ def test_moniqua_is_unbiased_where_theta_holds_and_wraps_where_it_does_not():
 
 
 @pytest.mark.parametrize("cast", CASTS, ids=repr)
-def test_casts_are_torchs_own(cast):
+def test_cast_rounds_like_torch(cast):
     """At a scale of one: every number of the type is sent exactly, and what is between as torch rounds it."""
     kind = getattr(torch, cast.dtype)
     if cast.dtype == "float8_e4m3fn":  # the largest that stands below 2^8, where the scale is one
@@ -345,7 +345,7 @@ def test_casts_are_torchs_own(cast):
     assert torch.equal(cast(x).dense(), (x / scale).to(kind).float() * scale)
 
 
-def test_an_unknown_type_is_refused():
+def test_cast_rejects_unsupported_dtype():
     with pytest.raises(ValueError, match="dtype must be one of the strings 'float16', 'bfloat16'.*got 'int8'"):
         Cast("int8")
 
@@ -391,7 +391,7 @@ def test_packing_is_reversible_in_any_tiles(base, d, cut, seed):
     ],
     ids=repr,
 )
-def test_bits_on_the_wire(compressor, bits):
+def test_quantizer_message_bits_match_formulas(compressor, bits):
     """The formulas of algorithms.md, section 4, to the bit at d = 2,000 in float32."""
     assert compressor(torch.randn(1, 2000, generator=torch.Generator().manual_seed(0)), keys(1)).bits == bits
 
@@ -440,7 +440,7 @@ def test_the_worker_that_diverged_is_named_before_anything_is_sent():
     assert torch.equal(net.meter.bits, bits)
 
 
-def test_norms_of_any_tile_are_those_of_torch():
+def test_tiled_norms_match_torch():
     for d in (1, 50, TILE + 33):
         x = torch.randn(3, d, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
         for p in (2, math.inf):
@@ -465,7 +465,7 @@ def test_norms_of_any_tile_are_those_of_torch():
         (lambda: Moniqua(bits=1), "bits must be .*got 1"),
     ],
 )
-def test_options_are_checked(make, text):
+def test_invalid_compressor_options_raise(make, text):
     with pytest.raises(ValueError, match=text):
         make()
 
@@ -478,7 +478,7 @@ def test_natural_refuses_what_would_be_rounded_to_infinity():
 # -- dither --------------------------------------------------------------------------------------------------------------------
 
 
-def test_dither_is_flat_odd_and_the_words_of_uniform():
+def test_dither_is_uniform_odd_and_consistent_with_rng_uniform():
     d = 40_000
     bits = rng.Bits(keys(3), d)
     numbers = bits(slice(0, 3), 0, d).clone()
@@ -503,7 +503,7 @@ def test_numpy_and_torch_agree_on_the_dither():
     assert torch.equal(rng.Bits(key, 400)(slice(0, 2), 1000, 400), expected.view(torch.int16))
 
 
-def test_natural_rounds_up_as_often_as_down():
+def test_natural_rounds_symmetrically_near_powers_of_two():
     """The dither is symmetric, so what lies closer to a power of two than its grid goes there, from below and from above."""
     for x, nearest in ((1 + 2.0**-17, 1.0), (2 - 2.0**-17, 2.0)):
         row = torch.full((1, 400_000), x, dtype=torch.float64)
@@ -526,7 +526,7 @@ def test_natural_rounds_up_as_often_as_down():
         (Cast("float8_e5m2"), torch.full((1, 4), 3.4e38)),
     ],
 )
-def test_what_would_be_rounded_to_infinity_is_refused(compressor, row):
+def test_quantizers_raise_if_rounding_would_overflow(compressor, row):
     with pytest.raises(ValueError, match="would be rounded to infinity"):
         compressor(row, keys(1))
     assert compressor(row / 4, keys(1)).dense().isfinite().all()
@@ -534,7 +534,7 @@ def test_what_would_be_rounded_to_infinity_is_refused(compressor, row):
 
 @pytest.mark.parametrize("bucket", [8, 1000, 40_968, 1 << 16, TILE])
 @pytest.mark.parametrize("kind", ["float16", "float8_e4m3fn", "float8_e5m2"])
-def test_buckets_of_casts_are_casts_of_their_own(kind, bucket):
+def test_bucketed_cast_matches_casting_each_bucket(kind, bucket):
     d = 200 if bucket == 8 else 2 * TILE + 77
     x = torch.randn(2, d, generator=torch.Generator().manual_seed(0)) * torch.logspace(-8, 8, d)
     q = Cast(kind, bucket)(x)
@@ -595,7 +595,7 @@ def test_the_length_of_packed_indices_does_not_depend_on_them(where):
 
 @pytest.mark.parametrize("d", [1000, 10**6, 10**8])
 @pytest.mark.parametrize("share", [1e-3, 1e-2, 1e-1])
-def test_packed_indices_take_two_bits_more_than_their_gap(d, share):
+def test_packed_index_size_is_near_the_entropy_bound(d, share):
     """k (2 + log₂(d/k)) bits up to a byte or two, against a floor of log₂ binomial(d, k) ≈ k (1.44 + log₂(d/k))."""
     k = int(d * share)
     bits = 8 * packed_bytes(d, k)
@@ -604,7 +604,7 @@ def test_packed_indices_take_two_bits_more_than_their_gap(d, share):
     assert bits < 32 * k
 
 
-def test_packed_bytes_grow_with_k_so_that_a_cap_bounds_them():
+def test_packed_index_size_is_monotonic_in_k():
     for d in (1, 7, 64, 1000):
         sizes = [packed_bytes(d, k) for k in range(1, d + 1)]
         assert sizes == sorted(sizes)
@@ -613,7 +613,7 @@ def test_packed_bytes_grow_with_k_so_that_a_cap_bounds_them():
 
 
 @pytest.mark.parametrize("d", [2**33, 2**40])
-def test_packed_indices_above_two_to_the_31(d):
+def test_packed_indices_round_trip_beyond_int32(d):
     index = torch.tensor([[5, 2**31, 2**32 + 1, d - 1]])
     assert torch.equal(unpack(pack(index, d), d, 4), index)
     assert torch.equal(unpack(pack(index[:, 3:], d), d, 1), index[:, 3:])
@@ -631,7 +631,7 @@ def test_the_index_format_changes_the_bits_only(indices):
 
 
 @pytest.mark.parametrize("compressor", [TopK(0.02), RandK(0.02)], ids=repr)
-def test_a_receiver_finds_the_indices_that_the_sender_has_kept(compressor):
+def test_receiver_decodes_the_indices_cached_by_sender(compressor):
     """Also those of a message that was compressed in several parts."""
     x = gaussian(16, 20_000, dtype=torch.float32)
     net = gossip.Network(graphs.as_schedule(graphs.ring(16)))
@@ -642,7 +642,7 @@ def test_a_receiver_finds_the_indices_that_the_sender_has_kept(compressor):
     assert torch.equal(received.dense(), sent.dense())
 
 
-def test_nearly_all_coordinates_travel_with_a_bitmap():
+def test_high_density_top_k_encodes_indices_as_bitmap():
     x = gaussian(1, 800, dtype=torch.float32)
     assert TopK(0.9)(x).bits == 720 * 32 + 800
 
@@ -717,7 +717,7 @@ def test_block_top_k_sends_one_index_a_block():
 
 
 @given(stacks(), st.sampled_from([0.1, 0.5, 1.0]), st.sampled_from([0.2, 1.0]))
-def test_threshold_keeps_what_is_large_against_the_row_up_to_the_cap(x, threshold, ratio):
+def test_threshold_keeps_relatively_large_elements_up_to_cap(x, threshold, ratio):
     d = x.shape[1]
     cap = max(1, round(ratio * d))
     dense, used = Threshold(threshold, ratio)(x).dense(), Threshold(threshold, ratio)(x).used
@@ -745,7 +745,7 @@ def test_an_absolute_threshold_may_send_nothing():
         Threshold(2.0)
 
 
-def test_what_is_metered_of_a_varying_message_is_what_is_used():
+def test_variable_length_message_is_metered_by_used_bytes():
     """Two workers send rows of 1 and of 4 large coordinates: a count of 32 bits, and 4 or 16 bytes with a byte of index."""
     x = torch.zeros(2, 8)
     x[0, 3], x[1, 2:6] = 1.0, 1.0
@@ -781,7 +781,7 @@ def test_low_rank_is_a_projection_for_any_matrix(seed, shape, rank):
         )
 
 
-def test_the_warm_start_tends_to_the_best_approximation():
+def test_low_rank_warm_start_converges_to_best_approximation():
     """40 × 50 Gaussian, r = 2: relative error of the best is about .84, of one cold iteration more (algorithms.md, 4)."""
     x, compressor = gaussian(1, 2000), LowRank(2, shape=(40, 50))
     best = 1 - torch.linalg.svdvals(x.view(40, 50))[:2].square().sum() / x.square().sum()
@@ -793,7 +793,7 @@ def test_the_warm_start_tends_to_the_best_approximation():
     assert float(best) == pytest.approx(0.84, abs=0.02)
 
 
-def test_a_start_that_has_died_out_is_drawn_anew():
+def test_low_rank_redraws_degenerate_warm_start():
     compressor, memory = LowRank(1, shape=(2, 2)), torch.tensor([[[1.0], [0.0]]], dtype=torch.float64)
     x = torch.tensor([[0.0, 0.0, 0.0, 1.0]], dtype=torch.float64)  # orthogonal to the start
     assert not compressor(x, keys(1), memory).dense().any()
@@ -806,12 +806,12 @@ def test_a_start_that_has_died_out_is_drawn_anew():
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
-def test_low_rank_in_float32_at_any_scale(scale):
+def test_low_rank_is_accurate_in_float32_at_any_scale(scale):
     x = (torch.outer(torch.arange(1.0, 4), torch.arange(1.0, 5)) * scale).view(1, 12)
     assert torch.allclose(LowRank(2, shape=(3, 4))(x, keys(1)).dense() / scale, x / scale, rtol=1e-5)
 
 
-def test_orthonormal_columns():
+def test_orthonormal_normalizes_columns_and_zeroes_dependent_ones():
     P = orthonormal(torch.cat((gaussian(3, 24).view(3, 8, 3), torch.ones(3, 8, 2, dtype=torch.float64)), 2))
     gram = P.mT @ P
     assert torch.allclose(gram, torch.diag_embed(gram.diagonal(dim1=1, dim2=2)), atol=1e-12)
@@ -822,7 +822,7 @@ def test_orthonormal_columns():
 # -- layers ---------------------------------------------------------------------------------------------------------------
 
 
-def test_per_layer_or_over_the_model():
+def test_per_layer_top_k_selects_from_every_layer_unlike_global_top_k():
     """The second layer's values are ten times larger: over the model all picks fall there (GRACE issue 9)."""
     layout = Layout.of(torch.nn.Sequential(torch.nn.Linear(7, 7, bias=False), torch.nn.Linear(7, 7, bias=False)))
     x = torch.cat((torch.arange(1.0, 50), torch.arange(10.0, 500, 10)))[None]
@@ -833,7 +833,7 @@ def test_per_layer_or_over_the_model():
     assert int((each[0, :49] != 0).sum()) == 5
 
 
-def test_small_layers_go_as_they_are_and_weights_as_matrices():
+def test_per_layer_skips_small_layers_and_compresses_weights_as_matrices():
     model = torch.nn.Sequential(torch.nn.Linear(6, 5), torch.nn.Linear(5, 4))
     layout = Layout.of(model)
     compressor = PerLayer(LowRank(1)).bind(layout)
@@ -850,7 +850,7 @@ def test_small_layers_go_as_they_are_and_weights_as_matrices():
         compressor(torch.zeros(1, 10), keys(1))
 
 
-def test_layers_may_have_messages_of_any_length():
+def test_per_layer_supports_variable_length_messages():
     """Their bytes follow each other without gaps, and what lies behind them is stale."""
     x = torch.tensor([[9.0, 1.0, 9.0, 0.0, 0.0, 0.0, 2.0], [1.0, 0.0, 0.0, 3.0, 3.0, 3.0, 3.0]])
     q = PerLayer(Threshold(0.5, ratio=1.0), layout=[(3,), (4,)])(x)
@@ -863,7 +863,7 @@ def test_layers_may_have_messages_of_any_length():
     assert PerLayer(Threshold(), layout=[(3,), (4,)])(x[:0]).dense().shape == (0, 7)
 
 
-def test_layers_draw_apart():
+def test_per_layer_uses_independent_randomness_for_each_layer():
     q = PerLayer(RandK(0.5), layout=[(50,), (50,)])(torch.ones(1, 100), keys(1)).dense()[0]
     assert not torch.equal(q[:50], q[50:])
 
@@ -872,7 +872,7 @@ def test_layers_draw_apart():
 
 
 @given(stacks())
-def test_a_composition_errs_by_the_sum_of_both(x):
+def test_compose_squared_error_is_the_sum_of_both_stages(x):
     """‖C(x) − x‖² = ‖S(x) − x‖² + ‖Q(v) − v‖²."""
     x = x.clamp(-1e6, 1e6)
     sparsifier, quantiser = TopK(0.3), Sign()
@@ -886,7 +886,7 @@ def test_a_composition_errs_by_the_sum_of_both(x):
 @pytest.mark.parametrize(
     "quantiser", [gossip.Sign(), gossip.OneBit(), gossip.StochasticRounding(bits=1), gossip.LowRank(1)], ids=repr
 )
-def test_what_a_quantiser_makes_of_the_padding_of_a_last_block_is_not_added(quantiser):
+def test_compose_discards_quantized_padding_of_last_block(quantiser):
     """Sign makes a number of each of the three zeros that fill the second block, all of which went to the last coordinate."""
     x = gaussian(2, 5)
     padded = torch.nn.functional.pad(x, (0, 3))
@@ -906,14 +906,14 @@ def test_what_a_quantiser_makes_of_the_padding_of_a_last_block_is_not_added(quan
     ],
     ids=repr,
 )
-def test_what_leaves_the_range_of_the_dtype_is_refused(compressor, x):
+def test_dtype_overflow_during_compression_raises(compressor, x):
     x[:2] /= 4096
     assert compressor(x[:2], keys(2)).dense().isfinite().all()
     with pytest.raises(NotFinite, match="Row 2 holds"):
         compressor(x, keys(3))
 
 
-def test_composed_bits():
+def test_compose_counts_bits_and_requires_sparsifier_first():
     x = gaussian(1, 2000, dtype=torch.float32)
     q = Compose(TopK(0.01), Sign())(x)
     assert q.bits == 8 * packed_bytes(2000, 20) + 8 * 3 + 32
@@ -923,7 +923,7 @@ def test_composed_bits():
         Compose(Sign(), TopK())
 
 
-def test_both_unbiased_makes_unbiased():
+def test_composition_of_unbiased_compressors_is_unbiased():
     d, rows = 24, 30_000
     x = torch.linspace(-1, 2, d, dtype=torch.float64)
     compressor = Compose(RandK(0.5, unbiased=True), gossip.QSGD(4))
@@ -934,7 +934,7 @@ def test_both_unbiased_makes_unbiased():
     assert compressor.delta(d) == pytest.approx(1 - omega)
 
 
-def test_the_ratio_warms_up_and_a_checkpoint_knows_where_it_is():
+def test_warmup_ratio_follows_stages_and_is_resumable():
     compressor = WarmUp(TopK(0.02), stages=2, rounds=3, factor=5.0)
     x = gaussian(2, 100)
     memory = memory_of(compressor, x)
@@ -961,7 +961,7 @@ def test_the_ratio_warms_up_and_a_checkpoint_knows_where_it_is():
 
 @given(st.lists(st.integers(0, 20) | st.integers(0, 2**62), max_size=60), st.sampled_from([16, 512]))
 @example([2**54 - 1, 2**57 - 8, 2**62], 16)
-def test_streams_survive_coding(numbers, direct):
+def test_range_coding_round_trips_multiple_streams(numbers, direct):
     numbers = np.array(numbers, np.int64)
     twice = encode([(numbers, direct), (numbers[:3] % 7, 16)])
     back = decode(twice, [(len(numbers), direct), (len(numbers[:3]), 16)])
@@ -970,7 +970,7 @@ def test_streams_survive_coding(numbers, direct):
 
 
 @given(st.integers(0, 2**32), st.integers(1, 3000), st.sampled_from([1e-4, 0.03, 0.5, 0.9999]))
-def test_many_numbers_survive_coding_in_a_table_and_their_entropy(seed, count, share):
+def test_range_coding_round_trips_within_entropy_plus_table_size(seed, count, share):
     """n numbers, K of them different, of entropy H: n H bits, 0.04 n for coarse steps, 12 K for the table, 3 bytes."""
     numbers = np.random.default_rng(seed).geometric(share, count) % 16
     frequency = np.unique(numbers, return_counts=True)[1] / count
@@ -981,7 +981,7 @@ def test_many_numbers_survive_coding_in_a_table_and_their_entropy(seed, count, s
 
 
 @given(st.lists(st.integers(0, 15), min_size=8, max_size=20))
-def test_a_carry_that_is_pending_at_the_end_of_a_code_is_no_loss(symbols):
+def test_range_coder_flushes_pending_carry(symbols):
     """The worst for a range coder: each symbol is the one in whose interval the coder's numbers overflow."""
     stream = pytest.importorskip("constriction").stream
     encoder, uniform = stream.queue.RangeEncoder(), stream.model.Uniform(16)
@@ -994,7 +994,7 @@ def test_a_carry_that_is_pending_at_the_end_of_a_code_is_no_loss(symbols):
         assert decoder.decode(uniform, len(symbols)).tolist() == symbols
 
 
-def test_a_code_is_the_same_bytes_on_every_machine():
+def test_range_coder_output_matches_golden_checksum():
     square = np.arange(5000) ** 2 % 1000
     assert zlib.crc32(encode([(square, 16), (square % 5, 512)])) == 526_028_295
 
@@ -1005,7 +1005,7 @@ CODED = [TopK(0.05), TopK(0.05, indices="plain"), RandK(0.05), BlockTopK(0.1, bl
 
 @pytest.mark.parametrize("inner", [c for c in CODED if not isinstance(c, RandK)], ids=repr)
 @pytest.mark.parametrize("d", [0, 40, 20_000])
-def test_coding_loses_nothing_and_is_never_longer_by_more_than_the_bytes_of_its_length(inner, d):
+def test_range_coding_is_lossless_and_adds_at_most_a_length_field(inner, d):
     x = gaussian(3, d, dtype=torch.float32)
     plain, coded = inner(x, keys(3)), RangeCoded(inner)(x, keys(3))
     arrived = coded.like(tuple(p.clone() for p in coded.parts()))
@@ -1036,7 +1036,7 @@ def test_short_coded_messages_are_within_five_percent_of_their_entropy(inner, d)
     assert RangeCoded(inner)(x, keys(1)).bits <= 1.05 * entropy(inner(x, keys(1)))
 
 
-def test_entropy_is_that_of_the_frequencies():
+def test_payload_entropy_uses_empirical_frequencies():
     x = torch.zeros(1, 64)
     x[0, torch.tensor([1, 3, 5, 7, 10, 13, 16, 19])] = 1.0  # gaps 1 four times, then 2 four times: a bit each
     payload = TopK(8 / 64)(x)
@@ -1046,7 +1046,7 @@ def test_entropy_is_that_of_the_frequencies():
         RangeCoded(RandK(0.1))(x, keys(1))
 
 
-def test_every_index_and_code_is_found():
+def test_codecs_of_finds_all_index_and_code_parts():
     x = gaussian(1, 500, dtype=torch.float32)
     assert list(codecs_of(TopK(0.1)(x))) == [1]
     assert list(codecs_of(Compose(TopK(0.1), gossip.QSGD(7))(x, keys(1)))) == [0, 1]
@@ -1075,7 +1075,7 @@ def test_choco_with_a_warm_start_finds_the_average(compressor):
     [LowRank(1), Threshold(), slow_unless(False, RangeCoded(TopK(0.2)))],
     ids=lambda c: type(c).__name__,
 )
-def test_memory_and_varying_lengths_under_the_asynchronous_clock(compressor):
+def test_stateful_and_variable_length_compressors_train_asynchronously(compressor):
     """Workers meet in pairs, so the rows of a message are others each time."""
     b = gaussian(8, 20)
     algorithm = gossip.Choco(compressor=compressor, gamma=0.1)
@@ -1085,7 +1085,7 @@ def test_memory_and_varying_lengths_under_the_asynchronous_clock(compressor):
     assert float((last.x.mean(0) - b.mean(0)).square().sum()) < 0.3 * float(b.mean(0).square().sum())
 
 
-def test_a_warm_up_is_refused_where_two_who_meet_have_sent_different_numbers_of_messages():
+def test_asynchronous_clock_rejects_warmup_compressor():
     algorithm = gossip.Choco(compressor=WarmUp(TopK(0.2), 2, 5), gamma=0.1)
     with pytest.raises(
         gossip.Incompatible, match=r"WarmUp cannot run under the asynchronous clock.*Use TopK\(ratio=0.2"

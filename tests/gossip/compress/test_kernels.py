@@ -93,7 +93,7 @@ def threads(count):
 
 
 @pytest.mark.parametrize("compressor", QUANTIZERS, ids=repr)
-def test_both_encode_and_decode_alike(compressor):
+def test_kernel_encoding_and_decoding_match_torch_fallback(compressor):
     for m, d in SHAPES:
         x, start = rows(m, d), rows(m, d, seed=1)
         compiled, plain = both(lambda: compressor(x, keys(m)))  # noqa: B023
@@ -116,7 +116,7 @@ def test_the_kernel_runs_unless_it_is_switched_off():
 
 
 @pytest.mark.integration
-def test_the_portable_code_gives_the_same_messages(monkeypatch):
+def test_kernel_without_avx_gives_identical_messages(monkeypatch):
     x = rows(2, 1007)
     expected = [compressor(x, keys(2)) for compressor in QUANTIZERS]
     decoded = [q.dense() for q in expected]
@@ -130,7 +130,7 @@ def test_the_portable_code_gives_the_same_messages(monkeypatch):
 
 @pytest.mark.parametrize("compressor", QUANTIZERS[2::3], ids=repr)
 @pytest.mark.parametrize("size", [0.0, 1e-42, 1e-25, 1e-11, 1e19, 1e34])
-def test_rows_of_any_magnitude(compressor, size):
+def test_kernel_matches_torch_fallback_at_extreme_magnitudes(compressor, size):
     x = rows(3, 700)
     x[1] *= size
     x[2, :300] *= min(size, 1)
@@ -142,7 +142,7 @@ def test_rows_of_any_magnitude(compressor, size):
 @pytest.mark.parametrize("compressor", QUANTIZERS[2::3], ids=repr)
 @pytest.mark.parametrize("bad", [torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("column", [0, 1002])
-def test_a_row_that_is_not_finite_is_refused_and_leaves_the_public_copies(compressor, bad, column):
+def test_nonfinite_model_raises_without_changing_public_copies(compressor, bad, column):
     net, algorithm = gossip.Network(graphs.as_schedule(graphs.ring(3))), gossip.Choco(compressor=compressor, gamma=0.1)
     state = algorithm.init(rows(3, 1003).clone(), net)
     state.x[1, column] = bad
@@ -153,7 +153,7 @@ def test_a_row_that_is_not_finite_is_refused_and_leaves_the_public_copies(compre
 
 
 @pytest.mark.parametrize("compressor", QUANTIZERS[::2], ids=repr)
-def test_a_difference_is_compressed_like_its_copy_by_any_number_of_threads(compressor):
+def test_multithreaded_fused_difference_matches_unfused_compression(compressor):
     x, hat = rows(3, 70_001), rows(3, 70_001, seed=1)
     nets = [gossip.Network(graphs.as_schedule(graphs.ring(3))) for _ in range(2)]
     with threads(3):
@@ -166,7 +166,7 @@ def test_a_difference_is_compressed_like_its_copy_by_any_number_of_threads(compr
         assert_same_bits(found, part)
 
 
-def test_a_subclass_of_a_quantizer_gets_the_difference():
+def test_compress_difference_calls_overridden_quantizer():
     class Halved(gossip.Sign):
         def __call__(self, x, key=None):
             return super().__call__(x / 2, key)
@@ -194,7 +194,7 @@ def test_messages_are_summed_and_applied_in_one_call(compressor, graph):
     assert x._version > version  # so autograd notices the write
 
 
-def test_parts_of_another_shape_never_reach_the_kernel():
+def test_kernel_declines_mismatched_shapes_and_strides():
     q = gossip.NearestRounding(4)(rows(2, 600))
     for parts in ((q.packed[:, :-1], q.scale), (q.packed, q.scale[:, :-1]), (q.packed[:1], q.scale[:1])):
         assert not quantize.add(torch.zeros(2, 600), [(q.like(parts), None, 1.0)])
@@ -203,7 +203,7 @@ def test_parts_of_another_shape_never_reach_the_kernel():
 
 
 @pytest.mark.integration
-def test_a_changed_header_is_compiled_anew(monkeypatch, tmp_path):
+def test_changed_header_triggers_recompilation(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     source = tmp_path / "answer.cpp"
     source.write_text('#include "answer.h"\nextern "C" int answer() { return ANSWER; }\n')
@@ -225,7 +225,7 @@ def test_without_a_compiler_the_torch_code_runs(monkeypatch, tmp_path, caplog):
 
 
 @pytest.mark.parametrize(("d", "k"), [(2, 1), (33, 32), (100, 7), (4096, 128), (4000, 1), (16383, 3000)])
-def test_the_largest_numbers_are_selected_and_the_first_among_equal_ones(d, k):
+def test_select_largest_matches_stable_sort_by_magnitude(d, k):
     x = rows(7, d)
     x[1] = x[1].sign()
     x[2] = 0
@@ -240,7 +240,7 @@ def test_the_largest_numbers_are_selected_and_the_first_among_equal_ones(d, k):
 
 
 @pytest.mark.parametrize(("d", "k"), [(1000, 3), (1000, 64), (70_001, 2187), (2**31 + 5, 33), (2**40, 9)])
-def test_both_pack_indices_alike(d, k):
+def test_kernel_index_packing_matches_torch_fallback(d, k):
     chosen = rng.sample(keys(2), d, k).sort().values
     chosen[:, 0], chosen[:, -1] = 0, d - 1
     compiled, plain = both(lambda: index.pack(chosen, d))
@@ -248,7 +248,7 @@ def test_both_pack_indices_alike(d, k):
     assert torch.equal(index.unpack(compiled, d, k), chosen)
 
 
-def test_damaged_indices_never_reach_memory():
+def test_corrupt_or_out_of_bounds_indices_raise():
     for byte in (0, 255):
         with pytest.raises(RuntimeError):
             index.unpack(torch.full((1, index.packed_bytes(1000, 30)), byte, dtype=torch.uint8), 1000, 30)
@@ -261,7 +261,7 @@ def test_damaged_indices_never_reach_memory():
 @pytest.mark.parametrize(
     "compressor", [gossip.TopK(0.02), gossip.TopK(0.7), gossip.BlockTopK(0.03, 7), gossip.RandK(0.02)], ids=repr
 )
-def test_both_average_sparse_messages_alike(compressor, over_senders):
+def test_kernel_sparse_average_matches_torch_fallback(compressor, over_senders):
     net, q = gossip.Network(graphs.as_schedule(graphs.complete(5))), compressor(rows(5, 70_001), keys(5))
 
     def average():
@@ -273,7 +273,7 @@ def test_both_average_sparse_messages_alike(compressor, over_senders):
 
 
 @pytest.mark.parametrize(("n", "d"), [(2, 1), (5, 3), (3, 1000), (4, 2048), (3, 70_001)])
-def test_both_average_int8_alike(n, d):
+def test_kernel_int8_average_matches_torch_fallback(n, d):
     def average():
         net, x, unsent = gossip.Network(graphs.as_schedule(graphs.ring(n))), rows(n, d), rows(n, d, seed=1)
         rounding.start_average(x, net, torch.int8)
@@ -316,7 +316,7 @@ NESTEROV = functools.partial(SGD, momentum=0.9, nesterov=True)
     ],
     ids=["plain", "nesterov", "momentum", "decay", "scheduled"],
 )
-def test_an_outer_step_is_that_of_the_optimizer(factory, keeps):
+def test_fused_outer_step_matches_optimizer_step(factory, keeps):
     found, expected = ([rows(2, 40_003, seed) for seed in range(3)] for _ in range(2))
     outer, reference = LocalOptimizer(factory, found[0]), LocalOptimizer(factory, expected[0])
     for _ in range(3):
@@ -336,7 +336,7 @@ def test_an_outer_step_is_that_of_the_optimizer(factory, keeps):
 )
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("n", "d"), [(4, 1200), (3, 1000), (5, 3), (24, 15_001)])  # the last goes in several blocks
-def test_the_average_of_quantizers_is_the_general_one(compressor, dtype, n, d):
+def test_quantized_average_matches_generic_compressed_average(compressor, dtype, n, d):
     results = []
     for kind in (QuantizedAverage, CompressedAverage):
         net, average = gossip.Network(graphs.as_schedule(graphs.ring(n))), kind([(compressor, d)], n, 0.9)
@@ -351,7 +351,7 @@ def test_the_average_of_quantizers_is_the_general_one(compressor, dtype, n, d):
         assert torch.equal(found, expected)
 
 
-def test_a_network_that_changes_messages_still_gets_them():
+def test_kernels_do_not_bypass_overridden_network_receive():
     class Muting(gossip.Network):
         def receive(self, *into, scale=1.0):
             super().receive(*into, scale=0.0)

@@ -114,13 +114,13 @@ def test_accelerate_equals_the_plain_loop(name, tmp_path_factory):
         ({"on_loss": "continue"}, "on_loss='continue' cannot be used in a framework"),
     ],
 )
-def test_what_a_framework_cannot_do_is_refused(options, message, monkeypatch):
+def test_process_count_mismatch_and_on_loss_continue_raise(options, message, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "3")
     model = torch.nn.Linear(1, 1)
     with pytest.raises(ValueError, match=message):
         Training(torch.optim.SGD(model.parameters()), gossip.DPSGD(), graphs.ring, model, 1, options)
 
 
-def test_a_missing_framework_names_its_extra():
+def test_missing_framework_error_names_the_pip_extra():
     with pytest.raises(ModuleNotFoundError, match=r"pip install '.\[lightning\]'"), extra("lightning"):
         __import__("no_such_framework")

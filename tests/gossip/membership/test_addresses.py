@@ -56,7 +56,7 @@ def loses_worker_2(rank, size, store, hosts):
 
 
 @pytest.mark.integration
-def test_survivors_with_two_interfaces_go_on_together(hosts, tmp_path):
+def test_workers_with_two_interfaces_continue_after_worker_failure(hosts, tmp_path):
     outcomes = launch(loses_worker_2, 4, tmp_path, hosts)
     assert values([outcomes[rank] for rank in (0, 1, 3)]) == [[0, 1, 3]] * 3
 
@@ -74,7 +74,7 @@ def test_elastic_workers_on_the_host_of_the_store_publish_an_address_that_others
 
 
 @pytest.mark.integration
-def test_workers_that_others_cannot_reach_are_refused_and_the_members_say_so(hosts, tmp_path):
+def test_unreachable_workers_cannot_join_and_members_log_it(hosts, tmp_path):
     with Cluster(tmp_path, 4, hosts=hosts, method="ring") as cluster:
         cluster.found(0, 1)
         hosts.reject(3, 0), hosts.reject(3, 1)
@@ -90,7 +90,7 @@ def test_workers_that_others_cannot_reach_are_refused_and_the_members_say_so(hos
 
 
 @pytest.mark.integration
-def test_founders_that_reach_only_the_store_do_not_train_alone(hosts, tmp_path):
+def test_initial_workers_fail_if_they_reach_only_the_store(hosts, tmp_path):
     with Cluster(tmp_path, 3, hosts=hosts, method="allreduce", interface="lo", min_workers=3) as cluster:
         for founder in [cluster.spawn(rank) for rank in range(3)]:
             assert founder.wait() == 1
@@ -100,7 +100,7 @@ def test_founders_that_reach_only_the_store_do_not_train_alone(hosts, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["ring", "live"])
-def test_a_worker_whose_host_is_cut_off_fails_and_the_others_go_on(method, hosts, tmp_path):
+def test_disconnected_worker_fails_and_the_others_continue(method, hosts, tmp_path):
     with Cluster(tmp_path, 3, hosts=hosts, method=method, timeout=8) as cluster:
         cluster.found(0, 1, 2)
         hosts.plug(2, False)
@@ -142,7 +142,7 @@ def test_doctor_names_an_unreachable_rank_at_every_rank(interface, hosts, tmp_pa
 
 
 @pytest.mark.parametrize("patient", [False, True])
-def test_a_process_whose_port_refuses_has_ended_only_when_its_heartbeats_stop(patient, monkeypatch):
+def test_closed_port_counts_as_death_only_after_heartbeats_stop(patient, monkeypatch):
     monkeypatch.setattr(detectors, "time", clock := Clock())
     store = dist.HashStore()
     with socket.socket() as closed:

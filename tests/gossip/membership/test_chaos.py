@@ -60,14 +60,14 @@ def saves_end_at_a_loss():
         slow_unless(False, saves_end_at_a_loss, "ring", "away from the last save"),
     ],
 )
-def test_a_planted_mistake_is_found(mistake, method, finding):
+def test_chaos_harness_detects_injected_bug(mistake, method, finding):
     schedule = chaos_wrap.Schedule("0 0", method, 3, [0, 1, 2], [chaos_wrap.leave], loader=False, saves="single")
     error, folder = chaos_wrap.tried(schedule, mistake)
     assert finding in error
     shutil.rmtree(folder.removeprefix("see "))
 
 
-def test_the_schedules_hold_what_real_jobs_do():
+def test_chaos_schedules_cover_all_events_loaders_and_save_modes():
     schedules = [chaos_wrap.drawn(0, number) for number in range(100)]
     assert {event for schedule in schedules for event in schedule.events} == {
         *chaos_wrap.EVENTS,

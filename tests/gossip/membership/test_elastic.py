@@ -42,7 +42,7 @@ def test_workers_join_die_return_and_leave(method, tmp_path):
 
 
 @pytest.mark.integration
-def test_strangers_are_turned_away_and_the_run_goes_on(tmp_path):
+def test_mismatched_duplicate_or_late_workers_cannot_join(tmp_path):
     with Cluster(tmp_path, 3, method="ring") as cluster:
         cluster.found(0, 1)
         strangers = {
@@ -82,12 +82,12 @@ def _saves(rank, n, folder, note, **connect):
 
 
 @pytest.mark.parametrize("timeout", [1, 8, 300])
-def test_a_silent_store_is_given_up_well_before_the_other_workers_give_up(timeout):
+def test_store_silence_limit_is_below_half_the_timeout(timeout):
     assert silence_limit(timeout) < timeout / 2
 
 
 @pytest.mark.integration
-def test_saving_goes_on_while_the_store_is_frozen(tmp_path):
+def test_checkpointing_continues_while_store_is_frozen(tmp_path):
     with Cluster(tmp_path, 2, _saves) as cluster:
         cluster.found(0, 1)
         cluster.server.signal(signal.SIGSTOP)
@@ -116,7 +116,7 @@ def test_a_checkpoint_is_loaded_only_when_all_workers_were_lost(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["ring", "live"])
-def test_a_silent_host_is_replaced_and_cannot_come_back(method, tmp_path):
+def test_unresponsive_worker_is_replaced_and_cannot_rejoin(method, tmp_path):
     with Cluster(tmp_path, 3, method=method, timeout=8) as cluster:
         cluster.found(0, 1, 2)
         silent = cluster.workers[0]
@@ -132,7 +132,7 @@ def test_a_silent_host_is_replaced_and_cannot_come_back(method, tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("method", ["ring", "live"])
-def test_training_outlives_its_store(method, number, tmp_path):
+def test_training_continues_after_store_failure(method, number, tmp_path):
     with Cluster(tmp_path, 2, method=method) as cluster:
         cluster.found(0, 1)
         cluster.server.signal(number)
@@ -145,7 +145,7 @@ def test_training_outlives_its_store(method, number, tmp_path):
     "event",
     [slow_unless(event is chaos_wrap.donor_dies, event) for event in (*chaos_wrap.EVENTS, *chaos_wrap.LONG_EVENTS)],
 )
-def test_a_fault_of_the_chaos_schedules(event):
+def test_training_survives_chaos_event(event):
     assert chaos_wrap.tried(chaos_wrap.Schedule("0 0", "overlap", 4, [0, 1, 3], [event])) == []
 
 
@@ -166,11 +166,11 @@ def _regroups(rank, size, store, clock):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
-def test_changes_leave_no_connections_open(clock, tmp_path):
+def test_membership_changes_do_not_leak_connections(clock, tmp_path):
     assert max(values(launch(_regroups, 2, tmp_path, clock))) < 6
 
 
-def test_mistakes_are_named(tmp_path, monkeypatch):
+def test_elastic_api_misuse_raises_clear_errors(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
     def wrap(**options):
@@ -199,7 +199,7 @@ def test_mistakes_are_named(tmp_path, monkeypatch):
     assert signal.getsignal(signal.SIGTERM) == handler
 
 
-def test_the_store_refuses_what_it_cannot_listen_on():
+def test_store_cli_rejects_busy_or_malformed_address():
     server = store.serve("127.0.0.1:0")
     with pytest.raises(SystemExit, match="Cannot listen on 127.0.0.1"):
         store.main([f"127.0.0.1:{server.port}"])

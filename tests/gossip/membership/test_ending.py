@@ -42,7 +42,7 @@ def wrap_in_a_row(rank, size, store, options):
 @pytest.mark.integration
 @pytest.mark.skipif(not Path("/proc/self/fd").is_dir(), reason="counts descriptors in /proc")
 @pytest.mark.parametrize("options", [{"on_loss": "continue"}, {"clock": "live"}], ids=["continue", "live"])
-def test_wraps_in_a_row_hold_no_more_than_one(tmp_path, options):
+def test_repeated_wraps_do_not_leak_resources(tmp_path, options):
     for held, ports in values(launch(wrap_in_a_row, 2, tmp_path, options)):
         assert ports == 0
         assert held[-1][0] <= held[1][0] + 1, held
@@ -65,6 +65,6 @@ def end_unlike(rank, size, store, dies):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("dies", [None, 0, 1])
-def test_ranks_end_together_although_each_has_dropped_another_optimizer(tmp_path, dies):
+def test_disconnect_closes_ports_after_ranks_free_different_optimizers(tmp_path, dies):
     outcomes = launch(end_unlike, 2, tmp_path, dies)
     assert set(values([outcome for rank, outcome in enumerate(outcomes) if rank != dies])) == {(1, 0)}

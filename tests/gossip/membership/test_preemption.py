@@ -59,7 +59,7 @@ def _terminate(workers):
     ("way", "clock"),
     [("line", "lockstep"), ("handler", "lockstep"), slow_unless(False, "line", "live"), ("nothing", "lockstep")],
 )
-def test_sigterm_to_all_keeps_the_last_step_or_says_that_it_is_lost(way, clock, tmp_path):
+def test_sigterm_to_all_workers_saves_last_step_or_warns(way, clock, tmp_path):
     with Cluster(tmp_path, 3, _loop, way=way, clock=clock) as cluster:
         cluster.found(0, 1, 2)
         cluster.settle()
@@ -78,7 +78,7 @@ def test_sigterm_to_all_keeps_the_last_step_or_says_that_it_is_lost(way, clock, 
 
 
 @pytest.mark.parametrize("clock", ["lockstep", slow_unless(False, "live")])
-def test_a_plain_run_saves_and_ends_if_one_rank_gets_sigterm(clock, tmp_path):
+def test_non_elastic_run_saves_and_exits_if_one_rank_gets_sigterm(clock, tmp_path):
     with Cluster(tmp_path, 2, _loop, clock=clock, elastic=False, store=str(tmp_path / "store")) as cluster:
         cluster.start(0, 1)
         cluster.settle()
@@ -87,7 +87,7 @@ def test_a_plain_run_saves_and_ends_if_one_rank_gets_sigterm(clock, tmp_path):
 
 
 @pytest.mark.parametrize("clock", ["lockstep", slow_unless(False, "live")])
-def test_joins_losses_and_saves_go_on_after_a_restart_of_the_store(clock, tmp_path):
+def test_joins_failures_and_saves_work_after_store_restart(clock, tmp_path):
     every = 5 if clock == "lockstep" else 10**9
     with Cluster(tmp_path, 3, _loop, way="nothing", clock=clock, every=every) as cluster:
         cluster.found(0, 1)
@@ -106,7 +106,7 @@ def test_joins_losses_and_saves_go_on_after_a_restart_of_the_store(clock, tmp_pa
 
 
 @pytest.mark.slow
-def test_workers_that_were_given_up_write_nothing(tmp_path):
+def test_evicted_workers_do_not_overwrite_checkpoint(tmp_path):
     with Cluster(tmp_path, 3, _loop, way="nothing", every=3, timeout=6) as cluster:
         cluster.found(0, 1)
         cluster.until((tmp_path / "run.pt").exists)

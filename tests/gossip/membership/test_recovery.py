@@ -33,14 +33,14 @@ def _trains(rank, size, store, algorithm, elastic, death):
     return x.tolist(), report["messages"], report["bits"], report["rounds timed"]
 
 
-def test_the_meter_goes_on_after_a_loss(tmp_path):
+def test_meter_keeps_counting_after_worker_failure(tmp_path):
     for _, messages, bits, timed in values(launch(_trains, 3, tmp_path, gossip.DPSGD(), False, 20)[1:]):
         assert 20 * 2 + 9 <= messages <= 21 * 2 + 9  # round 21 may have failed
         assert bits == messages * 8 * 32
         assert timed >= 29
 
 
-def test_an_elastic_run_without_changes_has_the_same_bits(tmp_path):
+def test_elastic_run_without_membership_changes_matches_non_elastic_run(tmp_path):
     algorithm = gossip.Choco(compressor=gossip.RandK(0.5), gamma=0.3)
     plain, elastic = (values(launch(_trains, 3, tmp_path, algorithm, flag, None)) for flag in (False, True))
     assert plain == elastic
@@ -58,7 +58,7 @@ def _misses_an_average(rank, transport, send, config, supervised):
     trainer.run_rank(rank, transport, send, config, None, False, supervised)
 
 
-def test_the_command_keeps_one_model_although_a_worker_missed_the_last_average():
+def test_cli_resyncs_replica_that_missed_the_last_allreduce():
     options = ("task=quadratic", "n=3", "algorithm=allreduce", "optimizer=momentum", "dtype=float64", "rounds=10")
     config = configs.config(*options, "launch=workers", "faults=kill", "faults.worker=2", "faults.round=4")
     rows = []
@@ -99,7 +99,7 @@ def test_a_live_worker_that_has_finished_takes_part_in_a_join(tmp_path):
 
 
 @pytest.mark.slow
-def test_every_algorithm_that_restarts_admits_a_newcomer(tmp_path):
+def test_every_restartable_algorithm_admits_a_joining_worker(tmp_path):
     path = graphs.as_schedule(graphs.path(3))
     firsts = {type(a): a for a in reversed(variants.VARIANTS.values()) if "optimizer" in variants.fields(a)}
     algorithms = [a for a in firsts.values() if a.restarts and variants.accepts(a, path)]

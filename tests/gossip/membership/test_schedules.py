@@ -15,7 +15,7 @@ SUBSETS = [workers for size in range(1, 6) for workers in itertools.combinations
 @pytest.mark.parametrize(
     "schedule", [graphs.one_peer_exponential(6), graphs.base_graph(6), graphs.matchings(graphs.ring(6))]
 )
-def test_one_peer_schedules_keep_one_peer(schedule):
+def test_one_peer_schedules_keep_one_peer_on_worker_subsets(schedule):
     for workers in SUBSETS[:: 1 if schedule.period else 5]:
         left = restrict(schedule, workers, gossip.DPSGD())
         assert left.workers == workers
@@ -34,7 +34,7 @@ def test_one_peer_schedules_keep_one_peer(schedule):
         (gossip.SGP(), (torch.eye(6) + torch.eye(6).roll(1, 0)) / 2),
     ],
 )
-def test_a_bridged_graph_loses_nobody(algorithm, mixing):
+def test_bridging_keeps_all_surviving_workers_connected(algorithm, mixing):
     schedule = graphs.as_schedule(mixing)
     for workers in SUBSETS:
         left = restrict(schedule, workers, algorithm, bridge=True)
@@ -52,7 +52,7 @@ def test_a_bridged_graph_loses_nobody(algorithm, mixing):
     ],
 )
 @pytest.mark.parametrize("workers", [(0, 1, 2, 3, 4, 5), (0, 1, 2, 4, 5)])
-def test_cut_links_carry_nothing_in_any_round_and_one_peer_stays_one(algorithm, schedule, workers):
+def test_restricted_one_peer_schedule_avoids_cut_links(algorithm, schedule, workers):
     left = restrict(schedule, workers, algorithm, cut=frozenset({(0, 1), (0, 2), (3, 4)}))
     algorithm.check(left.schedule)
     for k in left.schedule.rounds:
@@ -62,7 +62,7 @@ def test_cut_links_carry_nothing_in_any_round_and_one_peer_stays_one(algorithm, 
         assert max(peers.sum(0).max(), peers.sum(1).max()) <= 1
 
 
-def test_messages_for_absent_workers_go_on_by_the_stochastic_complement():
+def test_restricted_mixing_matrix_is_the_stochastic_complement():
     schedule, present, absent = graphs.as_schedule(graphs.exponential(20)), [*range(2, 9), *range(10, 20)], [0, 1, 9]
     W = schedule(0).to_dense()
     passed_on = W[present][:, absent] @ torch.linalg.solve(torch.eye(3) - W[absent][:, absent], W[absent][:, present])

@@ -54,7 +54,7 @@ def _trains(rank, size, store, algorithm, mixing, deaths, path):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_those_that_are_left_train_on(algorithm, mixing, deaths, tmp_path):
+def test_survivors_keep_training_after_worker_deaths(algorithm, mixing, deaths, tmp_path):
     outcomes = launch(_trains, 5, tmp_path, algorithm, mixing, deaths, tmp_path / "run.pt")
     left = [rank for rank in range(5) if rank not in deaths]
     assert [outcome.error for outcome in outcomes] == [None] * 5
@@ -108,13 +108,13 @@ def _a_step_ahead(rank, size, store, algorithm, local_steps):
     [(gossip.AllReduce(), 1), pytest.param(gossip.DiLoCo(), 2, marks=pytest.mark.slow)],
     ids=lambda value: type(value).__name__,
 )
-def test_those_with_one_model_keep_one_although_some_had_the_last_average(algorithm, local_steps, tmp_path):
+def test_replicas_resync_after_partially_completed_average(algorithm, local_steps, tmp_path):
     first, second, _ = launch(_a_step_ahead, 3, tmp_path, algorithm, local_steps)
     assert (first.error, second.error) == (None, None)
     torch.testing.assert_close(first.value, second.value, rtol=0, atol=1e-12)
 
 
-def test_what_cannot_go_on_is_refused_at_wrap():
+def test_wrap_rejects_unknown_on_loss_and_continue_with_buckets():
     def wrap(algorithm=None, mixing=None, **options):
         model = torch.nn.Linear(2, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

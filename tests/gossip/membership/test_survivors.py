@@ -40,7 +40,7 @@ def agreed(incidents, members, words, invited=(), store=None):
         return list(pool.map(come, words))
 
 
-def test_all_hear_the_same_whoever_dies_meanwhile():
+def test_survivors_agree_despite_deaths_during_rendezvous():
     asked = Counter()
 
     def all_have_waited():
@@ -55,7 +55,7 @@ def test_all_hear_the_same_whoever_dies_meanwhile():
     assert all_have_waited()  # for worker 3
 
 
-def test_who_does_not_come_in_time_is_left_out_and_hears_it(monkeypatch):
+def test_late_worker_is_excluded_and_sees_the_same_membership(monkeypatch):
     monkeypatch.setattr(rendezvous, "time", clock := Clock())
     store, asked = dist.HashStore(), Counter()
 
@@ -78,7 +78,7 @@ def test_a_restarted_worker_is_waited_for_unless_it_dies_again():
     assert agreed(lambda: ([2, 2], [2]), (0, 1), words, invited=(2,)) == [{0: 0, 1: 1}] * 2
 
 
-def test_waits_that_are_in_vain_end():
+def test_store_wait_raises_on_peer_death_or_timeout():
     store = WatchedStore(dist.HashStore(), lambda: "worker 3 died", NEVER)
     with pytest.raises(RuntimeError, match="worker 3 died"):
         store.get("address")
@@ -112,13 +112,13 @@ def _meets(rank, size, store, home):
 
 
 @pytest.mark.integration
-def test_deaths_before_and_amid_a_meeting_cost_no_timeout(tmp_path):
+def test_deaths_before_and_during_rendezvous_do_not_wait_for_timeout(tmp_path):
     outcomes = launch(_meets, 4, tmp_path, tmp_path)  # it fails before the timeout of 300 s
     assert [o.value for o in outcomes] == [((0, 1), [0, 1], 2.0)] * 2 + [None] * 2
 
 
 @pytest.mark.parametrize("worker", [0, 1])
-def test_who_returns_is_alive_also_to_those_who_find_all_agreed(worker):
+def test_rejoined_worker_counts_as_alive_after_completed_rendezvous(worker):
     """Else one of them gave up the meeting, as worker 1 had died once, and the others waited for it until the timeout."""
     store = dist.HashStore()
     for key, value in {"0": "at round 4", "1": None, "invited": [1], "members": [0, 1]}.items():
@@ -139,5 +139,5 @@ def _meets_after_a_failure(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_meeting_that_failed_in_one_process_leaves_no_trace(tmp_path):
+def test_rendezvous_succeeds_after_failed_attempt_in_one_process(tmp_path):
     assert values(launch(_meets_after_a_failure, 2, tmp_path)) == [([0, 1], True)] * 2

@@ -65,7 +65,7 @@ def bits_by_edge(meter):
 
 @pytest.mark.parametrize("d", [3, 101])
 @pytest.mark.parametrize("name", GRAPHS)
-def test_an_exact_average_sends_what_is_metered_along_edges_alone(name, d, form):
+def test_graph_allreduce_uses_only_edges_and_matches_meter(name, d, form):
     schedule = graphs.as_schedule(GRAPHS[name])
     x = rows(schedule.n, d)
 
@@ -110,7 +110,7 @@ FORMATS = {
 @pytest.mark.integration
 @pytest.mark.parametrize("name", FORMATS)
 @pytest.mark.parametrize("graph", ["tree", "directed"])
-def test_compressed_messages_are_metered_where_they_travel(name, graph, form):
+def test_compressed_traffic_per_edge_matches_meter(name, graph, form):
     algorithm, schedule = FORMATS[name], graphs.as_schedule(GRAPHS[graph])
     overlap = graph == "tree" and algorithm.overlaps
     x, meter = rounds_of(algorithm, schedule, overlap=overlap)
@@ -134,7 +134,7 @@ def test_compressed_messages_are_metered_where_they_travel(name, graph, form):
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_blocks_in_any_order_equal_the_simulation(name, form):
+def test_shuffled_placement_matches_simulation(name, form):
     blocks, schedule = [[4, 1], [0], [5, 2, 3]], graphs.as_schedule(graphs.path(6))
     x, meter = rounds_of(FORMATS[name], schedule)
     own, meters = zip(*in_threads(blocks, lambda *place: rounds_of(FORMATS[name], schedule, *place)))
@@ -143,7 +143,7 @@ def test_blocks_in_any_order_equal_the_simulation(name, form):
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_segments_give_the_models_of_direct_messages(name, monkeypatch):
+def test_segmented_graph_allreduce_matches_direct_allreduce(name, monkeypatch):
     monkeypatch.setattr(paths, "WORTH_A_STEP", -1e9)
     schedule = graphs.as_schedule(GRAPHS["tree"])
     direct, _ = rounds_of(replace(FORMATS[name], by="direct"), schedule)
@@ -151,14 +151,14 @@ def test_segments_give_the_models_of_direct_messages(name, monkeypatch):
 
 
 @pytest.mark.parametrize("compressor", [FOUR_BITS, gossip.TopK(0.25)], ids=repr)
-def test_whole_messages_are_compressed_once(compressor):
+def test_unsegmented_messages_are_compressed_only_once(compressor):
     g, plain = rows(4, 64), gossip.DiLoCo(sgd(1.0), sgd(1.0), compressor=compressor, by="graph")
     (after,) = gossip.simulate(lambda *_: g, plain, graphs.path(4), 1, x0=torch.zeros(64, dtype=torch.float64))
     mean = compressor(g.view(16, 16)).dense().view(4, 64).mean(0)
     torch.testing.assert_close(after.x, -mean.expand(4, -1), rtol=0, atol=1e-14)
 
 
-def test_nothing_is_lost_when_the_form_changes(monkeypatch):
+def test_error_feedback_survives_switch_from_segments_to_whole_messages(monkeypatch):
     """As under `WarmUp`, whose messages get shorter."""
     net, x = Network(graphs.as_schedule(graphs.path(3))), rows(3, 30)
     average, exact = make_average([(gossip.TopK(0.2), 30)], 3, by="graph"), x.mean(0)
@@ -171,14 +171,14 @@ def test_nothing_is_lost_when_the_form_changes(monkeypatch):
     torch.testing.assert_close(total + x.mean(0), exact, rtol=0, atol=1e-14)
 
 
-def test_equal_paths_share_the_load():
+def test_routing_balances_load_over_equally_short_paths():
     steps = paths.paths_of(graphs.as_schedule(graphs.hypercube(n=16))).gather(torch.ones(16).numpy())
     assert sum(step.size.max() for step in steps) <= 6  # 15 messages over 4 edges; one edge for all would take 15
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["quantized", "varying", "int8", "gradients", "gathered, varying"])
-def test_the_laws_hold(name, form):
+def test_graph_collectives_pass_conformance_checks(name, form):
     laws = ["placement", "resume", "metering"]
     assert list(gossip.testing.check_algorithm(FORMATS[name], graphs.path(4), only=laws).passed) == laws
 
@@ -200,7 +200,7 @@ ALL = [
 
 
 @pytest.mark.parametrize("algorithm", ALL, ids=lambda algorithm: type(algorithm).__name__)
-def test_it_runs_on_links_with_gaps_through_faults(algorithm):
+def test_graph_collectives_reroute_around_faults_on_sparse_links(algorithm):
     ring, b = graphs.ring(6), rows(6, 64)
     faults = gossip.Faults([Cut((0, 1), 1, 2), Kill(3, round=3, back=5)])
     options = {"x0": torch.zeros_like(b[0]), "cost": gaps(ring), "faults": faults, "overlap": algorithm.overlaps}
@@ -210,7 +210,7 @@ def test_it_runs_on_links_with_gaps_through_faults(algorithm):
     assert taken[4] > taken[6]  # 4 on the path that is left
 
 
-def test_a_graph_in_parts_is_refused():
+def test_disconnected_graph_raises():
     two = graphs.Topology(4, torch.tensor([[0, 1, 2, 3], [1, 0, 3, 2]]))
     options = {"x0": torch.zeros(3), "rounds": 9}
     with pytest.raises(gossip.Incompatible, match="workers 0 and 2 do not reach each other"):
@@ -270,7 +270,7 @@ def loses(rank, size, store):
 
 
 @pytest.mark.slow
-def test_the_others_continue_without_a_worker_that_passed_messages_on(tmp_path):
+def test_survivors_continue_after_forwarding_worker_fails(tmp_path):
     first, _, *others = values(launch(loses, 4, tmp_path))
     for workers, x in others:
         assert workers == first[0] == 3

@@ -50,7 +50,7 @@ def test_processes_get_the_same_average_and_send_what_is_metered(n, d, by):
 
 @pytest.mark.parametrize("by", ["ring", *WAYS])
 @pytest.mark.parametrize("blocks", [[[i] for i in range(6)], [[4, 1], [0], [2, 3, 5]]], ids=["each", "blocks"])
-def test_all_hear_every_message_in_the_order_of_the_workers(blocks, by):
+def test_all_gather_returns_messages_in_worker_order(blocks, by):
     x, compressor = rows(6, 50), gossip.Threshold(1.0)
 
     def work(placement, transport):
@@ -79,12 +79,12 @@ def test_bits_and_seconds_follow_the_formulas(by, d, steps, models):
     assert gossip.seconds_per_round(WAN, ring, 8 * d, all_reduce=by) == seconds
 
 
-def test_workers_above_a_power_of_two_add_two_steps():
+def test_recursive_doubling_needs_two_extra_steps_unless_power_of_two():
     assert [len(plan_sum("doubling", n, 10, 4)) for n in (1, 2, 3, 4, 7, 8, 9)] == [0, 1, 3, 2, 4, 3, 5]
 
 
 @pytest.mark.parametrize(("by", "steps"), [("ring", 5), ("doubling", 3), ("direct", 1), ("fastest", 1)])
-def test_the_seconds_of_an_all_gather(by, steps):
+def test_all_gather_time_matches_formula(by, steps):
     named = by != "fastest"
     algorithm = gossip.SparseLoCo(compressor=gossip.Identity(), by=by if named else "ring")
     cost = WAN if named else replace(WAN, average=by)
@@ -93,7 +93,7 @@ def test_the_seconds_of_an_all_gather(by, steps):
 
 
 @pytest.mark.parametrize("graph", [graphs.ring(8), graphs.complete(8)], ids=["ring", "complete"])
-def test_a_rounded_average_is_timed_among_all_on_any_graph(graph):
+def test_half_precision_allreduce_time_is_independent_of_gossip_graph(graph):
     algorithm = gossip.DiLoCo(message_dtype="bfloat16")
     (last,) = gossip.simulate(lambda x, *_: x, algorithm, graph, 1, x0=torch.ones(8 * 1024), cost=WAN)
     assert last.seconds == pytest.approx(2 * (LATENCY + 7 * 2048 / RATE))
@@ -101,7 +101,7 @@ def test_a_rounded_average_is_timed_among_all_on_any_graph(graph):
 
 @pytest.mark.parametrize("bytes", [0, 4e4, 1e8])
 @pytest.mark.parametrize("n", [2, 12, 16])
-def test_no_way_is_faster_than_the_fastest(n, bytes):
+def test_fastest_average_selects_the_quickest_allreduce_algorithm(n, bytes):
     for links in (WAN.links, Links(1e-4, nic=1e9, per_message=1e-3), Links(1e-4, nic=1e9, crowding=0.2)):
         cost = Cost(FREE, links)
         seconds = {
@@ -112,12 +112,12 @@ def test_no_way_is_faster_than_the_fastest(n, bytes):
         assert seconds["fastest"] == pytest.approx(min(seconds.values()))
 
 
-def test_the_fastest_way_keeps_to_the_links():
+def test_fastest_average_uses_only_existing_links():
     latency = torch.where(graphs.metropolis(graphs.ring(8)).to_dense() > 0, 0.01, math.inf)
     assert gossip.fastest_average(Cost(FREE, Links(latency)), 8, 1000) == "ring"
 
 
-def test_absent_workers_take_no_steps():
+def test_allreduce_timing_skips_absent_workers():
     timeline = gossip.Timeline(WAN, 6)
     timeline.only([0, 2, 3, 5])
     timeline.round(0, torch.eye(6), gossip.Sent(0.0, 6, "doubling"))
@@ -127,7 +127,7 @@ def test_absent_workers_take_no_steps():
 @pytest.mark.parametrize(
     "cls", [gossip.AllReduce, gossip.PowerSGD, gossip.DiLoCo, gossip.SlowMo, gossip.SparseLoCo, gossip.DeMo]
 )
-def test_an_unknown_way_is_refused(cls):
+def test_unknown_collective_algorithm_raises(cls):
     with pytest.raises(ValueError, match="(?=.*'tree').*one of ring, doubling, direct"):
         cls(by="tree")
 
@@ -181,7 +181,7 @@ def test_real_processes_under_wrap_equal_the_simulation(tmp_path):
 
 @pytest.mark.parametrize("by", WAYS)
 @pytest.mark.parametrize("cls", [gossip.AllReduce, gossip.DiLoCo, gossip.SparseLoCo])
-def test_the_laws_hold(cls, by):
+def test_collectives_pass_conformance_checks(cls, by):
     laws = ["placement", "resume", "metering"]
     assert list(gossip.testing.check_algorithm(cls(by=by), graphs.ring(5), only=laws).passed) == laws
 

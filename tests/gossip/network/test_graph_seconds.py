@@ -35,7 +35,7 @@ def with_gaps(topology, **options):
 
 
 @pytest.mark.parametrize("cost", [ROUTED, with_gaps(RING)], ids=["routed", "gaps"])
-def test_a_ring_of_16_follows_the_formulas(cost):
+def test_graph_allreduce_time_on_ring_matches_formulas(cost):
     short = run(replace(FOUR_BITS, by="graph"), RING, cost, 55_296)
     message = short.bits / 8 / (16 * 15)
     assert short.seconds == pytest.approx(8 * (LATENCY + message / RATE), rel=0.01)
@@ -46,7 +46,7 @@ def test_a_ring_of_16_follows_the_formulas(cost):
 
 @pytest.mark.parametrize("bytes", [4_000, 220_000, 4_000_000])
 @pytest.mark.parametrize("graph", [RING, GEANT], ids=["ring", "geant"])
-def test_the_clock_agrees_with_packets(graph, bytes):
+def test_graph_allreduce_time_matches_packet_simulation(graph, bytes):
     links = gossip.routed(graph, bandwidth=RATE, latency=None if graph is GEANT else LATENCY)
     steps = [(np.zeros(graph.n), list(zip(*step))) for step in paths_of(graphs.as_schedule(graph)).sum(bytes, 1)]
     seconds = gossip.seconds_per_round(Cost(FREE, links), graph, bytes, rounds=1, all_reduce="graph")
@@ -58,7 +58,7 @@ METHODS = [AllReduce(), AllReduce(message_dtype="bfloat16"), FOUR_BITS, gossip.S
 
 @pytest.mark.parametrize("d", [2_048, 409_600])
 @pytest.mark.parametrize("algorithm", METHODS, ids=["exact", "rounded", "compressed", "gathered"])
-def test_the_fastest_on_lines_is_the_best_way_that_runs(algorithm, d):
+def test_fastest_on_routed_network_matches_quickest_explicit_collective(algorithm, d):
     graph = graphs.ring(8)
     cost = Cost(FREE, gossip.routed(graph, bandwidth=RATE, latency=1e-3))
     seconds = {
@@ -70,13 +70,13 @@ def test_the_fastest_on_lines_is_the_best_way_that_runs(algorithm, d):
 
 
 @pytest.mark.parametrize("algorithm", METHODS, ids=["exact", "rounded", "compressed", "gathered"])
-def test_the_fastest_takes_the_links_where_no_other_way_has_them(algorithm):
+def test_fastest_falls_back_to_graph_allreduce_on_sparse_links(algorithm):
     path = graphs.path(5)
     named = run(replace(algorithm, by="graph"), path, with_gaps(path), 4000)
     assert run(algorithm, path, with_gaps(path, average="fastest"), 4000).seconds == pytest.approx(named.seconds)
 
 
-def test_other_links_keep_their_fastest_way_unless_a_graph_is_given():
+def test_fastest_average_picks_graph_only_if_given_or_routed():
     assert fastest_average(with_gaps(RING), 16, 4e6) == "ring"
     assert fastest_average(with_gaps(RING), 16, 4e6, graph=RING) == "graph"
     assert fastest_average(with_gaps(RING), 16, 3e4, compressed=True) == "graph"
@@ -98,7 +98,7 @@ def test_other_links_keep_their_fastest_way_unless_a_graph_is_given():
         (gossip.SparseLoCo(by="doubling"), 0),
     ],
 )
-def test_without_a_relay_later_steps_follow_the_local_steps(algorithm, blocked):
+def test_later_collective_phases_are_not_overlapped_without_relay(algorithm, blocked):
     hidden = Cost(gossip.work.Constant(1.0), Links(0.125))
     d = 400_000 if algorithm.by == "graph" else 64  # in two hops
     assert run(algorithm, graphs.ring(4), hidden, d, 2, overlap=True).seconds == 2.0
@@ -106,7 +106,7 @@ def test_without_a_relay_later_steps_follow_the_local_steps(algorithm, blocked):
 
 
 @pytest.mark.integration
-def test_the_command_runs_along_the_graph_and_charges_a_blocking_hop(tmp_path):
+def test_cli_times_graph_allreduce_and_blocking_second_phase(tmp_path):
     def seconds(name, *words):
         small = "n=4", "rounds=2", "track=off", "progress=false", "task=quadratic", "cost=wan"
         train(configs.config(*small, *words), tmp_path / name)
@@ -118,14 +118,14 @@ def test_the_command_runs_along_the_graph_and_charges_a_blocking_hop(tmp_path):
     assert seconds("nccl", *diloco, "cost.relay=false") == pytest.approx(2 * 1.01, rel=1e-3)
 
 
-def test_allreduce_keeps_the_names_of_its_groups():
+def test_default_message_dtype_does_not_change_run_group_name():
     def group(**options):
         return names.make_group_name({"n": 4, "algorithm": {"_target_": "gossip.AllReduce", **options}})
 
     assert group() == group(message_dtype=None) != group(message_dtype="bfloat16")
 
 
-def test_the_planner_chooses_among_what_runs_on_links_with_gaps():
+def test_planner_offers_only_feasible_choices_on_sparse_links():
     path = graphs.path(4)
     found = {c.name: c for c in choices(with_gaps(path), 4, 4096)}
     for name in ("all-reduce", "DiLoCo, 4 bits, 2 local steps"):

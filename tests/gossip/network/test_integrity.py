@@ -42,7 +42,7 @@ def exchanged(integrity, step, algorithm=None, chunk=256):
 
 
 @pytest.mark.parametrize(("step", "chunk"), [(0, 1 << 20), (6, 256)])
-def test_the_sender_the_round_and_the_chunk_are_named(step, chunk):
+def test_checksum_error_names_sender_round_and_chunk(step, chunk):
     other, told = exchanged(True, step, chunk=chunk)
     torch.testing.assert_close(other, torch.arange(400.0)[None] + 0.5)
     assert f"from rank 0 in round 0 was changed on its way, as the checksum of its chunk {step} is wrong" in told
@@ -51,7 +51,7 @@ def test_the_sender_the_round_and_the_chunk_are_named(step, chunk):
 
 
 @pytest.mark.parametrize("compressor", [gossip.TopK(0.1), gossip.Sign(), gossip.RangeCoded(gossip.QSGD(3))], ids=str)
-def test_compressed_messages_too(compressor):
+def test_checksum_detects_corrupted_compressed_message(compressor):
     quiet = exchanged(True, -1, algorithm=compressor)
     assert all(isinstance(x, torch.Tensor) for x in quiet)
     assert "chunk 0 is wrong" in exchanged(True, 0, algorithm=compressor)[1]

@@ -58,7 +58,7 @@ def test_counts_are_exact_beyond_float_precision():
 
 
 @given(events)
-def test_a_table_of_several_meters_is_shared_out_again(log):
+def test_merged_meter_state_loads_into_a_different_placement(log):
     """Each process takes over the edges that leave its workers, whoever counted them before."""
     meters = [Meter(N), Meter(N)]
     for rows, bits, messages, _ in log:

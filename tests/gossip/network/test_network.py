@@ -69,7 +69,7 @@ def test_mix_is_w_times_x_for_any_w_partition_dtype_and_shape(data):
 
 @pytest.mark.parametrize("blocks", BLOCKS, ids=len)
 @pytest.mark.parametrize("scale", [1.0, 0.25])
-def test_receive_adds_what_was_sent_although_x_moved_meanwhile(blocks, scale):
+def test_receive_uses_sent_snapshot_despite_later_updates(blocks, scale):
     x, move = rows(6, 4), rows(6, 4, seed=1)
 
     def rank(placement, transport):
@@ -86,7 +86,7 @@ def test_receive_adds_what_was_sent_although_x_moved_meanwhile(blocks, scale):
 
 
 @pytest.mark.parametrize("blocks", BLOCKS, ids=len)
-def test_a_received_message_may_go_elsewhere_than_the_sent_tensor(blocks):
+def test_receive_can_accumulate_into_a_different_tensor(blocks):
     """CHOCO's running sum: lag_i += Σ_j W_ij q_j − q_i, and q stays as it was."""
     x, lag = rows(6, 4), rows(6, 4, seed=1)
 
@@ -117,7 +117,7 @@ def test_rows_need_not_be_contiguous(make):
     "compressor", [gossip.Identity(), gossip.TopK(0.3), gossip.RandK(0.3), gossip.Sign()], ids=repr
 )
 @pytest.mark.parametrize("blocks", BLOCKS, ids=len)
-def test_a_payload_travels_as_its_parts_and_is_added_as_its_dense_form(compressor, blocks):
+def test_compressed_payload_is_sent_compact_and_accumulated_dense(compressor, blocks):
     d = 21
     x = rows(6, d, dtype=torch.float32)
 
@@ -145,7 +145,7 @@ def test_a_payload_travels_as_its_parts_and_is_added_as_its_dense_form(compresso
 
 @pytest.mark.parametrize("inner", [gossip.Threshold(0.5, 0.9), gossip.RangeCoded(gossip.TopK(0.1))], ids=repr)
 @pytest.mark.parametrize("blocks", BLOCKS, ids=len)
-def test_layers_whose_lengths_vary_travel_without_gaps(inner, blocks):
+def test_variable_length_layers_are_sent_without_padding(inner, blocks):
     """Two that vary, a small one that does not between them; stale bytes behind what is used are not read."""
     layout, W = [(40, 30), (7,), (900,)], RING(0).to_dense().float()
     compressor = gossip.PerLayer(inner, gossip.Cast("float16"), below=10, layout=layout)
@@ -198,7 +198,7 @@ class Runs(gossip.Payload):
 
 @pytest.mark.parametrize("blocks", [*BLOCKS, [[0, 3], [1], [2, 4], [5]]], ids=len)
 @pytest.mark.parametrize("stretches", [True, False])
-def test_a_payload_of_variable_length_travels_as_long_as_it_is(blocks, stretches):
+def test_variable_length_payload_is_padded_only_if_transport_requires_it(blocks, stretches):
     """Where a receive buffer must have the length of the message, it travels at its capacity, and is metered as it is."""
     W, n, rounds = RING(0).to_dense(), 6, 3
 
@@ -248,7 +248,7 @@ def test_top_one_percent_of_a_large_row_is_under_three_percent_on_the_wire():
 
 
 @given(st.data())
-def test_packets_change_nothing_for_any_w_partition_dtypes_and_shapes(data):
+def test_chunked_mixing_is_correct_for_any_w_placement_dtype_and_shape(data):
     """Two parts of any dtypes and shapes, one of them strided, in packets of at least 16 columns; with a thread as well."""
     W = data.draw(matrices())
     n = len(W)
@@ -289,7 +289,7 @@ def test_packets_change_nothing_for_any_w_partition_dtypes_and_shapes(data):
 
 @pytest.mark.parametrize("shape", [(), (3,), (2, 3)])
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
-def test_a_small_16_bit_part_travels_beside_one_in_packets(shape, dtype):
+def test_small_16_bit_tensor_is_mixed_alongside_chunked_tensor(shape, dtype):
     blocks, y = ((0,), (1, 2, 3)), rows(4, *shape, dtype=dtype)
 
     def rank(placement, transport):
@@ -306,7 +306,7 @@ def test_a_small_16_bit_part_travels_beside_one_in_packets(shape, dtype):
 @pytest.mark.parametrize("topology", [graphs.ring, graphs.complete], ids=lambda f: f.__name__)
 @pytest.mark.parametrize("background", [False, True])
 @pytest.mark.parametrize("in_place", [False, True])
-def test_a_large_row_needs_two_chunks_per_peer_and_never_a_row_per_neighbour(topology, background, in_place):
+def test_large_message_buffers_only_two_chunks_per_peer(topology, background, in_place):
     """A row of its own is only kept where x may move between send and receive."""
     d, chunk, n = 50_000, 20_000, 5
 
@@ -333,7 +333,7 @@ def test_a_large_row_needs_two_chunks_per_peer_and_never_a_row_per_neighbour(top
         assert buffers == 1 + chunks + 3 * peers  # a head each way, and two buffers for what comes
 
 
-def test_identity_payloads_travel_in_packets_too():
+def test_identity_payloads_are_chunked():
     """CHOCO with no compression holds no row per neighbour either."""
     x = rows(6, 1000)
 
@@ -392,7 +392,7 @@ def test_receive_without_send_is_refused():
         Network(RING).receive(rows(6, 4))
 
 
-def test_as_many_buffers_as_tensors_of_the_message():
+def test_receive_rejects_wrong_number_of_buffers():
     net, x = Network(RING), rows(6, 4)
     net.send(x, x)
     with pytest.raises(ValueError, match="A message of 2 parts is received into 1 buffers"):
@@ -480,7 +480,7 @@ def test_receive_each_after_a_broadcast_is_what_each_neighbour_sent(data):
 
 
 @pytest.mark.parametrize("blocks", BLOCKS, ids=len)
-def test_neighbours_and_weights_are_those_of_w(blocks):
+def test_neighbours_and_weights_match_mixing_matrix(blocks):
     schedule = graphs.cycle([graphs.metropolis(graphs.star(6)), graphs.metropolis(graphs.ring(6))])
 
     def rank(placement, transport):
@@ -497,7 +497,7 @@ def test_neighbours_and_weights_are_those_of_w(blocks):
     in_threads(blocks, rank)
 
 
-def test_messages_that_do_not_fit_are_refused():
+def test_malformed_messages_and_mismatched_receive_raise():
     net, x = Network(RING), rows(6, 4)
     with pytest.raises(ValueError, match=r"rows \[6, 5\], but .*row|have \[6, 5\] rows, but this process hosts 6"):
         net.send(x, x[:5])
@@ -549,7 +549,7 @@ def test_send_each_on_directed_graphs_with_unequal_degrees(blocks, kind, schedul
     assert len(set().union(*in_threads(blocks, rank))) == 1
 
 
-def test_a_subclass_keeps_its_own_out_neighbours():
+def test_out_neighbours_can_be_overwritten_without_breaking_send_each():
     net = Network(broadcast_by_0())
     net.out_neighbours = "mine"
     net.send_each(torch.ones(6, 5, 1))
@@ -559,7 +559,7 @@ def test_a_subclass_keeps_its_own_out_neighbours():
 
 @pytest.mark.parametrize("blocks", BLOCKS, ids=len)
 @pytest.mark.parametrize("kind", ["rows", "payload", "mixed", "variable", "each"])
-def test_a_message_in_flight_is_sent_again(blocks, kind):
+def test_replay_resends_saved_in_flight_message(blocks, kind):
     """What `in_flight` gives is what `replay` sends, whatever the message is made of."""
 
     def rank(placement, transport):
@@ -619,7 +619,7 @@ def test_average_is_exact_and_metered_as_a_ring_all_reduce(blocks, d):
     assert all(2 * d * 64 - 2 * chunk <= bits <= 2 * d * 64 for _, bits in edges.values())
 
 
-def test_average_of_one_and_of_two_workers():
+def test_average_is_metered_correctly_for_one_and_two_workers():
     one, two = (graphs.static(torch.full((n, n), 1 / n, dtype=torch.float64)) for n in (1, 2))
     net, x = Network(one), rows(1, 5)
     before = x.clone()
@@ -631,7 +631,7 @@ def test_average_of_one_and_of_two_workers():
     assert net.meter.edges == {(0, 1): (2, 4 * 64), (1, 0): (2, 4 * 64)}
 
 
-def test_gather_is_in_the_order_of_the_workers_also_when_all_rows_are_here():
+def test_single_process_gather_returns_worker_order():
     placement = Placement(((2, 0, 1),))
     net = Network(graphs.static(torch.full((3, 3), 1 / 3, dtype=torch.float64)), placement)
     assert net.gather(placement.rows).tolist() == [0, 1, 2]
@@ -718,7 +718,7 @@ def test_a_schedule_that_never_repeats_keeps_plans_and_buffers_bounded():
     assert max(r[2] for r in results) <= 65
 
 
-def test_in_one_process_a_message_is_copied_into_the_same_room_every_round():
+def test_single_process_send_reuses_its_buffer():
     net, x = Network(RING), rows(6, 4)
     for k in range(5):
         net.begin(k)
@@ -728,7 +728,7 @@ def test_in_one_process_a_message_is_copied_into_the_same_room_every_round():
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16])
-def test_in_one_process_rows_are_mixed_where_they_lie(dtype):
+def test_single_process_mix_is_in_place_without_buffers(dtype):
     """Also where they are mixed some columns after the others, and nothing is held for them."""
     net, x = Network(RING), rows(6, 60_000).to(dtype)
     expected = (RING(0).to_dense() @ x.double()).to(dtype)
@@ -737,7 +737,7 @@ def test_in_one_process_rows_are_mixed_where_they_lie(dtype):
     assert torch.allclose(x, expected, rtol=0, atol=8 * torch.finfo(dtype).eps * float(x.abs().max()))
 
 
-def test_rows_that_are_lent_must_not_change_before_they_are_received():
+def test_modifying_zero_copy_message_before_receive_raises():
     class Careless(gossip.DPSGD):
         lends = True
 
@@ -753,7 +753,7 @@ def test_rows_that_are_lent_must_not_change_before_they_are_received():
         next(gossip.simulate(lambda x, *_: x, Careless(), graphs.ring(4), 1, x0=torch.ones(2)))
 
 
-def test_long_rows_reach_the_slots_of_their_neighbours():
+def test_receive_each_orders_large_messages_by_neighbour():
     """They are copied one by one, also where a worker has fewer neighbours than slots."""
     net, x = Network(graphs.as_schedule(graphs.path(3))), torch.randn(3, 40_000)
     net.send(x)

@@ -9,7 +9,7 @@ from gossip import Placement
 
 
 @given(st.integers(1, 40), st.data())
-def test_even_blocks_are_consecutive_complete_and_level(n, data):
+def test_even_placement_is_contiguous_complete_and_balanced(n, data):
     processes = data.draw(st.integers(1, n))
     placements = [Placement.even(n, processes, rank) for rank in range(processes)]
     assert torch.cat([p.rows for p in placements]).tolist() == list(range(n))
@@ -22,13 +22,13 @@ def test_even_blocks_are_consecutive_complete_and_level(n, data):
         assert bool((p.owner[p.rows] == rank).all())
 
 
-def test_rows_keep_the_order_of_their_block():
+def test_local_workers_keep_the_given_order():
     p = Placement(((2, 0), (1,)), 0)
     assert p.rows.tolist() == [2, 0]
     assert p.owner.tolist() == [0, 1, 0]
 
 
-def test_here_hosts_everyone():
+def test_placement_here_puts_all_workers_in_one_process():
     p = Placement.here(4)
     assert p.alone
     assert p.rows.tolist() == [0, 1, 2, 3]
@@ -45,7 +45,7 @@ def test_here_hosts_everyone():
         (((0,), (1,)), -1, "rank -1 is outside"),
     ],
 )
-def test_what_is_no_partition_is_refused(blocks, rank, message):
+def test_invalid_partition_raises(blocks, rank, message):
     with pytest.raises(ValueError, match=message):
         Placement(blocks, rank)
 

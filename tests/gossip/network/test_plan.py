@@ -40,7 +40,7 @@ def partitions(draw, n):
 
 
 @given(st.data())
-def test_the_blocks_of_all_processes_are_w_minus_the_identity(data):
+def test_routing_blocks_of_all_processes_assemble_to_w_minus_identity(data):
     W = data.draw(matrices())
     dense = W.to_dense()
     n = len(dense)
@@ -82,7 +82,7 @@ def test_edges_are_the_nonzeros_off_the_diagonal_sorted_by_source_and_target(dat
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("shape", [(), (5,), (2, 3)], ids=str)
 @pytest.mark.parametrize("filled", [1.0, 0.1])
-def test_a_block_adds_its_product(dtype, shape, filled):
+def test_block_add_matches_dense_matmul(dtype, shape, filled):
     generator = torch.Generator().manual_seed(0)
     for rows, columns in ((1, 4), (6, 9)):
         dense = torch.rand(rows, columns, generator=generator, dtype=torch.float64)
@@ -101,7 +101,7 @@ def test_a_block_adds_its_product(dtype, shape, filled):
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("filled", [1.0, 0.1])
 @pytest.mark.parametrize("columns", [1, 700, 40_000])
-def test_rows_become_their_own_weighted_sums(dtype, filled, columns):
+def test_in_place_block_add_matches_dense_matmul(dtype, filled, columns):
     """All sums are of the rows before, whatever way is the fastest; also if the columns lie apart, and if a row has no weight."""
     generator = torch.Generator().manual_seed(0)
     W = torch.rand(20, 20, generator=generator, dtype=torch.float64) / 20
@@ -116,7 +116,7 @@ def test_rows_become_their_own_weighted_sums(dtype, filled, columns):
 
 
 @pytest.mark.parametrize("shape", [(6, 5), (6, 2, 3)], ids=str)
-def test_a_block_adds_into_rows_of_any_memory_layout_or_refuses(shape):
+def test_block_add_updates_noncontiguous_output_or_raises(shape):
     """Never into a silent copy."""
     block = Block(torch.arange(6), torch.arange(6).flip(0), torch.full((6,), 0.5, dtype=torch.float64), (6, 6))
     turned = torch.zeros(*shape[:1], *shape[1:][::-1], dtype=torch.float64)
@@ -148,20 +148,20 @@ SCHEDULES = {
 
 @pytest.mark.parametrize("make", SCHEDULES.values(), ids=SCHEDULES)
 @pytest.mark.parametrize("blocks", [tuple((i,) for i in range(8)), ((5, 0), (3,), (4, 1, 2), (6, 7))], ids=len)
-def test_every_schedule_passes_in_any_placement_also_in_packets(make, blocks):
+def test_verify_accepts_every_schedule_and_placement_with_chunking(make, blocks):
     schedule = make()
     rounds = verify(schedule, blocks, ((torch.float32, (100,)), (torch.float64, ())), chunk=256, plans=40)
     assert rounds == min(schedule.period or 64, 40 // len(blocks))
 
 
 @given(st.data())
-def test_any_matrix_passes(data):
+def test_verify_accepts_any_static_mixing_matrix(data):
     W = data.draw(matrices())
     blocks = data.draw(partitions(len(W)))
     assert verify(graphs.static(W), blocks, ((torch.float32, (70,)),), chunk=64) == 1
 
 
-def test_a_schedule_that_changes_its_mind_is_refused():
+def test_verify_rejects_nondeterministic_schedule():
     """As one would that draws from a generator of its own."""
     answers = iter([graphs.metropolis(graphs.ring(4)), *[graphs.metropolis(graphs.path(4))] * 9])
 
@@ -177,7 +177,7 @@ def test_a_schedule_that_changes_its_mind_is_refused():
         verify(Fickle(), ((0,), (1,), (2,), (3,)), plans=4)
 
 
-def test_who_waits_for_whom_is_said_of_a_deadlock():
+def test_deadlock_error_lists_waiting_processes():
     """Process 1 awaits what process 0 sends only in its second round, before it sends what process 0 awaits in its first."""
     work = [[(0, 0, {}, {1: 4}), (1, 0, {1: 8}, {})], [(0, 0, {}, {0: 8}), (1, 0, {0: 4}, {})]]
     with pytest.raises(

@@ -42,7 +42,7 @@ def expected(x, W, push):
 @pytest.mark.parametrize("push", [False, True])
 @pytest.mark.parametrize("blocks", [[range(N)], [[0, 1], [2, 3, 4], [5]], [[i] for i in range(N)]], ids=len)
 @pytest.mark.parametrize("chunk", [1 << 20, 16], ids=["staged", "in chunks from where it lies"])
-def test_the_formula_in_any_placement(push, blocks, chunk):
+def test_skipping_nonfinite_workers_matches_formula_in_any_placement(push, blocks, chunk):
     schedule = PUSH if push else RING
     want = expected(start(), schedule(0).to_dense(), push)
 
@@ -74,7 +74,7 @@ def test_the_formula_in_any_placement(push, blocks, chunk):
     assert torch.cat([each[4] for each in got]).tolist() == [3 * (i in SICK) for i in range(N)]
 
 
-def test_who_hears_nobody_waits():
+def test_nonfinite_worker_recovers_only_once_a_neighbour_is_finite():
     net, x = SkippingNetwork(graphs.as_schedule(graphs.path(3))), torch.tensor([[torch.nan], [torch.nan], [1.0]])
     net.mix(x)
     assert x.isfinite().squeeze(-1).tolist() == [False, True, True]
@@ -82,7 +82,7 @@ def test_who_hears_nobody_waits():
     assert x.squeeze(-1).tolist() == [1.0, 1.0, 1.0]
 
 
-def test_an_average_over_all_is_one_over_the_others():
+def test_average_excludes_nonfinite_workers():
     net, x = SkippingNetwork(RING), start()
     net.average(x)
     torch.testing.assert_close(x, start()[[0, 3, 4, 5]].mean(0).expand(N, D))
@@ -129,7 +129,7 @@ def sick(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_wrapped_loop_goes_on_and_counts_it(tmp_path):
+def test_wrap_skips_and_counts_nonfinite_steps(tmp_path):
     said = values(launch(sick, 3, tmp_path))
     for name in CASES:
         assert [each[name][1] for each in said] == [0, 1, 0], name
@@ -150,7 +150,7 @@ def once_nan(n):
 
 
 @pytest.mark.integration
-def test_the_command_stops_with_the_workers_name_or_goes_on_and_counts(tmp_path):
+def test_cli_stops_on_nonfinite_worker_or_skips_and_counts_it(tmp_path):
     sick = {"task": {"_target_": f"{__name__}.once_nan", "n": 4}}
     run(config("rounds=40", "optimizer.lr=0.1") | sick, tmp_path / "stop")
     status = records.read(tmp_path / "stop").status
@@ -164,7 +164,7 @@ def test_the_command_stops_with_the_workers_name_or_goes_on_and_counts(tmp_path)
         run(config("nonfinite=skip", "algorithm=choco"), tmp_path / "choco")
 
 
-def test_it_is_refused_where_others_remember(tmp_path):
+def test_wrap_rejects_skip_with_choco_and_unknown_nonfinite_mode(tmp_path):
     transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
     wrap = partial(gossip.wrap, mixing=graphs.complete(1), transport=transport)
     for clock in ("lockstep", "live"):

@@ -29,7 +29,7 @@ def measure(algorithm, cost, d, **options):
 
 @pytest.mark.parametrize("d", [600, 120_000])
 @pytest.mark.parametrize("method", METHODS)
-def test_seconds_and_bits_are_those_of_one_way(method, d):
+def test_time_and_bits_come_from_the_same_allreduce_algorithm(method, d):
     algorithm = METHODS[method]
     real = {by: measure(replace(algorithm, by=by), ROUTED, d) for by in ("doubling", "direct", "graph")}
     for by, expected in real.items():
@@ -37,7 +37,7 @@ def test_seconds_and_bits_are_those_of_one_way(method, d):
     assert measure(algorithm, ROUTED, d) in [*real.values(), measure(algorithm, replace(ROUTED, average="ring"), d)]
 
 
-def test_a_short_average_along_a_graph_sends_every_model_to_all():
+def test_small_graph_allreduce_is_metered_as_all_gather():
     assert measure(gossip.AllReduce(), replace(ROUTED, average="graph"), 600)[0] == 3 * N * (N - 1) * 600 * 32
 
 
@@ -46,18 +46,18 @@ def test_a_worker_sends_its_model_to_a_server_once():
 
 
 @pytest.mark.parametrize("options", [{"overlap": True}, {"faults": gossip.faults.Kill(2, 1)}])
-def test_with_overlap_and_after_a_failure(options):
+def test_cost_model_allreduce_matches_explicit_one_with_overlap_or_failure(options):
     algorithm, cost = METHODS["compressed"], replace(ROUTED, average="graph")
     assert measure(algorithm, cost, 600, **options) == measure(replace(algorithm, by="graph"), cost, 600, **options)
 
 
-def test_a_budget_of_bytes_pays_for_that_way():
+def test_byte_budget_uses_allreduce_algorithm_of_cost_model():
     model, cost = torch.nn.Linear(599, 1), replace(ROUTED, average="graph")
     assert gossip.fit_rounds("megabytes:0.125", model, gossip.AllReduce(), RING, cost=cost) == 10  # 12 kB a round
 
 
 @pytest.mark.parametrize("compressor", ["nearest", pytest.param("threshold", marks=pytest.mark.slow)])
-def test_processes_count_the_same_bits(tmp_path, compressor):
+def test_real_processes_meter_the_same_bits_as_simulation(tmp_path, compressor):
     words = ["task=quadratic", "n=4", "rounds=3", "algorithm=diloco", f"compressor={compressor}", "overlap=true"]
     sent = []
     for average, launch in (("graph", "here"), ("graph", "blocks"), ("ring", "here")):

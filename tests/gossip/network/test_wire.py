@@ -46,7 +46,7 @@ def test_parts_are_separate_views_of_one_buffer(specs, rows):
 
 
 @given(parts_of, st.integers(1, 4))
-def test_a_packet_arrives_as_bytes(specs, rows):
+def test_packet_round_trips_through_its_byte_buffer(specs, rows):
     """Copying the buffer alone carries everything."""
     sent, got = Packet(tuple(specs), rows), Packet(tuple(specs), rows)
     for i, part in enumerate(sent.parts):
@@ -58,7 +58,7 @@ def test_a_packet_arrives_as_bytes(specs, rows):
 
 
 @given(parts_of, st.integers(1, 4))
-def test_row_bits_are_the_bits_of_one_row(specs, rows):
+def test_row_bits_matches_tensor_sizes_per_worker(specs, rows):
     parts = tuple(torch.zeros((rows, *shape), dtype=dtype) for dtype, shape in specs)
     assert spec(parts) == tuple((d, tuple(s)) for d, s in specs)
     assert rows * row_bits(spec(parts)) == 8 * sum(p.numel() * p.element_size() for p in parts)
@@ -66,14 +66,14 @@ def test_row_bits_are_the_bits_of_one_row(specs, rows):
 
 
 @pytest.mark.parametrize("wrong", [(4, 1, 2), (3, 0, 2), (3, 1, 3), (2, 1, 2)])
-def test_another_round_sender_or_place_is_out_of_step(wrong):
+def test_header_check_rejects_wrong_round_sender_or_sequence_number(wrong):
     packet = Packet(((torch.float32, (3,)),), 2)
     packet.write_header(*wrong)
     with pytest.raises(RuntimeError, match=r"from rank 1 is out of step.*\(3, 1, 2, 88\), got"):
         packet.check_header(3, 1, 2)
 
 
-def test_a_message_of_another_length_is_out_of_step():
+def test_header_check_rejects_wrong_length():
     packet, longer = Packet(((torch.float32, (3,)),), 2), Packet(((torch.float32, (30,)),), 2)
     longer.write_header(3, 1, 2)
     packet.buffer.copy_(longer.buffer[: packet.buffer.numel()])
@@ -81,13 +81,13 @@ def test_a_message_of_another_length_is_out_of_step():
         packet.check_header(3, 1, 2)
 
 
-def test_a_buffer_that_nobody_filled_is_out_of_step():
+def test_header_check_rejects_unwritten_buffer():
     with pytest.raises(RuntimeError, match="out of step"):
         Packet(((torch.float32, (3,)),), 2).check_header(0, 0, 0)
 
 
 @pytest.mark.parametrize("used", [[3, 6], [-1, 9], [101, -93], [4, 3]])
-def test_a_message_that_says_more_than_arrived_is_refused(used):
+def test_unpack_rejects_lengths_inconsistent_with_received_bytes(used):
     sent, got = (Packet(((torch.int64, ()), (torch.uint8, (100,))), 2) for _ in range(2))
     last = torch.arange(200, dtype=torch.uint8).view(2, 100)
     sent.pack(last, torch.tensor([3, 5]))

@@ -112,7 +112,7 @@ def threads(request, monkeypatch):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", LAYERS)
-def test_training_equals_that_of_a_module_for_each_worker(name, threads):
+def test_training_with_buffers_matches_one_module_per_worker(name, threads):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(6, 8), LAYERS[name](), nn.Linear(8, 3)).double()
     oracle, modules = Oracle(model, F.cross_entropy), [copy.deepcopy(model) for _ in range(M)]
@@ -150,20 +150,20 @@ def test_a_scripted_model_has_the_gradients_of_the_plain_one(threads):
     assert_close(scripted.predict(x, inputs[0]), plain.predict(x, inputs[0]))
 
 
-def test_predictions_leave_the_inputs_alone():
+def test_predict_does_not_modify_inputs():
     inputs = -torch.ones(B, 2)
     Oracle(nn.Sequential(nn.ReLU(inplace=True), nn.Linear(2, 1))).predict(torch.ones(M, 3), inputs)
     assert (inputs == -1).all()
 
 
-def test_statistics_that_are_not_finite_start_anew_when_a_worker_is_healed():
+def test_nonfinite_batchnorm_statistics_reset_when_worker_recovers():
     oracle, inputs = Oracle(nn.BatchNorm1d(1)), torch.tensor([[[0.0], [torch.nan]], [[9.0], [11.0]]])
     oracle(torch.ones(2, 2), inputs, inputs)
     oracle.buffers.exchange(SimpleNamespace(healed=True), torch.arange(2), mix=False)
     assert [float(own["running_mean"]) for own in oracle.buffers.of(range(2))] == [0, 1]
 
 
-def test_each_thread_takes_workers_and_an_error_in_one_ends_all(threads):
+def test_workers_are_split_across_threads_and_errors_propagate(threads):
     seen = set()
 
     def loss(outputs, targets):
@@ -221,7 +221,7 @@ def test_frozen_weights_and_constant_buffers_are_not_copied_for_workers(threads)
     assert not oracle.buffers.held
 
 
-def test_bf16_is_autocast_with_rows_in_float32(threads):
+def test_bf16_uses_autocast_with_float32_parameters(threads):
     modules = [nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3)) for _ in range(M)]
     oracle, inputs, targets = (
         Oracle(modules[0], F.cross_entropy, precision="bf16"),

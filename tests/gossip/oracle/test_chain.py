@@ -52,7 +52,7 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("name", [*CHAINS, *OTHERS])
-def test_a_chain_of_layers_has_a_closed_form_and_anything_else_has_none(name):
+def test_closed_form_gradient_is_used_only_for_sequential_layers(name):
     torch.manual_seed(0)
     net = Net((CHAINS | OTHERS)[name]).double()
     x = Layout.of(net).flatten(net) + 0.1 * torch.randn(5, Layout.of(net).d).double()
@@ -65,7 +65,7 @@ def test_a_chain_of_layers_has_a_closed_form_and_anything_else_has_none(name):
     assert torch.allclose(losses, values, rtol=1e-12)
 
 
-def test_the_model_is_not_touched_while_its_layers_are_found():
+def test_tracing_does_not_modify_the_model():
     """The forward pass that is read is that of a copy."""
 
     def counts(net, x):
@@ -77,7 +77,7 @@ def test_the_model_is_not_touched_while_its_layers_are_found():
     assert not hasattr(oracle.model, "calls")
 
 
-def test_other_threads_run_their_models_meanwhile():
+def test_tracing_does_not_affect_modules_in_other_threads():
     """torch.fx replaces the call of every module while it reads one."""
     other = nn.Linear(3, 2)
 

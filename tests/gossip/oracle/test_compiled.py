@@ -52,7 +52,7 @@ def check(oracle, model, *batch, error=1e-6):
 @pytest.mark.parametrize(
     ("dtype", "error"), [(torch.float64, 1e-12), pytest.param(torch.float32, 1e-6, marks=pytest.mark.slow)]
 )
-def test_compiled_blocks_are_eager_gradients(dtype, error, made):
+def test_compiled_gradients_match_eager(dtype, error, made):
     model, *batch = problem(dtype)
     oracle = Oracle(model, F.cross_entropy, compile=True)
     for rows in (M, M, 4, 2):  # blocks of 3: the last overlaps, and 2 rows are none
@@ -65,7 +65,7 @@ def test_compiled_blocks_are_eager_gradients(dtype, error, made):
 
 
 @pytest.mark.slow  # `test_auto_compiles_where_that_saves_time` shows that measurements are kept
-def test_the_fastest_number_of_rows_is_measured_once(made, monkeypatch):
+def test_block_size_autotuning_is_cached(made, monkeypatch):
     monkeypatch.setattr(compiled, "BLOCKS", (3, 9, 11))  # the last two are all rows
     model, *batch = problem()
     first, *_ = Oracle(model, F.cross_entropy, compile=True)(*batch)
@@ -104,7 +104,7 @@ def test_auto_compiles_where_that_saves_time(made, caplog, monkeypatch):
     assert oracle._compiled is not None
 
 
-def test_auto_needs_a_compiler(made, caplog, monkeypatch):
+def test_auto_stays_eager_without_a_compiler(made, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "gossip.oracle")
     monkeypatch.setattr(compiled, "compiler", lambda: None)
     model, *batch = problem()
@@ -113,7 +113,7 @@ def test_auto_needs_a_compiler(made, caplog, monkeypatch):
     assert "there is no C++ compiler" in caplog.text
 
 
-def test_what_is_not_compiled_is_said_once(monkeypatch):
+def test_fallback_to_eager_warns_once(monkeypatch):
     def broken(function, **options):
         raise RuntimeError("no linker\nmore")
 
@@ -131,7 +131,7 @@ def test_what_is_not_compiled_is_said_once(monkeypatch):
         check(oracle, module, *batch)
 
 
-def test_the_command_compiles_too(made):
+def test_cli_compile_option_reaches_oracle_and_requires_a_model(made):
     setup = build(config("task=digits", "compile=true", "n=4"))
     assert setup.task.oracle._wanted is True
     with pytest.raises(ValueError, match="compile=true with task=Quadratic, which has no model"):
@@ -142,7 +142,7 @@ def test_the_command_compiles_too(made):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # of torch's compiler
 @pytest.mark.skipif(compiled.compiler() is None, reason="no C++ compiler: neither g++ nor clang++")
-def test_a_real_compiler(monkeypatch):
+def test_unmocked_torch_compile_matches_eager(monkeypatch):
     monkeypatch.setattr(torch, "compile", COMPILE)
     model, *batch = problem()
     oracle = Oracle(model, F.cross_entropy, compile=True)

@@ -53,7 +53,7 @@ def problem(activation=nn.ReLU, widths=(11, 9, 17, 3), dtype=torch.float64, rows
         (nn.ReLU, (40, 10), torch.float32, 1e-6),
     ],
 )
-def test_compiled_gradients_are_those_of_torch(activation, widths, dtype, error):
+def test_kernel_gradients_match_torch(activation, widths, dtype, error):
     model, x, *batch = problem(activation, widths, dtype)
     oracle = Oracle(model, F.cross_entropy, compile=True)
     g, losses = oracle(x, *batch)
@@ -68,7 +68,7 @@ def test_compiled_gradients_are_those_of_torch(activation, widths, dtype, error)
 @needs_compiler
 @pytest.mark.parametrize(("loss", "outputs", "shape"), [(F.mse_loss, 3, (M, B, 3)), (squared_error, 1, (M, B))])
 @pytest.mark.parametrize("compile", [False, True])
-def test_squared_errors_have_a_closed_form_too(loss, outputs, shape, compile):
+def test_closed_form_mse_gradient_matches_autograd(loss, outputs, shape, compile):
     model, x, inputs, _ = problem(widths=(11, 9, outputs))
     targets = torch.randn(shape, dtype=x.dtype)
     oracle, autograd = Oracle(model, loss, compile=compile), Oracle(model, lambda y, t: loss(y, t))
@@ -96,7 +96,7 @@ def test_layers_may_have_no_bias(compile):
 
 @pytest.mark.integration
 @needs_compiler
-def test_numbers_depend_on_nothing_but_the_row_and_its_batch():
+def test_gradient_is_independent_of_other_workers_strides_and_threads():
     """Neither on the other rows, nor on their place in memory, nor on threads."""
     model, x, inputs, targets = problem()
     oracle, threads = Oracle(model, F.cross_entropy, compile=True), torch.get_num_threads()
@@ -117,7 +117,7 @@ def test_numbers_depend_on_nothing_but_the_row_and_its_batch():
 
 @pytest.mark.integration
 @needs_compiler
-def test_other_batches_are_taken_by_torch():
+def test_unsupported_batches_fall_back_to_torch():
     model, x, inputs, targets = problem()
     oracle, eager = Oracle(model, F.cross_entropy, compile=True), Oracle(model, F.cross_entropy)
     oracle(x, inputs, targets)
@@ -141,7 +141,7 @@ def test_copies_of_an_oracle_are_compiled_too():
 
 @pytest.mark.integration
 @needs_compiler
-def test_compilation_can_be_taken_back():
+def test_compile_false_disables_the_kernel():
     model, *batch = problem(widths=(4, 3))
     oracle = Oracle(model, F.cross_entropy, compile=True)
     oracle(*batch)
@@ -152,7 +152,7 @@ def test_compilation_can_be_taken_back():
 
 @pytest.mark.integration
 @needs_compiler
-def test_small_numbers_keep_their_digits():
+def test_kernel_is_accurate_for_small_weights():
     model, x, *batch = problem(nn.Tanh, (8, 6, 3), torch.float32)
     x *= 1e-3
     g = Oracle(model, F.cross_entropy, compile=True)(x, *batch)[0][:, 54:72].clone()  # of the second W
@@ -162,7 +162,7 @@ def test_small_numbers_keep_their_digits():
 
 @pytest.mark.integration
 @needs_compiler
-def test_a_library_is_compiled_once(cache, caplog, monkeypatch):
+def test_compiled_library_is_cached_unless_damaged_or_owned_by_another_user(cache, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "gossip.native")
     model, *batch = problem(widths=(4, 3))
     compiles, again = [], native._compile
@@ -184,7 +184,7 @@ def test_a_library_is_compiled_once(cache, caplog, monkeypatch):
     assert len(compiles) == 3
 
 
-def test_what_has_no_compiled_form_is_told():
+def test_unsupported_model_or_batch_warns_and_falls_back_to_torch():
     model, x, inputs, targets = problem()
     mixed = nn.Sequential(*model[:-2], nn.Tanh(), model[-1])
     transposed = copy.deepcopy(model)
@@ -204,7 +204,7 @@ def test_what_has_no_compiled_form_is_told():
 @pytest.mark.parametrize(
     ("program", "reason"), [("/nothing/g++", "No such file"), ("false", "false ended with exit code 1")]
 )
-def test_a_compiler_that_fails_is_told(program, reason, monkeypatch):
+def test_compiler_failure_warns_and_falls_back_to_torch(program, reason, monkeypatch):
     monkeypatch.setattr(native, "compiler", lambda: program)
     model, x, *batch = problem(widths=(4, 2))
     with pytest.warns(UserWarning, match=f"compile=True compiles no gradients.*({reason})"):
@@ -235,7 +235,7 @@ def test_auto_compiles_for_long_runs(steps, compiles, caplog):
     ],
     ids=str,
 )
-def test_losses_that_are_modules_have_the_closed_form_of_their_functions(loss, closed):
+def test_loss_modules_use_closed_form_where_supported(loss, closed):
     model, x, inputs, targets = problem()
     if isinstance(loss, nn.MSELoss):
         targets = torch.randn(M, B, 3).double()

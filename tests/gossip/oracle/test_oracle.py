@@ -200,7 +200,7 @@ def classifier(activation, *first):
 
 @pytest.mark.parametrize("activation", dense.ACTIVATIONS)
 @pytest.mark.parametrize(("dtype", "error"), [(torch.float64, 1e-12), (torch.float32, 1e-6)])
-def test_the_chain_rule_on_paper_is_autograd_in_any_blocks(activation, dtype, error, monkeypatch):
+def test_closed_form_gradient_matches_autograd_for_any_block_size(activation, dtype, error, monkeypatch):
     torch.manual_seed(0)
     model = classifier(activation, nn.Flatten()).to(dtype)
     layout = Layout.of(model)
@@ -223,7 +223,7 @@ def test_the_chain_rule_on_paper_is_autograd_in_any_blocks(activation, dtype, er
 @pytest.mark.parametrize("sizes", [(2, 0), (0, 3)])
 @pytest.mark.parametrize("clip", [None, 1.0])
 @pytest.mark.parametrize("loss", [F.cross_entropy, F.mse_loss])
-def test_no_samples_and_no_workers_are_batches_too(sizes, clip, loss):
+def test_empty_batch_or_zero_workers_give_zero_gradients(sizes, clip, loss):
     model = classifier(nn.ReLU, nn.Flatten())
     targets = torch.zeros(sizes).long() if loss is F.cross_entropy else torch.zeros(*sizes, 3)
     g, losses = Oracle(model, loss, clip)(torch.zeros(sizes[0], Layout.of(model).d), torch.zeros(*sizes, 3, 4), targets)
@@ -231,7 +231,7 @@ def test_no_samples_and_no_workers_are_batches_too(sizes, clip, loss):
     assert (g == 0).all()
 
 
-def test_a_batch_without_targets_changes_no_model():
+def test_batch_of_only_ignore_index_gives_zero_gradient():
     model = classifier(nn.ReLU)
     x = Layout.of(model).flatten(model).repeat(2, 1)
     g, losses = Oracle(model, F.cross_entropy)(x, torch.randn(2, B, 12), torch.tensor([[-100] * B, [1] * B]))
@@ -243,7 +243,7 @@ def test_a_batch_without_targets_changes_no_model():
     "what",
     ["frozen", "tied", "weight norm", "dropout", "two activations", "loss", "backward hook", "last ReLU", "forward"],
 )
-def test_other_models_and_losses_keep_autograd(what):
+def test_models_and_losses_without_closed_form_use_autograd(what):
     model, loss = classifier(nn.ReLU), F.cross_entropy
     if what == "frozen":
         model[0].weight.requires_grad_(False)
@@ -280,7 +280,7 @@ def test_predictions_are_those_of_each_model_in_evaluation_mode(name):
     assert torch.allclose(oracle.predict(x, inputs[0]), found, rtol=0, atol=1e-12)
 
 
-def test_the_gradient_is_borrowed_until_the_next_call():
+def test_gradient_buffer_is_reused_between_calls():
     model, loss, x, inputs, targets, _ = problem("mlp")
     oracle = Oracle(model, loss)
     first, _ = oracle(x, inputs, targets)
@@ -290,7 +290,7 @@ def test_the_gradient_is_borrowed_until_the_next_call():
     assert torch.allclose(fewer, first[:2], rtol=0, atol=1e-12)
 
 
-def test_wrong_rows_are_refused_again_and_do_not_disturb_right_ones():
+def test_shape_mismatch_raises_and_leaves_oracle_usable():
     model, loss, x, inputs, targets, _ = problem("mlp")
     oracle = Oracle(model, loss)
     for _ in range(2):
@@ -301,7 +301,7 @@ def test_wrong_rows_are_refused_again_and_do_not_disturb_right_ones():
     assert torch.equal(oracle(x, inputs, targets)[0], Oracle(model, loss)(x, inputs, targets)[0])
 
 
-def test_rows_of_another_dtype_get_gradients_of_that_dtype():
+def test_gradient_dtype_follows_parameter_dtype():
     model, loss, x, inputs, targets, _ = problem("mlp")
     oracle = Oracle(model, loss)
     exact = oracle(x, inputs, targets)[0].clone()
@@ -311,7 +311,7 @@ def test_rows_of_another_dtype_get_gradients_of_that_dtype():
     assert oracle(x, inputs, targets)[0].dtype == torch.float64
 
 
-def test_the_fallback_is_logged_once_and_works_without_gradients_enabled(caplog):
+def test_loop_fallback_is_logged_once_and_works_under_no_grad(caplog):
     model, loss, x, inputs, targets, _ = problem("branching")
     oracle = Oracle(model, loss)
     expected = one_by_one(model, loss, x, inputs, targets)[0]
@@ -324,7 +324,7 @@ def test_the_fallback_is_logged_once_and_works_without_gradients_enabled(caplog)
 # -- dropout -------------------------------------------------------------------------------------------------------------
 
 
-def test_dropout_depends_on_the_keys_alone():
+def test_dropout_depends_only_on_rng_keys():
     torch.manual_seed(0)
     model = mlp(nn.Dropout(0.5)).double()
     d = Layout.of(model).d
@@ -361,7 +361,7 @@ class Dropped(nn.Module):
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_dropout_for_all_workers_at_once_is_that_of_each_alone(shared):
+def test_vmapped_dropout_matches_per_worker_dropout(shared):
     model = Dropped(shared).double()
     x = Layout.of(model).flatten(model) + 0.1 * torch.randn(M, Layout.of(model).d).double()
     keys, alone, oracle = (
@@ -398,7 +398,7 @@ class Noisy(nn.Module):
         return self.linear(x + torch.randn_like(x))
 
 
-def test_any_randomness_depends_on_the_keys_alone():
+def test_model_randomness_depends_only_on_rng_keys():
     oracle = Oracle(Noisy(), F.cross_entropy)
     x = Layout.of(Noisy()).flatten(Noisy()).expand(M, -1).clone()
     inputs, targets, keys = torch.zeros(M, B, 6), torch.zeros(M, B).long(), rng.key(0, "noise", torch.arange(M))
@@ -422,7 +422,7 @@ def test_dropout_is_off_in_predictions():
 # -- refusals ------------------------------------------------------------------------------------------------------------
 
 
-def test_statistics_over_several_workers_or_of_clipped_examples_are_refused_by_name():
+def test_sync_batchnorm_and_batchnorm_with_per_example_clipping_raise():
     with pytest.raises(ValueError, match="Module '2' is a SyncBatchNorm"):
         Oracle(mlp(nn.SyncBatchNorm(8)), F.cross_entropy)
     oracle = Oracle(mlp(nn.BatchNorm1d(8)), F.cross_entropy, clip=1.0)
@@ -453,7 +453,7 @@ def test_a_frozen_batch_norm_uses_its_pretrained_statistics():
     ],
     ids=["width", "targets", "dtype"],
 )
-def test_the_users_own_mistake_surfaces_and_does_not_disable_vmap(inputs, targets, error, message):
+def test_invalid_batch_error_propagates_and_keeps_vmap_enabled(inputs, targets, error, message):
     model, loss, x, good, labels, _ = problem("mlp")
     oracle = Oracle(model, loss)
     with pytest.raises(error, match=message):
@@ -462,7 +462,7 @@ def test_the_users_own_mistake_surfaces_and_does_not_disable_vmap(inputs, target
     assert oracle._fallback is None
 
 
-def test_a_mistake_in_the_loss_surfaces_as_it_is():
+def test_exception_in_loss_propagates_unchanged():
     model, _, x, inputs, targets, _ = problem("mlp")
 
     def loss(outputs, targets):
@@ -472,12 +472,12 @@ def test_a_mistake_in_the_loss_surfaces_as_it_is():
         Oracle(model, loss)(x, inputs, targets)
 
 
-def test_a_loss_that_is_no_scalar_is_refused():
+def test_non_scalar_loss_raises():
     model, _, x, inputs, targets, _ = problem("mlp")
     with pytest.raises(ValueError, match=r"shape \(5,\). It must be a scalar.*reduction='mean'"):
         Oracle(model, lambda o, t: F.cross_entropy(o, t, reduction="none"))(x, inputs, targets)
 
 
-def test_a_clipping_norm_that_is_none_is_refused():  # a negative one would turn every gradient round
+def test_negative_clip_norm_raises():  # a negative one would turn every gradient round
     with pytest.raises(ValueError, match="clip must be a positive number, got clip=-1.0"):
         Oracle(nn.Linear(2, 1), F.mse_loss, clip=-1.0)

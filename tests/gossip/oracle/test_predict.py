@@ -24,7 +24,7 @@ def test_the_closed_form_gives_the_outputs_of_the_model(activation):
     assert "_vmapped" not in vars(oracle)
 
 
-def test_sequences_keep_their_axis():
+def test_predict_preserves_sequence_dimension():
     compare_with_each_row(gossip.Oracle(nn.Linear(4, 3), nn.functional.mse_loss), (6, 1, 4))
 
 
@@ -37,7 +37,7 @@ class Probabilities(nn.Module):
         return self.layer(x) if self.training else self.layer(x).softmax(1)
 
 
-def test_a_class_may_differ_in_evaluation_mode():
+def test_predict_respects_custom_eval_mode_behaviour():
     compare_with_each_row(gossip.Oracle(Probabilities(), nn.functional.cross_entropy))
 
 

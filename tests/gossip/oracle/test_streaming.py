@@ -55,7 +55,7 @@ def test_streamed_gradients_are_those_of_a_plain_loop(reentrant, threads):
                 torch.testing.assert_close(found, torch.zeros_like(p) if p.grad is None else p.grad.to_dense())
 
 
-def test_a_pass_holds_no_second_gradient_and_a_prediction_leaves_no_copy():
+def test_peak_memory_has_no_extra_gradient_or_model_copy():
     model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(8)), nn.LayerNorm(64))
     oracle = gossip.Oracle(model, F.mse_loss)
     x, batch = oracle.layout.flatten(model)[None], torch.ones(1, 2, 64)

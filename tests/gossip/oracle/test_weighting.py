@@ -83,7 +83,7 @@ def by_oracle(oracle, model, tokens, targets, keys=None):
 
 @pytest.mark.parametrize("parts", [2, 3, 4, 8])
 @pytest.mark.parametrize("name", SEPARABLE | COUPLED)
-def test_any_loss_of_the_outputs_has_the_gradient_of_the_whole_batch(name, parts):
+def test_accumulated_gradient_matches_full_batch_for_any_loss(name, parts):
     model, loss = Model(), (SEPARABLE | COUPLED)[name]
     oracle = gossip.Oracle(model, loss, accumulate=parts)
     same(by_oracle(oracle, model, *batch()), by_autograd(model, loss, *batch()))
@@ -92,7 +92,7 @@ def test_any_loss_of_the_outputs_has_the_gradient_of_the_whole_batch(name, parts
 
 
 @pytest.mark.parametrize("name", SEPARABLE | COUPLED)
-def test_batches_without_padding_do_not_settle_the_weighting(name):
+def test_accumulation_stays_correct_when_padding_first_appears_late(name):
     model, loss = Model(), (SEPARABLE | COUPLED)[name]
     oracle = gossip.Oracle(model, loss, accumulate=4)
     for data in [batch([9] * 8)] * 4 + [batch((9, 8, 1, 1, 2, 2, 3, 9)), batch()]:
@@ -100,7 +100,7 @@ def test_batches_without_padding_do_not_settle_the_weighting(name):
 
 
 @pytest.mark.parametrize("name", SEPARABLE)
-def test_a_loss_inside_the_model_is_right_and_dropout_raises_no_alarm(name):
+def test_model_computed_loss_accumulates_correctly_and_tolerates_dropout(name):
     model = Model(SEPARABLE[name])
     found = by_oracle(gossip.Oracle(model, accumulate=4), model, *batch())
     same(found, by_autograd(model, SEPARABLE[name], *batch()))
@@ -109,7 +109,7 @@ def test_a_loss_inside_the_model_is_right_and_dropout_raises_no_alarm(name):
     assert by_oracle(gossip.Oracle(model, accumulate=4), model, *batch())[0].isfinite().all()
 
 
-def test_a_loop_over_samples_inside_the_model_counts_by_samples():
+def test_model_computed_per_sample_loss_is_weighted_by_sample_count():
     def loss(y, t):
         return sum(F.cross_entropy(*pair) for pair in zip(y, t)) / len(y)
 
@@ -118,34 +118,34 @@ def test_a_loop_over_samples_inside_the_model_counts_by_samples():
 
 
 @pytest.mark.parametrize("name", ["two means", "root", "factor in Python"])
-def test_a_loss_inside_the_model_that_does_not_add_up_gets_a_warning(name):
+def test_non_separable_model_computed_loss_warns(name):
     model = Model(COUPLED[name])
     with pytest.warns(UserWarning, match="not that of the whole batch"):
         by_oracle(gossip.Oracle(model, accumulate=4), model, *batch())
 
 
-def test_a_model_that_always_draws_is_told_from_a_mean_and_gets_a_warning():
+def test_stochastic_model_with_sum_loss_is_detected_with_warning():
     model = Model(SEPARABLE["sum"], noise=0.01)
     with pytest.warns(UserWarning, match="counts as a sum. That cannot be checked"):
         g, _ = by_oracle(gossip.Oracle(model, accumulate=4), model, *batch())
     same(g, by_autograd(model, model.loss, *batch())[0], rtol=0, atol=0.1)
 
 
-def test_both_passes_of_a_part_have_the_masks_of_a_single_pass():
+def test_two_pass_accumulation_reuses_dropout_masks():
     model, keys = Model(dropout=0.5), torch.tensor([7])
     expected = by_oracle(gossip.Oracle(model, SEPARABLE["weights"], accumulate=4), model, *batch(), keys)
     oracle = gossip.Oracle(model, COUPLED["factor in Python"], accumulate=4)
     same(by_oracle(oracle, model, *batch(), keys), expected)
 
 
-def test_samples_are_found_on_another_axis_of_the_same_length():
+def test_batch_dimension_is_found_in_square_time_first_outputs():
     model, data = Model(time_first=True), batch((4, 3, 1, 1, 0, 0, 2, 4), width=4)
     oracle = gossip.Oracle(model, lambda y, t: COUPLED["two means"](y.transpose(0, 1), t), accumulate=2)
     same(by_oracle(oracle, model, *data), by_autograd(model, COUPLED["two means"], *data))
 
 
 @pytest.mark.parametrize("name", ["sum", "root"])
-def test_a_repeated_step_counts_once_in_batchnorm(name):
+def test_recomputed_forward_updates_batchnorm_once(name):
     model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
     loss = {"sum": lambda y, t: (y - t).square().sum(), "root": lambda y, t: F.mse_loss(y, t).sqrt()}[name]
     oracles = [gossip.Oracle(model, each, accumulate=2) for each in (loss, F.mse_loss)]
@@ -156,7 +156,7 @@ def test_a_repeated_step_counts_once_in_batchnorm(name):
 
 
 @pytest.mark.parametrize("name", ["sum", "nanmean", "two means"])
-def test_ragged_batches_and_given_parts(name):
+def test_ragged_batches_and_explicit_microbatches_match_autograd(name):
     model, loss, (tokens, targets) = Model(), (SEPARABLE | COUPLED)[name], batch()
     x = gossip.Layout.of(model).flatten(model).detach().expand(2, -1)
     batches = [(tokens, targets), (tokens[:3], targets[:3])]
@@ -166,7 +166,7 @@ def test_ragged_batches_and_given_parts(name):
     same(gossip.Oracle(model, loss, accumulate=4).each_in_parts(x, parts), expected)
 
 
-def test_large_outputs_are_joined_only_if_they_must_be(monkeypatch):
+def test_large_outputs_are_concatenated_only_for_non_separable_loss(monkeypatch):
     monkeypatch.setattr(weighting, "LARGE_OUTPUTS", 100)
     model, loss = Model(), of_tokens(lambda ce, m: ce.mean(0).sum())
     oracle = gossip.Oracle(model, loss, accumulate=4)

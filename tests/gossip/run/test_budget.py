@@ -58,7 +58,7 @@ def check_lengths(algorithm, schedule, rounds=ROUNDS, axes=("simulated", "megaby
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", quick(VARIANTS))
-def test_a_rehearsal_costs_what_the_run_does(name):
+def test_dry_run_predicts_simulated_time_of_real_run(name):
     algorithm = VARIANTS[name]
     check_lengths(algorithm, schedule_for(algorithm), axes=["simulated"], cost=WAN)
 
@@ -84,7 +84,7 @@ SITUATIONS = {
 
 
 @pytest.mark.parametrize("name", SITUATIONS)
-def test_the_length_is_found_without_a_gradient(name):
+def test_budget_is_fitted_without_computing_gradients(name):
     algorithm, schedule, options = SITUATIONS[name]
     assert check_lengths(algorithm, schedule, **{"cost": WAN} | options) == 0
 
@@ -99,12 +99,12 @@ class Triggered(gossip.DPSGD):
         return state
 
 
-def test_a_cost_that_depends_on_the_data_is_found_by_the_run_itself():
+def test_data_dependent_cost_is_fitted_with_real_gradients():
     assert check_lengths(Triggered(SGD), RING, axes=["megabytes"]) > 0
     assert check_lengths(gossip.DPSGD(SGD), RING, axes=["simulated"], cost=WAN, local_steps=keep_distance(1e-2)) > 0
 
 
-def test_trials_with_gradients_leave_the_global_generators_as_they_were():
+def test_trial_runs_preserve_global_rng_state():
     def gradient_with_dropout(x, workers, step):
         return nn.functional.dropout(x - 1) + 0 * (random.random() + np.random.rand())  # noqa: NPY002
 
@@ -129,7 +129,7 @@ def test_simulate_fits_the_scheduler_to_messages_of_variable_length():
     assert last.bits / 8e6 / 4 <= 0.002 < run(last.round + 1).bits / 8e6 / 4
 
 
-def test_a_loop_under_wrap_sends_what_its_model_was_granted():
+def test_wrapped_loop_meets_byte_budget_fitted_from_model():
     def make_model():
         return nn.Sequential(nn.Linear(5, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Linear(4, 3))
 
@@ -150,7 +150,7 @@ def test_a_loop_under_wrap_sends_what_its_model_was_granted():
         assert sent[2 * rounds - 1] <= 0.001 < sent[-1]
 
 
-def test_rounding_errors_cost_no_round():
+def test_float_rounding_does_not_shorten_fitted_run():
     cost = gossip.Cost(gossip.work.Constant(0.1))
     found = [gossip.fit_rounds(f"simulated:{s}", make_task(), gossip.DPSGD(), RING, cost=cost) for s in (0.3, 1e4)]
     assert found == [3, 100_000]
@@ -169,12 +169,12 @@ def test_rounding_errors_cost_no_round():
         ("simulated:1", 4, "without a cost"),
     ],
 )
-def test_a_budget_without_a_length_is_refused(budget, n, message):
+def test_malformed_or_unsatisfiable_budget_raises(budget, n, message):
     with pytest.raises(ValueError, match=message):
         gossip.fit_rounds(budget, make_task(n), gossip.DPSGD(), graphs.complete(1) if n == 1 else RING)
 
 
-def test_a_run_has_one_length_and_a_model_alone_cannot_be_tried():
+def test_ambiguous_run_length_or_trial_without_data_raises():
     for length in ({}, {"rounds": 3, "budget": "megabytes:1"}):
         with pytest.raises(TypeError, match="exactly one of rounds and budget"):
             next(gossip.simulate(make_task(), gossip.DPSGD(), RING, **length))
@@ -200,7 +200,7 @@ class Alternating(gossip.Algorithm):
 
 
 @pytest.mark.parametrize("algorithm", [gossip.DiLoCo(SGD, fragments=2), Alternating()], ids=["averages", "gossip"])
-def test_the_periods_of_algorithm_and_schedule_combine(algorithm):
+def test_budget_accounts_for_periods_of_algorithm_and_schedule(algorithm):
     check_lengths(algorithm, graphs.one_peer_exponential(8), rounds=61, axes=["megabytes"])
 
 
@@ -220,7 +220,7 @@ class Adaptive:
         return 0.05
 
 
-def test_what_a_user_has_written_is_not_taken_for_steady():
+def test_custom_cost_or_compressor_is_not_assumed_constant():
     check_lengths(gossip.DPSGD(SGD), RING, rounds=30, axes=["simulated"], cost=Tiring(gossip.work.Constant(0.01)))
     assert check_lengths(gossip.Choco(SGD, Adaptive(), gamma=0.3), RING, axes=["megabytes"]) > 0
 
@@ -255,7 +255,7 @@ def test_a_run_that_misses_its_budget_warns(clock, factor, miss, monkeypatch):
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("as_function", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_run_that_diverges_after_the_first_trial_says_so(as_function):
+def test_divergence_after_first_trial_raises(as_function):
     def gradient(x, workers, step):
         return (x - 1 - workers[:, None]) * (1 if step < 310 else torch.inf)
 

@@ -22,19 +22,19 @@ ALGORITHMS = {
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("d", [4096, 2**17])
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_the_estimate_is_what_two_workers_send(name, d):
+def test_estimated_message_bytes_match_metered_bytes(name, d):
     algorithm = ALGORITHMS[name]
     *_, last = gossip.simulate(lambda x, *_: x + 1, algorithm, graphs.complete(2), 4, x0=torch.zeros(d), every=4)
     assert sum(algorithm.estimate_message_bytes(2, 4 * d)) == pytest.approx(last.bits / 8 / 2 / 4, rel=2e-3)
 
 
-def test_the_segments_of_an_average_shrink_with_the_workers():
+def test_allreduce_segment_size_shrinks_with_worker_count():
     for by in ("ring", "graph"):
         algorithm = gossip.DiLoCo(message_dtype="bfloat16", by=by)
         assert algorithm.estimate_message_bytes(64, 1e8) == pytest.approx([1e8 / 2 / 64] * 2)
 
 
 @pytest.mark.parametrize("compressor", [gossip.Threshold(), gossip.WarmUp(gossip.TopK(0.01))], ids=["data", "stages"])
-def test_a_size_that_changes_is_refused(compressor):
+def test_estimate_rejects_variable_size_compressor(compressor):
     with pytest.raises(ValueError, match="no fixed size"):
         gossip.Choco(compressor=compressor).estimate_message_bytes(4, 4096)

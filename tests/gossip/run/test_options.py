@@ -57,7 +57,7 @@ def check_command(**options):
     ],
     ids=str,
 )
-def test_a_value_means_the_same_everywhere(options, steps, rounds):
+def test_simulate_wrap_and_cli_interpret_options_alike(options, steps, rounds):
     if all(isinstance(value, int | float | None) for value in options.values()):  # a config holds no others
         check_command(**options)
     assert (count_simulated_steps(**options), count_wrapped_rounds(**options)) == (steps, rounds)
@@ -74,13 +74,13 @@ def test_a_value_means_the_same_everywhere(options, steps, rounds):
     ],
     ids=str,
 )
-def test_a_wrong_value_is_refused_alike(options, message):
+def test_simulate_wrap_and_cli_reject_invalid_options_alike(options, message):
     for start in (count_simulated_steps, count_wrapped_rounds, check_command):
         with pytest.raises(ValueError, match=message):
             start(**options)
 
 
-def test_the_intervals_that_only_wrap_took_keep_their_meaning():
+def test_legacy_infinite_and_boolean_intervals_still_work():
     assert count_wrapped_rounds(interval=math.inf) == 0
     with pytest.warns(DeprecationWarning, match="Use interval=1.0"):
         assert repr(RunOptions(interval=True).interval) == "1.0"

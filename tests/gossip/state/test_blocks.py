@@ -55,7 +55,7 @@ def step_locally(factory, monkeypatch, size):
 
 @pytest.mark.parametrize("size", [71, 500], ids=["parts of a row", "several rows"])
 @pytest.mark.parametrize("factory", FACTORIES)
-def test_blocks_give_the_numbers_of_one_step_of_all_rows(factory, size, monkeypatch):
+def test_blockwise_optimizer_step_matches_torch(factory, size, monkeypatch):
     x, buffers, in_blocks = step_locally(factory, monkeypatch, size)
     assert in_blocks == 4
     torch.testing.assert_close((x, buffers), step_with_torch(factory))
@@ -79,7 +79,7 @@ class OwnAdam(optim.Adam):
         gossip.clipped(WithoutDecay(partial(optim.Adam, weight_decay=9.0), {"bias"}, LAYOUT), 1.0),
     ],
 )
-def test_a_users_code_and_a_late_clipping_see_all_rows_once(factory, monkeypatch):
+def test_custom_code_and_late_clipping_disable_blockwise_step(factory, monkeypatch):
     x, buffers, in_blocks = step_locally(factory, monkeypatch, 71)
     assert not in_blocks
     torch.testing.assert_close((x, buffers), step_with_torch(factory), rtol=0, atol=0)

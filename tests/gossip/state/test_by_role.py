@@ -58,7 +58,7 @@ MODELS = {
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_embeddings_and_the_output_layer_are_not_hidden(name):
+def test_hidden_matrices_exclude_embeddings_and_output_layer(name):
     make, expected = MODELS[name]
     assert gossip.hidden_matrices(make()) == expected
 
@@ -72,7 +72,7 @@ def test_the_hidden_matrices_of_a_llama_are_its_projections(tied):
     assert gossip.hidden_matrices(model) == {name for name, _ in model.named_parameters() if "_proj" in name}
 
 
-def test_patterns_replace_the_rule():
+def test_hidden_patterns_override_automatic_selection():
     model = named(a=nn.Linear(4, 4), b=nn.Linear(4, 2))
     assert gossip.ByRole(MUON, ADAM, hidden=["b.*"]).for_model(model).param_groups[0]["param_names"] == ["b.weight"]
     with pytest.raises(ValueError, match="'c.*', which matches no"):
@@ -82,7 +82,7 @@ def test_patterns_replace_the_rule():
 
 
 @pytest.mark.integration
-def test_all_three_entry_points_take_the_steps_of_torch(tmp_path):
+def test_cli_simulate_and_wrap_match_torch_optimizers(tmp_path):
     (tmp_path / "text.txt").write_text("to be, or not to be: that is the question. " * 20)
     words = [
         "task=text",
@@ -140,7 +140,7 @@ def test_all_three_entry_points_take_the_steps_of_torch(tmp_path):
         gossip.disconnect()
 
 
-def test_a_group_that_is_added_goes_to_the_other_optimizer():
+def test_added_param_group_goes_to_the_non_matrix_optimizer():
     optimizer, late = SPLIT.for_model(frozen_output()), nn.Parameter(torch.zeros(2, 2))
     optimizer.add_param_group({"params": [("late", late)]})
     late.grad = torch.ones(2, 2)

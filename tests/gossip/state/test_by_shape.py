@@ -17,7 +17,7 @@ MUON, ADAM = partial(Muon, lr=0.1), partial(AdamW, lr=0.05)
 
 
 @pytest.mark.parametrize("broken", [False, True], ids=["through", "resumed"])
-def test_each_row_steps_as_its_model_does(broken):
+def test_by_shape_matches_muon_and_adamw_on_each_model(broken):
     """Two axes by Muon, others by AdamW, both under one schedule; also when a run goes on from its buffers."""
     models = [nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2)).double() for _ in range(M)]
     layout = gossip.Layout.of(models[0])
@@ -51,7 +51,7 @@ def test_each_row_steps_as_its_model_does(broken):
     }  # fmt: skip
 
 
-def test_element_wise_optimizers_by_shape_are_those_of_the_whole_row():
+def test_adam_split_by_shape_matches_unsplit_adam():
     adam, layout = partial(Adam, lr=0.1), gossip.Layout.of(nn.Linear(3, 2))
     x, y = torch.zeros(2, M, 8)
     first, second = LocalOptimizer(adam, x), LocalOptimizer(ByShape(adam, adam, layout=layout), y)
@@ -62,7 +62,7 @@ def test_element_wise_optimizers_by_shape_are_those_of_the_whole_row():
     torch.testing.assert_close(x, y)
 
 
-def test_the_layout_of_the_model_is_filled_in():
+def test_prepare_binds_layout_to_inner_and_outer_optimizers():
     layout = gossip.Layout.of(nn.Linear(3, 2))
     muon = ByShape(MUON, ADAM)
     algorithm = gossip.DiLoCo(gossip.scheduled(muon, partial(StepLR, step_size=2)), outer=muon)

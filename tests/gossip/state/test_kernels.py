@@ -67,7 +67,7 @@ def set_gradients(model, step):
 
 
 @pytest.mark.parametrize(("kind", "tolerance"), [(BatchedMuon, 1e-10), (Muon, 2e-3)])
-def test_kernels_of_any_shape_and_memory_order_are_stepped_as_one_matrix(kind, tolerance):
+def test_conv_kernels_of_any_shape_and_memory_format_step_as_one_matrix(kind, tolerance):
     split = gossip.ByRole(partial(kind, lr=0.02), ADAM, kernels=True)
     expected, model = make_layers(), make_layers()
     plain, layout = Plain(expected, [layer.weight for layer in expected[1:-1]]), gossip.Layout.of(model)
@@ -88,7 +88,7 @@ def test_kernels_of_any_shape_and_memory_order_are_stepped_as_one_matrix(kind, t
     assert gossip.Layout.of(model) == layout
 
 
-def test_another_optimizer_may_make_its_buffers_at_once():
+def test_conv_kernels_work_with_eagerly_initialized_optimizer_state():
     model, expected = make_layers(), make_layers()
     optimizers = gossip.ByRole(Adagrad, Adagrad, kernels=True).for_model(model), Adagrad(expected.parameters())
     for step in range(2):
@@ -98,7 +98,7 @@ def test_another_optimizer_may_make_its_buffers_at_once():
     same(model.state_dict(), expected.state_dict())
 
 
-def test_which_kernels_are_hidden():
+def test_kernels_option_selects_hidden_conv_weights():
     model = resnet(64, 10, depth=8)
     kernels = [name for name, p in model.named_parameters() if p.ndim == 4]
     assert gossip.hidden_matrices(model, kernels=True) == set(kernels[1:])
@@ -117,7 +117,7 @@ def test_which_kernels_are_hidden():
 
 
 @pytest.mark.integration
-def test_all_three_entry_points_take_the_steps_of_a_plain_loop(tmp_path):
+def test_cli_simulate_and_wrap_match_reference_loop_on_conv_net(tmp_path):
     options = config(*CNN, "algorithm=allreduce", "optimizer=muon_batched", "optimizer.kernels=true")
     task, split = build(options).task, gossip.ByRole(partial(BatchedMuon, lr=0.02), ADAM, kernels=True)
     batches = [list(task.each_batch(torch.arange(2), step)) for step in range(3)]
@@ -154,7 +154,7 @@ def test_all_three_entry_points_take_the_steps_of_a_plain_loop(tmp_path):
         "algorithm=diloco/outer_muon",
     ],
 )
-def test_each_method_warns_of_a_conv_net_and_takes_the_option_that_the_warning_names(method, tmp_path):
+def test_muon_warns_on_conv_net_and_suggested_option_works(method, tmp_path):
     option = "+algorithm.outer.optimizer.kernels=true" if "outer" in method else "optimizer.kernels=true"
     with pytest.warns(UserWarning, match="Muon gets no parameter, so AdamW steps all") as caught:
         without = train.run(config(*CNN, *method.split()), tmp_path / "without", keep=1)
@@ -162,7 +162,7 @@ def test_each_method_warns_of_a_conv_net_and_takes_the_option_that_the_warning_n
     assert (train.run(config(*CNN, *method.split(), option), tmp_path / "with", keep=1) - without).abs().max() > 1e-3
 
 
-def test_the_warning_names_the_remedy_for_its_cause():
+def test_muon_without_parameters_warns_with_the_specific_cause():
     split = gossip.ByRole(Muon, ADAM)
     for model, remedy in (
         (nn.Linear(3, 2), "no hidden matrix"),
@@ -175,6 +175,6 @@ def test_the_warning_names_the_remedy_for_its_cause():
         list(gossip.simulate(lambda x, *_: x, gossip.DPSGD(split), graphs.ring(3), 1, x0=torch.ones(4)))
 
 
-def test_batched_muon_says_that_it_takes_a_kernel_as_a_stack():
+def test_batched_muon_warns_that_conv_kernel_is_treated_as_matrix_stack():
     with pytest.warns(UserWarning, match="as 4 separate matrices.*kernels=True"):
         BatchedMuon([nn.Conv1d(2, 4, 3).weight])

@@ -40,7 +40,7 @@ def test_flatten_and_views_are_inverse_whatever_the_memory_format():
     assert torch.equal(layout.flatten(layout.views(flat).items()), flat)
 
 
-def test_views_are_views_of_every_row():
+def test_views_share_memory_and_keep_leading_dimensions():
     layout = Layout.of(Net())
     rows = torch.arange(3.0 * layout.d).view(3, layout.d)
     views = layout.views(rows)
@@ -62,13 +62,13 @@ def test_flatten_writes_into_a_given_row():
     assert bool((out[[0, 2]] == -1).all())
 
 
-def test_neighbouring_numbers_of_a_row_need_not_lie_side_by_side():
+def test_views_support_noncontiguous_input():
     layout, x = Layout.of(nn.Linear(2, 2)), torch.arange(12.0).view(6, 2).T
     there = layout.views(x.contiguous())
     assert all(torch.equal(view, there[name]) for name, view in layout.views(x).items())
 
 
-def test_pairs_of_names_and_tensors_have_a_layout_too():
+def test_layout_accepts_name_tensor_pairs():
     layout = Layout.of([("a", torch.zeros(2, dtype=torch.float64)), ("b", torch.zeros(1, 3, dtype=torch.float64))])
     assert (layout.names, layout.sizes, layout.dtype) == (("a", "b"), (2, 3), torch.float64)
 
@@ -79,7 +79,7 @@ def test_mixed_dtypes_are_refused_by_name():
         Layout.of(model)
 
 
-def test_a_model_without_parameters_and_a_row_of_another_length_are_refused():
+def test_empty_or_lazy_model_and_size_mismatch_raise():
     with pytest.raises(ValueError, match="no parameters"):
         Layout.of(nn.ReLU())
     with pytest.raises(ValueError, match="'weight' has no shape yet. A lazy model"):
@@ -90,7 +90,7 @@ def test_a_model_without_parameters_and_a_row_of_another_length_are_refused():
         Layout.of(nn.Linear(2, 2)).views(torch.zeros(2, 5))
 
 
-def test_tensors_are_copied_without_the_private_operation_of_torch(monkeypatch):
+def test_copy_all_works_without_foreach_copy(monkeypatch):
     monkeypatch.delattr(torch, "_foreach_copy_")
     row = torch.zeros(3)
     copy_all(row.split([1, 2]), [torch.ones(1), torch.tensor([2.0, 3.0])])

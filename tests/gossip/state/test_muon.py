@@ -41,7 +41,7 @@ def moved(make, start, gradients):
 
 @pytest.mark.parametrize("precision", ["full", "bf16"])
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
-def test_each_matrix_of_a_stack_takes_the_steps_of_torch_up_to_bfloat16(options, precision):
+def test_batched_muon_matches_torch_muon_within_bfloat16_error(options, precision):
     torch.manual_seed(0)
     for shape in SHAPES:
         start, gradients = (
@@ -56,7 +56,7 @@ def test_each_matrix_of_a_stack_takes_the_steps_of_torch_up_to_bfloat16(options,
 
 @pytest.mark.parametrize("steps", [0, 1, 5, 6, 12])
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 1e-3)])
-def test_the_iteration_is_a_polynomial_of_the_singular_values(steps, dtype, tolerance):
+def test_newton_schulz_applies_polynomial_to_singular_values(steps, dtype, tolerance):
     torch.manual_seed(0)
     a, b, c = muon.COEFFICIENTS
     for shape in SHAPES:
@@ -69,7 +69,7 @@ def test_the_iteration_is_a_polynomial_of_the_singular_values(steps, dtype, tole
         torch.testing.assert_close(got.double(), u @ (s[..., None] * vh), rtol=0, atol=tolerance)
 
 
-def test_a_gradient_of_zeros_or_a_row_of_nan_does_not_move_the_others():
+def test_zero_gradient_gives_no_update_even_beside_nan_matrix():
     gradients = torch.zeros(1, 2, 3, 9)
     gradients[0, 1, 0, 0] = torch.nan
     assert not moved(BatchedMuon, torch.zeros(2, 3, 9), gradients)[0].any()
@@ -77,7 +77,7 @@ def test_a_gradient_of_zeros_or_a_row_of_nan_does_not_move_the_others():
 
 @pytest.mark.parametrize("others", [AdamW, Adafactor], ids=["stacked", "not element-wise"])
 @pytest.mark.parametrize("kind", [BatchedMuon, Muon])
-def test_rows_step_as_each_does_alone_also_while_they_are_equal_and_after_a_copy(kind, others):
+def test_batched_step_matches_per_worker_steps_also_for_equal_replicas(kind, others):
     torch.manual_seed(0)
     layout = gossip.Layout.of([("a", torch.zeros(4, 12).double()), ("b", torch.zeros(5).double())])
     split = ByShape(partial(kind, lr=0.1), partial(others, lr=0.05), layout=layout)
@@ -115,12 +115,12 @@ def test_an_all_reduce_orthogonalises_each_matrix_once(kind):
 @pytest.mark.parametrize(
     "wrong", [{"lr": -1}, {"momentum": "0.9"}, {"ns_steps": 1.5}, {"precision": "half"}, {"adjust_lr_fn": "rms"}]
 )
-def test_a_wrong_option_is_named(wrong):
+def test_invalid_option_error_names_the_option(wrong):
     with pytest.raises(ValueError, match=f"^{next(iter(wrong))} must be"):
         BatchedMuon([torch.zeros(2, 2)], **wrong)
 
 
-def test_a_vector_is_refused():
+def test_batched_muon_rejects_1d_parameter():
     with pytest.raises(ValueError, match=r"shape \(3,\).*ByRole"):
         BatchedMuon([torch.zeros(3)])
 
@@ -130,7 +130,7 @@ RUN = "task=digits task.model.hidden=[8,8] n=4 batch=4 dtype=float64 track=off p
 
 @pytest.mark.integration
 @pytest.mark.parametrize("clock", ["lockstep", "asynchronous"])
-def test_a_resumed_run_ends_as_the_whole_one(clock, tmp_path):
+def test_resumed_run_matches_uninterrupted_run(clock, tmp_path):
     words = [*RUN.split(), f"clock={clock}", "scheduler=step", "scheduler.step_size=2", "checkpoint_every=3"]
     whole = train.run(make_config([*words, "rounds=6"]), tmp_path / "whole", keep=1)
     train.run(make_config([*words, "rounds=3"]), tmp_path / "first")
@@ -139,7 +139,7 @@ def test_a_resumed_run_ends_as_the_whole_one(clock, tmp_path):
 
 
 @pytest.mark.slow
-def test_processes_with_blocks_of_rows_end_as_the_simulation(tmp_path):
+def test_multi_process_run_matches_simulation(tmp_path):
     words = [*RUN.split(), "rounds=4"]
     here = train.run(make_config(words), tmp_path / "here", keep=1)
     blocks = train.run(make_config([*words, "launch=blocks", "launch.processes=2"]), tmp_path / "blocks", keep=1)
@@ -147,7 +147,7 @@ def test_processes_with_blocks_of_rows_end_as_the_simulation(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_note_names_an_inherited_factor_and_the_rates_in_effect(tmp_path):
+def test_note_reports_inherited_lr_factor_and_effective_rates(tmp_path):
     def notes(text):
         words = f"task=digits partition=iid {text}".split()
         return [note for note in make_notes(make_config(words), words) if "inherited" in note]

@@ -46,12 +46,12 @@ def start(dtype=torch.float64) -> torch.Tensor:
     return gradients(100, dtype)
 
 
-def test_the_optimizers_in_use_are_among_those_tested():
+def test_common_optimizers_are_covered_by_these_tests():
     assert {"SGD", "Adam", "AdamW", "RMSprop", "Adagrad", "Adadelta", "Adamax", "NAdam", "RAdam"} <= set(ELEMENT_WISE)
 
 
 @pytest.mark.parametrize("factory", CASES)
-def test_a_stack_steps_as_each_row_alone_with_its_own_torch_optimizer(factory):
+def test_stacked_step_matches_one_torch_optimizer_per_worker(factory):
     x = start()
     local = LocalOptimizer(factory, x)
     alone = [torch.nn.Parameter(row.clone()) for row in x]
@@ -70,7 +70,7 @@ def test_a_stack_steps_as_each_row_alone_with_its_own_torch_optimizer(factory):
 
 
 @pytest.mark.parametrize("factory", CASES)
-def test_buffers_are_rows_and_some_rows_can_be_taken_along(factory):
+def test_take_carries_optimizer_state_of_selected_workers(factory):
     x = start()
     local = LocalOptimizer(factory, x)
     for step in range(3):
@@ -86,7 +86,7 @@ def test_buffers_are_rows_and_some_rows_can_be_taken_along(factory):
 
 
 @pytest.mark.parametrize("factory", CASES)
-def test_an_optimizer_that_has_forgotten_all_begins_again(factory):
+def test_forget_resets_optimizer_to_initial_state(factory):
     x, again = start(), start()
     local = LocalOptimizer(factory, x)
     for rows in (x, again):
@@ -97,7 +97,7 @@ def test_an_optimizer_that_has_forgotten_all_begins_again(factory):
 
 
 @pytest.mark.parametrize("factory", [partial(torch.optim.Adagrad, initial_accumulator_value=0.5), torch.optim.Rprop])
-def test_buffers_of_rows_begin_again_where_those_of_a_new_optimizer_begin(factory):
+def test_forget_resets_buffers_of_selected_workers(factory):
     x = torch.zeros(M, D)
     local = LocalOptimizer(factory, x)
     local.step(x, gradients(0, torch.float32))
@@ -108,7 +108,7 @@ def test_buffers_of_rows_begin_again_where_those_of_a_new_optimizer_begin(factor
 
 
 @pytest.mark.parametrize("factory", CASES)
-def test_saved_and_loaded_midway_it_goes_on_as_before(factory, tmp_path):
+def test_optimizer_resumes_bitwise_from_saved_state(factory, tmp_path):
     x = start()
     local = LocalOptimizer(factory, x)
     for step in range(3):
@@ -125,7 +125,7 @@ def test_saved_and_loaded_midway_it_goes_on_as_before(factory, tmp_path):
 
 
 @pytest.mark.parametrize("name", sorted(NOT_ELEMENT_WISE & set(FOUND)))
-def test_what_would_leak_between_workers_is_refused_by_name(name):
+def test_non_elementwise_optimizer_is_rejected_by_name(name):
     for rows in (1, 3):
         with pytest.raises(ValueError, match=rf"{name}.*Use an element-wise torch\.optim optimizer"):
             LocalOptimizer(FOUND[name], torch.zeros(rows, 8))
@@ -144,14 +144,14 @@ def test_clipping_by_global_norm_is_refused():
         LocalOptimizer(partial(Clipped, lr=0.1), torch.zeros(2, 3))
 
 
-def test_a_refusal_comes_when_the_algorithm_starts():
+def test_algorithm_init_rejects_non_elementwise_optimizer():
     with pytest.raises(ValueError, match="Muon"):
         gossip.DPSGD(optimizer=torch.optim.Muon).init(
             torch.zeros(4, 3), gossip.Network(graphs.as_schedule(graphs.ring(4)))
         )
 
 
-def test_the_probe_leaves_the_rows_alone():
+def test_elementwise_check_does_not_modify_parameters():
     x = start()
     LocalOptimizer(partial(torch.optim.Adam, lr=0.1), x)
     assert torch.equal(x, start())
@@ -169,7 +169,7 @@ def test_rows_are_stepped_in_place():
 @pytest.mark.parametrize(
     "option", [{}, {"weight_decay": 0.1}, {"momentum": 0.9}, {"maximize": True}, {"lr": torch.tensor(0.5)}]
 )
-def test_plain_sgd_is_torchs_also_if_an_option_changes_later(option):
+def test_sgd_fast_path_matches_torch_after_option_change(option):
     """Rows skip torch's wrapper where a step only subtracts."""
     start, g = torch.randn(3, 4), torch.randn(3, 4)
     p = torch.nn.Parameter(start.clone())
@@ -194,7 +194,7 @@ def test_hooks_of_plain_sgd_are_called():
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
-def test_rows_of_other_dtypes(dtype):
+def test_step_preserves_parameter_dtype(dtype):
     x = start(dtype)
     local = LocalOptimizer(partial(torch.optim.SGD, lr=0.5, momentum=0.5), x)
     local.step(x, gradients(0, dtype))
@@ -224,7 +224,7 @@ SCHEDULERS = {
 
 @pytest.mark.parametrize("name", SCHEDULERS)
 @pytest.mark.filterwarnings("ignore:The epoch parameter in `scheduler.step")  # torch's own SequentialLR causes it
-def test_a_scheduler_ticks_once_per_local_step_and_is_saved(name, tmp_path):
+def test_scheduler_steps_once_per_local_step_and_resumes(name, tmp_path):
     scheduler, optimizer = SCHEDULERS[name], partial(torch.optim.SGD, lr=0.2, momentum=0.5)
     p = torch.nn.Parameter(start())
     plain = optimizer([p])
@@ -250,7 +250,7 @@ def test_a_scheduler_ticks_once_per_local_step_and_is_saved(name, tmp_path):
     assert again.lr == local.lr
 
 
-def test_local_steps_tick_the_scheduler_each():
+def test_simulate_steps_scheduler_on_every_local_step():
     import graphs
 
     factory = gossip.scheduled(partial(torch.optim.SGD, lr=1.0), partial(lr_scheduler.StepLR, step_size=1, gamma=0.5))
@@ -261,7 +261,7 @@ def test_local_steps_tick_the_scheduler_each():
     assert torch.allclose(last.x, torch.full((4, 2), -sum(0.5**k for k in range(6))))
 
 
-def test_taken_rows_tick_on_their_own():
+def test_take_returns_an_independent_scheduler():
     x = start()
     local = LocalOptimizer(gossip.scheduled(gossip.sgd, SCHEDULERS["step"]), x)
     part = local.take(torch.tensor([1]))
@@ -272,7 +272,7 @@ def test_taken_rows_tick_on_their_own():
     assert local.lr == pytest.approx(0.1)
 
 
-def test_averaged_buffers_of_a_parameter_that_has_had_no_gradient():
+def test_unused_parameter_gets_state_only_from_nonzero_averaged_buffers():
     """Its row is 0 and leaves it without a state, as torch wants it, until a neighbour has had a gradient of it."""
     used, late = (torch.nn.Parameter(torch.ones(2)) for _ in range(2))
     row = ModelRow(torch.optim.Adam([used, late], lr=0.1))

@@ -64,7 +64,7 @@ def reload(rows, x):
 
 @pytest.mark.parametrize("between", [keep, read, take, reload])
 @pytest.mark.parametrize("name", FACTORIES)
-def test_each_row_steps_as_with_an_optimizer_of_its_own(name, between):
+def test_steps_match_one_torch_optimizer_per_worker(name, between):
     x, alone = B.clone(), [torch.nn.Parameter(row[None].clone()) for row in B]
     rows = RowOptimizers.in_place_of(gossip.LocalOptimizer(FACTORIES[name], x))
     own = [FACTORIES[name]([p]) for p in alone]
@@ -78,7 +78,7 @@ def test_each_row_steps_as_with_an_optimizer_of_its_own(name, between):
 
 @pytest.mark.parametrize("cls", [InDefaults, Warm, Lookahead, torch.optim.SGD])
 @pytest.mark.parametrize("by_progress", [False, True])
-def test_a_schedule_sets_the_rate_and_leaves_the_counts_alone(cls, by_progress):
+def test_scheduler_sets_lr_without_changing_per_worker_step_counts(cls, by_progress):
     x, alone = B.clone(), [torch.nn.Parameter(row[None].clone()) for row in B]
     rows, own = RowOptimizers(gossip.scheduled(partial(cls, lr=0.1), HALVING), x), [cls([p]) for p in alone]
     for step, i in enumerate((0, 0, 2, 0, 1, 2, 1, 0)):
@@ -91,7 +91,7 @@ def test_a_schedule_sets_the_rate_and_leaves_the_counts_alone(cls, by_progress):
     assert_close(x, torch.cat(alone).detach())
 
 
-def test_a_write_to_the_buffers_counts_also_before_the_first_step():
+def test_buffer_writes_take_effect_even_before_first_step():
     x = torch.zeros(3, 1)
     rows = RowOptimizers.in_place_of(gossip.LocalOptimizer(partial(torch.optim.SGD, lr=1.0, momentum=0.5), x))
     rows.select_rows(torch.tensor([2])).load({"momentum_buffer": torch.full((1, 1), 8.0)}, {})
@@ -102,7 +102,7 @@ def test_a_write_to_the_buffers_counts_also_before_the_first_step():
 
 
 @pytest.mark.parametrize(("cls", "most"), [(torch.optim.SGD, 0), (torch.optim.Adam, 2)])
-def test_only_rows_with_a_state_get_an_optimizer(cls, most):
+def test_per_worker_optimizers_are_created_lazily(cls, most):
     made = []
 
     def factory(params):
@@ -118,7 +118,7 @@ def test_only_rows_with_a_state_get_an_optimizer(cls, most):
 
 
 @pytest.mark.parametrize("name", ["adamw", "by_shape"])
-def test_a_row_does_not_keep_the_rows_of_its_last_step_in_memory(name):
+def test_step_keeps_no_reference_to_parameters_or_gradients(name):
     rows, x, g = RowOptimizers(FACTORIES[name], B), B[:2].clone(), B[:2].cos()
     storages = [weakref.ref(tensor.untyped_storage()) for tensor in (x, g)]
     rows.select_rows(torch.tensor([0, 3])).step(x, g)
@@ -127,7 +127,7 @@ def test_a_row_does_not_keep_the_rows_of_its_last_step_in_memory(name):
     assert [storage() for storage in storages] == [None, None]
 
 
-def test_the_rows_share_the_mask_of_their_weight_decay():
+def test_workers_share_one_weight_decay_mask():
     rows = RowOptimizers(WithoutDecay(ADAMW, {"bias"}, gossip.Layout.of(torch.nn.Linear(1, 1).double())), B)
     rows.step(B.clone(), B.cos())
     hooks = [hook for worker in rows._workers.values() for hook in worker.optimizer._optimizer_step_pre_hooks.values()]
@@ -214,7 +214,7 @@ class WarmByBuffer(torch.optim.Optimizer):
         (partial(gossip.FedAvg, count=2), {"faults": gossip.Faults((Kill(1, 3, back=6),))}),
     ],
 )
-def test_it_does_not_matter_where_a_scheduled_optimizer_keeps_its_count(cls, options):
+def test_step_counter_storage_does_not_affect_scheduled_optimizer(cls, options):
     algorithms = [cls(gossip.scheduled(optimizer, HALVING)) for optimizer in (Warm, WarmByBuffer)]
     assert_close(*([*gossip.simulate(gradient, a, GRAPH, 10, x0=X0, **options)][-1].x for a in algorithms))
 
@@ -232,7 +232,7 @@ def resume_fedavg(table, stop):
     return run_fedavg(net, state, checkpoint.restore(table, state, net), stop).x
 
 
-def test_the_counts_of_all_processes_are_in_a_checkpoint():
+def test_checkpoint_holds_step_counts_of_all_processes():
     def save(placement, transport):
         net = gossip.Network(graphs.as_schedule(GRAPH), placement, transport)
         return checkpoint.capture_table(run_fedavg(net, None, 0, 5), net, 5)
@@ -241,7 +241,7 @@ def test_the_counts_of_all_processes_are_in_a_checkpoint():
     assert_close(resume_fedavg(in_threads([[2], [0, 1, 3]], save)[0], 10), whole.x)
 
 
-def test_wrap_counts_as_the_simulation_does():
+def test_optimizer_step_counts_under_wrap_match_simulation():
     algorithm = gossip.FedAvg(Everywhere, count=2)
 
     def train(transport):

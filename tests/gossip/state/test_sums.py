@@ -54,7 +54,7 @@ def rows_with_gaps():
 
 
 @pytest.mark.parametrize("compute", [momentum_steps, accumulated, beer, rows_with_gaps])
-def test_the_kernel_has_the_bits_of_torch(compute, monkeypatch):
+def test_sum_kernel_matches_torch_bitwise(compute, monkeypatch):
     library = sums.LIBRARY.load()
     if library is None:
         pytest.skip("no compiler")
@@ -69,7 +69,7 @@ def test_the_kernel_has_the_bits_of_torch(compute, monkeypatch):
 @pytest.mark.parametrize(
     "change", [torch.Tensor.double, lambda y: y[:1], lambda y: y[:1].expand(3, D), lambda y: y.T.contiguous().T]
 )
-def test_other_rows_are_left_to_torch(change):
+def test_mismatched_dtype_shape_or_strides_fall_back_to_torch(change):
     x, y = rows(2)
     expected = x.clone().add_(change(y), alpha=2)
     assert not try_sums(Sum(x, 1.0, x, 2.0, change(y)))

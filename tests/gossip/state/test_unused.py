@@ -27,7 +27,7 @@ class Model(nn.Module):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", [gossip.DPSGD, gossip.AllReduce, gossip.GradientTracking])
-def test_a_parameter_that_nobody_uses_does_not_decay(kind, tmp_path):
+def test_unused_parameter_gets_no_weight_decay(kind, tmp_path):
     model, x = Model(), torch.randn(32, 2)
     algorithm = kind(partial(torch.optim.AdamW, lr=0.1, weight_decay=0.1))
     run = experiments.run(model, (x, x), (x, x), algorithm=algorithm, n=2, rounds=20, folder=tmp_path, progress=False)

@@ -43,7 +43,7 @@ def test_a_message_in_flight_does_not_undo_or_hide_loaded_weights(alone, algorit
 
 
 @pytest.mark.parametrize("algorithm", [gossip.AllReduce(), gossip.GradientTracking()])
-def test_a_model_that_began_at_zero_may_be_loaded(alone, algorithm):
+def test_weights_can_be_loaded_into_zero_initialized_model(alone, algorithm):
     model, optimizer = wrapped(algorithm, alone)
     optimizer.step()
     nn.init.constant_(model.weight, 5)
@@ -67,7 +67,7 @@ def test_half_precision_weights_loaded_after_a_live_run_outlast_an_evaluation(al
     assert model.weight.item() == 5
 
 
-def test_the_private_layer_is_the_last_of_the_model_and_frameworks_warn(alone, caplog):
+def test_private_head_follows_model_order_and_framework_integration_warns(alone, caplog):
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 1))
     sgd = torch.optim.SGD([{"params": layer.parameters()} for layer in reversed(model)])
     training = Training(sgd, gossip.PrivateHeads(), graphs.complete, model, 1, {"transport": alone})
@@ -89,7 +89,7 @@ def _lost_in_the_average(rank, size, store, folder):
 
 
 @pytest.mark.integration
-def test_the_end_of_an_evaluation_does_not_undo_a_recovery(tmp_path):
+def test_leaving_average_model_does_not_undo_failure_recovery(tmp_path):
     assert values(launch(_lost_in_the_average, 3, tmp_path, tmp_path)) == [0.5, 0.5, None]
 
 

@@ -200,7 +200,7 @@ def results(tmp_path_factory):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_wrap_equals_plain_models_or_says_why_not(results, seed):
+def test_wrap_matches_reference_loop_or_raises_expected_error(results, seed):
     case = drawn(seed)
     for found, expected in zip(results[seed], plain(case, seed)):
         if isinstance(found, str):
@@ -211,7 +211,7 @@ def test_wrap_equals_plain_models_or_says_why_not(results, seed):
 
 
 @pytest.mark.integration
-def test_every_habit_is_compared_in_some_case(results):
+def test_random_cases_cover_all_loop_patterns_and_optimizers(results):
     compared = [drawn(seed) for seed, found in enumerate(results) if not isinstance(found[0], str)]
     assert {name for case in compared for name in case.habits} == {*BEFORE, *AFTER}
     assert {case.optimizer for case in compared} == OPTIMIZERS.keys() - {"kept memory"}

@@ -51,7 +51,7 @@ def ends(rank, size, store):
 
 
 @pytest.mark.integration
-def test_finish_mixes_what_was_not_mixed_and_average_makes_all_equal(tmp_path):
+def test_finish_mixes_pending_steps_and_average_equalizes_models(tmp_path):
     said = values(launch(ends, N, tmp_path))
     W = graphs.metropolis(graphs.ring(N)).to_dense().float()
     before, after = (torch.stack([each["plain"][i] for each in said]) for i in (0, 1))
@@ -64,6 +64,6 @@ def test_finish_mixes_what_was_not_mixed_and_average_makes_all_equal(tmp_path):
         assert models.isfinite().all()
 
 
-def test_only_a_wrapped_optimizer_is_averaged():
+def test_average_rejects_unwrapped_optimizer():
     with pytest.raises(TypeError, match="average_ got a SGD, but expects what gossip.wrap returned"):
         gossip.average_(SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1))

@@ -125,13 +125,13 @@ def ranks(tmp_path_factory):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", PLAIN)
-def test_it_equals_plain_models_that_are_mixed(ranks, name):
+def test_freezing_and_unfreezing_match_manually_mixed_models(ranks, name):
     torch.testing.assert_close(torch.stack([rank[name]["end"] for rank in ranks]), plain(name), rtol=0, atol=1e-12)
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", PLAIN | OTHERS)
-def test_thawed_layers_train_frozen_ones_rest_and_checkpoints_resume(ranks, name):
+def test_unfrozen_layers_train_frozen_ones_stay_fixed_and_checkpoints_resume(ranks, name):
     for found in (rank[name] for rank in ranks):
         assert ((found["end"] - Run(name, 0).flat()).view(4, -1).abs().amax(1) > 1e-3).all()
         torch.testing.assert_close(*found["frozen"], rtol=0, atol=1e-14)
@@ -139,7 +139,7 @@ def test_thawed_layers_train_frozen_ones_rest_and_checkpoints_resume(ranks, name
         assert [cut for cut in found if isinstance(cut, int) and not torch.equal(found[cut], found["end"])] == []
 
 
-def test_a_state_from_before_a_thaw_fits_a_row_that_has_grown(alone):
+def test_state_saved_before_unfreezing_loads_afterwards(alone):
     model = nn.Linear(1, 1, dtype=torch.bfloat16)
     model.weight.requires_grad_(False)
     optimizer = gossip.wrap(SGD(model.named_parameters(), lr=1e-4), gossip.DPSGD(), ONE, transport=alone)
@@ -157,7 +157,7 @@ def test_a_state_from_before_a_thaw_fits_a_row_that_has_grown(alone):
 
 
 @pytest.mark.parametrize("options", [{"clock": "live"}, {"buckets": 2}])
-def test_a_fixed_row_thaws_only_what_was_trainable_at_wrap(alone, options):
+def test_fixed_layout_can_unfreeze_only_parameters_trainable_at_wrap(alone, options):
     model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
     model[1].bias.requires_grad_(False)
     optimizer = gossip.wrap(SGD(model.parameters(), lr=0.1), gossip.DPSGD(), ONE, transport=alone, **options)

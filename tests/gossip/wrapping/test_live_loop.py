@@ -37,7 +37,7 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("name", LOADERS)
-def test_every_pass_has_a_new_order(name):
+def test_repeat_batches_reshuffles_every_epoch(name):
     stream, size = repeat_batches(LOADERS[name]()), 20 if name == "stream" else 1
     orders = {str([next(stream) for _ in range(size)]) for _ in range(6)}
     assert len(orders) == 6
@@ -81,7 +81,7 @@ def train(optimizer, schedulers, steps):
 
 @pytest.mark.parametrize("way", ["follow, load", "load, follow", "with its state", "back in time"])
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_a_resumed_loop_has_the_rates_of_a_whole_one(wrap, tmp_path, name, way):
+def test_resumed_loop_has_learning_rates_of_uninterrupted_loop(wrap, tmp_path, name, way):
     def follow(optimizer):
         return [optimizer.follow(each) for each in SCHEDULES[name](optimizer)]
 
@@ -100,7 +100,7 @@ def test_a_resumed_loop_has_the_rates_of_a_whole_one(wrap, tmp_path, name, way):
     assert train(optimizer, schedulers, 12) == pytest.approx(whole)
 
 
-def test_a_state_that_does_not_know_its_schedulers_step_is_warned_of(wrap, tmp_path, caplog):
+def test_resume_without_scheduler_state_warns_once(wrap, tmp_path, caplog):
     optimizer = wrap()
     train(optimizer, SCHEDULES["cosine"](optimizer), 5)  # as 0.4.0 saved it
     gossip.save(tmp_path / "run.pt", optimizer)
@@ -111,7 +111,7 @@ def test_a_state_that_does_not_know_its_schedulers_step_is_warned_of(wrap, tmp_p
     assert caplog.text.count("without that of its scheduler") == 1
 
 
-def test_a_subclass_may_keep_its_own_counts_or_override_the_progress(wrap):
+def test_subclass_may_shadow_or_override_mean_steps(wrap):
     class Counting(LiveOptimizer):
         def __init__(self, *args, **options):
             super().__init__(*args, **options)

@@ -49,14 +49,14 @@ def test_hooks_get_the_wrapped_optimizer_with_the_loaded_groups(alone, clock, tm
     assert calls == [(name, optimizer, True) for name in names * 2]
 
 
-def test_the_users_optimizer_keeps_its_attribute_manager(alone):
+def test_wrap_does_not_shadow_inner_optimizers_manager_attributes(alone):
     inner = torch.optim.SGD(net().parameters())
     inner.manager = inner.state_manager = "own"
     optimizer = gossip.wrap(inner, gossip.DPSGD(), ONE, transport=alone)
     assert (optimizer.manager, optimizer.state_manager) == ("own", "own")
 
 
-def test_the_users_optimizer_opens_as_earlier_releases_pickled_it(alone):
+def test_inner_optimizer_pickled_by_earlier_release_loads(alone):
     model = net()
     optimizer = gossip.wrap(torch.optim.Adam(model.parameters()), gossip.DPSGD(), ONE, transport=alone)
     trained(model, optimizer)

@@ -123,14 +123,14 @@ def results(tmp_path_factory):
     return {pair: [result for result in each if result is not None] for pair, each in zip(ALLOWED, zip(*by_rank))}
 
 
-def test_the_pairs_are_those_of_all_options():
+def test_option_pairs_cover_all_wrap_options():
     assert set(OPTIONS) == {name for name, feature in FEATURES.items() if feature.wrap} - {"lockstep"}
     go_with_all = {"model", "seed", "force", "broadcast", "transport", "timeout"}
     assert set(WrapKeywords.__annotations__) - go_with_all == set(OPTIONS) - {"live"}
 
 
 @pytest.mark.parametrize("pair", [pair for pair in PAIRS if is_refused(pair)], ids="+".join)
-def test_a_pair_in_the_table_is_refused_before_any_connection(pair):
+def test_incompatible_option_pair_raises_before_connecting(pair):
     model = Model(0)
     with pytest.raises(gossip.Incompatible, match=r"\S+ cannot be used with \S+: .*\. Set \w+=\S+\.$"):
         gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), graphs.path(N), model=model, **keywords(pair))
@@ -138,7 +138,7 @@ def test_a_pair_in_the_table_is_refused_before_any_connection(pair):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("pair", ALLOWED, ids="+".join)
-def test_any_other_pair_works(pair, results):
+def test_compatible_option_pair_trains_correctly(pair, results):
     options, workers = keywords(pair), results[pair]
     rows = torch.tensor([worker["row"] for worker in workers], dtype=torch.float64)
     assert all(worker["checked"] == ("integrity" in options) for worker in workers)
@@ -193,7 +193,7 @@ def _both(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_damaged_message_costs_one_exchange_and_uneven_loops_outlast_a_loss(tmp_path):
+def test_on_loss_continue_handles_corrupt_message_and_uneven_loops(tmp_path):
     damaged, uneven = zip(*values(launch(_both, N, tmp_path)))
     assert damaged == (((0, 1, 2), STEPS, 1, True),) * N
     assert uneven == (((0, 1), 8), ((0, 1), 8), None)

@@ -38,7 +38,7 @@ def test_the_docstring_explains_every_option():
     ("function", "keyword"),
     [(gossip.wrap, "local_step"), (gossip.GossipOptimizer, "reweight"), (gossip.LiveOptimizer, "overlap")],
 )
-def test_another_keyword_is_refused(function, keyword):
+def test_unknown_keyword_raises_type_error(function, keyword):
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
     with pytest.raises(TypeError, match=f"{function.__name__}.* got an unexpected keyword argument '{keyword}'"):
         function(optimizer, gossip.DPSGD(), graphs.complete(1), transport=None, **{keyword: 1})

@@ -32,7 +32,7 @@ class SAM(gossip.DPSGD):
 
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
 @pytest.mark.parametrize("in_place", [False, True])
-def test_a_closure_is_evaluated_where_the_algorithm_asks(alone, in_place, clock):
+def test_closure_is_evaluated_at_weights_chosen_by_algorithm(alone, in_place, clock):
     x, draws = nn.Parameter(torch.zeros(1)), []
     optimizer = gossip.wrap(SGD([x], lr=0.1), SAM(in_place=in_place), ONE, transport=alone, clock=clock)
 
@@ -80,7 +80,7 @@ def test_a_loop_that_begins_with_a_projection_resumes(alone, algorithm, tmp_path
     assert torch.equal(train(9, "cut.pt")[0], train(9, "whole.pt")[0])
 
 
-def test_averaging_private_heads_is_announced(alone, tmp_path, caplog):
+def test_averaging_private_heads_warns(alone, tmp_path, caplog):
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     optimizer = gossip.wrap(SGD(model.parameters()), gossip.PrivateHeads(), ONE, model=model, transport=alone)
     gossip.save(tmp_path / "run.pt", optimizer)
@@ -91,7 +91,7 @@ def test_averaging_private_heads_is_announced(alone, tmp_path, caplog):
 
 
 @pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.AllReduce(), gossip.GradientTracking()])
-def test_a_parameter_that_nobody_uses_does_not_decay(alone, algorithm):
+def test_unused_parameter_gets_no_weight_decay(alone, algorithm):
     model, spare = net(), nn.Parameter(torch.ones(2))
     inner = AdamW([*model.parameters(), spare], lr=0.1, weight_decay=0.1)
     trained(model, gossip.wrap(inner, algorithm, ONE, transport=alone), 20)
@@ -99,7 +99,7 @@ def test_a_parameter_that_nobody_uses_does_not_decay(alone, algorithm):
 
 
 @pytest.mark.parametrize("has_step_hooks", [False, True])
-def test_a_shell_around_an_optimizer_belongs_outside(alone, has_step_hooks):
+def test_wrap_rejects_optimizer_wrapper_and_suggests_reverse_nesting(alone, has_step_hooks):
     class Shell(torch.optim.Optimizer):
         def __init__(self, optimizer):
             self.param_groups = optimizer.param_groups
@@ -129,7 +129,7 @@ def _mistakes(rank, size, store):
 
 
 @pytest.mark.integration
-def test_different_rates_of_replicas_and_ddp_over_the_workers_are_named_at_once(tmp_path):
+def test_mismatched_learning_rates_and_ddp_across_workers_warn_immediately(tmp_path):
     for counts, warning in values(launch(_mistakes, 2, tmp_path)):
         assert counts == [0, 0, 1, 1, 1, 2]
         assert "gossip.integrations.lightning.GossipStrategy" in warning

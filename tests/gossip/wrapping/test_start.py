@@ -15,7 +15,7 @@ from tests.support.wrapped_threads import wrapped_in_threads
 # ruff: noqa: F811
 
 
-def test_all_get_the_moments_of_rank_0_in_the_memory_of_their_own():
+def test_wrap_broadcasts_rank_0_optimizer_state_in_place():
     def start(transport):
         params = [nn.Parameter(torch.ones(3, 4)), nn.Parameter(torch.ones(5))]
         inner = torch.optim.AdamW(params)
@@ -32,7 +32,7 @@ def test_all_get_the_moments_of_rank_0_in_the_memory_of_their_own():
         torch.testing.assert_close(after, ranks[0][0], rtol=0, atol=0)
 
 
-def test_buckets_name_the_kind_of_checkpointing_that_works_for_a_block_that_is_applied_twice(alone):
+def test_buckets_require_non_reentrant_checkpointing_for_reused_block(alone):
     def train(use_reentrant, buckets):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(3, 2), nn.Sequential(nn.Linear(2, 20), nn.Linear(20, 2)))

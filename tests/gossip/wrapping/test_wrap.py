@@ -155,7 +155,7 @@ def _wrapped_runs(rank, size, store, everything):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("everything", [False, slow_unless(False, True)])
-def test_the_trajectory_of_the_engine_for_every_algorithm(tmp_path, everything):
+def test_wrap_matches_simulation_for_every_algorithm(tmp_path, everything):
     assert {type(case[0]) for case in _cases(everything).values()} == set(ALGORITHMS)
     said = values(launch(_wrapped_runs, N, tmp_path, everything))
     oracle = gossip.Oracle(Net(), FUNCTIONAL)
@@ -200,7 +200,7 @@ def _mixed_by_given_weights(rank, size, store, path):
 
 
 @pytest.mark.integration
-def test_the_weights_of_a_file_are_used_if_given_and_else_said_to_be_ignored(tmp_path):
+def test_mixing_weights_from_file_are_used_on_request_or_ignored_with_warning(tmp_path):
     W = torch.tensor([[0.875, 0.125, 0], [0.125, 0.625, 0.25], [0, 0.25, 0.75]], dtype=torch.float64)
     torch.save(W, tmp_path / "W.pt")
     rows, said = zip(*values(launch(_mixed_by_given_weights, 3, tmp_path, tmp_path / "W.pt")))
@@ -305,7 +305,7 @@ def _wrapped_as_users_do(rank, size, store):
 
 
 @pytest.mark.integration
-def test_any_optimizer_groups_scheduler_closure_accumulation_and_local_steps(tmp_path):
+def test_common_optimizer_usage_patterns_match_reference_loop(tmp_path):
     said = values(launch(_wrapped_as_users_do, N, tmp_path))
     for case in HAND:
         expected = _by_hand(case)
@@ -510,11 +510,11 @@ def _disagrees(rank, size, store):
 
 
 @pytest.mark.integration
-def test_ranks_that_differ_are_named_and_wrong_options_refused(tmp_path):
+def test_config_mismatch_across_ranks_and_invalid_options_raise(tmp_path):
     assert values(launch(_disagrees, N, tmp_path)) == [True] * N
 
 
-def test_without_processes():
+def test_wrap_raises_if_graph_needs_more_processes():
     with pytest.raises(ValueError, match=f"there are 1 processes.*Start {N} processes"):
         gossip.wrap(SGD([nn.Parameter(torch.zeros(2))], lr=0.1), gossip.DPSGD(), _RING)
     gossip.disconnect()
@@ -528,7 +528,7 @@ def test_without_processes():
         (SGD([nn.Parameter(torch.zeros(2))], lr=0.1), gossip.DPSGD, "Algorithm, such as gossip.DPSGD(), got"),
     ],
 )
-def test_what_is_no_optimizer_or_algorithm(optimizer, algorithm, told):
+def test_wrap_rejects_wrong_optimizer_or_algorithm_type(optimizer, algorithm, told):
     with pytest.raises(TypeError, match=re.escape(told)):
         gossip.wrap(optimizer, algorithm, _RING)
 
@@ -536,13 +536,13 @@ def test_what_is_no_optimizer_or_algorithm(optimizer, algorithm, told):
 # -- the script of the README ---------------------------------------------------------------------------------------
 
 
-def test_own_loop(tmp_path):
+def test_readme_example_trains(tmp_path):
     """The very script that the README shows."""
     assert reached(under_torchrun(2, tmp_path, own_loop.main)[0]) > 0.8
 
 
 @pytest.mark.slow  # the manual's page on checkpoints runs torchrun itself, too
-def test_own_loop_under_torchrun(tmp_path):
+def test_readme_example_trains_under_torchrun(tmp_path):
     root = Path(gossip.__file__).parents[1]
     done = subprocess.run(
         [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
@@ -597,7 +597,7 @@ def _diverges_before_the_exchange(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_model_that_diverged_between_exchanges_is_refused_for_that(tmp_path):
+def test_divergence_between_exchanges_raises_with_local_step(tmp_path):
     step, error = values(launch(_diverges_before_the_exchange, 2, tmp_path))[1]
     assert step == 1
     assert "holds NaN or an infinity at local step 2" in error
@@ -613,11 +613,11 @@ def _loses_a_rank_in_an_average(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_lost_average_names_its_round(tmp_path):
+def test_peer_failure_in_allreduce_error_names_the_round(tmp_path):
     first, _ = launch(_loses_a_rank_in_an_average, 2, tmp_path)
     assert "rank 0 lost another rank in round 2" in first.error
 
 
 @pytest.mark.integration
-def test_who_diverged_is_named_with_the_parameter(tmp_path):
+def test_divergence_error_names_worker_and_parameter(tmp_path):
     assert values(launch(_diverges, 2, tmp_path)) == [True] * 2

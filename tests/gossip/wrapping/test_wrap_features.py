@@ -172,7 +172,7 @@ def loops(rank, transport):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", LOOPS)
-def test_a_loop_equals_the_same_loop_by_hand(world, name):
+def test_wrapped_loop_matches_manually_mixed_models(world, name):
     make, optimize, loop = LOOPS[name]
     loop = plain if name == "compiled" else loop  # which takes a second
     models = [make() for _ in range(N)]
@@ -207,7 +207,7 @@ def _compiled_too(rank, size, store):
 
 
 @pytest.mark.slow
-def test_a_compiled_backward(tmp_path):
+def test_compiled_backward_matches_eager(tmp_path):
     for fast, eager in values(launch(_compiled_too, 2, tmp_path)):
         torch.testing.assert_close(fast, eager, rtol=0, atol=1e-10)
 
@@ -425,7 +425,7 @@ def test_the_average_model_has_the_average_statistics(world):
 
 
 @pytest.mark.integration
-def test_the_average_model_gets_statistics_of_its_own(world):
+def test_average_model_recomputes_batchnorm_statistics(world):
     model = norm_net()
     x = torch.stack([said["buffers"]["average"][0] for said in world]).mean(0)
     nn.utils.vector_to_parameters(x, model.parameters())
@@ -497,7 +497,7 @@ def changes(rank, transport):
 
 
 @pytest.mark.integration
-def test_what_changes_after_wrap_is_refused_and_hooks_run(world):
+def test_unsupported_changes_after_wrap_raise_and_step_hooks_run(world):
     assert [said["changes"] for said in world] == N * [["before", "inner before", "inner after", "after"]]
 
 
@@ -565,7 +565,7 @@ def _resumed(rank, size, store, saved):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", OVERLAPPED)
-def test_overlap_is_the_overlapped_engine(world, name):
+def test_overlap_matches_overlapped_simulation(world, name):
     algorithm, mixing, local_steps, *late = OVERLAPPED[name]
     rounds, options = LAST // local_steps, {"local_steps": local_steps, "overlap": late[0] if late else True}
     records = gossip.simulate(gradient, algorithm, mixing, rounds, x0=flat(Net()), **options)
@@ -582,7 +582,7 @@ def test_overlap_is_the_overlapped_engine(world, name):
 
 
 @pytest.mark.integration
-def test_a_message_in_flight_is_saved_and_goes_on_in_other_processes(world, tmp_path):
+def test_checkpoint_with_in_flight_message_resumes_in_new_processes(world, tmp_path):
     saved = [{name: said["overlapped"][name][1] for name in OVERLAPPED} for said in world]
     for rank, said in enumerate(values(launch(_resumed, N, tmp_path, saved))):
         for name, (rows, bits) in said.items():
@@ -690,7 +690,7 @@ def test_slow_workers_make_fewer_steps_between_exchanges(world):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", JOINED)
-def test_loops_of_uneven_length(world, name):
+def test_join_with_uneven_inputs_matches_simulation(world, name):
     algorithm, options = JOINED[name]
     most, local_steps = max(BATCHES), options.get("local_steps", 1)
 
@@ -753,7 +753,7 @@ def some(rank, transport):
 
 
 @pytest.mark.integration
-def test_groups_of_ranks(world):
+def test_process_subgroups_match_simulation(world):
     for name, sets, offset in (("three", [[0, 2, 3]], 0), ("pairs", [[0, 1], [2, 3]], 10)):
         for ranks in sets:
             mixing = graphs.complete(len(ranks))
@@ -798,7 +798,7 @@ def same(rank, transport):
 
 
 @pytest.mark.integration
-def test_workers_with_the_same_batch_are_told_that_they_exchange_nothing(world):
+def test_identical_batches_across_workers_warn(world):
     assert [found["same"] for found in world] == [[1, 0], *[[0, 0]] * (N - 1)]  # rank 0 tells
 
 
@@ -909,7 +909,7 @@ def bucketed(rank, transport):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", BUCKETED)
-def test_buckets_compute_the_same_and_leave_during_backward(world, name):
+def test_buckets_match_unbucketed_run_and_send_during_backward(world, name):
     algorithm, peers = BUCKETED[name][2], 1 if name == "one-peer" else 2
     exchanges = 5 if algorithm.steps_locally else 6
     for said in world:
@@ -963,7 +963,7 @@ def test_a_model_of_two_precisions_trains(alone, algorithm):
     assert all(map(torch.equal, trained(True), trained(False)))
 
 
-def test_an_optimizer_without_steps_keeps_its_own_options(alone):
+def test_wrap_does_not_broadcast_options_of_unstepped_optimizer(alone):
     """Those of rank 0 were dealt out to all, whose learning rates may differ."""
     inner, loaded = sgd(nn.Linear(3, 2).parameters()), []
     inner.register_load_state_dict_post_hook(loaded.append)
@@ -971,7 +971,7 @@ def test_an_optimizer_without_steps_keeps_its_own_options(alone):
     assert not loaded
 
 
-def test_numbers_of_numpy_are_taken_for_pythons(alone, tmp_path):
+def test_numpy_scalars_work_as_options_and_in_checkpoints(alone, tmp_path):
     """Learning rates of np.logspace, best losses: a file with NumPy's numbers could not be read again."""
     inner = sgd(nn.Linear(3, 2).parameters(), lr=np.float64(0.1))
     optimizer = gossip.wrap(inner, gossip.DPSGD(), ONE, transport=alone, seed=np.int64(1), local_steps=np.int64(2))
@@ -979,7 +979,7 @@ def test_numbers_of_numpy_are_taken_for_pythons(alone, tmp_path):
     assert gossip.load(tmp_path / "run.pt", optimizer) == {"best": 0.5}
 
 
-def test_a_buffer_that_is_assigned_anew_is_the_one_that_is_mixed(alone):
+def test_reassigned_buffer_is_still_mixed(alone):
     model = Centred()
     inner = sgd(model.parameters())
     optimizer = gossip.wrap(inner, gossip.DPSGD(), ONE, transport=alone, model=model, buffers="mix")
@@ -1007,7 +1007,7 @@ def test_a_variance_far_below_the_squared_mean_survives_an_exchange():
     assert float(norm.running_var) == pytest.approx(1, abs=1e-6)
 
 
-def test_statistics_are_a_weighted_mean_where_the_weights_of_a_worker_do_not_sum_to_1():
+def test_batchnorm_mixing_normalizes_weights_that_do_not_sum_to_one():
     """As in push-sum: equal means of 5 became 4.3 and 6.4, and variances 0 and 9."""
     norm = nn.BatchNorm1d(1)
     norm.running_mean.fill_(5.0)
@@ -1015,7 +1015,7 @@ def test_statistics_are_a_weighted_mean_where_the_weights_of_a_worker_do_not_sum
     assert [float(norm.running_mean), float(norm.running_var)] == pytest.approx([5, 1], rel=1e-6)
 
 
-def test_statistics_of_no_batch_are_refused(alone):
+def test_average_model_rejects_exhausted_loader(alone):
     model = norm_net()
     optimizer = gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone, model=model)
     before = model[1].running_mean.clone()
@@ -1044,7 +1044,7 @@ class Outer(gossip.DPSGD):
         return state
 
 
-def test_buckets_step_the_models_wherever_an_algorithm_has_them(alone):
+def test_buckets_support_custom_state_but_reject_outer_optimizer(alone):
     model = Net()
     optimizer = gossip.wrap(sgd(model.parameters(), lr=0.5), Elsewhere(), ONE, transport=alone, buckets=2)
     before = [p.detach().clone() for p in model.parameters()]
@@ -1056,7 +1056,7 @@ def test_buckets_step_the_models_wherever_an_algorithm_has_them(alone):
         gossip.wrap(sgd(Net().parameters()), Outer(), ONE, transport=alone, buckets=2)
 
 
-def test_buckets_leave_other_backward_passes_alone(alone):
+def test_bucket_hooks_ignore_unrelated_backward_passes(alone):
     """Those at the average model, and those of an optimizer that replaces the one with buckets."""
     ends = []
     for buckets in (1, 2):
@@ -1074,7 +1074,7 @@ def test_buckets_leave_other_backward_passes_alone(alone):
     assert torch.equal(*ends)
 
 
-def test_buckets_refuse_what_would_come_too_late(alone):
+def test_buckets_reject_clipping_after_backward_and_second_backward(alone):
     model = Net()
     optimizer = gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone, buckets=2)
     backward(model, 0, 0)
@@ -1103,7 +1103,7 @@ def test_buckets_refuse_what_would_come_too_late(alone):
         ({"clock": "live"}, r"cannot be used with buckets=2"),
     ],
 )
-def test_buckets_are_refused_where_they_have_no_meaning(alone, options, message):
+def test_buckets_reject_incompatible_options(alone, options, message):
     options = {"algorithm": gossip.DPSGD(), "buckets": 2} | options
     with pytest.raises((ValueError, gossip.Incompatible), match=message):
         gossip.wrap(sgd(Net().parameters()), options.pop("algorithm"), ONE, transport=alone, **options)
@@ -1140,12 +1140,12 @@ def _twins(rank, size, store, options):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"buckets": 2}], ids=["whole", "buckets"])
-def test_two_optimizers_of_one_shape_are_not_mixed_with_each_other(options, tmp_path):
+def test_stepping_two_optimizers_in_different_order_across_ranks_raises(options, tmp_path):
     assert values(launch(_twins, 2, tmp_path, options)) == [True] * 2
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64], ids=str)
-def test_a_model_loaded_after_wrap_reaches_the_state_that_it_is_computed_from(alone, dtype):
+def test_weights_loaded_after_wrap_update_push_sum_state(alone, dtype):
     """SGP's parameters show x / w."""
     algorithm = gossip.SGP()
     model, other = Net(dtype=dtype), Net(dtype=dtype)
@@ -1187,13 +1187,13 @@ def test_a_model_loaded_after_wrap_reaches_the_state_that_it_is_computed_from(al
     ],
     ids=["complex", "lazy", "meta", "tied by data"],
 )
-def test_parameters_that_cannot_be_a_row(alone, params, told):
+def test_wrap_rejects_complex_lazy_meta_and_aliased_parameters(alone, params, told):
     with pytest.raises(ValueError, match=told):
         gossip.wrap(sgd(params), gossip.DPSGD(), ONE, transport=alone)
 
 
 @pytest.mark.parametrize("buckets", [1, 3])
-def test_numbers_without_axes_and_parameters_without_numbers(alone, buckets):
+def test_scalar_and_empty_parameters_train(alone, buckets):
     for algorithm in (
         (gossip.DPSGD(),)
         if buckets > 1
@@ -1215,7 +1215,7 @@ def test_numbers_without_axes_and_parameters_without_numbers(alone, buckets):
             torch.testing.assert_close(p.detach(), torch.full_like(p, 2 * 0.8**2))
 
 
-def test_a_wrapped_optimizer_is_stepped_copied_and_wrapped_by_nobody_else(alone):
+def test_inner_step_rewrapping_and_pickling_raise(alone):
     model = Net()
     inner = sgd(model.parameters(), momentum=0.9)
     optimizer = gossip.wrap(inner, gossip.DPSGD(), ONE, transport=alone)
@@ -1230,7 +1230,7 @@ def test_a_wrapped_optimizer_is_stepped_copied_and_wrapped_by_nobody_else(alone)
     plain(model, optimizer, 0, 1)
 
 
-def test_nothing_is_trained_or_saved_inside_average_model(alone):
+def test_step_and_state_access_raise_inside_average_model(alone):
     model = Net()
     optimizer = gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone)
     for forbidden in (
@@ -1248,7 +1248,7 @@ def test_nothing_is_trained_or_saved_inside_average_model(alone):
     plain(model, optimizer, 0, 0)
 
 
-def test_state_dicts_of_other_things_are_refused_and_change_nothing(alone):
+def test_incompatible_state_dict_raises_and_changes_nothing(alone):
     def norm(stats):
         model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3, track_running_stats=stats))
         return gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone, model=model)
@@ -1279,7 +1279,7 @@ def test_state_dicts_of_other_things_are_refused_and_change_nothing(alone):
     assert turned.row.x.tolist() == [[1, 1, 0, 0]]
 
 
-def test_a_model_beside_the_run_is_saved_once(alone, tmp_path):
+def test_model_state_dict_as_checkpoint_extra_is_stored_once(alone, tmp_path):
     """Its parameters are views of one row, which must not travel with each of them."""
     model = nn.Sequential(*(nn.Linear(50, 50) for _ in range(10)))
     optimizer = gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone)
@@ -1289,7 +1289,7 @@ def test_a_model_beside_the_run_is_saved_once(alone, tmp_path):
     assert beside - without == pytest.approx(4 * optimizer.row.layout.d, rel=0.1)
 
 
-def test_a_part_of_a_model_is_saved_without_the_rest(alone, tmp_path):
+def test_submodule_state_dict_does_not_hold_storage_of_whole_model(alone, tmp_path):
     """Other formats than torch's (safetensors) also refuse tied parameters that are views of a larger tensor."""
     model = nn.Sequential(nn.Linear(50, 50), nn.Linear(50, 2))
     gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone)
@@ -1298,7 +1298,7 @@ def test_a_part_of_a_model_is_saved_without_the_rest(alone, tmp_path):
     assert (tmp_path / "head.pt").stat().st_size < 4 * 50 * 50
 
 
-def test_masks_and_the_matrix_of_a_graph_are_no_statistics(alone, tmp_path):
+def test_attention_masks_and_sparse_buffers_are_not_mixed(alone, tmp_path):
     """A mask of −∞ stopped the run as a model that diverged, and a sparse buffer had no strides."""
     model = norm_net()
     model.register_buffer("causal", nn.Transformer.generate_square_subsequent_mask(3))
@@ -1391,7 +1391,7 @@ def _memory(rank, size, store):
 
 
 @pytest.mark.integration
-def test_no_row_per_neighbour_is_held(tmp_path):
+def test_memory_does_not_include_a_model_copy_per_neighbour(tmp_path):
     """Two neighbours, two chunks of each, and scratch space for payloads."""
     chunks = 2 * 2 * CHUNK / (4 * WIDE)
     for said in values(launch(_memory, N, tmp_path)):

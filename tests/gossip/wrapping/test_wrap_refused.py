@@ -81,7 +81,7 @@ class TwoGradients(SGD):
         pass
 
 
-def test_moments_are_found_by_parameter_and_reading_exchanges_nothing(alone):
+def test_optimizer_state_has_torch_format_and_reading_triggers_no_exchange(alone):
     model, fresh = net(), net()
     inner = Adam(model.parameters())
     optimizer = gossip.wrap(inner, gossip.SGP(), ONE, transport=alone, model=model)
@@ -104,7 +104,7 @@ def test_moments_are_found_by_parameter_and_reading_exchanges_nothing(alone):
 
 
 @pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.SGP()], ids=["same row", "row apart"])
-def test_methods_of_the_users_optimizer_are_passed_on(alone, algorithm):
+def test_custom_methods_are_forwarded_to_inner_optimizer(alone, algorithm):
     ends = []
     for wrapped in (False, True):
         model = net()
@@ -125,7 +125,7 @@ def test_methods_of_the_users_optimizer_are_passed_on(alone, algorithm):
         _ = optimizer.nonsense
 
 
-def test_a_model_whose_parameters_are_others_by_now_is_noticed(alone, caplog):
+def test_parameters_replaced_after_wrap_are_detected(alone, caplog):
     def assigned(model):
         model.load_state_dict({k: v.clone() for k, v in model.state_dict().items()}, assign=True)
 
@@ -147,7 +147,7 @@ def test_a_model_whose_parameters_are_others_by_now_is_noticed(alone, caplog):
     assert caplog.text.count("No parameter has a gradient") == 1
 
 
-def test_an_optimizer_that_keeps_its_parameters_trains(alone):
+def test_optimizer_that_caches_parameter_references_trains(alone):
     for dtype, algorithm, buckets in (
         (torch.bfloat16, gossip.DPSGD(), 1),
         (torch.float32, gossip.SGP(), 1),
@@ -177,7 +177,7 @@ def test_gradients_changed_after_backward_are_noticed_with_buckets(alone, other)
         optimizer.step()
 
 
-def test_optimizers_that_cannot_be_wrapped_are_refused_at_once(alone):
+def test_wrap_rejects_unsupported_optimizers_but_accepts_sparse_adam(alone):
     with pytest.raises(TypeError, match="TwoGradients takes two gradients in a step"):
         gossip.wrap(TwoGradients(net().parameters()), gossip.DPSGD(), ONE, transport=alone)
     table = nn.Embedding(5, 2, sparse=True)
@@ -207,7 +207,7 @@ def test_a_model_may_be_loaded_between_wrap_and_the_first_step(alone, algorithm)
     torch.testing.assert_close(*ends)
 
 
-def test_what_the_optimizer_does_not_train_is_dealt_out_and_its_change_is_told_after_a_resume(alone, tmp_path, caplog):
+def test_untrained_parameters_are_tracked_and_warn_if_changed_on_resume(alone, tmp_path, caplog):
     for seed in range(2):
         model = net()
         nn.init.constant_(model[0].requires_grad_(False).weight, seed)
@@ -221,7 +221,7 @@ def test_what_the_optimizer_does_not_train_is_dealt_out_and_its_change_is_told_a
     assert [r.shape for r in tensors_outside_row(optimizer.row)] == [p.shape for p in model[0].parameters()]
 
 
-def test_a_message_in_flight_is_applied_by_a_run_without_overlap(alone):
+def test_saved_in_flight_message_is_applied_on_resume_without_overlap(alone):
     model = net()
     optimizer = gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), ONE, transport=alone, overlap=True)
     trained(model, optimizer)
@@ -244,7 +244,7 @@ def test_a_scheduler_that_adds_momentum_is_refused_where_the_algorithm_adds_it(a
         trained(model, optimizer)
 
 
-def test_the_state_of_another_worker_is_refused_where_it_holds_former_exchanges(alone):
+def test_history_dependent_algorithms_reject_another_workers_state(alone):
     """With rank 0's state dict at every rank, exact diffusion ended beside the optimum for ever."""
     for algorithm, accepted in ((gossip.DPSGD(), True), (gossip.AllReduce(), True), (gossip.ExactDiffusion(), False)):
         optimizer = gossip.wrap(SGD(net().parameters()), algorithm, ONE, transport=alone)
@@ -258,7 +258,7 @@ def test_the_state_of_another_worker_is_refused_where_it_holds_former_exchanges(
                 optimizer.load_state_dict(other)
 
 
-def test_a_plan_for_a_dictionary_asks_for_a_loss(alone):
+def test_plan_with_dict_batch_requires_a_loss_function(alone):
     with pytest.raises(
         ValueError, match=r"The batch is a dictionary.*pass loss=lambda model, batch: model\(\*\*batch\)\.loss"
     ):

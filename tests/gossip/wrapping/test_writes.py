@@ -116,7 +116,7 @@ def loaded(name, how, alone):
 
 
 @pytest.mark.parametrize("how", ["state dict", "half", "one number", "zeros", "assigned"])
-def test_loaded_weights_stay_and_only_a_guess_gets_a_warning(alone, how, caplog):
+def test_loaded_weights_persist_and_warn_only_if_load_is_inferred(alone, how, caplog):
     others = ["DPSGD", "Choco", "ExactDiffusion", "GradientTracking", *ANCHORED, *DERIVED]
     for name in others if how == "state dict" else ["DPSGD", "DiLoCo", "DecentLaM", "SGP"]:
         caplog.clear()
@@ -226,7 +226,7 @@ def ranks(tmp_path_factory):
 @pytest.mark.integration
 @pytest.mark.parametrize("projection", PROJECTIONS)
 @pytest.mark.parametrize("name", REMEMBERING)
-def test_a_projection_is_local_progress(ranks, name, projection):
+def test_projection_counts_as_part_of_the_local_update(ranks, name, projection):
     found, warnings = zip(*(rank[name, projection] for rank in ranks))
     torch.testing.assert_close(torch.stack(found), simulated(name, projection), rtol=0, atol=1e-10)
     if projection != "max_norm":  # whose writes may be no longer than the steps
@@ -250,7 +250,7 @@ def test_the_best_weights_are_saved_and_the_run_resumes_from_them(ranks):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["SGP", "DiLoCo"])
-def test_weights_that_are_swapped_in_and_out_leave_the_training_alone(ranks, name):
+def test_temporarily_swapping_weights_does_not_affect_training(ranks, name):
     for rank in ranks:
         ((_, plain), *runs), warnings = rank[name, "swapped"]
         for seen, end in runs:
@@ -309,7 +309,7 @@ class Flattening(nn.Module):
     ("algorithm", "options"),
     [(gossip.DPSGD(), {}), (gossip.DPSGD(), {"buckets": 2}), (gossip.SGP(), {}), (gossip.DiLoCo(), {"local_steps": 4})],
 )
-def test_the_same_weights_in_other_memory_are_no_write(alone, algorithm, options, caplog):
+def test_moving_weights_to_new_storage_does_not_affect_training(alone, algorithm, options, caplog):
     ends, inputs = [], torch.linspace(-1, 1, 8).view(4, 2)
     for model in (Flattening(False), Flattening()):
         optimizer = gossip.wrap(SGD(model.parameters(), lr=0.1), algorithm, ONE, transport=alone, **options)
@@ -326,14 +326,14 @@ def test_the_same_weights_in_other_memory_are_no_write(alone, algorithm, options
 
 @pytest.mark.integration
 @pytest.mark.parametrize("frozen", [False, True])
-def test_a_simulation_takes_weights_that_move_to_other_memory(frozen):
+def test_simulation_supports_weights_moved_to_new_storage(frozen):
     inputs = torch.randn(16, 2, generator=torch.Generator().manual_seed(0))
     data, options = (inputs, inputs.argmax(1)), {"n": 2, "rounds": 3, "folder": None, "progress": False}
     plain, flattening = (experiments.run(Flattening(each, frozen), data, data, **options) for each in (False, True))
     assert torch.equal(plain.models, flattening.models)
 
 
-def test_torch_prunes_a_model_during_training(alone, tmp_path):
+def test_pruning_during_training_matches_unwrapped_optimizer(alone, tmp_path):
     ends = []
     for wraps in (False, True):
         model = embedding()
@@ -348,7 +348,7 @@ def test_torch_prunes_a_model_during_training(alone, tmp_path):
     assert torch.equal(*ends)
 
 
-def test_weights_that_are_tied_by_their_memory_after_wrap_are_refused(alone):
+def test_aliasing_parameter_storage_after_wrap_raises(alone):
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     optimizer = gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), ONE, transport=alone)
     model[1].weight.data = model[0].weight.data
@@ -357,14 +357,14 @@ def test_weights_that_are_tied_by_their_memory_after_wrap_are_refused(alone):
 
 
 @pytest.mark.parametrize("flags", [{"sharded": False}, {"background": True}, {"sharded": False, "background": "red"}])
-def test_extras_that_are_named_like_the_flags_of_save_come_back(alone, tmp_path, flags, caplog):
+def test_extras_named_like_save_flags_round_trip(alone, tmp_path, flags, caplog):
     optimizer = gossip.wrap(SGD(embedding().named_parameters()), gossip.DPSGD(), ONE, transport=alone)
     assert gossip.save(tmp_path / "run.pt", optimizer, epoch=1, **flags) is None
     assert gossip.load(tmp_path / "run.pt", optimizer) == {"epoch": 1, **flags}
     assert ("pass both" in caplog.text) == (flags == {"background": True})
 
 
-def test_the_flags_of_a_sharded_checkpoint_can_be_looked_up_but_are_no_entries(alone, tmp_path):
+def test_loaded_save_flags_are_readable_but_not_listed_as_extras(alone, tmp_path):
     optimizer = gossip.wrap(SGD(embedding().named_parameters()), gossip.DPSGD(), ONE, transport=alone)
     gossip.save(tmp_path / "run.pt", optimizer, epoch=1, sharded=True)
     saved = gossip.load(tmp_path / "run.pt", optimizer)

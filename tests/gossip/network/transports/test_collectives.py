@@ -40,7 +40,7 @@ plain = st.recursive(
 
 
 @given(plain)
-def test_plain_values_arrive_as_they_were(value):
+def test_plain_values_round_trip_through_encoding(value):
     got = decode(encode(value))
     assert got == value
     assert repr(got) == repr(value)  # types, the sign of zero and the order too
@@ -48,7 +48,7 @@ def test_plain_values_arrive_as_they_were(value):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.bool, torch.complex64])
 @pytest.mark.parametrize("shape", [(), (0, 3), (2, 3)])
-def test_tensors_arrive_as_they_were(dtype, shape):
+def test_tensors_round_trip_through_encoding(dtype, shape):
     x = torch.ones(shape).to(dtype)
     x = x.mT if x.ndim > 1 else x
     got, after = decode(encode({"x": [x, torch.arange(3)]}) + b"what follows")["x"]
@@ -60,7 +60,7 @@ def test_tensors_arrive_as_they_were(dtype, shape):
 
 
 @pytest.mark.parametrize("value", [print, [object()], {"a": {1: os.stat(".")}} | {2: 1j}, torch.eye(2).to_sparse()])
-def test_what_is_not_plain_is_refused_with_its_type(value):
+def test_encode_error_names_unsupported_type(value):
     with pytest.raises(
         TypeError,
         match=r"^A \w+ cannot be sent to other processes. Only tensors and plain Python types can be sent. Convert",
@@ -68,7 +68,7 @@ def test_what_is_not_plain_is_refused_with_its_type(value):
         encode(value)
 
 
-def test_altered_bytes_are_refused_or_plain():
+def test_fuzzed_bytes_are_rejected_or_decode_to_plain_values():
     assert fuzzed.fuzz(400, seed=1) == []
 
 
@@ -126,7 +126,7 @@ def claiming(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_claim_of_any_size_allocates_nothing(tmp_path):
+def test_oversized_length_header_raises_before_allocation(tmp_path):
     assert values(launch(claiming, 2, tmp_path)) == [True, True]
 
 
@@ -145,7 +145,7 @@ def not_plain(rank, size, store):
 
 
 @pytest.mark.integration
-def test_what_is_not_plain_is_refused_at_every_rank_and_nobody_waits(tmp_path):
+def test_unsupported_type_raises_on_every_rank_without_hanging(tmp_path):
     assert values(launch(not_plain, 2, tmp_path)) == [True, True]
 
 
@@ -164,7 +164,7 @@ def different(rank, size, store, calls):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("calls", [("small", "large"), ("large", "small"), ("told", "small"), ("gathered", "small")])
-def test_different_collectives_are_refused_and_named(calls, tmp_path):
+def test_mismatched_collectives_error_names_both_calls(calls, tmp_path):
     words = {
         "small": r"average_model: average \(3,\) float32 \(12 bytes\)",
         "large": r"average_model: average \(100000,\) float32 \(400,000 bytes\)",
@@ -216,7 +216,7 @@ def late(rank, size, store, folder, what):
     "what",
     [slow_unless(w == "disconnect", w) for w in ("save", "disconnect", "average_model", "consensus_distance")],
 )
-def test_a_collective_that_waits_names_the_rank_that_is_late(what, tmp_path):
+def test_collective_timeout_names_the_late_rank(what, tmp_path):
     told = values(launch(late, 3, tmp_path, tmp_path, what))[:2]
     for said in told:  # the one that gives up first closes its connections
         assert f"could not {what}" in said
@@ -254,7 +254,7 @@ def skipping(rank, size, store, sizes):
         *(slow_unless(False, sizes) for sizes in ((1000, 10), (10, 50_000), (10, 3_000_000))),
     ],
 )
-def test_messages_of_different_sizes_that_meet_are_out_of_step(sizes, tmp_path):
+def test_mismatched_message_sizes_raise_on_both_ranks(sizes, tmp_path):
     said = values(launch(skipping, 2, tmp_path, sizes))
     assert all(f"A message from rank {1 - rank} is out of step" in text for rank, text in enumerate(said))
 
@@ -307,17 +307,17 @@ def again(rank, size, store, port):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("way", ["file", "torchrun"])
-def test_processes_may_meet_again(way, tmp_path):
+def test_processes_can_reconnect(way, tmp_path):
     kept = dist.TCPStore("localhost", 0, is_master=True, wait_for_workers=False) if way == "torchrun" else None
     assert values(launch(again, 2, tmp_path, kept.port if kept else None)) == [[2.0] * 3] * 2
 
 
-def test_random_values_of_a_run_survive():
+def test_python_rng_state_round_trips_through_encoding():
     state = random.getstate()
     assert decode(encode(state)) == state
 
 
-def test_sums_that_would_be_wrong_are_refused(tmp_path):
+def test_invalid_arguments_and_closed_transport_raise(tmp_path):
     transport = gossip.connect(0, 1, tmp_path / "store")
     for value in (0.5, torch.tensor(True), torch.tensor(200, dtype=torch.uint8), torch.ones(2).to(torch.float8_e4m3fn)):
         with pytest.raises(TypeError, match=r"Pass torch.tensor\(value\)"):

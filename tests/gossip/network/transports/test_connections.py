@@ -71,7 +71,7 @@ def loses_worker_0(rank, size, store, folder, options):
     ("options", "expected"),
     [({"on_loss": "continue"}, [[1, 2, 3]] * 3), ({}, ["PeerError"] * 3), ({"clock": "live"}, [[0], [], [0]])],
 )
-def test_children_of_the_workers_do_not_hide_a_loss(options, expected, tmp_path):
+def test_child_processes_do_not_mask_worker_death(options, expected, tmp_path):
     (tmp_path / "hold").touch()
     try:
         assert values(launch(loses_worker_0, 4, tmp_path, tmp_path, options)[1:]) == expected
@@ -98,7 +98,7 @@ def reads_a_loader(rank, size, store, algorithm, mixing, options):
 @pytest.mark.parametrize(
     "run", [(gossip.DPSGD(), graphs.ring(4), {}), (gossip.DiLoCo(), graphs.complete(4), {"local_steps": 4})]
 )
-def test_the_survivors_of_a_loop_with_a_loader_process_go_on_before_the_timeout(run, tmp_path):
+def test_survivors_with_dataloader_workers_recover_before_timeout(run, tmp_path):
     assert values(launch(reads_a_loader, 4, tmp_path, *run)[1:]) == [[1, 2, 3]] * 3
 
 
@@ -151,7 +151,7 @@ def drops_a_handle(rank, size, store, end):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("end", ["abort", "close", "garbage"])
-def test_a_message_that_nobody_awaits_any_more_does_not_block_the_end(end, tmp_path):
+def test_abandoned_message_does_not_block_shutdown(end, tmp_path):
     assert values(launch(drops_a_handle, 2, tmp_path, end)) == [True, True]
 
 
@@ -219,7 +219,7 @@ def counts_sockets(rank, size, store, folder):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("n", [11, slow_unless(False, 64)])
-def test_with_a_low_limit_of_files_a_worker_of_a_ring_has_few_sockets_also_after_a_loss(n, tmp_path):
+def test_low_file_limit_keeps_socket_count_small_also_after_worker_failure(n, tmp_path):
     counts = values(launch(counts_sockets, n, tmp_path, tmp_path)[:-1])
     assert max(counts) <= 18 + 2 * n.bit_length(), counts
 
@@ -246,7 +246,7 @@ def uses_the_default_group(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_receive_of_the_users_own_does_not_wait_for_its_sender(tmp_path):
+def test_posting_receive_on_default_group_does_not_wait_for_sender(tmp_path):
     senders = values(launch(uses_the_default_group, 10, tmp_path)[:-1])
     assert senders == [[(rank - 3) % 10, (rank - 3) % 9] for rank in range(9)]
 
@@ -303,7 +303,7 @@ def meets_the_dead(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_peer_that_died_before_the_first_contact_is_lost_at_once(tmp_path):
+def test_peer_death_before_first_contact_is_detected_immediately(tmp_path):
     assert launch(meets_the_dead, 2, tmp_path)[0][:2] == (True, None)
 
 

@@ -46,7 +46,7 @@ def connected_pair(lazy):
         return list(pool.map(connect, (0, 1))), sockets_of(store, (0, 1))
 
 
-def test_a_lazy_group_is_made_alone_and_publishes_where_it_listens():
+def test_lazy_group_starts_without_peers_and_publishes_its_address():
     store = dist.HashStore()
     group = gloo.make_group(store, 1, 3, 60, lazy=True)
     assert sorted(store.list_keys()) == gloo.address_keys([1]) == ["0/1", "1/1"]
@@ -56,7 +56,7 @@ def test_a_lazy_group_is_made_alone_and_publishes_where_it_listens():
 
 
 @pytest.mark.parametrize("lazy", [False, True])
-def test_a_pair_has_one_connection_for_each_interface_which_gloo_closes_when_it_ends(lazy):
+def test_gloo_opens_one_connection_per_interface_and_closes_on_shutdown(lazy):
     groups, found = connected_pair(lazy)
     assert found.count_connections() == 4  # both ends of two
     ends = list_inodes(lambda each: each in found and not sockets._is_listening(each))
@@ -112,5 +112,5 @@ def trains_with_another_gloo(rank, size, store, change):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("change", ["options", "keys", "format"])
-def test_if_an_assumption_fails_all_pairs_connect_at_the_start(change, tmp_path):
+def test_unexpected_gloo_behaviour_falls_back_to_eager_connections(change, tmp_path):
     assert values(launch(trains_with_another_gloo, 2, tmp_path, change)) == [(False, False, -1.0)] * 2

@@ -29,7 +29,7 @@ def train(model, optimizer, rank=0):
 @pytest.mark.parametrize(
     "algorithm", [gossip.DPSGD(), gossip.ADPSGD(), gossip.AllReduce()], ids=lambda a: type(a).__name__
 )
-def test_under_plain_python_a_script_trains_as_without_gossip_and_is_told(algorithm, caplog):
+def test_script_without_launcher_trains_alone_and_warns(algorithm, caplog):
     model = torch.nn.Linear(3, 1)
     plain = copy.deepcopy(model)
     train(plain, torch.optim.SGD(plain.parameters(), lr=0.1))

@@ -81,11 +81,11 @@ class State(NamedTuple):
 
 
 @pytest.mark.integration
-def test_an_idle_rank_waits_while_the_others_step(tmp_path):
+def test_idle_rank_does_not_time_out_while_others_make_progress(tmp_path):
     for model in run(tmp_path, stops=False):
         assert model == pytest.approx([1 - 0.9**30] * 2)
 
 
 @pytest.mark.integration
-def test_the_wait_ends_when_nobody_steps(tmp_path):
+def test_idle_rank_times_out_when_no_rank_makes_progress(tmp_path):
     assert "no answer from rank 0" in run(tmp_path, stops=True)[1]

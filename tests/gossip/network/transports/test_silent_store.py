@@ -27,7 +27,7 @@ def server():
 
 
 @pytest.mark.integration
-def test_requests_fail_while_the_store_is_silent_and_work_afterwards(server):
+def test_requests_raise_while_store_is_frozen_and_work_afterwards(server):
     store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), PATIENCE)
     store.set("before", "1")
     store.limit = 0.5
@@ -43,7 +43,7 @@ def test_requests_fail_while_the_store_is_silent_and_work_afterwards(server):
     assert store.get("before") == b"1"
 
 
-def test_a_file_store_whose_lock_is_held_is_silent_too(tmp_path):
+def test_locked_file_store_times_out(tmp_path):
     store = with_deadlines(dist.FileStore(str(tmp_path / "store"), -1), 0.2)
     with (tmp_path / "store").open("a") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -53,7 +53,7 @@ def test_a_file_store_whose_lock_is_held_is_silent_too(tmp_path):
     assert store.get("key") == b"value"
 
 
-def test_a_wait_for_a_key_is_no_silence_and_lets_other_threads_pass(monkeypatch):
+def test_waiting_for_key_is_not_a_store_outage_and_blocks_no_other_thread(monkeypatch):
     plain, clock, pauses = dist.HashStore(), Clock(), []
     plain.set_timeout(datetime.timedelta(seconds=NEVER))
     store = BoundedStore(plain, PATIENCE)
@@ -76,7 +76,7 @@ def test_a_wait_for_a_key_is_no_silence_and_lets_other_threads_pass(monkeypatch)
 
 
 @pytest.mark.integration
-def test_a_bounded_store_has_the_methods_of_torchs(server):
+def test_bounded_store_supports_torch_store_api(server):
     store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), PATIENCE).view("own")
     store.multi_set(["a", "b"], ["1", "2"])
     store.append("a", "3")
@@ -87,7 +87,7 @@ def test_a_bounded_store_has_the_methods_of_torchs(server):
 
 
 @pytest.mark.integration
-def test_an_elastic_client_finds_the_store_that_replaces_a_silent_one(server):
+def test_elastic_client_reconnects_to_restarted_store(server):
     store = ReconnectingStore("127.0.0.1", server.port, timeout=NEVER)
     store.set("decision", "kept")
     assert (store._limit, store.client.limit) == (NEVER, silence_limit(NEVER))
@@ -103,7 +103,7 @@ def test_an_elastic_client_finds_the_store_that_replaces_a_silent_one(server):
 
 
 @pytest.mark.integration
-def test_connect_gives_up_on_a_silent_store(server, monkeypatch):
+def test_connect_times_out_on_frozen_store(server, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     with server.frozen():
         with pytest.raises(RuntimeError, match="No store answered"):

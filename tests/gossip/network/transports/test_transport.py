@@ -46,7 +46,7 @@ def mixing(rank, size, store, topology, d, rounds):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("make", [graphs.path, graphs.ring, graphs.star, graphs.complete], ids=lambda f: f.__name__)
-def test_large_messages_pass_on_any_graph(make, tmp_path):
+def test_large_messages_do_not_deadlock_on_any_graph(make, tmp_path):
     """Everybody sending first would deadlock: receives are posted first. 1 MB, an odd number of ranks."""
     outcomes = values(launch(mixing, 3, tmp_path, make(3), 1 << 17, 4))
     W = graphs.metropolis(make(3)).to_dense()
@@ -72,7 +72,7 @@ def idle(rank, size, store):
 
 
 @pytest.mark.integration
-def test_a_rank_may_be_idle_and_metrics_may_be_taken_in_flight(tmp_path):
+def test_exchange_tolerates_idle_rank_and_concurrent_metrics(tmp_path):
     for rank, (x, means, edges) in enumerate(values(launch(idle, 3, tmp_path))):
         assert x == pytest.approx(3)
         assert means == pytest.approx([3, 3, 3])
@@ -160,7 +160,7 @@ def chained(rank, size, store, folder):
 
 
 @pytest.mark.integration
-def test_a_stall_is_explained_by_who_waits_for_whom(tmp_path):
+def test_stall_warning_lists_chain_of_waiting_ranks(tmp_path):
     first, second, _ = values(launch(chained, 3, tmp_path, tmp_path))
     assert re.fullmatch(
         r"rank 0 has waited \S+ s for rank 1 in round 1, to receive 80 bytes from rank 1. It gives up after 2 s "
@@ -192,7 +192,7 @@ def test_a_wait_ends_at_the_timeout_and_names_the_absent_rank(tmp_path):
     assert f"(rank 1 {IDLE})" in said
 
 
-def test_a_stall_is_warned_of_once_at_a_tenth_of_the_bound(monkeypatch, caplog):
+def test_stall_warns_once_at_a_tenth_of_the_timeout(monkeypatch, caplog):
     clock = Clock()
     began = clock.now = 0.0
     monkeypatch.setattr(waits, "time", clock)
@@ -235,7 +235,7 @@ def packets(rank, size, store):
 
 
 @pytest.mark.integration
-def test_packets_over_real_connections(tmp_path):
+def test_chunked_messages_mix_and_meter_correctly_between_processes(tmp_path):
     said = values(launch(packets, 4, tmp_path))
     W = torch.linalg.matrix_power(graphs.metropolis(graphs.ring(4)).to_dense(), 7)
     expected = W @ torch.arange(4.0, dtype=torch.float64)
@@ -264,7 +264,7 @@ def traced(rank, size, store, path):
 
 
 @pytest.mark.integration
-def test_report_and_timeline(tmp_path):
+def test_report_and_trace_record_compute_and_wait_phases(tmp_path):
     path = tmp_path / "trace.json"
     for report, recording in values(launch(traced, 2, tmp_path, path)):
         assert recording is None
@@ -309,7 +309,7 @@ def straggling(rank, size, store, path, overlap):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("overlap", [slow_unless(False, False), True])
-def test_who_was_waited_for_is_told(overlap, tmp_path):  # COMM-23
+def test_report_attributes_wait_time_to_straggler(overlap, tmp_path):  # COMM-23
     path = tmp_path / "trace.json"
     for rank, report in enumerate(values(launch(straggling, 3, tmp_path, path, overlap))):
         each = {j: report[f"seconds waited for {j}"] for j in range(3) if j != rank}
@@ -325,7 +325,7 @@ def test_who_was_waited_for_is_told(overlap, tmp_path):  # COMM-23
 
 
 @pytest.mark.slow
-def test_ten_thousand_rounds_with_idle_ranks_and_metrics_in_between(tmp_path):
+def test_ten_thousand_rounds_leak_no_descriptors_or_threads(tmp_path):
     outcomes = launch(soak, 4, tmp_path, 10_000, timeout=280)
     for x, descriptors, threads in values(outcomes):
         assert x == pytest.approx(1.5)
@@ -411,7 +411,7 @@ def collective(rank, size, store):
 
 
 @pytest.mark.integration
-def test_collectives(tmp_path):
+def test_collectives_return_expected_values_on_every_rank(tmp_path):
     for rank, said in enumerate(values(launch(collective, 3, tmp_path))):
         assert said == (3.0, 1.0, [(0, ""), (1, "a"), (2, "aa")], rank, 3)
 
@@ -443,7 +443,7 @@ def test_a_subgroup_has_its_own_ranks(tmp_path):
     assert said == [None, (0, 2, 1.5, 2.0, 2.0), (1, 2, 1.5, 2.0, 2.0)]
 
 
-def test_without_a_process_group_the_remedy_is_named(monkeypatch):
+def test_missing_process_group_error_suggests_a_fix(monkeypatch):
     monkeypatch.delenv("RANK", raising=False)
     with pytest.raises(RuntimeError, match=r"RANK is not set and no store was given. Start the script with `torchrun"):
         gossip.connect(size=2)
@@ -476,13 +476,13 @@ def test_processes_of_mpirun_and_srun_find_each_other(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("timeout", [0, -1, "5", float("nan"), float("inf")])
-def test_a_bound_of_waits_is_a_positive_number(timeout, tmp_path):
+def test_timeout_must_be_a_positive_number(timeout, tmp_path):
     with pytest.raises(ValueError, match=r"timeout must be a positive number of seconds.*, got"):
         gossip.connect(0, 1, f"file://{tmp_path / 'store'}", timeout=timeout)
 
 
 @pytest.mark.parametrize("way", ["quoted", "not quoted", "path"])
-def test_a_store_in_a_folder_of_any_name(way, tmp_path):
+def test_file_store_path_may_contain_special_characters(way, tmp_path):
     path = tmp_path / "12:30 mit Löchern %41 ☃" / "store"
     path.parent.mkdir()
     ways = {"quoted": path.as_uri(), "not quoted": f"file://{str(path).replace('%', '%25')}", "path": str(path)}
@@ -493,7 +493,7 @@ def test_a_store_in_a_folder_of_any_name(way, tmp_path):
     gossip.disconnect()
 
 
-def test_several_hosts_do_not_meet_at_a_loopback_address(monkeypatch):
+def test_multi_host_job_avoids_loopback_interface(monkeypatch):
     """Debian gives a host's own name the address 127.0.1.1, also where that host is the master."""
     monkeypatch.setenv("WORLD_SIZE", "4")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
@@ -520,7 +520,7 @@ def restarted(rank, size, store, port):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have one loopback address")
-def test_the_store_of_rank_0_is_open_to_the_interface_in_use_only(monkeypatch):
+def test_rank_0_store_listens_only_on_selected_interface(monkeypatch):
     for name in ("RANK", "WORLD_SIZE", "TORCHELASTIC_USE_AGENT_STORE"):
         monkeypatch.delenv(name, raising=False)
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -535,12 +535,12 @@ def test_the_store_of_rank_0_is_open_to_the_interface_in_use_only(monkeypatch):
 
 
 @pytest.mark.integration
-def test_processes_that_torchrun_restarts_do_not_meet_those_of_before(tmp_path):
+def test_torchrun_restart_ignores_stale_rendezvous(tmp_path):
     kept = torch.distributed.TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
     assert values(launch(restarted, 2, tmp_path, kept.port)) == [3.0, 3.0]
 
 
-def test_connections_need_open_files(tmp_path):
+def test_connect_raises_if_open_file_limit_is_too_low(tmp_path):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     most = len(os.listdir("/proc/self/fd")) + 100
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, limits[1]))
@@ -552,7 +552,7 @@ def test_connections_need_open_files(tmp_path):
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_processes_that_do_not_meet_are_told_why(tmp_path, monkeypatch):
+def test_failed_rendezvous_error_explains_the_cause(tmp_path, monkeypatch):
     with pytest.raises(ValueError, match=r"rank must be from 0 to 1 for size=2, got 2"):
         gossip.connect(2, 2, f"file://{tmp_path / 'store'}")
     with pytest.raises(
@@ -596,7 +596,7 @@ def early(rank, size, store):
 
 
 @pytest.mark.integration
-def test_leaving_early_disturbs_nobody(tmp_path):
+def test_rank_exiting_early_does_not_fail_the_others(tmp_path):
     assert values(launch(early, 3, tmp_path)) == [True] * 3
 
 
