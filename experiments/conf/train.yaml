@@ -12,7 +12,7 @@ defaults:
   - partition: ${gossip.partition:dirichlet,${oc.select:task,none}}  # task=tokens has iid
   - launch: here
   - cost: none
-  - clock: ${gossip.clock:lockstep,${algorithm},${launch}}  # algorithm=adpsgd has another
+  - clock: ${gossip.clock:lockstep,${algorithm},${launch}}  # algorithm=adpsgd defaults to an asynchronous clock
   - faults: none
   - attack: none
   - _self_
@@ -35,7 +35,7 @@ batch: 32             # samples per worker and local step
 accumulate: 1         # batches whose gradients are accumulated in one local step
 label_smoothing: 0.0  # of the training loss only
 objective: workers    # the mean loss over workers, or over samples: workers then count by their number of samples
-clip: null            # largest 2-norm of the gradient that the optimizer gets; null: any
+clip: null            # the maximum 2-norm of the gradient that the optimizer gets; null: no clipping
 local_steps: 1        # local steps per round
 local_epochs: null    # sets local_steps
 interval: null        # replaces local_steps: each worker steps for this many simulated seconds per round; needs a cost
@@ -43,9 +43,9 @@ warmup_epochs: 0.0    # the length of the linear warm-up of the learning rate
 warmup_steps: null    # the same in local steps, instead of warmup_epochs
 warmup_tokens: null   # the same in tokens of all workers
 warmup_from: null     # the learning rate of the first step; null: near 0
-cosine_floor: 0.0     # share of the peak learning rate at which scheduler=cosine ends
+cosine_floor: 0.0     # the fraction of the peak learning rate at which scheduler=cosine ends
 decay_norms: true     # false: no weight decay on normalisation layers
-decay_biases: true    # false: none on biases
+decay_biases: true    # false: no weight decay on biases
 decay_also: null      # a name pattern of parameters that get weight decay despite the two options above, such as "*.projection.*"
 per_layer: false      # compress each parameter tensor by itself
 overlap: false        # overlap communication with the computation of gradients; a number: with this many local steps
@@ -56,15 +56,15 @@ buffers: local        # BatchNorm's statistics: each worker keeps its own, or mi
 batchnorm: estimate   # the averaged model's statistics: estimated on training batches, or pool: from the workers' running ones
 device: cpu           # cuda: each process takes its own GPU; cuda:1, mps
 backend: auto         # between processes: nccl, gloo, or auto, which is nccl where the GPUs and the options allow it
-force: false          # run although the algorithm refuses the schedule
-nonfinite: stop       # a worker's model holds NaN: stop, or skip, and it goes on from its neighbours' average
+force: false          # run even if the graph or schedule does not meet the algorithm's requirements
+nonfinite: stop       # if a worker's model holds NaN, stop ends the run; with skip, it continues from its neighbours' average
 evaluate_every: 25    # rounds
 evaluate_every_epochs: null  # sets evaluate_every
 evaluate_every_tokens: null  # sets evaluate_every
 evaluate_workers: true  # false: only the averaged model is tested, except at the end
-validation: 0.0       # share of the training samples that is held out, for the metrics val_…
-worker_tests: 0.0     # share of its samples that is each worker's own test set, for the metrics local_…
-final_average: false  # true: after the last round every worker takes the averaged model; timed: and pays for it
+validation: 0.0       # the fraction of the training samples that is held out, for the metrics val_…
+worker_tests: 0.0     # the fraction of each worker's samples held out as its local test set, for the metrics local_…
+final_average: false  # true: after the last round every worker takes the averaged model; timed: its cost counts too
 checkpoint_every: 0   # rounds; 0: no checkpoint
 checkpoint_sharded: false     # each process writes its own part
 checkpoint_background: false  # the same, in a thread while training continues
@@ -76,7 +76,7 @@ track: offline        # W&B: off, offline, online; or tensorboard
 progress: true
 
 hydra:
-  output_subdir: null  # .hydra is written by the run itself, once it is sure that the folder is its own
+  output_subdir: null  # the run writes .hydra itself, after checking that the folder holds no other run
   run:  # microseconds, for commands that are started together
     dir: runs/${now:%Y-%m-%d}/${now:%H-%M-%S-%f}
   sweep:

@@ -1,1 +1,1 @@
-"""The Hydra config: its checks, and sweeps."""
+"""Composes and validates the Hydra config, and manages sweeps."""

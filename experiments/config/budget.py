@@ -1,7 +1,7 @@
-"""Fits a config to its budget: the rounds that it buys, and a learning-rate schedule that keeps its shape.
+"""Fits a config to its budget: finds the number of rounds, and scales the learning-rate schedule to that length.
 
-The record has the derived `rounds` and `warmup_steps`, and lists such keys in `fitted`. Seeds whose lengths differ still count
-as repetitions.
+The record stores the derived values, such as `rounds` and `warmup_steps`, and lists their keys in `fitted`. So runs with
+different seeds count as repetitions even if their lengths differ.
 """
 
 import copy
@@ -32,8 +32,8 @@ from experiments.runners.interval import count_steps
 from gossip.run.budget import AnyRun, Budget, fit_budget
 from gossip.run.support import check_support
 
-# Keys that follow the length of a run, and do not change what a round without gradients costs.
-_OF_LEARNING_RATE = {"rounds", "warmup_steps", "scheduler", "optimizer", "outer", "evaluate_every", "checkpoint_every"}
+# Keys that may depend on the length of a run, but do not change the cost of a round in a dry run.
+_COST_NEUTRAL_KEYS = {"rounds", "warmup_steps", "scheduler", "optimizer", "outer", "evaluate_every", "checkpoint_every"}
 
 
 def fit_to_budget(
@@ -44,49 +44,50 @@ def fit_to_budget(
     folder: Path | None = None,
     stretches: bool = False,
 ) -> RunConfig:
-    """The resolved config with the most rounds that its budget pays for.
+    """Return the resolved config with the largest number of rounds that fits into its budget.
 
-    Its key `fitted` has a formula for each key that follows from these rounds.
+    The key `fitted` of the result holds a formula for each key that depends on the number of rounds.
 
     Args:
-        config: with `epochs` or `tokens` converted into rounds. This length only says which share of the run the warm-up has.
-        objects: parts that exist already, as for `build`.
-        given: the overrides, or their keys. If nobody has given a length, the warm-up and the stages are not stretched.
-        folder: of a sweep's job. If it holds the run already, that keeps its length.
-        stretches: whether a new run is stretched even without a length, as in a sweep that 0.4.0 has begun.
+        config: a config whose `epochs` or `tokens` have been converted to rounds. That length only determines which fraction
+            of the run the warm-up and the scheduler's stages take.
+        objects: components that have already been built, as for `build`.
+        given: the overrides, or their keys. If no length was set, the warm-up and the stages are not scaled.
+        folder: the folder of a sweep's job. A run that is already there keeps its length.
+        stretches: whether to scale a new run's schedule even if no length was set, as a sweep started by 0.4.0 does.
     """
     has_length = config.rounds != DEFAULT_ROUNDS or config.epochs is not None or config.tokens is not None
-    has_length = has_length or any(word.lstrip("+").partition("=")[0] == "rounds" for word in given)
-    former = _read_former_config(config, folder)
-    was_stretched = any(str(formula).endswith(" of the run") for formula in (former.get("fitted") or {}).values())
-    lengths = _Lengths(config, task, stretches=has_length or was_stretched or (stretches and not former))
+    has_length = has_length or any(override.lstrip("+").partition("=")[0] == "rounds" for override in given)
+    previous = _read_previous_config(config, folder)
+    was_stretched = any(str(formula).endswith(" of the run") for formula in (previous.get("fitted") or {}).values())
+    scalable = _ScalableConfig(config, task, stretches=has_length or was_stretched or (stretches and not previous))
     budget = Budget.parse(config.budget)
-    _refuse_real_time(lengths.nominal, budget)
-    formulas = lengths.find_formulas()
-    rounds, round_cost = _find_former_fit(lengths, budget, former)
+    _check_cost_is_predictable(scalable.nominal, budget)
+    formulas = scalable.find_formulas()
+    rounds, round_cost = _find_previous_fit(scalable, budget, previous)
     if rounds is None:
-        follows_length = any(_OF_LEARNING_RATE.isdisjoint(key.split(".")) for key in formulas)
-        average = lengths.nominal["final_average"]
+        follows_length = any(_COST_NEUTRAL_KEYS.isdisjoint(key.split(".")) for key in formulas)
+        average = scalable.nominal["final_average"]
         rounds, round_cost = fit_budget(
             budget,
-            lambda rounds: _start_run(lengths.resolve(rounds), {**objects, "task": task}),
-            depends_on_length=follows_length or bool(lengths.nominal["faults"]),
+            lambda rounds: _start_run(scalable.resolve(rounds), {**objects, "task": task}),
+            depends_on_length=follows_length or bool(scalable.nominal["faults"]),
             rates_follow_length=formulas.keys() != {"rounds"},
-            guess=lengths.nominal["rounds"],
+            guess=scalable.nominal["rounds"],
             final_bits=partial(all_reduce_bits, task.initial()[None]) if average is True else lambda workers: 0.0,
             final_average=task.initial() if average == "timed" else None,
         )
     if round_cost is not None:
         formulas[ROUND_COST] = str(round_cost)
-    return {**lengths.resolve(rounds), "budget": str(budget), "fitted": formulas}
+    return {**scalable.resolve(rounds), "budget": str(budget), "fitted": formulas}
 
 
-class _Lengths:
-    """A config at any length.
+class _ScalableConfig:
+    """A config that can be resolved for any number of rounds.
 
     Attributes:
-        nominal: resolved, at the length that it has without a budget.
-        shares: the keys that are stretched with the run, and their shares of its local steps.
+        nominal: the resolved config, with the length that it would have without a budget.
+        shares: the keys that scale with the run, each with its value as a fraction of the run's local steps.
     """
 
     def __init__(self, config: DictConfig, task: Task, stretches: bool) -> None:
@@ -94,13 +95,15 @@ class _Lengths:
         self.nominal = resolve_without_helpers(config)
         self._unresolved = flatten_config(cast("dict[str, Any]", OmegaConf.to_container(config)))
         self.shares: dict[str, float | list[float]] = {}
-        short, long = flatten_config(self.resolve(1)), flatten_config(self.resolve(1000))
+        short = flatten_config(self.resolve(1))
+        long = flatten_config(self.resolve(1000))
         self._interpolated = [key for key in long if repr(long[key]) != repr(short.get(key))]
         if stretches:
             self.shares = self._find_shares(task)
 
     def _find_shares(self, task: Task) -> dict[str, float | list[float]]:
-        config, scheduler = self.nominal, self.nominal["scheduler"] or {}
+        config = self.nominal
+        scheduler = self.nominal["scheduler"] or {}
         total: float = count_steps(config)
         stretch = find_pace(config, task).stretch
         for name in ("epochs", "tokens"):
@@ -111,20 +114,20 @@ class _Lengths:
         if warmup := count_warmup_steps(config, task, stretch):
             steps["warmup_steps"] = warmup
         steps |= {f"scheduler.{name}": scheduler[name] for name in ("T_max", "step_size") if name in scheduler}
-        if any(milestone >= 1 for milestone in scheduler.get("milestones", ())):  # else they are shares already
+        if any(milestone >= 1 for milestone in scheduler.get("milestones", ())):  # else they are already fractions
             in_epochs = class_of(scheduler) == "multistep" and scheduler.get("unit", "epochs") == "epochs"
             unit = stretch(steps_per_epoch(task, "scheduler.milestones")) if in_epochs else 1
             steps["scheduler.milestones"] = [milestone * unit for milestone in scheduler["milestones"]]
 
-        # What the config derives from ${rounds} follows by itself.
+        # Values that interpolate ${rounds} need no scaling.
         derived = set(self._interpolated)
         if config["warmup_tokens"] is not None:  # it takes the place of warmup_steps
             derived.discard("warmup_steps")
         steps = {key: value for key, value in steps.items() if key not in derived}
         if steps and not total:
             raise ValueError(
-                f"rounds=0 with budget={config['budget']}. The warm-up and the stages of the scheduler keep their shares of "
-                "these rounds. Give rounds=300, say."
+                f"rounds must be positive with budget={config['budget']}, got rounds=0. The warm-up and the scheduler's stages "
+                "are measured as fractions of rounds."
             )
         return {
             key: [each / total for each in value] if isinstance(value, list) else value / total
@@ -132,8 +135,9 @@ class _Lengths:
         }
 
     def resolve(self, rounds: int) -> RunConfig:
-        """The resolved config of a run of so many rounds."""
-        config, steps = self._config, count_steps({**self.nominal, "rounds": rounds})
+        """Return the resolved config for a run of `rounds` rounds."""
+        config = self._config
+        steps = count_steps({**self.nominal, "rounds": rounds})
         with flag_override(config, ["readonly", "struct"], [False, False]):
             config.update(rounds=rounds, epochs=None, tokens=None)
             for key, share in self.shares.items():
@@ -148,7 +152,7 @@ class _Lengths:
         return resolve_without_helpers(config)
 
     def find_formulas(self) -> dict[str, str]:
-        """For each key that changes with the length, a text that does not. Records are compared by these texts."""
+        """Return a formula for each key that depends on the run's length. Records are compared by formula, not by value."""
         formulas = {}
         for key in self._interpolated:  # without the "$" of an interpolation, so that it stays text
             formulas[key] = json.dumps(self._unresolved.get(key, "a copy")).strip('"').replace("$", "")
@@ -158,21 +162,21 @@ class _Lengths:
         return formulas | {"rounds": "by the budget"}
 
 
-def _refuse_real_time(config: RunConfig, budget: Budget) -> None:
-    """Refuse runs whose cost depends on how fast their processes are."""
+def _check_cost_is_predictable(config: RunConfig, budget: Budget) -> None:
+    """Raise an error if the run's cost depends on the real speed of its processes."""
     faults = config["faults"] or []
     events = faults.get("events", [faults]) if isinstance(faults, Mapping) else faults
     is_timed = any(class_of(event) == "Kill" and event.get("seconds") is not None for event in events)
     settings = {
         "budget": f"budget={budget}",
         "live": "clock=live" if class_of(config["clock"]) == "live" else None,
-        "timed_death": "a death at seconds of real time" if is_timed else None,
+        "timed_death": "a worker failure scheduled in wall-clock seconds" if is_timed else None,
     }
     check_support("command", settings)
 
 
-def _read_former_config(config: DictConfig, folder: Path | None) -> Mapping[str, Any]:
-    """The config of the run that this one continues, in its own folder or by `resume`; empty if there is none."""
+def _read_previous_config(config: DictConfig, folder: Path | None) -> Mapping[str, Any]:
+    """Return the config of the run that this one continues, in `folder` or through `resume`, or {} if there is none."""
     if folder is not None and (folder / records.METRICS).exists():
         record = records.read(folder)
         if record.status["status"] in records.RESULTS or any(folder.glob("*.pt")):  # else it starts anew
@@ -183,32 +187,34 @@ def _read_former_config(config: DictConfig, folder: Path | None) -> Mapping[str,
     return records.read(source).config
 
 
-def _find_former_fit(
-    lengths: _Lengths, budget: Budget, former: Mapping[str, Any]
+def _find_previous_fit(
+    scalable: _ScalableConfig, budget: Budget, previous: Mapping[str, Any]
 ) -> tuple[int | None, float | str | None]:
-    """The rounds of the former run and the cost of its dearest one, if it had the same budget and settings."""
-    if former.get("budget") != str(budget):
+    """Return the previous run's rounds and highest cost per round, or (None, None) if its budget or settings differed."""
+    if previous.get("budget") != str(budget):
         return None, None
-    config = lengths.resolve(former["rounds"])
-    changed = {key for key in find_differences(former, config) if FREE_ON_RESUME.isdisjoint(key.split("."))} - {"code"}
+    config = scalable.resolve(previous["rounds"])
+    changed = {key for key in find_differences(previous, config) if FREE_ON_RESUME.isdisjoint(key.split("."))} - {
+        "code"
+    }
     if config["algorithm"].get("gamma") == "auto":
         changed.discard("algorithm.gamma")
     if changed:
         return None, None
-    return former["rounds"], (former.get("fitted") or {}).get(ROUND_COST)
+    return previous["rounds"], (previous.get("fitted") or {}).get(ROUND_COST)
 
 
 def _start_run(config: RunConfig, objects: Mapping[str, Any]) -> AnyRun:
-    """The run of a config with all its workers in this process, at its start or at the checkpoint that it resumes."""
+    """Start a config's run with all workers in this process, and restore its checkpoint if it resumes one."""
     config = optional_compressor.drop_if_refused({**config, "device": "cpu", "compile": False}, objects)
     config = resuming.keep_former_defaults(config, ())
     setup = build(config, objects)
-    table = None
+    checkpoint = None
     if (folder := resuming.find_source_folder(config)) is not None:
-        if config["algorithm"].get("gamma") == "auto":  # the checkpoint has the number
+        if config["algorithm"].get("gamma") == "auto":  # the checkpoint stores the chosen value
             config["algorithm"] = config["algorithm"] | {"gamma": cast("Any", setup.algorithm).gamma}
-        table = trainer.read_checkpoint({**config, "resume": str(folder)}, setup.algorithm, setup.schedule)
-    run = trainer.start_run(config, setup, resumed=table)
-    if table is not None:
-        run.restore(table)
+        checkpoint = trainer.read_checkpoint({**config, "resume": str(folder)}, setup.algorithm, setup.schedule)
+    run = trainer.start_run(config, setup, resumed=checkpoint)
+    if checkpoint is not None:
+        run.restore(checkpoint)
     return run.events if isinstance(run, EventRun) else run

@@ -1,4 +1,4 @@
-"""Which vector `clip` limits. It acts on what the local optimizer gets, and in some methods that is not a worker's gradient."""
+"""Describes which vector `clip` limits: the local optimizer's input, which in some methods is not the worker's gradient."""
 
 from typing import Protocol, runtime_checkable
 
@@ -15,7 +15,7 @@ class NamesOptimizerInput(Protocol):
 
 
 def describe_clipping(config: RunConfig) -> str:
-    """A note if `clip` limits another vector than each worker's own gradient; else empty."""
+    """Return a note if `clip` limits a vector other than each worker's gradient, or else an empty string."""
     if config.get("clip") is None or (cls := own_files.find_algorithm_class(config["algorithm"])) is None:
         return ""
     vector = cls.optimizer_input if isinstance(cls, NamesOptimizerInput) else None

@@ -1,4 +1,4 @@
-"""Composes the configs of a sweep's jobs from the files as they were at its start, and each choice of files only once."""
+"""Composes the configs of a sweep's jobs from the config files as they were when the sweep started."""
 
 import copy
 import os
@@ -23,9 +23,10 @@ from experiments.config.schema import CONF
 
 
 class Snapshot(CachingConfigRepository):
-    """The config files as they were when the sweep began, so that later changes of files change no job, in any process.
+    """A repository that reads each config file once, so that editing a file during a sweep affects no job in any process.
 
-    Hydra checks the configs of all jobs before the first, and makes a copy for each job.
+    Hydra checks the configs of all jobs before it starts the first, which reads every file. It also copies the repository for
+    each job, so all copies are the same object.
     """
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "Snapshot":
@@ -36,9 +37,9 @@ class Snapshot(CachingConfigRepository):
 
 
 class Composer(Loader):
-    """A faster loader of configs for a sweep: Hydra's own takes 90 ms, twice per job, where a round may take one.
+    """A config loader for sweeps that caches its compositions in a `reusing.CompositionCache`.
 
-    Only the choices of files (`algorithm=choco`) are composed. Values (`seed=3`) are written into a copy.
+    Hydra's loader takes 90 ms, twice per job, while a training round may take 1 ms.
     """
 
     def __init__(self, loader: ConfigLoaderImpl) -> None:
@@ -46,26 +47,30 @@ class Composer(Loader):
         self.repository: Any = Snapshot(self.repository)
         self._cache = reusing.CompositionCache()  # one per sweep, as it is valid only for this snapshot
         self._recipes: dict[str, list[str]] = {}  # file → its options
-        self._searched: list[str] | None = None  # the options that chose the folders in which the repository looks
+        self._searched: list[str] | None = None  # the overrides that set the repository's search path
 
     def load_sweep_config(self, master_config: DictConfig, sweep_overrides: Sequence[str]) -> DictConfig:
-        """The config of a job, the same as from Hydra's own loader but without the texts of --help."""
+        """Return the config of a job. It equals the one from Hydra's loader, except that it omits the --help texts."""
         parser = OverridesParser.create()
         given = parser.parse_overrides(list(sweep_overrides))
-        words = [option for word in given for option in self._expanded(word, parser)]
-        self._search_folders_of(master_config, [str(word.input_line) for word in words if word.is_hydra_override()])
-        choices, values = reusing.split_overrides(words, self.repository.group_exists, custom_files=True)
+        overrides = [option for override in given for option in self._expand_override(override, parser)]
+        self._update_search_path(
+            master_config, [str(override.input_line) for override in overrides if override.is_hydra_override()]
+        )
+        choices, values = reusing.split_overrides(overrides, self.repository.group_exists, custom_files=True)
         config = self._cache.load(choices, partial(self._compose_choices, master_config, choices), values)
         for file in filter(None, map(_recipe_file, given)):
             config.recipe = config.hydra.runtime.choices.recipe = file
-            for name in epochs.find_overruled(
-                [str(word.input_line) for word in words]
-            ):  # the job does not see the file's order
+            # The job cannot tell which length was set last, because it does not see the overrides in the file.
+            for name in epochs.find_overruled([str(override.input_line) for override in overrides]):
                 config[name] = None
-        job, task = config.hydra.job, [word for word in given if not word.is_hydra_override()]
-        config.hydra.overrides.task = [word.input_line for word in task]
-        form = job.config.override_dirname
-        job.override_dirname = get_overrides_dirname(task, form.exclude_keys, form.item_sep, form.kv_sep)
+        job = config.hydra.job
+        task = [override for override in given if not override.is_hydra_override()]
+        config.hydra.overrides.task = [override.input_line for override in task]
+        dirname_format = job.config.override_dirname
+        job.override_dirname = get_overrides_dirname(
+            task, dirname_format.exclude_keys, dirname_format.item_sep, dirname_format.kv_sep
+        )
         OmegaConf.copy_cache(from_config=master_config, to_config=config)
         return config
 
@@ -77,8 +82,8 @@ class Composer(Loader):
         used = master_config.hydra.runtime.choices["hydra/launcher"]
         if asked != used:
             warnings.warn(
-                f"{' '.join(choices)} asks for hydra/launcher={asked}, and this sweep has {used}. All jobs "
-                f"of a sweep have one launcher. Give hydra/launcher={asked} on the command line.",
+                f"{' '.join(choices)} asks for hydra/launcher={asked}, but this sweep uses {used}. All jobs "
+                f"of a sweep share one launcher. Pass hydra/launcher={asked} on the command line.",
                 stacklevel=4,  # the caller of `load_sweep_config`
             )
         with flag_override(config.hydra, ["struct", "readonly"], False):
@@ -87,47 +92,51 @@ class Composer(Loader):
         return config
 
     def read_recipe(self, file: str) -> list[str]:
-        """The options in the file of `recipe=FILE.yaml`, as they were when it was first read."""
+        """Return the overrides in a recipe file, as they were when it was first read."""
         if file not in self._recipes:
             self._recipes[file] = command_line.translate_arguments([f"recipe={file}"], CONF, check_keys=False)
         return self._recipes[file]
 
     def read_grid(self, master_config: DictConfig, choice: str) -> dict[str, Any]:
-        """The `hydra.sweeper.params` that a sweep would have with a choice such as `study=demo`; empty for any other option."""
+        """Return the grid (`hydra.sweeper.params`) that a choice such as `study=demo` results in, or {} for other overrides."""
         key, _, name = choice.partition("=")
         group = key.lstrip("+")
-        self._search_folders_of(master_config, [])
+        self._update_search_path(master_config, [])
         has_no_grid = group != "study" and os.path.exists(CONF / group / f"{name}.yaml")
         if has_no_grid or command_line.is_recipe_file(name) or not self.repository.config_exists(f"{group}/{name}"):
             return {}
         given: Any = OmegaConf.to_container(master_config.hydra.overrides)
-        words = [*given["hydra"], *(word for word in given["task"] if word.partition("=")[0] != key), choice]
+        overrides = [
+            *given["hydra"],
+            *(override for override in given["task"] if override.partition("=")[0] != key),
+            choice,
+        ]
         try:
-            config = self.load_configuration(master_config.hydra.job.config_name, words, RunMode.MULTIRUN)
+            config = self.load_configuration(master_config.hydra.job.config_name, overrides, RunMode.MULTIRUN)
         except HydraException:  # it is reported when the jobs are composed
             return {}
         sweeper: Any = OmegaConf.to_container(config.hydra.sweeper)
         return sweeper.get("params") or {}
 
-    def _search_folders_of(self, master_config: DictConfig, words: list[str]) -> None:
-        """Let the repository see the folders of `hydra.searchpath`, which may hold groups. `words` are from a recipe file."""
-        if words != self._searched:
+    def _update_search_path(self, master_config: DictConfig, overrides: list[str]) -> None:
+        """Add the folders of `hydra.searchpath`, which may hold groups, to the repository. `overrides` are a recipe file's."""
+        if overrides != self._searched:
             given: Any = OmegaConf.to_container(master_config.hydra.overrides.hydra)
-            self._parse_overrides_and_create_caching_repo(master_config.hydra.job.config_name, [*given, *words])
-            self._searched = words
+            self._parse_overrides_and_create_caching_repo(master_config.hydra.job.config_name, [*given, *overrides])
+            self._searched = overrides
 
-    def _expanded(self, word: Override, parser: OverridesParser) -> list[Override]:
-        """The options in the file of `recipe=FILE.yaml`, or else the word itself."""
-        if file := _recipe_file(word):
+    def _expand_override(self, override: Override, parser: OverridesParser) -> list[Override]:
+        """Expand `recipe=FILE.yaml` to the overrides in the file, and normalize any other override."""
+        if file := _recipe_file(override):
             return parser.parse_overrides(self.read_recipe(file))
-        normal = command_line.normalize_option(str(word.input_line), CONF)  # a word of a grid is not translated yet
-        return [word if normal == word.input_line else parser.parse_override(normal)]
+        normal = command_line.normalize_option(str(override.input_line), CONF)  # a grid is not translated yet
+        return [override if normal == override.input_line else parser.parse_override(normal)]
 
 
 class ListSweeper:
-    """Makes Hydra's basic sweeper run a list of jobs that is no product of overrides.
+    """Makes Hydra's basic sweeper run an explicit list of jobs instead of a Cartesian product of overrides.
 
-    This is no subclass: Hydra's search for plugins defines the sweeper's class anew, and a subclass of the earlier one cannot
+    It cannot subclass the sweeper: Hydra's plugin discovery redefines that class, and a subclass of the earlier definition cannot
     be instantiated.
     """
 
@@ -149,6 +158,6 @@ class ListSweeper:
         return sweeper
 
 
-def _recipe_file(word: Override) -> str:
-    value = word.value() if word.key_or_group == "recipe" else None
+def _recipe_file(override: Override) -> str:
+    value = override.value() if override.key_or_group == "recipe" else None
     return str(value) if command_line.is_recipe_file(value) else ""

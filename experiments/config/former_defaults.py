@@ -29,13 +29,13 @@ STRETCHED = "stretched_schedule"  # a budget stretched the warm-up and the stage
 
 
 class FormerDefault(NamedTuple):
-    """What a command did before a default changed.
+    """A default of an earlier release, with the functions that detect and restore it.
 
     Attributes:
-        options: any of these on the command line overrules it.
-        predates: whether a config, as it was stored, is from a release with this default.
-        shown_by: whether a stored run had it, be it from such a release or resumed from one.
-        restore: today's config with this default.
+        options: the keys that disable this default if the command line sets any of them.
+        predates: returns whether a stored config comes from a release with this default.
+        shown_by: returns whether a stored run used this default, because it came from such a release or was resumed from one.
+        restore: applies this default to a current config.
     """
 
     options: tuple[str, ...]
@@ -44,7 +44,7 @@ class FormerDefault(NamedTuple):
     restore: Callable[[RunConfig], RunConfig]
 
 
-def _seed_schedule_by_0(config: RunConfig) -> RunConfig:
+def _reset_schedule_seed(config: RunConfig) -> RunConfig:
     schedule = config["schedule"]
     follows_seed = schedule.get("seed") == config["seed"] and "_file_" not in schedule
     return {**config, "schedule": schedule | {"seed": 0}} if follows_seed else config
@@ -72,7 +72,7 @@ def _pool_batchnorm(config: RunConfig) -> RunConfig:
 
 
 def _make_hf_default(key: str) -> FormerDefault:
-    """The former default of an option of task=hf."""
+    """Return the former default of an option of task=hf."""
     former = FORMER_HF_OPTIONS[key]
     return FormerDefault(
         options=(f"task.{key}",),
@@ -88,7 +88,7 @@ FORMER_DEFAULTS = {
         options=("schedule.seed",),
         predates=lambda stored: "objective" not in stored,
         shown_by=lambda stored: stored["schedule"].get("seed") == 0,
-        restore=_seed_schedule_by_0,
+        restore=_reset_schedule_seed,
     ),
     "no_paper_compressor": FormerDefault(  # before 0.2.0
         options=("compressor", "recipe", "study"),
@@ -117,7 +117,7 @@ FORMER_DEFAULTS = {
     STRETCHED: FormerDefault(  # 0.4.0. Lengths depend on it, so `sweep.resolve_job` restores it
         options=(),
         predates=lambda stored: bool(stored.get("budget")) and "count_idle" not in stored,
-        shown_by=lambda stored: False,  # a run's own formulas say so
+        shown_by=lambda stored: False,  # the formulas in a run's `fitted` show it instead
         restore=lambda config: config,
     ),
     "test_on_last_rows": _make_hf_default("test_rows"),  # before 0.7.0
@@ -126,7 +126,7 @@ FORMER_DEFAULTS = {
 
 
 def add_hf_defaults(config: RunConfig) -> RunConfig:
-    """Add the options that a user's own file for task=hf may lack, as its record would pass for one of an earlier release."""
+    """Add the options that a custom config for task=hf may lack. Without them, its record would look like an older release's."""
     if not is_hf_task(config):
         return config
     missing = {key: value for key, value in HF_DEFAULTS.items() if key not in config["task"]}
@@ -134,7 +134,10 @@ def add_hf_defaults(config: RunConfig) -> RunConfig:
 
 
 def may_have_differed(config: StoredConfig) -> bool:
-    """Whether the options of a config had another meaning in some release. It is resolved, but not fitted to its budget."""
+    """Return whether a config's options meant something else in an earlier release.
+
+    The config must be resolved, but not yet fitted to its budget.
+    """
     if is_walk(config["algorithm"]) and not config["count_idle"]:
         return True
     has_stages = {"T_max", "step_size", "milestones"} & (config["scheduler"] or {}).keys()
@@ -149,8 +152,13 @@ def may_have_differed(config: StoredConfig) -> bool:
 def keep_idle_counts(
     config: DictConfig, read_stored: Callable[[], Iterable[StoredConfig]], overrides: Iterable[str]
 ) -> None:
-    """Set `count_idle` if a stored run had it, unless it is given. Lengths depend on it, so the config is not resolved yet."""
-    if "count_idle" not in config or any(word.lstrip("+").partition("=")[0] == "count_idle" for word in overrides):
+    """Set `count_idle` if a stored run counted idle workers, unless an override sets it.
+
+    Call this before resolving the config, because the run's length depends on it.
+    """
+    if "count_idle" not in config or any(
+        override.lstrip("+").partition("=")[0] == "count_idle" for override in overrides
+    ):
         return
     if any(map(counted_idle_workers, read_stored())):
         with flag_override(config, "readonly", False):
@@ -158,27 +166,28 @@ def keep_idle_counts(
 
 
 def find_for_run(stored: StoredConfig) -> list[str]:
-    """The names of the former defaults that a run had, by its config as it was stored."""
+    """Return the names of the former defaults that a run used, given its stored config."""
     names = []
     for name, default in FORMER_DEFAULTS.items():
-        with contextlib.suppress(KeyError, AttributeError):  # no config of the command, which a resume refuses
-            names += [name] if default.shown_by(stored) else []
+        with contextlib.suppress(KeyError, AttributeError):  # not a config of `train`; resuming rejects it later
+            if default.shown_by(stored):
+                names.append(name)
     return names
 
 
 def find_for_sweep(stored: Sequence[StoredConfig]) -> list[str]:
-    """The names of the defaults of the release that began a sweep, by the configs of its jobs as they were stored."""
+    """Return the names of the former defaults of the release that started a sweep, given its jobs' stored configs."""
     return [name for name, default in FORMER_DEFAULTS.items() if any(map(default.predates, stored))]
 
 
 def restore_defaults(config: RunConfig, names: Iterable[str], overrides: Iterable[str]) -> RunConfig:
-    """Today's config with those of these former defaults that the overrides, or their keys, do not overrule.
+    """Return the config with the former defaults in `names`, except those that `overrides` (or their bare keys) set.
 
     >>> config = {"seed": 3, "schedule": {"_target_": "graphs.matchings", "seed": 3}}
     >>> [restore_defaults(config, ["schedule_seed_0"], words)["schedule"]["seed"] for words in ([], ["schedule.seed=3"])]
     [0, 3]
     """
-    given = {word.lstrip("+~").partition("=")[0] for word in overrides}
+    given = {override.lstrip("+~").partition("=")[0] for override in overrides}
     given |= {key.partition(".")[0] for key in given}
     for name in names:
         if given.isdisjoint(FORMER_DEFAULTS[name].options):

@@ -1,4 +1,4 @@
-"""The grids of config files, `hydra.sweeper.params`, where Hydra would drop them.
+"""Finds the grids (`hydra.sweeper.params`) in config files that Hydra would ignore.
 
 Hydra reads a grid before it applies the swept choices, so `-m study=a,b` would run neither grid. Here each study gets its own.
 """
@@ -12,12 +12,12 @@ from experiments.config import extending
 
 
 def find_grids(config: DictConfig, overrides: Sequence[str], loader: Any) -> list[str]:
-    """The grids of the files that a sweep chooses for some of its jobs, as words CHOICE -> OVERRIDE.
+    """Return the grids of the config files that only some jobs of a sweep use, as entries `CHOICE -> OVERRIDE`.
 
-    A key that the command line sets is left out of them. `loader` is a `Composer`.
+    Keys that the command line sets are omitted. `loader` is a `Composer`.
     """
     given = _list_overrides(config)
-    given_keys = {_get_key(word) for word in given}
+    given_keys = {_get_key(override) for override in given}
     shared = _read_params(config)
     pending = list(overrides)
     seen = set(given)  # Hydra has applied the single choices of the command line
@@ -35,8 +35,8 @@ def find_grids(config: DictConfig, overrides: Sequence[str], loader: Any) -> lis
 
 
 def describe_unused_grid(config: DictConfig, ignored: Sequence[str] = ()) -> str:
-    """The words of a config's grid, except for the keys that the command line sets and those that are `ignored`."""
-    given = {_get_key(word) for word in (*_list_overrides(config), *ignored)}
+    """Format a config's grid as overrides, without the keys that the command line sets or that are in `ignored`."""
+    given = {_get_key(override) for override in (*_list_overrides(config), *ignored)}
     return " ".join(f"{key}={values}" for key, values in _read_params(config).items() if _get_key(key) not in given)
 
 
@@ -49,5 +49,5 @@ def _list_overrides(config: DictConfig) -> Any:
     return OmegaConf.to_container(config.hydra.overrides.task)
 
 
-def _get_key(word: str) -> str:
-    return word.lstrip("+~").partition("=")[0]
+def _get_key(override: str) -> str:
+    return override.lstrip("+~").partition("=")[0]

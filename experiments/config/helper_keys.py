@@ -1,4 +1,4 @@
-"""Helper keys: top-level keys of the user, which exist only so that other options can refer to them.
+"""Helper keys: user-defined top-level keys that exist only so that other options can refer to them.
 
 With `size: small` and `n: ${sizes.${size}.n}`, both `size` and `sizes` are helper keys. They are not part of the resolved
 config, so they do not change the identity of a run.
@@ -17,7 +17,7 @@ _REFERENCE = re.compile(r"[{:,\s](\.*)([A-Za-z_][\w-]*)(?=[.}\[,\s])(?![\w.]*:)"
 
 
 def find_references(node: Any, depth: int = 0) -> set[str]:
-    """The top-level keys to which the interpolations in plain data refer. `depth` is the node's distance from the top.
+    """Return the top-level keys to which the interpolations in plain data refer. `depth` is the node's distance from the top.
 
     >>> sorted(find_references({"n": "${sizes.${size}.n}", "task": {"a": "${.b}", "c": "${oc.select:..scale,1}"}}))
     ['scale', 'size', 'sizes']
@@ -32,7 +32,7 @@ def find_references(node: Any, depth: int = 0) -> set[str]:
 
 
 def resolve_without_helpers(config: DictConfig) -> RunConfig:
-    """A composed config as plain data, with its interpolations resolved and its helper keys left out."""
+    """Return a composed config as plain data, with its interpolations resolved and its helper keys left out."""
     plain = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
     for name in plain.pop(HELPERS, ()):
         plain.pop(name, None)
@@ -40,6 +40,6 @@ def resolve_without_helpers(config: DictConfig) -> RunConfig:
 
 
 def describe_helpers(config: DictConfig) -> dict[str, str]:
-    """The helper keys that hold a single value, with that value as text."""
+    """Return the helper keys that hold a single value, with that value as text."""
     values = {name: config.get(name, None) for name in config.get(HELPERS, ()) if not name.startswith("_")}
     return {name: str(value) for name, value in values.items() if isinstance(value, str | int | float)}

@@ -1,7 +1,8 @@
-"""Hydra's launcher that runs simulations on the CPU on all cores, in the pool of `tune`.
+"""A Hydra launcher that runs CPU simulations in parallel on all cores, in the process pool that `tune` also uses.
 
-It is the default for sweeps of built-in parts. The user's code may expect one process, so it needs `hydra/launcher=pool`.
-This process composes all configs, so the pool reads no config files for them. Other jobs run here, one after the other.
+It is the default for sweeps that use only built-in components. User code may expect a single process, so it needs
+`hydra/launcher=pool`. The main process composes all configs, so the pool reads no config files for them. Jobs that the pool
+cannot take run sequentially in the main process.
 """
 
 import contextlib
@@ -35,7 +36,7 @@ _PRELOADED = ["experiments.jobs.job", "torch._dynamo", "scipy.sparse.csgraph"]
 _PRELOADED_FOR_WANDB = ["wandb", "requests", "pandas"]
 # The keys that decide how much memory a job takes.
 _SIZE_KEYS = ("n", "batch", "dtype", "task", "algorithm._target_", "optimizer._target_")
-_ONLY_SIMULATIONS = "the pool takes only simulations on the CPU that leave cores for another"
+_ONLY_SIMULATIONS = "the pool takes only simulations on the CPU that use at most half of the cores"
 
 
 class _Job(NamedTuple):
@@ -51,10 +52,10 @@ class _Job(NamedTuple):
 
 
 def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack | None) -> bool:
-    """Put `PoolLauncher` in the place of Hydra's basic launcher until `processes` is closed; returns whether it was.
+    """Replace Hydra's basic launcher with `PoolLauncher` until `processes` is closed, and return whether it was replaced.
 
-    It is not if the user has named another launcher, or has callbacks, which may expect one process. `processes` is None if a
-    script calls the command.
+    The launcher stays if the user has chosen another one, or has callbacks, which may expect a single process. `processes` is
+    None if a script calls the command.
     """
     if config.hydra.launcher._target_ != _BASIC:
         return False
@@ -64,15 +65,15 @@ def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack
     if not _count_threads(config):
         _explain_serial(config, _ONLY_SIMULATIONS)
         return False
-    if not _is_pool_named(config):
-        words = [*config.hydra.overrides.hydra, *_list_overrides(config)]
-        defaults = loader.compute_defaults_list(config.hydra.job.config_name, words, RunMode.MULTIRUN)
+    if not _is_pool_requested(config):
+        all_overrides = [*config.hydra.overrides.hydra, *_list_overrides(config)]
+        defaults = loader.compute_defaults_list(config.hydra.job.config_name, all_overrides, RunMode.MULTIRUN)
         if "hydra/launcher" in defaults.overrides.override_choices:  # on the command line or in a config file
             return False
     if callback := find_user_code(_to_plain(config.hydra.callbacks)):
         pool.announce_serial(f"the callback {callback} may expect one process")
         return False
-    if _is_pool_named(config) or not _find_code_of_job(config):
+    if _is_pool_requested(config) or not _find_code_of_job(config):
         uses_wandb = tracking.choose_mode(OmegaConf.select(config, "track", throw_on_resolution_failure=False))
         with contextlib.suppress(OSError):  # the pool tries again, and reports it
             pool.start_context([*_PRELOADED, *(_PRELOADED_FOR_WANDB if uses_wandb else [])])  # imports meanwhile
@@ -98,7 +99,7 @@ class PoolLauncher(BasicLauncher):
     is_serial = False  # for the rest of the sweep
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
-        """The results of a batch of jobs, in their order."""
+        """Run a batch of jobs, and return their results in job order."""
         setup_globals()
         jobs = self._plan_jobs(job_overrides, initial_job_idx)
         if jobs and self.workers is None:
@@ -111,12 +112,12 @@ class PoolLauncher(BasicLauncher):
         return [results[index] for index in range(len(jobs))]
 
     def _open_pool(self, jobs: Sequence[_Job]) -> pool.Pool | None:
-        """The pool for these jobs; None if it cannot start."""
+        """Open a pool for these jobs, or return None if it cannot start."""
         count = pool.cores() // max(job.threads for job in jobs)
         for track in dict.fromkeys(job.track for job in jobs):
             tracking.prepare_processes(track)
-        words = [*_list_overrides(self.config), *(word for job in jobs for word in job.overrides)]
-        prepare = partial(_prepare_process, list(dict.fromkeys(words)), JobRuntime.instance().get("name"))
+        all_overrides = [*_list_overrides(self.config), *(override for job in jobs for override in job.overrides)]
+        prepare = partial(_prepare_process, list(dict.fromkeys(all_overrides)), JobRuntime.instance().get("name"))
         workers = pool.open_pool(partial(_run_job, self.task_function), count, prepare, shared=[tracking.OFFLINE])
         if workers is None:
             self.is_serial = True
@@ -129,7 +130,7 @@ class PoolLauncher(BasicLauncher):
         return self.processes.enter_context(workers)
 
     def _plan_jobs(self, job_overrides: Sequence[Sequence[str]], first: int) -> list[_Job]:
-        """The jobs for the pool; none if any of them must run in this process, or if they share a folder."""
+        """Prepare the jobs for the pool. Return [] if any of them must run in this process, or if they share a folder."""
         if self.is_serial or (len(job_overrides) < 2 and self.workers is None):
             return []
         jobs = []
@@ -138,21 +139,21 @@ class PoolLauncher(BasicLauncher):
             with flag_override(config.hydra.job, ["struct", "readonly"], False):
                 config.hydra.job.id = config.hydra.job.num = number
             if (job := _describe_job(config, overrides)) is None:
-                _explain_serial(self.config, f"{_ONLY_SIMULATIONS}, and whose options need no running job")
+                _explain_serial(self.config, f"{_ONLY_SIMULATIONS}, and whose configs resolve before the job starts")
                 return []
             jobs.append(job)
         if len({job.folder for job in jobs}) < len(jobs):
             _explain_serial(self.config, "they share a folder")
             return []
         user_code = next((job.user_code for job in jobs if job.user_code), None)
-        if user_code and not _is_pool_named(self.config):
+        if user_code and not _is_pool_requested(self.config):
             pool.announce_serial(f"they run your code ({user_code}). hydra/launcher=pool runs them on all cores")
             self.is_serial = True
             return []
         return jobs
 
     def _end_job(self, job: _Job, result: JobReturn | pool.Death) -> JobReturn:
-        """Record a job whose process has died as failed, and call the hooks of a job's end."""
+        """Call the `on_job_end` callbacks. If the job's process has died, record the job as failed first."""
         config = pickle.loads(job.config)
         if isinstance(result, pool.Death):
             status = {"status": "failed", "reason": f"its process has died. {result}", "overrides": job.overrides}
@@ -165,18 +166,18 @@ class PoolLauncher(BasicLauncher):
         return result
 
 
-def _is_pool_named(config: DictConfig) -> bool:
+def _is_pool_requested(config: DictConfig) -> bool:
     return config.hydra.runtime.choices["hydra/launcher"] == "pool"
 
 
 def _explain_serial(config: DictConfig, reason: str) -> None:
     """Tell a user who has asked for the pool why it is not used."""
-    if _is_pool_named(config):
+    if _is_pool_requested(config):
         pool.announce_serial(reason)
 
 
 def _find_code_of_job(config: DictConfig) -> str | None:
-    """The name of some code of the user that the job of this config would run; None if there is none."""
+    """Return the name of any user code that this config's job would run, or None."""
     options = {key: value for key, value in _to_plain(config).items() if key != "hydra"}
     return find_user_code(options) or own_code.find_user_plugin()
 
@@ -186,46 +187,47 @@ def _to_plain(node: DictConfig) -> Any:
 
 
 def _list_overrides(config: DictConfig) -> Any:
-    """The options of the command, without those for Hydra. Their interpolations stay unresolved."""
+    """Return the command's overrides, except those for Hydra itself, with their interpolations unresolved."""
     return OmegaConf.to_container(config.hydra.overrides.task)
 
 
 def _count_threads(config: DictConfig) -> int:
-    """The threads of a simulation in one process on the CPU, if they leave cores for another; 0 for all other jobs."""
+    """Return the thread count of a single-process CPU simulation that uses at most half of the cores, or 0 for other jobs."""
     with contextlib.suppress(OmegaConfBaseException):
-        threads, is_here = config.launch.threads, config.launch.kind == "here"
+        threads = config.launch.threads
+        is_here = config.launch.kind == "here"
         if is_here and config.device == "cpu" and isinstance(threads, int) and 1 <= threads <= pool.cores() // 2:
             return threads
     return 0
 
 
 def _describe_job(config: DictConfig, overrides: Sequence[str]) -> _Job | None:
-    """The job of a config; None if it must run in this process."""
+    """Build the pool's job for a config, or return None if it must run in this process."""
     if not (threads := _count_threads(config)):
         return None
     pickled = pickle.dumps(config)
     try:
         folder = Path(str(config.hydra.sweep.dir), str(config.hydra.sweep.subdir)).absolute()
-        sizes = [OmegaConf.select(config, key) for key in _SIZE_KEYS]  # a group stays unresolved, so without its seed
+        sizes = [OmegaConf.select(config, key) for key in _SIZE_KEYS]  # unresolved groups do not vary by seed
         load = Load(repr(sizes), config.n if config.n > 0 else 1)
         return _Job(pickled, list(overrides), folder, threads, str(config.track), load, _find_code_of_job(config))
     except OmegaConfBaseException:  # such as a reference to Hydra's settings, which only the job has
         return None
 
 
-def _prepare_process(words: Sequence[str], name: str) -> None:
+def _prepare_process(all_overrides: Sequence[str], name: str) -> None:
     """Give a process of the pool the state that the command has when its first job begins."""
     command_line.prepare_console()
-    # Each process starts its own W&B service. A shared one would keep a killed job's run open, and refuse its repetition.
+    # Each process starts its own W&B service. A shared one would keep a killed job's run open, and reject its rerun.
     os.environ.pop("WANDB_SERVICE", None)
     version.setbase("1.3")
     setup_globals()
     Plugins.instance()  # a user's plugin may register resolvers
     JobRuntime.instance().set("name", name)
-    for word in words:  # the user's files are loaded now, so that an edit changes no later job
-        if ".py" in word or word.startswith("recipe="):
+    for override in all_overrides:  # the user's files are loaded now, so that an edit changes no later job
+        if ".py" in override or override.startswith("recipe="):
             with contextlib.suppress(SystemExit), warnings.catch_warnings(action="ignore"):  # the job reports it
-                command_line.translate_arguments([word], CONF)
+                command_line.translate_arguments([override], CONF)
 
 
 def _run_job(task: Callable[[DictConfig], Any], config: bytes) -> JobReturn:

@@ -1,4 +1,4 @@
-"""The loader by which all commands compose a config. It accepts helper keys, and names the file that holds a mistake."""
+"""The config loader of all commands. It accepts helper keys, and its errors name the file that caused them."""
 
 import contextlib
 from collections.abc import Iterator
@@ -35,7 +35,10 @@ class Loader(ConfigLoaderImpl):
     def load_configuration(
         self, config_name: str | None, overrides: list[str], run_mode: RunMode, *args: Any, **kwargs: Any
     ) -> DictConfig:
-        """The composed config. That of a whole sweep lacks the swept files, so only the keys of its jobs are checked."""
+        """Compose a config, and check its top-level keys.
+
+        The config of a whole sweep lacks the swept files, so its keys are only checked in its jobs.
+        """
         self._own_files = {}
         config = super().load_configuration(_find_primary(config_name, overrides), overrides, run_mode, *args, **kwargs)
         if run_mode == RunMode.RUN:
@@ -43,7 +46,7 @@ class Loader(ConfigLoaderImpl):
         return config
 
     def compute_defaults_list(self, config_name: str | None, overrides: list[str], run_mode: RunMode) -> Any:
-        """The files that `load_configuration` would compose."""
+        """Return the files that `load_configuration` would compose."""
         return super().compute_defaults_list(_find_primary(config_name, overrides), overrides, run_mode)
 
     def _process_config_searchpath(self, config_name: str | None, parsed_overrides: Any, repo: Any) -> None:
@@ -69,7 +72,7 @@ class Loader(ConfigLoaderImpl):
             raise
 
     def _mark_helper_keys(self, config: DictConfig, overrides: list[str]) -> None:
-        """List the config's helper keys under `HELPERS`, and refuse every other key that is not ours."""
+        """List the config's helper keys under `HELPERS`, and raise an error for any other key that is not in the schema."""
         names = [str(name) for name in config if name not in (*schema.KEYS, "hydra", HELPERS)]
         if not names:
             return
@@ -91,14 +94,16 @@ class Loader(ConfigLoaderImpl):
                 f"{name}/{choice}.yaml has no effect, because its options go under the key {name}, to which nothing "
                 "refers. To apply them at the top level, begin the file with the line '# @package _global_'."
             )
-        words = [word for word in overrides if word.lstrip("+").startswith((f"{name}=", f"{name}."))]
-        place = f"In {files[-1]}" if files else " ".join(words) or name
-        remedy = schema.suggest_key(name, CONF) or f"A key of your own must be used by another, as in n=${{{name}}}."
+        matching = [override for override in overrides if override.lstrip("+").startswith((f"{name}=", f"{name}."))]
+        place = f"In {files[-1]}" if files else " ".join(matching) or name
+        remedy = (
+            schema.suggest_key(name, CONF) or f"A custom key must be referenced by another key, as in n=${{{name}}}."
+        )
         return f"{place}: there is no key {name} in the config. {remedy}"
 
 
 def _find_primary(config_name: str | None, overrides: list[str]) -> str | None:
-    names = [word.partition("=")[2] for word in overrides if word.startswith(f"{schema.CONFIG_NAME}=")]
+    names = [override.partition("=")[2] for override in overrides if override.startswith(f"{schema.CONFIG_NAME}=")]
     return names[-1].strip("'\"") if names else config_name
 
 

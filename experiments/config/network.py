@@ -1,4 +1,4 @@
-"""The physical network of `cost=routed`: the run's topology, another one by its name, a map, or a file of lines."""
+"""Builds the physical network of `cost=routed` from the run's topology, a named topology, a map or a file of links."""
 
 import math
 import warnings
@@ -22,21 +22,23 @@ DEFAULT_RATE = 12.5e6  # bytes per second, as in routed.yaml
 def routed(
     topology: graphs.Topology | str, path: str | None, n: int, bandwidth: Any, latency: Any, **options: Any
 ) -> RoutedLinks:
-    """The links of `cost=routed`; see `gossip.routed`.
+    """Build the links of `cost=routed`; see `gossip.routed`.
 
     Args:
-        topology: the network, or the name of a choice of `topology=`.
-        path: a map or a file of lines, which is the network instead. If it names its sites, they are numbered as in `topology`.
-        options: of the named topology, or of the file's reader.
+        topology: the physical network, or the name of a choice of `topology=`.
+        path: a map or a file of links to use as the network instead. Named sites are numbered as in `topology`.
+        options: passed to the named topology or to the file's reader.
 
     >>> routed("geant", None, 27, bandwidth=12.5e6, latency=None, year=2001).lines.n
     27
     """
     network: graphs.Topology | str
     if path is not None:
-        network, options = path, {"n": n, "names": getattr(topology, "names", None), **options}
+        network = path
+        options = {"n": n, "names": getattr(topology, "names", None), **options}
     elif isinstance(topology, str):
-        network, options = _build_topology(topology, n, options), {}
+        network = _build_topology(topology, n, options)
+        options = {}
     else:
         network = topology
     links, assumed = build_links(network, bandwidth, latency, options, default_rate=DEFAULT_RATE, prefix="cost.links.")
@@ -47,7 +49,7 @@ def routed(
 
 
 def describe_lines(links: RoutedLinks, assumed: Assumed, has_own_rates: bool) -> str:
-    """One line with the range of a network's latencies and rates, and how many of them are assumed.
+    """Summarize a network in one line: the range of its latencies and bandwidths, and how many of them are assumed.
 
     Args:
         has_own_rates: whether the rates that a map states are used.
@@ -60,16 +62,19 @@ def describe_lines(links: RoutedLinks, assumed: Assumed, has_own_rates: bool) ->
     def describe(values: np.ndarray, unit: str, count: int) -> str:
         low, high = (f"{float(f'{value:.3g}'):,g}" for value in (values.min(), values.max()))
         extent = low if low == high else f"{low} to {high}"
-        return f"{extent} {unit} ({'all' if count == len(values) else math.ceil(count / directions) or 'none'} assumed)"
+        if count == len(values):
+            return f"{extent} {unit} (all assumed)"
+        return f"{extent} {unit} ({math.ceil(count / directions) or 'none'} assumed)"
 
-    notes, found = list(assumed.doubts), None if links.underlay is None else get_map(links.underlay)
-    if found is None and assumed.latencies and not lines.latency.any():
+    notes = list(assumed.doubts)
+    network_map = None if links.underlay is None else get_map(links.underlay)
+    if network_map is None and assumed.latencies and not lines.latency.any():
         notes.append("The option cost.links.latency gives the links a latency.")
-    if found is not None and not has_own_rates and (found.has_rates or found.without_unit):
-        notes.append(f"To use the speeds that the map gives, add cost.links.path={found.path}.")
-    if found is not None and found.junctions:
+    if network_map is not None and not has_own_rates and (network_map.has_rates or network_map.without_unit):
+        notes.append(f"To use the speeds that the map gives, add cost.links.path={network_map.path}.")
+    if network_map is not None and network_map.junctions:
         notes.append(
-            f"Of the sites, {len(found.junctions)} are only junctions in the map, but each still gets a worker."
+            f"Of the sites, {len(network_map.junctions)} are only junctions in the map, but each still gets a worker."
         )
     summary = (
         f"routed network: {lines.n} sites, {len(lines.source) // directions} links; "
@@ -83,7 +88,7 @@ def _build_topology(name: str, n: int, options: dict[str, Any]) -> graphs.Topolo
     names = sorted(path.stem for path in TOPOLOGIES.glob("*.yaml"))
     if name not in names:
         raise ValueError(
-            f"cost.links.topology={name} is no topology. Choose from {', '.join(names)}, or give a file of lines as "
+            f"cost.links.topology={name} is not a known topology. Choose from {', '.join(names)}, or pass a file of links as "
             "cost.links.path."
         )
     node = OmegaConf.create({"n": n, "topology": OmegaConf.load(TOPOLOGIES / f"{name}.yaml")}).topology
@@ -94,7 +99,7 @@ def _build_topology(name: str, n: int, options: dict[str, Any]) -> graphs.Topolo
 
 
 def describe_unshared_lines(config: RunConfig) -> str:
-    """What `cost=fibre` and `cost=internet` leave out, in one line; empty for other costs."""
+    """Return a note that `cost=fibre` and `cost=internet` ignore congestion, or an empty string for other costs."""
     links = (config["cost"] or {}).get("links") or {}
     if links.get("_target_") != "gossip.fibre":
         return ""

@@ -32,7 +32,7 @@ _CONFIG_FLAGS = _SHORT_FLAGS | {flag: flag for flag in _SHORT_FLAGS.values()}
 
 @contextlib.contextmanager
 def raise_as_value_error() -> Iterator[None]:
-    """Raise ValueError with the message with which the command would end."""
+    """Turn an error that would exit the command into a ValueError with the same message."""
     try:
         with command_line.exit_on_hydra_error():
             yield
@@ -41,27 +41,27 @@ def raise_as_value_error() -> Iterator[None]:
 
 
 def compose_config(options: Sequence[str], hydra: bool = False) -> DictConfig:
-    """The config that Hydra composes from the options, also in an application of Hydra and in several threads.
+    """Compose the config for these options. This is thread-safe, and works inside another Hydra application.
 
-    With `hydra` it has Hydra's own part, too, whose `runtime.choices` are the files that are chosen.
+    With `hydra`, the config includes the `hydra` node, whose `runtime.choices` lists the chosen files.
     """
     with raise_as_value_error():
         return _compose(command_line.translate_arguments(options, CONF), hydra)
 
 
-def _compose(words: Sequence[str], hydra: bool) -> DictConfig:
+def _compose(overrides: Sequence[str], hydra: bool) -> DictConfig:
     with (
         _LOCK,
-        _user_hydra_set_aside(),
+        _isolated_hydra(),
         command_line.use_own_loader(),
         initialize_config_dir(str(CONF), version_base="1.3"),
     ):
-        return compose("train", list(words), return_hydra_config=hydra)
+        return compose("train", list(overrides), return_hydra_config=hydra)
 
 
 @contextlib.contextmanager
-def _user_hydra_set_aside() -> Iterator[None]:
-    """Let Hydra be initialized inside, and then restore what that replaces: application, job name, version base and resolvers."""
+def _isolated_hydra() -> Iterator[None]:
+    """Clear Hydra's global state, and restore the application, job name, version base and resolvers on exit."""
     application = GlobalHydra.instance().hydra
     job_name = JobRuntime().get("name")
     version_base = version.getbase()
@@ -82,9 +82,9 @@ _CACHE = reusing.CompositionCache(max_size=64)
 
 
 def compose_cached(options: tuple[str, ...], hydra: bool = False) -> DictConfig:
-    """`compose_config` for searches, whose options differ mostly in values: each choice of files is composed only once.
+    """Compose a config like `compose_config`, but reuse the composition for options that differ only in values.
 
-    The result is the caller's own. After a change of any config file, it is composed anew.
+    The caller may modify the result. If any config file has changed, the config is composed again.
     """
     with raise_as_value_error():
         overrides = command_line.translate_arguments(options, CONF)
@@ -107,7 +107,7 @@ def _load_from_cache(overrides: list[str], hydra: bool) -> DictConfig:
 
 
 def make_config(options: Sequence[str], objects: dict[str, Any] | None = None, **changes: Any) -> RunConfig:
-    """The resolved and checked config, with changes of keys at the top level, such as `seed`.
+    """Compose, resolve and validate a config. `changes` sets top-level keys, such as `seed`.
 
     A task that is loaded to find the run's length is added to `objects`, so that `build(config, objects)` does not load it again.
 
@@ -124,21 +124,22 @@ def make_config(options: Sequence[str], objects: dict[str, Any] | None = None, *
 
 
 def split_options(words: Sequence[str], defaults: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Separate a command's own options, with these defaults, from the options of `experiments.train`.
+    """Split arguments into the command's options, whose keys and defaults are in `defaults`, and those of `train`.
 
     >>> split_options(["target=0.9", "n=4"], {"target": "", "seeds": "3"})
     ({'target': '0.9', 'seeds': '3'}, ['n=4'])
     """
-    own, rest = dict(defaults), []
-    for word in replace_config_dir(words):
-        key, _, value = word.partition("=")
+    command_options = dict(defaults)
+    train_options = []
+    for argument in replace_config_dir(words):
+        key, _, value = argument.partition("=")
         if key not in defaults:
-            rest.append(word)
+            train_options.append(argument)
         elif value:
-            own[key] = value
+            command_options[key] = value
         else:
-            raise ValueError(f"{word} has no value. Options are written key=value. Give it one, or leave it out.")
-    return own, rest
+            raise ValueError(f"{argument} has no value. Write {key}=VALUE, or omit the option.")
+    return command_options, train_options
 
 
 def replace_config_dir(words: Sequence[str]) -> list[str]:
@@ -152,10 +153,10 @@ def replace_config_dir(words: Sequence[str]) -> list[str]:
     folders: dict[str, str] = {}
     rest: list[str] = []
     remaining = iter(words)
-    for word in remaining:
-        flag, equals, value = word.partition("=")
+    for argument in remaining:
+        flag, equals, value = argument.partition("=")
         if flag not in _CONFIG_FLAGS:
-            rest.append(word)
+            rest.append(argument)
             continue
         flag = _CONFIG_FLAGS[flag]
         if not equals:
@@ -170,16 +171,19 @@ def replace_config_dir(words: Sequence[str]) -> list[str]:
         return rest
     for flag, folder in folders.items():
         if not folder or not Path(folder).is_dir():
-            raise ValueError(f"{flag} {folder} names no folder. It adds your own configs. Write {flag} conf, say.")
-    given = [word for word in rest if word.startswith("hydra.searchpath=")]
+            raise ValueError(f"{flag} {folder} is not a folder. Pass the folder that holds your config files.")
+    given = [argument for argument in rest if argument.startswith("hydra.searchpath=")]
     others = OverridesParser.create().parse_override(given[-1]).value() if given else []
     paths = [f"file://{Path(folder).resolve()}" for folder in folders.values()]
     paths += others if isinstance(others, list) else [others]
-    return [settings.format_override("hydra.searchpath", paths), *(word for word in rest if word not in given)]
+    return [
+        settings.format_override("hydra.searchpath", paths),
+        *(argument for argument in rest if argument not in given),
+    ]
 
 
 def run_command(usage: str, arguments: Sequence[str], say: Callable[[str], object], act: Callable[[], object]) -> int:
-    """Run a command: `act()`, or print the usage for --help or without arguments. Errors are one line. Returns the exit code."""
+    """Call `act` and return the exit code. Print errors as one line, and print `usage` instead for --help or no arguments."""
     if not arguments or {"-h", "--help"} & set(arguments):
         say(usage)
         return 0 if arguments else 2
@@ -192,17 +196,15 @@ def run_command(usage: str, arguments: Sequence[str], say: Callable[[str], objec
 
 
 def parse_number(name: str, text: str, example: str) -> float:
-    """The value of a command's own option that is a finite number."""
+    """Parse the value of the option `name` as a finite number. `example` appears in the error message."""
     with contextlib.suppress(ValueError):
         if math.isfinite(value := float(text)):
             return value
-    raise ValueError(f"{name}={text} is no number. It takes a finite one. Give {name}={example}, say.")
+    raise ValueError(f"{name} must be a finite number, got {text!r}. Example: {name}={example}")
 
 
 def parse_count(name: str, text: str, example: str, least: int = 1) -> int:
-    """The value of a command's own option that is a whole number."""
+    """Parse the value of the option `name` as an integer >= `least`. `example` appears in the error message."""
     if not text.isdecimal() or int(text) < least:
-        raise ValueError(
-            f"{name}={text} is no whole number of at least {least}. It counts. Give {name}={example}, say."
-        )
+        raise ValueError(f"{name} must be an integer >= {least}, got {text!r}. Example: {name}={example}")
     return int(text)

@@ -1,4 +1,4 @@
-"""The version of a user's code, which a config holds as `code`, so that runs of different versions are never averaged.
+"""Hashes the user's code into the config key `code`, so that runs of different versions are never averaged.
 
 It covers the files that a config names, by a dotted name or by a path, and the user's files that these import. Installed
 packages do not count. The file of a choice `FILE.py:NAME` has its digest in its own node, see `own_files`.
@@ -21,14 +21,14 @@ from typing import Any, NamedTuple
 
 from experiments.record.user_code import LIBRARIES, PYTHON_FILE, is_user_code, list_code_names
 
-MOST_FILES = 500  # that one name leads to
-LONGEST_RECORDED = 1 << 20  # letters of all sources in a record
+MOST_FILES = 500  # per name in the config, including the files that it imports
+LONGEST_RECORDED = 1 << 20  # characters of all sources in a record
 _DOTTED = re.compile(r"\w+([.:]\w+)+")
 _loaded: dict[Path, tuple[Any, str]] = {}  # file → the spec of its module, if that was imported, and its text
 
 
 class _Module(NamedTuple):
-    """A file, its dotted name, and the folder in which that name begins."""
+    """A module's file, its dotted name, and the folder from which that name is imported."""
 
     file: Path
     name: str
@@ -36,7 +36,7 @@ class _Module(NamedTuple):
 
 
 def find_user_plugin() -> str | None:
-    """The name of a plugin that Hydra has loaded from the user's folders. It may register resolvers that jobs call."""
+    """Return the name of a plugin that Hydra has loaded from the user's folders. It may register resolvers that jobs call."""
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None) if name.startswith("hydra_plugins.") else None
         if file and not _is_installed(Path(file).parent.resolve()):
@@ -45,8 +45,8 @@ def find_user_plugin() -> str | None:
 
 
 def compute_version(config: Mapping[str, Any]) -> str | None:
-    """A digest of the user's code that a config names; None if there is none. It does not depend on where the files are."""
-    parts = sorted(text.encode() for text in _texts(config).values())
+    """Hash the user code that a config refers to, or return None if there is none. File locations do not affect the hash."""
+    parts = sorted(text.encode() for text in _collect_sources(config).values())
     parts += [_bytecode(name) for name in sorted(set(list_code_names(config))) if name.startswith("__main__.")]
     if not any(parts):
         return None
@@ -54,24 +54,30 @@ def compute_version(config: Mapping[str, Any]) -> str | None:
 
 
 def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
-    """Path → text of the named files, as many as fit into a record. Those that they import stay out: one may hold a password."""
+    """Return the source of each file that the config names, by path, up to the size limit of a record.
+
+    The files that these import are omitted, because they may contain passwords.
+    """
     named = {module.file for name in list_code_names(config) for module in _named_modules(name)}
-    kept, room = {}, LONGEST_RECORDED
-    for file, text in _texts(config).items():
-        if file in named and len(text) <= room:
-            kept[str(file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file)] = text
-            room -= len(text)
+    kept = {}
+    remaining = LONGEST_RECORDED
+    for file, text in _collect_sources(config).items():
+        if file in named and len(text) <= remaining:
+            path = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
+            kept[str(path)] = text
+            remaining -= len(text)
     return kept
 
 
-def _texts(config: Mapping[str, Any]) -> dict[Path, str]:
+def _collect_sources(config: Mapping[str, Any]) -> dict[Path, str]:
     texts: dict[Path, str] = {}
     for name in dict.fromkeys(list_code_names(config)):
-        pending, limit = _named_modules(name), len(texts) + MOST_FILES
+        pending = _named_modules(name)
+        limit = len(texts) + MOST_FILES
         while pending and len(texts) < limit:
             module = pending.pop(0)
             if module.file not in texts:
-                texts[module.file] = _read(module)
+                texts[module.file] = _read_source(module)
                 pending += _imported_modules(module, texts[module.file])
     for node in config.values():
         if isinstance(node, Mapping) and "_file_" in node:
@@ -90,14 +96,17 @@ def _named_modules(name: str) -> list[_Module]:
         spec = importlib.util.find_spec(parts[0])  # which imports nothing
     except (ImportError, ValueError):
         return []
-    places = [] if spec is None else spec.submodule_search_locations or [spec.origin] * spec.has_location
+    if spec is None:
+        return []
+    places = spec.submodule_search_locations or [spec.origin] * spec.has_location
     roots = [Path(place).parent.resolve() for place in places if place]
-    return [module for root in roots if not _is_installed(root) for module in _find(parts, root)]
+    return [module for root in roots if not _is_installed(root) for module in _find_modules(parts, root)]
 
 
-def _find(parts: Sequence[str], root: Path) -> list[_Module]:
-    """The files under a folder that Python runs to reach a dotted name."""
-    modules, folders = [], [str(root)]
+def _find_modules(parts: Sequence[str], root: Path) -> list[_Module]:
+    """Return the modules under `root` that Python executes to import a dotted name."""
+    modules = []
+    folders = [str(root)]
     for count, part in enumerate(parts, 1):
         # Stored versions do not cover a user's folder that is named like a library.
         if parts[0] in LIBRARIES or (spec := PathFinder.find_spec(part, folders)) is None:
@@ -109,19 +118,22 @@ def _find(parts: Sequence[str], root: Path) -> list[_Module]:
 
 
 def _imported_modules(module: _Module, text: str) -> list[_Module]:
-    """The files that a module imports from its own folder or from the working directory."""
-    package = module.name.split(".")[: None if module.file.stem == "__init__" else -1]
+    """Return the files that a module imports from its own folder or from the working directory."""
+    package = module.name.split(".")
+    if module.file.stem != "__init__":
+        package.pop()
     roots = [root for root in dict.fromkeys((module.root, Path.cwd())) if not _is_installed(root)]
     found = []
-    for level, name in _imports(text):
-        parts = [*(package[: len(package) - level + 1] if level else ()), *name.split(".")]
-        found += next(filter(None, (_find(parts, root) for root in roots)), [])
+    for level, name in _parse_imports(text):
+        parent = package[: len(package) - level + 1] if level else []
+        parts = [*parent, *name.split(".")]
+        found += next(filter(None, (_find_modules(parts, root) for root in roots)), [])
     return found
 
 
 @lru_cache(1024)
-def _imports(text: str) -> list[tuple[int, str]]:
-    """The number of leading dots and the dotted name of all that a source imports."""
+def _parse_imports(text: str) -> list[tuple[int, str]]:
+    """Return (number of leading dots, dotted name) for each import in a source text."""
     try:
         nodes = list(ast.walk(ast.parse(text)))
     except (SyntaxError, ValueError):  # reported when the file is run
@@ -135,8 +147,8 @@ def _imports(text: str) -> list[tuple[int, str]]:
     return found
 
 
-def _read(module: _Module) -> str:
-    """The text that this process runs. Once a module is imported, an edit of its file changes nothing until it is reloaded."""
+def _read_source(module: _Module) -> str:
+    """Return the source that this process runs. Edits to an imported module are ignored until it is reloaded."""
     spec = getattr(sys.modules.get(module.name), "__spec__", None)
     known_spec, text = _loaded.get(module.file, (None, None))
     if text is None or spec is None or (known_spec is not None and known_spec is not spec):
@@ -156,11 +168,14 @@ def _is_installed(folder: Path) -> bool:
 
 
 def _bytecode(name: str) -> bytes:
-    """What a class or function of a notebook or script does. Its file would also change with a seed that is set there."""
+    """Return the bytecode of a class or function in a notebook or script.
+
+    Hashing the whole file instead would change the version whenever a seed in it is edited.
+    """
     from experiments.record.described import bytecode_of  # here, as it imports torch, which --help does not need
 
-    thing = getattr(sys.modules["__main__"], name.partition(".")[2], None)
-    own = [cls for cls in thing.__mro__ if cls.__module__ == "__main__"] if inspect.isclass(thing) else []
-    members = [thing, *(member for cls in own for member in vars(cls).values())]
+    target = getattr(sys.modules["__main__"], name.partition(".")[2], None)
+    user_classes = [cls for cls in target.__mro__ if cls.__module__ == "__main__"] if inspect.isclass(target) else []
+    members = [target, *(member for cls in user_classes for member in vars(cls).values())]
     functions = [inspect.unwrap(getattr(member, "fget", member)) for member in members]
     return b"".join(bytecode_of(function.__code__) for function in functions if inspect.isfunction(function))

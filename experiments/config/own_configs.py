@@ -1,4 +1,4 @@
-"""Reads the user's YAML files as they are meant, where Hydra would ignore them or fail with an obscure error.
+"""Adapts the user's YAML files in the cases where Hydra would ignore them or fail with an obscure error.
 
 - A study, a recipe or an experiment applies at the top level, also without the header `# @package _global_`.
 - `algorithm: choco` chooses a file of the group, and `optimizer.lr: 0.1` sets a nested option, as on the command line.
@@ -31,11 +31,11 @@ class Repository(ConfigRepository):
     """Hydra's access to the config files, which adapts the user's files when it loads them."""
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "Repository":
-        """Hydra copies the repository for each composition. A copy of its store would miss later choices FILE.py:NAME."""
+        """Copy shallowly. Hydra copies the repository for each composition, and a deep copy would miss later FILE.py:NAME."""
         return copy.copy(self)
 
     def load_config(self, config_path: str) -> ConfigResult | None:
-        """The file with its header and its defaults list; None if there is no such file."""
+        """Load a file with its header and its defaults list, or return None if it does not exist."""
         name = name_file(config_path)
         try:
             result = super().load_config(config_path)
@@ -44,7 +44,7 @@ class Repository(ConfigRepository):
         if result is None or config_path.startswith("hydra/"):
             return result
         if OmegaConf.get_type(result.config) is Schema:
-            OmegaConf.set_struct(result.config, False)  # admits helper keys; the loader refuses all others
+            OmegaConf.set_struct(result.config, False)  # admits helper keys; the loader rejects all others
         elif is_built_in(result):
             self._warn_of_hidden_file(name)
         else:
@@ -102,7 +102,8 @@ class Repository(ConfigRepository):
                     choices[path] = options.pop(key)
             elif path in GROUPS and value is not None and path != "faults":
                 raise ConfigCompositionException(
-                    f"In {name}: {key}={value} is no choice. A group takes the name of one of its files. --help lists them."
+                    f"In {name}: {key}={value} is not a valid choice. A config group takes the name of one of its files. "
+                    "--help lists them."
                 )
             elif "/" in path and self._is_choice(path, value):
                 choices[path] = options.pop(key)
@@ -115,17 +116,17 @@ class Repository(ConfigRepository):
 
 
 def name_file(config_path: str) -> str:
-    """The file of one of Hydra's config paths, such as "study/mine.yaml"."""
+    """Return the file name for a Hydra config path, such as "study/mine.yaml"."""
     return f"{config_path.removesuffix('.yaml')}.yaml"
 
 
 def is_built_in(result: ConfigResult) -> bool:
-    """Whether a file is one of ours or of Hydra."""
+    """Return whether a config file ships with this package or with Hydra."""
     return result.provider == "hydra" or Path(result.path.removeprefix("file://")) == CONF
 
 
 def is_complete(result: ConfigResult) -> bool:
-    """Whether a file is a whole composed config, such as `.hydra/config.yaml` of a run."""
+    """Return whether a file is a whole composed config, such as `.hydra/config.yaml` of a run."""
     return isinstance(result.config, DictConfig) and {"algorithm", "task", "launch", "dtype"} <= result.config.keys()
 
 
@@ -139,7 +140,10 @@ def build_on_train(primary: ConfigResult) -> None:
 
 
 def _is_meant_globally(group: str, defaults: list[Any]) -> bool:
-    """Whether a file without a header applies at the top level. In a custom group, only then can it override our groups."""
+    """Return whether a file without a package header should apply at the top level.
+
+    A file in a custom group does so if it overrides a built-in group, which works only from there.
+    """
     if group in _GLOBAL_GROUPS:
         return True
     if not group or group in GROUPS:
@@ -149,7 +153,7 @@ def _is_meant_globally(group: str, defaults: list[Any]) -> bool:
 
 
 def _nest_dotted_keys(options: dict[Any, Any]) -> DictConfig:
-    """A config in which a key such as `optimizer.lr` has become a nested one."""
+    """Build a config in which dotted keys such as `optimizer.lr` are nested."""
     dotted = [key for key in options if "." in str(key) and str(key).partition(".")[0] in (*KEYS, "hydra")]
     config = OmegaConf.create({key: value for key, value in options.items() if key not in dotted})
     for key in dotted:

@@ -1,4 +1,4 @@
-"""Choices from a user's Python file, without a package or YAML: `algorithm=mine.py:MyMethod`, and so all groups in `LINKED`.
+"""Lets the groups in `LINKED` choose from a user's Python file, without a package or YAML: `algorithm=mine.py:MyMethod`.
 
 Such a choice becomes a config in Hydra's store, whose keys are the arguments of the class or function. It also has a digest of
 the file, so that runs of different versions are neither averaged nor resumed as one.
@@ -39,7 +39,7 @@ _versions: dict[tuple[str, str], tuple[Any, str]] = {}  # (FILE.py:NAME, digest)
 
 
 def register_choices(words: Sequence[str]) -> tuple[str, ...]:
-    """Tell Hydra of the choices FILE.py:NAME among these options, and return their digests. This runs the files."""
+    """Register the FILE.py:NAME choices in these overrides with Hydra, and return their digests. This executes the files."""
     digests = []
     for group, choice in _find_choices(words):
         node = _make_node(group, choice)
@@ -50,35 +50,36 @@ def register_choices(words: Sequence[str]) -> tuple[str, ...]:
 
 
 def make(_file_: str, _digest_: str, **options: Any) -> Any:
-    """The `_target_` of such a choice. Lists become tuples where the default is one."""
+    """Instantiate a FILE.py:NAME choice, as its `_target_`. A list becomes a tuple if the parameter's default is a tuple."""
     if isinstance(asked := options.get("histograms"), str) and asked == histograms.FROM_TASK:
         options["histograms"] = histograms.count_labels(_file_)
     return make_optimizer(_file_, _digest_, **options)()
 
 
 def make_schedule(_file_: str, _digest_: str, **options: Any) -> Any:
-    """The `_target_` of a schedule, which may also be given as a mixing matrix or a topology."""
+    """Instantiate a FILE.py:NAME schedule. The user's code may also return a mixing matrix or a topology."""
     from graphs import as_schedule  # here, as --help does not need torch
 
     return as_schedule(make(_file_, _digest_, **options))
 
 
 def make_optimizer(_file_: str, _digest_: str, **options: Any) -> partial[Any]:
-    """The `_target_` of an optimizer or a partition: the class or function with its options, which then gets the rest."""
+    """Return the class or function of a FILE.py:NAME choice with its options bound, as optimizers and partitions need it."""
     target, _ = _load_version(_file_, _digest_)
     tuples = {p.name for p in inspect.signature(target).parameters.values() if isinstance(p.default, tuple)}
-    return partial(
-        target, **{key: tuple(v) if key in tuples and isinstance(v, list) else v for key, v in options.items()}
-    )
+    for key, value in options.items():
+        if key in tuples and isinstance(value, list):
+            options[key] = tuple(value)
+    return partial(target, **options)
 
 
 def target_of(node: Any) -> Any:
-    """The class or function of a config's node if it is such a choice, else the name in its `_target_`."""
+    """Return the class or function of a FILE.py:NAME node, or the `_target_` string of any other config node."""
     return _load_version(node["_file_"], node["_digest_"])[0] if "_file_" in node else node.get("_target_")
 
 
 def find_target(node: Any) -> Any:
-    """The class or function of a config's node; None if there is none, which is reported when the node is instantiated."""
+    """Return the class or function of a config node, or None if it cannot be loaded. Instantiation reports that error."""
     try:
         target = target_of(node)
         return target if callable(target) else pkgutil.resolve_name(target)
@@ -87,7 +88,7 @@ def find_target(node: Any) -> Any:
 
 
 def find_algorithm_class(node: Any) -> "type[Algorithm] | None":
-    """The class of a config's algorithm; None if a function makes the algorithm, or if there is none."""
+    """Return the class of a config's algorithm, or None if a function makes the algorithm, or if there is none."""
     from gossip.algorithm import Algorithm  # here, as --help does not need torch
 
     target = find_target(node)
@@ -95,13 +96,13 @@ def find_algorithm_class(node: Any) -> "type[Algorithm] | None":
 
 
 def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
-    """Path → text of the files that a config has chosen."""
+    """Return the source of each file that a config chooses with FILE.py:NAME, by path."""
     nodes = [node for group in LINKED if "_file_" in (node := config.get(group) or {})]
     return {node["_file_"].rpartition(":")[0]: _load_version(node["_file_"], node["_digest_"])[1] for node in nodes}
 
 
 def list_options(group: str) -> set[str]:
-    """The keys of all such choices in a group. Launchers pass the store on to their processes."""
+    """Return the option names of a group's registered FILE.py:NAME choices. Launchers pass these on to their processes."""
 
     def keys(entry: Any) -> set[str]:
         if isinstance(entry, dict):
@@ -111,11 +112,11 @@ def list_options(group: str) -> set[str]:
     return keys(ConfigStore.instance().repo.get(group, {}))
 
 
-def _find_choices(words: Sequence[str]) -> Iterator[tuple[str, str]]:
-    for word in words:
-        group, _, value = word.partition("=")
+def _find_choices(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    for argument in arguments:
+        group, _, value = argument.partition("=")
         if group in LINKED and ".py" in value:
-            override = OverridesParser.create().parse_override(word)
+            override = OverridesParser.create().parse_override(argument)
             values = override.sweep_iterator() if override.is_sweep_override() else [override.value()]
             texts = (str(getattr(value, "text", value)) for value in values)  # without quotes
             yield from ((group, text) for text in texts if re.search(r"\.py(:|$)", text))
@@ -136,23 +137,23 @@ def _make_node(group: str, choice: str) -> dict[str, Any]:
             f"{group}={choice} is a {type(target).__name__}. Name a class, or a function that makes the {group}."
         )
     if group == "algorithm" and inspect.isclass(target) and not issubclass(target, Algorithm):
-        raise ValueError(f"{group}={choice} is no algorithm. Name a subclass of gossip.Algorithm.")
+        raise ValueError(f"{group}={choice} must be a subclass of gossip.Algorithm.")
     if group == "attack" and inspect.isclass(target) and not issubclass(target, Attack):
-        raise ValueError(f"{group}={choice} is no attack. Name a subclass of gossip.attacks.Attack.")
+        raise ValueError(f"{group}={choice} must be a subclass of gossip.attacks.Attack.")
     parameters = list(inspect.signature(target).parameters.items())
     if group == "optimizer":
         if not parameters or (inspect.isclass(target) and not issubclass(target, Optimizer)):
             raise ValueError(
-                f"{group}={choice} is no optimizer. Name a subclass of torch.optim.Optimizer, or a function that makes one of "
-                "its first argument, the parameters."
+                f"{group}={choice} must be a subclass of torch.optim.Optimizer, or a function that takes the parameters as "
+                "its first argument and returns an optimizer."
             )
         del parameters[0]
     if group == "partition":
         positional = [name for name, p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
         if len(positional) < 2 or positional[0] == "n" or {*positional[:2]} & {*_FROM_TASK}:
             raise ValueError(
-                f"{group}={choice} takes ({', '.join(name for name, _ in parameters)}). A partition begins with the arguments "
-                "(labels, n), and returns the sample numbers of each worker. Name such a function."
+                f"{group}={choice} takes ({', '.join(name for name, _ in parameters)}), but a partition must take (labels, n) "
+                "as its first arguments, and return the sample indices of each worker."
             )
         parameters = [(name, p) for name, p in parameters[2:] if name not in _FROM_TASK]
     maker = {"schedule": make_schedule, "optimizer": make_optimizer, "partition": make_optimizer}.get(group, make)
@@ -173,32 +174,35 @@ def _make_node(group: str, choice: str) -> dict[str, Any]:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether a config can hold this default. It would take the text "none" for a misspelt null."""
+    """Return whether a config can hold this default. The string "none" would be rejected as a misspelt null."""
     if type(value) in (list, tuple):
         return all(map(_is_plain, value))
     return value is None or (type(value) in (bool, int, float, str) and value not in ("none", "None", "nil"))
 
 
 def _read_file(choice: str) -> tuple[str, str]:
-    """The text of the file, and its digest."""
+    """Return the text of the file, and its digest."""
     path = Path(choice.rpartition(":")[0])
     try:
         with tokenize.open(path) as file:
             text = file.read()
     except (OSError, SyntaxError, UnicodeError) as error:
-        raise ValueError(f"{choice}: the file cannot be read ({error}). Give its path from {Path.cwd()}.") from None
+        raise ValueError(
+            f"{choice}: the file cannot be read ({error}). Relative paths start at {Path.cwd()}."
+        ) from None
     return text, hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
 
 
 def _load_version(choice: str, digest: str) -> tuple[Any, str]:
-    """A process keeps what it has loaded, so an edit changes no later job of its sweep."""
+    """Return a choice's class or function and its source. They are cached, so an edit affects no later job of a sweep."""
     from experiments.data.own_model import attribute, source
 
     if (choice, digest) not in _versions:
-        (text, found), (path, _, name) = _read_file(choice), choice.rpartition(":")
-        if found != digest:
+        text, current_digest = _read_file(choice)
+        path, _, name = choice.rpartition(":")
+        if current_digest != digest:
             raise ValueError(
-                f"{path} has changed since the command began. All its runs use one version. Start it again."
+                f"{path} has changed since the command began, but all runs must use the same version. Restart the command."
             )
         _versions[choice, digest] = attribute(source(path), name, path), text
     return _versions[choice, digest]

@@ -1,4 +1,4 @@
-"""The callback by which release 0.5.0 told a sweep how to use all cores. A sweep now uses them by default."""
+"""Keeps the callback with which release 0.5.0 printed advice on using all cores. Sweeps now use them by default."""
 
 from hydra.experimental.callback import Callback
 

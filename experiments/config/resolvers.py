@@ -14,14 +14,14 @@ from experiments.runners.interval import resolve_steps
 
 
 def _choose_clock(default: str, algorithm: str, launch: str) -> str:
-    """The choice of clock if none is given."""
+    """Return the default choice of `clock` for this algorithm and launch mode."""
     if algorithm != "adpsgd":
         return default
     return "live" if launch == "workers" else "asynchronous"
 
 
 def _choose_partition(default: str, task: str) -> str:
-    """The choice of partition if none is given."""
+    """Return the default choice of `partition` for this task."""
     return "iid" if task == "tokens" else default
 
 

@@ -22,12 +22,12 @@ def resolve_config(
     folder: Path | None = None,
     stretches: bool = False,
 ) -> RunConfig:
-    """A composed config as plain data, with every interpolation resolved and its length converted into rounds.
+    """Convert a composed config to plain data, with every interpolation resolved and its length converted to rounds.
 
     Args:
-        given: the overrides, or their keys. Of `budget`, `tokens`, `epochs` and `rounds` the last one counts.
-        objects: parts that exist already, as for `build`. A task that is loaded to count its samples is added to them.
-        folder: of a sweep's job, which may hold its run already.
+        given: the overrides, or their keys. The last of `budget`, `tokens`, `epochs` and `rounds` sets the length.
+        objects: components that have already been built, as for `build`. A task that is loaded to count its samples is added.
+        folder: the folder of a sweep's job, which may already hold its run.
         stretches: see `fit_to_budget`.
     """
     given = _list_effective(config, given)
@@ -55,21 +55,21 @@ def resolve_config(
 
 
 def resolve_nominal(config: DictConfig, given: Sequence[str] = ()) -> RunConfig:
-    """Like `resolve_config`, but with the lengths as they were given, so that no task is loaded and no budget is fitted."""
+    """Resolve a config like `resolve_config`, but leave its lengths unconverted, so no task is loaded and no budget fitted."""
     plain, _ = _resolve_as_given(config, _list_effective(config, given))
     return {**plain, "code": plain["code"] or own_code.compute_version(plain)}
 
 
 def _list_effective(config: DictConfig, given: Sequence[str]) -> list[str]:
-    return [word for word in given if word not in KEYS or config.get(word) is not None]  # null overrules nothing
+    return [key for key in given if key not in KEYS or config.get(key) is not None]  # null overrules nothing
 
 
 def _resolve_as_given(config: DictConfig, given: Sequence[str]) -> tuple[RunConfig, dict[str, None]]:
-    """The config as plain data, and the lengths in it that a later option has overruled."""
+    """Return the config as plain data, and the length options that a later override has disabled."""
     mask_config(config)
-    for key, word in remove_replaced_options(config, given, CONF).items():
+    for key, override in remove_replaced_options(config, given, CONF).items():
         warnings.warn(
-            f"{key} is set in a config file, but is not used, because {word} has no such option.", stacklevel=1
+            f"{key} is set in a config file, but is not used, because {override} has no such option.", stacklevel=1
         )
     if (n := _count_file_workers(config, given)) is not None:
         with flag_override(config, "readonly", False):
@@ -87,7 +87,7 @@ def _resolve_as_given(config: DictConfig, given: Sequence[str]) -> tuple[RunConf
 
 
 def _read_final_average(value: Any) -> bool | str:
-    """Return "timed", or the truth value that a boolean option would have, which also accepts words such as yes and 1."""
+    """Parse `final_average` as "timed" or a boolean. Like other boolean options, it accepts values such as yes and 1."""
     if value == "timed":
         return value
     try:
@@ -104,8 +104,8 @@ def _complete_config(config: RunConfig, objects: Mapping[str, Any] | None) -> Ru
 
 
 def _count_file_workers(config: DictConfig, given: Sequence[str]) -> int | None:
-    """How many workers the topology's file names; None if there is no such file, or if n is settled otherwise."""
-    keys = {word.lstrip("+").partition("=")[0] for word in given}
+    """Return the number of workers in the topology's file, or None if there is no such file or `n` is set another way."""
+    keys = {override.lstrip("+").partition("=")[0] for override in given}
     if OmegaConf.select(config, "topology._target_") != "graphs.from_file" or keys & {"n", "topology.n"}:
         return None
     if config.force:  # it lets workers without edges train

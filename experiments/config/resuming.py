@@ -1,4 +1,4 @@
-"""Resumes a former run: finds its folder and its recorded evaluations, and refuses options that must not change."""
+"""Resumes a run: finds its folder and its recorded evaluations, and checks the options that must not change."""
 
 import contextlib
 import logging
@@ -41,7 +41,7 @@ OPTIMIZER_KEYS = {
 
 
 def find_source_folder(config: RunConfig) -> Path | None:
-    """The folder of the run to resume, which `resume` names directly or by its checkpoint."""
+    """Return the folder of the run to resume, which `resume` names directly or by its checkpoint."""
     return _find_folder(config["resume"])
 
 
@@ -51,14 +51,14 @@ def _find_folder(resume: str | None) -> Path | None:
     path = resolve_latest(resume).resolve()
     if path.suffix == ".pt" and "." in path.stem:
         raise ValueError(
-            f"resume={path} is a former checkpoint. A run goes on from its {path.stem.partition('.')[0]}.pt. Copy the "
-            "former one over that, and resume."
+            f"resume={path} is an older checkpoint, but a run resumes from {path.stem.partition('.')[0]}.pt. Copy the "
+            "older checkpoint over that file, and resume."
         )
     return path.parent if path.suffix == ".pt" else path
 
 
 def keep_former_defaults(config: RunConfig, overrides: Iterable[str]) -> RunConfig:
-    """The config with the defaults that the run to resume had, where these have changed since and no override sets them."""
+    """Return the config with the resumed run's defaults, where they have changed since and no override sets them."""
     if (folder := find_source_folder(config)) is None:
         return config
     return former_defaults.restore_defaults(
@@ -67,14 +67,14 @@ def keep_former_defaults(config: RunConfig, overrides: Iterable[str]) -> RunConf
 
 
 def read_resumed_config(resume: str) -> Mapping[str, Any]:
-    """The config of the run that `resume` names, as it was stored; empty if there is none, which a resume reports."""
+    """Read the stored config of the run that `resume` names. Return {} if there is none; resuming reports that later."""
     with contextlib.suppress(OSError, ValueError):
         return _read_stored_config(cast("Path", _find_folder(resume)))
     return {}
 
 
 def _read_stored_config(folder: Path) -> Mapping[str, Any]:
-    """The config of a run as its record or else its checkpoint has it; empty if neither can be read, which a resume reports."""
+    """Read a run's config from its record, or else from its checkpoint. Return {} if neither can be read."""
     with contextlib.suppress(OSError, ValueError):
         return records.read(folder).header.get("config", {})
     for file in (folder / CHECKPOINT, *folder.glob("live-*.pt")):  # a host may have these without the record
@@ -84,15 +84,18 @@ def _read_stored_config(folder: Path) -> Mapping[str, Any]:
 
 
 def advise_resume(folder: Path) -> str:
-    """For an interrupted run: the folder of its record, and how to resume it."""
+    """Return the text that tells where an interrupted run's record is and how to resume it, or "" without a record."""
     if not (folder / records.METRICS).exists():
         return ""
-    command = f"{shlex.quote(format_override('resume', str(folder)))} continues from its checkpoint"
-    return f"; record: {folder}; {command if any(folder.glob('*.pt')) else 'only runs with checkpoint_every=… can be resumed'}"
+    if any(folder.glob("*.pt")):
+        advice = f"{shlex.quote(format_override('resume', str(folder)))} continues from its checkpoint"
+    else:
+        advice = "only runs with checkpoint_every=… can be resumed"
+    return f"; record: {folder}; {advice}"
 
 
 def resumes_in(folder: Path, config: DictConfig) -> bool:
-    """Whether a config, not resolved yet, resumes the run in `folder` itself."""
+    """Return whether an unresolved config resumes the run in `folder`."""
     options: Any = OmegaConf.to_container(config, resolve=False)
     return _find_folder(options.get("resume")) == folder.resolve()
 
@@ -100,69 +103,68 @@ def resumes_in(folder: Path, config: DictConfig) -> bool:
 def read_former_evaluations(
     config: RunConfig, setup: Setup, folder: Path, say: Callable[[str], object]
 ) -> list[dict[str, Any]]:
-    """The recorded evaluations of the resumed run up to its checkpoint, so that the new record is complete.
+    """Return the recorded evaluations of the resumed run up to its checkpoint, so that the new record is complete.
 
     Raises ValueError if the run cannot be resumed with this config; the message names the option.
     """
     if config["resume"] is None:
         return []
-    former = Path(config["resume"])
-    if config["resume_average"] and former == folder.resolve():
+    source = Path(config["resume"])
+    if config["resume_average"] and source == folder.resolve():
         raise ValueError(
-            f"resume_average=true in the folder of the run itself, {former}. Its record would hold two runs. Leave out "
-            "hydra.run.dir, and the new run gets a folder of its own."
+            f"resume_average=true cannot write to the folder of the resumed run, {source}, because its record would hold two "
+            "runs. Omit hydra.run.dir to get a new folder."
         )
-    record = records.read(former) if (former / records.METRICS).exists() else None
-    cut = record is not None and record.status["status"] not in records.RESULTS
-    with _advising_options(config, former, record):
-        round = find_resume_round(config, setup, closing=cut or restarts.is_restart())
+    record = records.read(source) if (source / records.METRICS).exists() else None
+    was_interrupted = record is not None and record.status["status"] not in records.RESULTS
+    with _suggest_overrides_on_error(config, source, record):
+        round = find_resume_round(config, setup, closing=was_interrupted or restarts.is_restart())
         if record is None:
             return []
-        _refuse_other_options(record, config, say)
+        _check_changed_options(record, config, say)
     return [evaluation for evaluation in record.rows if evaluation["round"] <= round]
 
 
 @contextlib.contextmanager
-def _advising_options(config: RunConfig, folder: Path, record: records.Run | None) -> Iterator[None]:
-    """Inside, an error that asks for the same options as the run had names them all instead, as the command takes them."""
+def _suggest_overrides_on_error(config: RunConfig, folder: Path, record: records.Run | None) -> Iterator[None]:
+    """Rewrite errors that ask for the resumed run's options, so that they list the overrides to pass."""
     try:
         yield
     except (ValueError, FileNotFoundError) as error:
-        fact, *remedy = re.split(r" (?:Resume with|Resume it|Give the same) ", str(error), maxsplit=1)
+        problem, *remedy = re.split(r" (?:Resume with|Resume it|Give the same) ", str(error), maxsplit=1)
         if isinstance(error, FileNotFoundError) and any(folder.glob("*.pt")):
-            fact, remedy = f"The checkpoints in {folder} are of another clock.", [""]
+            problem = f"The checkpoints in {folder} were written with another clock."
+            remedy = [""]
         stored = _read_stored_config(folder)
         if not remedy or remedy[0].startswith("the version") or "task" not in stored:
             raise
         free = FREE_ON_RESUME | ({"n"} if config["resume_average"] else set())
         choices = {} if record is None else record.header.get("choices", {})
         if options := advise_options(stored, config, choices, free):
-            advice = f"Resume with {options}, or start a run of its own."
-        elif "._digest_=" in fact:
-            advice = (
-                f"Your file has changed. Restore it from the sources in {records.METRICS}, or start a run of its own."
-            )
+            advice = f"Resume with {options}, or start a new run."
+        elif "._digest_=" in problem:
+            advice = f"Your file has changed. Restore it from the sources in {records.METRICS}, or start a new run."
         else:
             raise
         if "resume_average" in remedy[0] and not config["clock"]:
-            advice += " Or let all workers start at the average model, by resume_average=true."
-        raise type(error)(f"{fact} {printable(advice, 4000)}") from None
+            advice += " To start all workers from the averaged model instead, pass resume_average=true."
+        raise type(error)(f"{problem} {printable(advice, 4000)}") from None
 
 
-def _refuse_other_options(record: records.Run, config: RunConfig, say: Callable[[str], object]) -> None:
-    """Refuse other options of the optimizer, which are in the checkpoint with its state; warn of all other differences."""
+def _check_changed_options(record: records.Run, config: RunConfig, say: Callable[[str], object]) -> None:
+    """Raise ValueError if the optimizer's options differ from those in the checkpoint. Warn about all other differences."""
     free = FREE_ON_RESUME | ({"n"} if config["resume_average"] else set())
     changes = find_changes(record.config, read_origin(record.header), config)
     changed = {
-        key: printable(f"{key}={former} there and {current} here", 200)
+        key: printable(f"{key}={former} before and {current} now", 200)
         for key, (former, current) in changes.options.items()
         if free.isdisjoint(key.split("."))
     }
     fixed = [text for key, text in changed.items() if OPTIMIZER_KEYS & set(key.split("."))]
     if fixed:
         raise ValueError(
-            f"resume={config['resume']} with {', '.join(fixed)}. The optimizer goes on as it was saved. Give the same "
-            "options, or start a run of its own."
+            f"resume={config['resume']} with {', '.join(fixed)}. The optimizer's options cannot change. Resume with the same "
+            "options, or start a new run."
         )
     warnings = []
     if changed:
@@ -177,7 +179,7 @@ def _refuse_other_options(record: records.Run, config: RunConfig, say: Callable[
 
 
 def list_revisions(config: RunConfig) -> list[int]:
-    """The revisions under which the rounds before a resume ran; none for a run that is not resumed."""
+    """Return the result revisions (see `record.corrections`) of the rounds before a resume, or [] for a new run."""
     if (folder := find_source_folder(config)) is None:
         return []
     with contextlib.suppress(OSError, ValueError):  # a checkpoint may be there without its record
@@ -186,9 +188,9 @@ def list_revisions(config: RunConfig) -> list[int]:
 
 
 def continue_job(config: RunConfig, folder: Path, overrides: Iterable[str] = ()) -> RunConfig | None:
-    """The config with which a job of a repeated sweep goes on, from its checkpoint or anew; None if it has its result.
+    """Return the config that continues or restarts a job of a repeated sweep, or None if the job has finished.
 
-    Raises SystemExit if the folder holds the run of another config. This ends the sweep, which would leave jobs without a record.
+    Raises SystemExit if the folder holds a run with another config. That ends the sweep, which would leave jobs without a record.
     """
     record = records.read(folder)
     if not record.header:  # killed before its first line was complete
@@ -204,32 +206,33 @@ def continue_job(config: RunConfig, folder: Path, overrides: Iterable[str] = ())
 
 
 def match_job(config: RunConfig, record: records.Run, overrides: Iterable[str]) -> RunConfig:
-    """A job's config with the former defaults that its record had; SystemExit if that is the record of another config."""
+    """Return a job's config with the former defaults that its record used. Raise SystemExit if the configs still differ."""
     config = former_defaults.restore_defaults(
         config, former_defaults.find_for_run(record.header.get("config", {})), overrides
     )
-    stored, origin = record.config, read_origin(record.header)
+    stored = record.config
+    origin = read_origin(record.header)
     changed, edited, _ = find_changes(stored, origin, config)
     if record.status["status"] not in records.RESULTS and not any(record.folder.glob("*.pt")):
-        changed.pop("code", None)  # it starts anew, perhaps because its mistake has been mended
+        changed.pop("code", None)  # the job starts over, perhaps because a bug in the code was fixed
         edited = []
     if edited and not changed:
         raise SystemExit(
             printable(f"error: the content of {', '.join(edited)} has changed since {record.folder} ran. ", 4000)
-            + "The jobs of a sweep share their data. Restore it, or give the sweep a folder of its own (hydra.sweep.dir)."
+            + "All jobs of a sweep must use the same data. Restore it, or use a new sweep folder (hydra.sweep.dir)."
         )
     if not changed:
         return config
     wanted = follow_moves(stored, origin, config, digest_files(config))
     if config["algorithm"].get("gamma") == "auto":
         wanted["algorithm"]["gamma"] = stored.get("algorithm", {}).get("gamma")
-    key = next((key for key in changed if key != "code"), "code")  # another choice of one's own also is other code
+    key = next((key for key in changed if key != "code"), "code")  # another custom choice changes `code` too
     former, current = changed[key]
     cause = "Your code has changed since. " if key == "code" else ""
     options = advise_options(stored, wanted, record.header.get("choices", {})) if key != "code" else ""
     raise SystemExit(
         printable(f"error: {record.folder} holds a run with {key}={former}, and this job has {key}={current}. ")
-        + f"{cause}A folder holds one run. Give the sweep a folder of its own (hydra.sweep.dir), and each of its jobs one in "
-        "there (hydra.sweep.subdir). "
-        + printable(f"To continue that run, give {options or suggest_option(key, former)}", 4000)
+        + f"{cause}Use a new folder for the sweep (hydra.sweep.dir), and a separate subfolder for each job "
+        "(hydra.sweep.subdir). "
+        + printable(f"To continue that run, pass {options or suggest_option(key, former)}", 4000)
     )

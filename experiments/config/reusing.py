@@ -119,7 +119,7 @@ def is_known_group(key: str) -> bool:
 
 
 def digest_configs() -> str:
-    """A hash of the contents of all config files in `CONF`, and of the configs that a program has put into Hydra's store."""
+    """Hash the contents of all config files in `CONF`, and the configs that a program has put into Hydra's store."""
     digest = hashlib.sha256(repr(list(_list_stored(ConfigStore.instance().repo))).encode())
     for folder, _, names in os.walk(CONF, followlinks=True):
         for name in names:
@@ -132,10 +132,8 @@ def digest_configs() -> str:
 
 def _list_stored(group: Mapping[str, Any]) -> Iterator[Any]:
     for name, entry in group.items():
-        if name in (
-            "hydra",
-            "_dummy_empty_config_.yaml",
-        ):  # Hydra and its plugins add these during the first composition
+        # Hydra and its plugins add these during the first composition.
+        if name in ("hydra", "_dummy_empty_config_.yaml"):
             continue
         if isinstance(entry, dict):
             yield from _list_stored(entry)

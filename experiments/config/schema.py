@@ -1,4 +1,4 @@
-"""The types of the config: refuses misspelt keys and wrong types, even if they are added with `+`."""
+"""The config's schema and validation. Misspelt keys and wrong types are rejected even if they are added with `+`."""
 
 import difflib
 import inspect
@@ -39,13 +39,8 @@ register_resolvers()
 REQUIRED_GROUPS = ("algorithm", "schedule", "task", "launch")
 NESTED_GROUPS = ("task/model", "cost/work")
 OPTIONAL_GROUPS = ("attack", "faults", "cost")  # their choice `none` is an empty node
-CHECKED_FIRST = (
-    "topology",
-    "optimizer",
-    "compressor",
-    "partition",
-    "scheduler",
-)  # checked first, as other groups have copies of them
+# Other groups hold copies of these, and an error should name the original.
+CHECKED_FIRST = ("topology", "optimizer", "compressor", "partition", "scheduler")
 MINIMUM = {
     "n": 1,
     "rounds": 0,
@@ -58,34 +53,26 @@ MINIMUM = {
 
 
 def check_config(config: Mapping[str, Any]) -> None:
-    """Refuse what the types above cannot: unknown keys, values out of range, and text in place of a number or null."""
+    """Raise ValueError for what the schema misses: unknown keys, values out of range, and strings for numbers or null."""
     for name in config:
         if name not in KEYS:
-            raise ValueError(f"{name} is no key of the config. {suggest_name(name, KEYS)}")
+            raise ValueError(f"{name} is not a config key. {suggest_name(name, KEYS)}")
     if missing := [name for name in KEYS if name not in config or (name in REQUIRED_GROUPS and config[name] is None)]:
-        raise ValueError(
-            f"The config has no {', '.join(missing)}. A key can be given another value, but not be removed. Leave out ~."
-        )
+        raise ValueError(f"The config has no {', '.join(missing)}. Required keys cannot be removed with ~.")
     for name, least in MINIMUM.items():
         if config[name] < least:
-            raise ValueError(
-                f"{name}={config[name]} is below {least}, the least that makes sense. Give {least} or more."
-            )
+            raise ValueError(f"{name} must be >= {least}, got {config[name]}")
     epochs.check_lengths(config)
     if not 0 <= config["cosine_floor"] <= 1:
         raise ValueError(
-            f"cosine_floor={config['cosine_floor']:g} is not between 0 and 1. It is the share of the peak learning rate at which "
-            "the cosine ends. Give 0.1 for a tenth."
+            f"cosine_floor must be between 0 and 1, got {config['cosine_floor']:g}. It is the final learning rate as a "
+            "fraction of the peak."
         )
     if config["batch"] is not None and config["batch"] < 1:
-        raise ValueError(
-            f"batch={config['batch']} is below 1. It is the number of samples in a step. Give null for all of them."
-        )
+        raise ValueError(f"batch must be >= 1, or null for full batches, got {config['batch']}")
     if config["clip"] is not None and not config["clip"] > 0:
-        raise ValueError(
-            f"clip={config['clip']:g} is not above 0. It is the largest 2-norm of a step's gradient. Give null for no limit."
-        )
-    for name, choices in {
+        raise ValueError(f"clip must be positive, or null for no gradient clipping, got {config['clip']:g}")
+    allowed = {
         "objective": ("workers", "samples"),
         "init": ("common", "independent"),
         "track": keys.TRACKERS,
@@ -95,7 +82,8 @@ def check_config(config: Mapping[str, Any]) -> None:
         "buffers": ("local", "mix"),
         "batchnorm": ("estimate", "pool"),
         "compile": (True, False, "auto"),
-    }.items():
+    }
+    for name, choices in allowed.items():
         if config[name] not in choices:
             raise ValueError(f"{name}={config[name]!r} is not one of {', '.join(str(c).lower() for c in choices)}")
     keys.check_installed(config["track"])
@@ -106,11 +94,12 @@ def check_config(config: Mapping[str, Any]) -> None:
         Budget.parse(config["budget"])
     kind = checked_device(config["device"])
     if config["device"] == "auto":
-        raise ValueError(f"device=auto names no device. A record says where it was computed. Give device={kind}.")
+        raise ValueError(f"device=auto is not supported, because the record must name the device. Pass device={kind}.")
     for name in ("optimizer", "compressor"):
-        if name not in config["algorithm"] and name in (
-            _read_signature(own_files.target_of(config["algorithm"]))[0] or ()
-        ):
+        if name in config["algorithm"]:
+            continue
+        parameters, _ = _read_signature(own_files.target_of(config["algorithm"]))
+        if parameters is not None and name in parameters:
             raise ValueError(
                 f"algorithm.{name} is missing, so {name}=… would have no effect. An algorithm with this option needs the line "
                 f"{name}: ${{{name}}} in its config file. Add it, or leave out ~algorithm.{name}."
@@ -119,30 +108,30 @@ def check_config(config: Mapping[str, Any]) -> None:
         undeclared.check_optimizer(
             config, yaml.safe_load((CONF / "optimizer" / "sgd.yaml").read_text(encoding="utf-8"))
         )
-    _refuse_none(config, "")
+    _check_null_spelling(config, "")
     for name in (*CHECKED_FIRST, *config):
-        _refuse_options(config[name], name)
+        _check_target_options(config[name], name)
 
 
 def explain_wrong_type(error: BaseException | None) -> str:
-    """The message for a top-level key whose value has the wrong type; an empty string for any other error."""
+    """Return the message for a top-level key whose value has the wrong type, or an empty string for any other error."""
     if not isinstance(error, ValidationError) or error.full_key not in KEYS:
         return ""
     kinds: dict[Any, str] = {
-        int: "a whole number",
-        int | None: "a whole number or null",
+        int: "an integer",
+        int | None: "an integer or null",
         float: "a number",
         float | None: "a number or null",
         bool: "true or false",
-        bool | int: "true, false or a whole number",
+        bool | int: "true, false or an integer",
         bool | str: "true, false or auto",
     }
-    kind = kinds.get(TYPES.get(error.full_key), "text")
-    return f"{error.full_key}={error.value} is of the wrong kind. {error.full_key} is {kind}."
+    kind = kinds.get(TYPES.get(error.full_key), "a string")
+    return f"{error.full_key}={error.value} has the wrong type: {error.full_key} must be {kind}."
 
 
 def suggest_name(name: str, known: Iterable[str]) -> str:
-    """A remedy for an unknown name: the most similar known one, or all known ones.
+    """Suggest the known name that is most similar to an unknown one, or list all known names.
 
     >>> suggest_name("compresor", ("algorithm", "compressor")), suggest_name("x", ("lr", "momentum"))
     ('Did you mean compressor?', 'Choose from lr, momentum.')
@@ -155,13 +144,13 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
 
 
 def suggest_key(name: str, conf: Path) -> str:
-    """A remedy for an unknown top-level key that resembles a known key or an option of a group; else an empty string."""
+    """Suggest a known key or a group's option for an unknown top-level key. Return "" if nothing is similar."""
     similar = suggest_name(name, KEYS)
     return suggest_nested(name, conf) or (similar if "Did you mean" in similar else "")
 
 
 def suggest_nested(key: str, conf: Path) -> str:
-    """A remedy such as "Did you mean optimizer.lr?" for an option of a group; an empty string if no group has it."""
+    """Return a hint such as "Did you mean optimizer.lr?" if `key` is an option of a group, or else an empty string."""
     for group in GROUPS:
         if any(f"\n{key}:" in file.read_text(encoding="utf-8") for file in (conf / group).glob("*.yaml")):
             return f"Did you mean {group}.{key}?"
@@ -169,7 +158,7 @@ def suggest_nested(key: str, conf: Path) -> str:
 
 
 def remove_foreign_options(config: DictConfig, conf: Path) -> list[str]:
-    """Remove options that a sweep has added (++) for other choices of a group; returns their keys.
+    """Remove the options that a sweep added with ++ but that only other choices of a group take, and return their keys.
 
     An example is the ratio of TopK in `-m compressor=topk,sign ++compressor.ratio=0.1`, for the jobs with sign.
     """
@@ -186,17 +175,17 @@ def remove_foreign_options(config: DictConfig, conf: Path) -> list[str]:
 
 
 def remove_replaced_options(config: DictConfig, given: Sequence[str], conf: Path) -> dict[str, str]:
-    """Remove the options that a file has set for a choice which the overrides `given` replace.
+    """Remove the options that a config file set for a group's choice, if an override in `given` replaces that choice.
 
     An example is a study's `task.model.hidden` with `task/model=cnn`. Returns each removed key with the override that replaced
-    its choice. An option that `given` sets itself stays, so that it is refused.
+    its choice. An option that `given` sets itself stays, so that validation rejects it.
     """
-    words = {word.lstrip("+").partition("=")[0]: word for word in given}
+    overrides = {override.lstrip("+").partition("=")[0]: override for override in given}
     removed = {}
     for group in (*GROUPS, *NESTED_GROUPS):
-        word = words.get(group) or words.get(group.partition("/")[0])
-        if word and "={" not in word:
-            removed |= dict.fromkeys(_remove_from_group(config, group, conf, keep=words), word)
+        override = overrides.get(group) or overrides.get(group.partition("/")[0])
+        if override and "={" not in override:
+            removed |= dict.fromkeys(_remove_from_group(config, group, conf, keep=overrides), override)
     return removed
 
 
@@ -207,7 +196,8 @@ def _remove_from_group(config: DictConfig, group: str, conf: Path, keep: Iterabl
     if not isinstance(node, DictConfig):
         return []
     is_none = group in OPTIONAL_GROUPS and "_target_" not in node  # it has no options
-    if (options := {} if is_none else _read_signature(own_files.target_of(node))[0]) is None:
+    options = {} if is_none else _read_signature(own_files.target_of(node))[0]
+    if options is None:
         return []
     unknown = [name for name in map(str, node) if name not in options and not name.startswith("_")]
     unknown = [name for name in unknown if not any(f"{key}.".startswith(f"{path}.{name}.") for key in keep)]
@@ -222,31 +212,35 @@ def _remove_from_group(config: DictConfig, group: str, conf: Path, keep: Iterabl
 
 
 def _read_signature(target: Any) -> tuple[Mapping[str, inspect.Parameter] | None, dict[str, Any]]:
-    """The options of a `_target_` and their types; no options (None) if it takes any, or its signature cannot be read."""
+    """Return a target's parameters and type hints. The parameters are None if it takes **kwargs or cannot be inspected."""
     try:
         function = target if callable(target) else pkgutil.resolve_name(target)
         options = inspect.signature(function).parameters
         hints = typing.get_type_hints(function.__init__ if inspect.isclass(function) else function)
     except Exception:  # no target, or one without a signature: errors come when it is instantiated
         return None, {}
-    return (None if any(p.kind is p.VAR_KEYWORD for p in options.values()) else options), hints
+    if any(p.kind is p.VAR_KEYWORD for p in options.values()):
+        return None, hints
+    return options, hints
 
 
-def _refuse_none(node: Any, path: str) -> None:
-    items = node.items() if isinstance(node, dict) else enumerate(node) if isinstance(node, list) else ()
+def _check_null_spelling(node: Any, path: str) -> None:
+    if not isinstance(node, dict | list):
+        return
+    items = node.items() if isinstance(node, dict) else enumerate(node)
     for key, value in items:
         name = f"{path}.{key}" if path else str(key)
-        if isinstance(value, str) and value in ("None", "none", "nil") and name != "task.lora.bias":  # peft's own word
-            raise ValueError(f"{name}={value} is text here. For no value write {name}=null.")
-        _refuse_none(value, name)
+        if isinstance(value, str) and value in ("None", "none", "nil") and name != "task.lora.bias":  # valid in peft
+            raise ValueError(f"{name}={value} is read as a string. For no value, write {name}=null.")
+        _check_null_spelling(value, name)
 
 
-def _refuse_options(node: Any, path: str) -> None:
-    """Refuse options that a `_target_` does not have, and values of a wrong type."""
+def _check_target_options(node: Any, path: str) -> None:
+    """Raise ValueError for options that a node's `_target_` does not take, and for values of the wrong type."""
     if not isinstance(node, dict):
         return
     if not isinstance(partial := node.get("_partial_", False), bool):
-        raise ValueError(f"{path}._partial_={partial} is neither true nor false. Leave it as it is.")
+        raise ValueError(f"{path}._partial_ must be true or false, got {partial!r}")
     options, hints = _read_signature(own_files.target_of(node))
     target = node.get("_file_", node.get("_target_"))
     for name, value in node.items():
@@ -254,33 +248,39 @@ def _refuse_options(node: Any, path: str) -> None:
             continue
         if options is not None and name not in options:
             others = [o for o in options if o != "params" and not o.startswith("_")] or ["nothing"]
-            raise ValueError(f"{path}.{name} is no option of {target}. {suggest_name(name, others)}")
+            raise ValueError(f"{path}.{name} is not an option of {target}. {suggest_name(name, others)}")
         if value is True and f"{path}.{name}" == "algorithm.secret":  # it may mask a number, see `secret.mask_config`
             continue
-        hint = hints.get(name)
-        kinds = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
-        kind = "a number" if float in kinds else "a whole number" if int in kinds else "true or false"
-        if isinstance(value, bool) and bool not in kinds and (int in kinds or float in kinds):
-            raise ValueError(f"{path}.{name}={str(value).lower()}, and {target} takes {kind} there")
-        if isinstance(value, float) and int in kinds and not {float, str} & {*kinds}:
-            raise ValueError(f"{path}.{name}={value}, and {target} takes a whole number there")
-        if isinstance(value, int) and abs(value) >= 2**63:
-            raise ValueError(f"{path}.{name}={value} is beyond 2^63, the largest whole number here")
-        if kinds == (bool,) and not isinstance(value, bool):
-            raise ValueError(f"{path}.{name}={value}, and {target} takes true or false there")
-        if (int in kinds or float in kinds) and str not in kinds:
-            if isinstance(value, str):
-                raise ValueError(f"{path}.{name}={value} is text, and {target} takes a number there")
-            if value is None and types.NoneType not in kinds:
-                raise ValueError(f"{path}.{name}=null, and {target} needs a number there")
-        if not _fits_type(value, hint):
-            type_name = re.sub(r"\w+\.|<class '|'>", "", str(hint))
-            raise ValueError(f"{path}.{name}={value}, and {target} takes {type_name} there")
-        _refuse_options(value, f"{path}.{name}")
+        _check_type(f"{path}.{name}", value, hints.get(name), target)
+        _check_target_options(value, f"{path}.{name}")
+
+
+def _check_type(key: str, value: Any, hint: Any, target: str | None) -> None:
+    """Raise ValueError if an option's value does not match the type hint of the parameter of `target`."""
+    is_union = typing.get_origin(hint) in (typing.Union, types.UnionType)
+    kinds = typing.get_args(hint) if is_union else (hint,)
+    takes_number = int in kinds or float in kinds
+    if isinstance(value, bool) and bool not in kinds and takes_number:
+        expected = "a number" if float in kinds else "an integer"
+        raise ValueError(f"{key} must be {expected} for {target}, got {str(value).lower()}")
+    if isinstance(value, float) and int in kinds and not {float, str} & {*kinds}:
+        raise ValueError(f"{key} must be an integer for {target}, got {value}")
+    if isinstance(value, int) and abs(value) >= 2**63:
+        raise ValueError(f"{key} must be below 2^63 in absolute value, got {value}")
+    if kinds == (bool,) and not isinstance(value, bool):
+        raise ValueError(f"{key} must be true or false for {target}, got {value!r}")
+    if takes_number and str not in kinds:
+        if isinstance(value, str):
+            raise ValueError(f"{key} must be a number for {target}, got {value!r}")
+        if value is None and types.NoneType not in kinds:
+            raise ValueError(f"{key} must be a number for {target}, got null")
+    if not _fits_type(value, hint):
+        type_name = re.sub(r"\w+\.|<class '|'>", "", str(hint))
+        raise ValueError(f"{key} must be {type_name} for {target}, got {value!r}")
 
 
 def _fits_type(value: Any, hint: Any) -> bool:
-    """Whether plain data fits a type hint; always True for types other than plain data.
+    """Return whether plain data fits a type hint; always True for types other than plain data.
 
     >>> from collections.abc import Sequence
     >>> [_fits_type(value, Sequence[int] | None) for value in ([0, 1], None, 5, ["a"])]
@@ -288,16 +288,18 @@ def _fits_type(value: Any, hint: Any) -> bool:
     """
     import torch
 
-    origin, inner = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    inner = typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
         return any(_fits_type(value, kind) for kind in inner)
     if isinstance(value, dict):  # to be instantiated
         return "_target_" in value or hint not in (int, float, str, Path, torch.Tensor, types.NoneType)
     if origin in (Sequence, list, tuple):
-        kinds = (
-            inner if origin is tuple and ... not in inner else inner[:1] * len(value if isinstance(value, list) else ())
-        )
-        return isinstance(value, list) and len(value) == len(kinds) and all(map(_fits_type, value, kinds))
+        if not isinstance(value, list):
+            return False
+        has_fixed_length = origin is tuple and ... not in inner
+        kinds = inner if has_fixed_length else inner[:1] * len(value)
+        return len(value) == len(kinds) and all(map(_fits_type, value, kinds))
     if origin in (Mapping, dict):
         return False
     if hint in (int, float):

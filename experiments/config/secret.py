@@ -8,7 +8,7 @@ from experiments.config.own_files import find_algorithm_class
 
 
 def mask_option(option: str) -> str:
-    """An option of the command with true in place of a secret number.
+    """Replace a nonzero `algorithm.secret` in a command-line override with true.
 
     >>> mask_option("algorithm.secret=123"), mask_option("algorithm.secret=0"), mask_option("seed=123")
     ('algorithm.secret=true', 'algorithm.secret=0', 'seed=123')
@@ -17,7 +17,7 @@ def mask_option(option: str) -> str:
 
 
 def mask_config(config: DictConfig) -> None:
-    """The same in a composed config, whose secret may come from a file or from the environment."""
+    """Replace the secret in a composed config with True, in place. It may have come from a file or the environment."""
     algorithm = config.get("algorithm")
     if not isinstance(algorithm, DictConfig) or not algorithm.get("secret"):
         return

@@ -1,4 +1,4 @@
-"""The config in a checkpoint, as the base that options change. It may be somebody else's, so the code in it must not run."""
+"""Applies overrides to the config stored in a checkpoint. The checkpoint may be untrusted, so code that it names must not run."""
 
 import copy
 import re
@@ -20,11 +20,11 @@ IID = {"_target_": "experiments.data.partition.iid", "_partial_": True}
 
 
 class ChangedConfig(NamedTuple):
-    """A stored config with options applied.
+    """A stored config with overrides applied.
 
     Attributes:
-        config: its task is on the CPU. Only the task and the plain keys are meant to be used.
-        foreign: the task's stored options that name code which is not ours, and which no given option names.
+        config: the new config, with its task on the CPU. Only the task and the plain keys are meant to be used.
+        foreign: the stored task options that refer to code outside this package, and that no override confirms.
     """
 
     config: Any
@@ -32,7 +32,7 @@ class ChangedConfig(NamedTuple):
 
 
 def apply_options(stored: Mapping[str, Any], options: Sequence[str]) -> ChangedConfig:
-    """Change a stored config. A choice such as task=tokens keeps the stored options if it is the stored choice.
+    """Apply overrides to a copy of a stored config. Repeating a stored choice, such as task=tokens, keeps its options.
 
     >>> stored = {"n": 4, "task": {"_target_": "mine.make", "n": 4, "path": "old"}}
     >>> apply_options(stored, ["n=2", "task.path=new"])
@@ -41,67 +41,74 @@ def apply_options(stored: Mapping[str, Any], options: Sequence[str]) -> ChangedC
     config: dict[str, Any] = copy.deepcopy(dict(stored))
     links = {key for key in LINKED if key in config["task"] and config["task"][key] == config.get(key)}
     with raise_as_value_error():
-        words = OverridesParser.create().parse_overrides(
+        overrides = OverridesParser.create().parse_overrides(
             command_line.translate_arguments(options, CONF) if options else []
         )
-    choices = [word for word in words if word.key_or_group in (*GROUPS, "task/model") or word.is_hydra_override()]
-    chosen = {word.key_or_group for word in choices}
-    named: Any = {}
+    choices = [
+        override
+        for override in overrides
+        if override.key_or_group in (*GROUPS, "task/model") or override.is_hydra_override()
+    ]
+    chosen = {override.key_or_group for override in choices}
+    composed: Any = {}
     if chosen:
-        named = OmegaConf.to_container(compose_config([str(word.input_line) for word in choices]), resolve=False)
-    if "task" in chosen and _differ(config["task"], named["task"]):
-        config["task"] = named["task"]
-        links = {key for key in LINKED if named["task"].get(key) == f"${{{key}}}"}
-    if "task/model" in chosen and _differ(config["task"].get("model"), named["task"]["model"]):
-        config["task"]["model"] = named["task"]["model"]
-    if "partition" in chosen and _differ(config.get("partition"), named["partition"]):
-        config["partition"] = named["partition"]
-    trusted = flatten_config(named)
-    for word in words:
-        if word not in choices:
-            _set_value(config, word)
-            trusted |= flatten_config({word.key_or_group: word.value()})
-            links.discard(word.key_or_group.removeprefix("task.") if word.key_or_group.startswith("task.") else "")
+        composed = OmegaConf.to_container(
+            compose_config([str(override.input_line) for override in choices]), resolve=False
+        )
+    if "task" in chosen and _targets_differ(config["task"], composed["task"]):
+        config["task"] = composed["task"]
+        links = {key for key in LINKED if composed["task"].get(key) == f"${{{key}}}"}
+    if "task/model" in chosen and _targets_differ(config["task"].get("model"), composed["task"]["model"]):
+        config["task"]["model"] = composed["task"]["model"]
+    if "partition" in chosen and _targets_differ(config.get("partition"), composed["partition"]):
+        config["partition"] = composed["partition"]
+    trusted = flatten_config(composed)
+    for override in overrides:
+        if override not in choices:
+            _set_value(config, override)
+            trusted |= flatten_config({override.key_or_group: override.value()})
+            if override.key_or_group.startswith("task."):
+                links.discard(override.key_or_group.removeprefix("task."))
     if any(_find_code({"partition": config.get("partition")}, trusted)):
         config["partition"] = IID  # the model and the test set do not depend on it
-    task = config["task"] | {key: config[key] for key in links}
-    config["task"] = task | ({"device": "cpu"} if "device" in task else {})
+    config["task"] = config["task"] | {key: config[key] for key in links}
+    if "device" in config["task"]:
+        config["task"]["device"] = "cpu"
     unlinked = {key: value for key, value in config["task"].items() if key != "partition" or key not in links}
     return ChangedConfig(config, list(_find_code({"task": unlinked}, trusted)))
 
 
-def _differ(stored: Any, chosen: Mapping[str, Any]) -> bool:
+def _targets_differ(stored: Any, chosen: Mapping[str, Any]) -> bool:
     return not isinstance(stored, Mapping) or any(stored.get(key) != chosen.get(key) for key in ("_target_", "_file_"))
 
 
-def _set_value(config: dict[str, Any], word: Any) -> None:
+def _set_value(config: dict[str, Any], override: Any) -> None:
     """Apply one option. Only those of the task and the partition are checked, as the other groups are not built."""
-    *path, key = word.key_or_group.split(".")
+    *path, key = override.key_or_group.split(".")
     if path and path[0] not in ("task", "partition"):
         return
     node: Any = config
     for name in path:
         node = node.get(name) if isinstance(node, dict) else None
-    may_be_new = not path or word.is_add() or word.is_force_add()
+    may_be_new = not path or override.is_add() or override.is_force_add()
     if not isinstance(node, dict) or not (key in node or may_be_new):
         known = ", ".join(name for name in node if not name.startswith("_")) if isinstance(node, dict) else "none"
-        raise ValueError(
-            f"{word.input_line}: the run has no such option. Its {'.'.join(path)} has {known}. Give one of these."
-        )
-    if word.is_delete():
+        raise ValueError(f"{override.input_line}: the run has no such option. Its {'.'.join(path)} has {known}.")
+    if override.is_delete():
         node.pop(key, None)
-    elif isinstance(node.get(key), dict) and isinstance(word.value(), dict):
-        node[key] = node[key] | word.value()
+    elif isinstance(node.get(key), dict) and isinstance(override.value(), dict):
+        node[key] = node[key] | override.value()
     else:
-        node[key] = word.value()
+        node[key] = override.value()
 
 
 def _find_code(config: Mapping[str, Any], trusted: Mapping[str, Any]) -> Iterator[str]:
-    """The options that would run code other than ours, unless they are among the trusted."""
+    """Yield the options that would run code from outside this package, except those in `trusted`."""
     flat = flatten_config(config)
     runs_file = flat.get("task._target_") == "experiments.data.tasks.own.python"
     for key, value in flat.items():
-        name, text = key.rpartition(".")[2], str(value)
+        name = key.rpartition(".")[2]
+        text = str(value)
         if value is None or (key in trusted and trusted[key] == value):
             continue
         if name == "_target_":

@@ -45,11 +45,11 @@ class Sweep(Callback):
         self.lock = contextlib.ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
-        """For launchers that send jobs with these hooks to other processes (joblib), without the bar and the lock."""
+        """Omit the progress bar and the lock when a launcher such as joblib sends this callback to another process."""
         return {"bar": None}
 
     def on_run_start(self, config: DictConfig, **kwargs: Any) -> None:
-        """Make the folder of a single run; raises SystemExit with a line if that fails."""
+        """Create the folder of a single run, or exit with a one-line error if that fails."""
         try:
             Path(config.hydra.run.dir).mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -78,41 +78,43 @@ class Sweep(Callback):
         is_grid = "BasicSweeper" in config.hydra.sweeper._target_  # other sweepers choose values during the sweep
         if is_grid and (intervals := [o for o in overrides if "=interval(" in o]):
             raise ValueError(
-                f"{intervals[0]} is an interval. There is nothing to count through in it. Use range(…,step=…) or a list."
+                f"{intervals[0]} is an interval, which a grid sweep cannot enumerate. Use range(…,step=…) or a list."
             )
         own_files.register_choices(overrides)  # those of the grid
         folder.mkdir(parents=True, exist_ok=True)
         self.lock.enter_context(lock.hold(folder))
         if not (folder / SWEEP).exists():
             writing.refuse_former(folder)
-        begun = read_sweep_definition(folder)
-        former = begun.get("overrides") and [secret.mask_option(word) for word in begun["overrides"]]
+        previous_definition = read_sweep_definition(folder)
+        previous = previous_definition.get("overrides") and [
+            secret.mask_option(entry) for entry in previous_definition["overrides"]
+        ]
         order = [f"{k}={v}" for k, v in params.items()] + task  # the order in which the sweeper numbers jobs
-        swept_grids = _find_swept_grids(config, loader, overrides, is_grid, begun)
+        swept_grids = _find_swept_grids(config, loader, overrides, is_grid, previous_definition)
         overrides += swept_grids
         order += swept_grids
         if is_grid:
             _check_first_job(config, loader, order)
-        if former is not None:
-            _continue_sweep(config, loader, former, order, repeated=former == overrides, is_grid=is_grid)
+        if previous is not None:
+            _continue_sweep(config, loader, previous, order, repeated=previous == overrides, is_grid=is_grid)
             _warn_of_corrections(folder)
         with extending.fixed_shuffle():
             total = _count_jobs(overrides, loader)
         link_latest(folder)
-        values = {
+        definition = {
             "overrides": overrides,
             "jobs": total,
             "versions": writing.read_versions(),
             "git": writing.read_git_state(),
         }
-        values["recipes"] = _read_recipes(overrides, loader)
-        values["former_defaults"] = _find_former_defaults(folder, begun)
-        if former is not None and begun.get("git") != values["git"]:
+        definition["recipes"] = _read_recipes(overrides, loader)
+        definition["former_defaults"] = _find_former_defaults(folder, previous_definition)
+        if previous is not None and previous_definition.get("git") != definition["git"]:
             warnings.warn(
                 "The code has changed since this sweep began. Its jobs may not be comparable. Each record names its commit.",
                 stacklevel=2,
             )
-        text = json.dumps(encode(values), indent=1) + "\n"
+        text = json.dumps(encode(definition), indent=1) + "\n"
         write_atomically(folder / SWEEP, lambda file: file.write(text.encode()))
         Sweep.folder = folder
         launcher = f"hydra/launcher={config.hydra.runtime.choices['hydra/launcher']}"
@@ -135,7 +137,7 @@ class Sweep(Callback):
             self.bar.set_postfix_str(printable(progress.summarize_progress(self.ended)))
 
     def _report_files(self, run: records.Run) -> None:
-        """Print how a job has read its files, and its note, unless another job had the same."""
+        """Print a job's report on its input files and its note, unless another job has printed the same text."""
         lines = run.header.get("read")
         text = "\n".join(printable(line, 2000) for line in lines) if isinstance(lines, list) else ""
         note = printable(f"note: {run.header['note']}", 2000) if "note" in run.header else ""
@@ -161,18 +163,21 @@ class Sweep(Callback):
 
 
 def _find_swept_grids(
-    config: DictConfig, loader: Any, overrides: list[str], is_grid: bool, begun: dict[str, Any]
+    config: DictConfig, loader: Any, overrides: list[str], is_grid: bool, previous_definition: dict[str, Any]
 ) -> list[str]:
-    """`grids.find_grids`, or a warning if the sweep cannot run them. `begun` is its earlier definition, if it is continued."""
+    """Return the grids of the swept config files. Warn and return [] if the sweep cannot run them.
+
+    `previous_definition` is the content of sweep.json if the sweep is being continued.
+    """
     found = grids.find_grids(config, overrides, loader) if hasattr(loader, "read_grid") else []
     if not found:
         return []
     if not is_grid:
-        reason = "only Hydra's basic sweeper can give each choice its own"
-    elif begun.get("overrides") == overrides:  # as before 0.7.0
+        reason = "only Hydra's basic sweeper can run a separate grid for each choice"
+    elif previous_definition.get("overrides") == overrides:  # as before 0.7.0
         reason = "this sweep began without them. To run them, give it a new folder (hydra.sweep.dir)"
     else:
-        own_files.register_choices([word for grid in extending.split_grids(found)[1].values() for word in grid])
+        own_files.register_choices([entry for grid in extending.split_grids(found)[1].values() for entry in grid])
         return found
     warnings.warn(f"The grids {'; '.join(found)} are not run, because {reason}.", stacklevel=2)
     return []
@@ -188,45 +193,48 @@ def _check_first_job(config: DictConfig, loader: Any, overrides: list[str]) -> N
 
 
 def _read_recipes(overrides: list[str], loader: Any) -> dict[str, list[str]]:
-    """The options in each recipe file of a sweep."""
+    """Return the options in each recipe file of a sweep."""
     shared, swept_grids = extending.split_grids(overrides)
-    words = [word for each in (shared, *swept_grids.values()) for word in each if word.startswith("recipe=")]
-    choices = [choice for word in words for (choice,) in extending.overrides_of_jobs([word], loader)]
+    recipe_overrides = [
+        entry for each in (shared, *swept_grids.values()) for entry in each if entry.startswith("recipe=")
+    ]
+    choices = [choice for entry in recipe_overrides for (choice,) in extending.overrides_of_jobs([entry], loader)]
     names = [str(override.value()) for override in OverridesParser.create().parse_overrides(choices)]
     files = filter(command_line.is_recipe_file, names) if hasattr(loader, "read_recipe") else ()
     return {file: loader.read_recipe(file) for file in files}
 
 
 def _continue_sweep(
-    config: DictConfig, loader: Any, former: list[str], overrides: list[str], repeated: bool, is_grid: bool
+    config: DictConfig, loader: Any, previous: list[str], overrides: list[str], repeated: bool, is_grid: bool
 ) -> None:
-    """Refuse a sweep that does not continue the former one in its folder, and only then renumber the folders of its jobs.
+    """Check that this sweep extends the previous one in its folder, and then renumber the job folders.
 
-    It may have more values. It may also have more options, if these are what the recorded jobs ran with.
+    It may add values. It may also add overrides, if the recorded jobs already ran with those settings.
     """
-    folder, numbered = Path(config.hydra.sweep.dir), to_unresolved(config.hydra.sweep)["subdir"] == "${hydra.job.num}"
-    added = extending.find_added_options(overrides, former, loader) if is_grid else []
+    folder = Path(config.hydra.sweep.dir)
+    numbered = to_unresolved(config.hydra.sweep)["subdir"] == "${hydra.job.num}"
+    added = extending.find_added_options(overrides, previous, loader) if is_grid else []
     moved = extending.find_moved_files(folder, overrides, loader) if is_grid else {}
-    extended = is_grid and extending.is_extension([w for w in overrides if w not in added], former, loader, moved)
-    refusal = (
-        f"{folder} holds another sweep, {printable(' '.join(former))}. A folder holds one. Give this one a folder of "
-        "its own (hydra.sweep.dir), or repeat that command, which goes on where it ended, also with more values."
+    extended = is_grid and extending.is_extension([w for w in overrides if w not in added], previous, loader, moved)
+    conflict_message = (
+        f"{folder} holds another sweep, {printable(' '.join(previous))}. Use a new folder (hydra.sweep.dir), or repeat "
+        "that command to continue it, optionally with more values."
     )
     if not repeated:
         try:
             checked = _check_jobs(config, loader, overrides) if extended and numbered else 0
         except SystemExit:
             if added:
-                raise ValueError(refusal) from None
+                raise ValueError(conflict_message) from None
             raise
         if not extended or (added and not checked):
-            raise ValueError(refusal)
+            raise ValueError(conflict_message)
     if extended and numbered:
         extending.renumber_jobs(folder, overrides, loader)
 
 
 def _warn_of_corrections(folder: Path) -> None:
-    """Warn if recorded jobs lack a correction of results that new jobs will have."""
+    """Warn if recorded jobs ran before a bug fix that changes the results of new jobs."""
     lacking = []
     for job in records.find(folder):
         with contextlib.suppress(OSError, ValueError):  # the job reports a damaged record
@@ -242,10 +250,11 @@ def _warn_of_corrections(folder: Path) -> None:
 
 
 def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
-    """Raise SystemExit if a recorded job would now have another config; returns how many settings were compared."""
+    """Raise SystemExit if a recorded job would now get another config. Return the number of distinct configs compared."""
     from experiments.config import resuming  # here, as it imports torch, which a summary does not need
 
-    each_job, checked = extending.overrides_of_jobs(overrides, loader), set()
+    each_job = extending.overrides_of_jobs(overrides, loader)
+    checked = set()
     for path, number in extending.find_jobs(Path(config.hydra.sweep.dir), overrides, loader).items():
         record = _read_job(path)
         identity = compute_identity(record.effective, read_origin(record.header), seeds=False)
@@ -267,11 +276,15 @@ def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
     return len(checked)
 
 
-def _find_former_defaults(folder: Path, begun: dict[str, Any]) -> list[str]:
-    """The names of the former defaults that the jobs of a sweep keep: those that it lists, and those that its records show."""
-    runs = read_jobs(folder) if begun else []
+def _find_former_defaults(folder: Path, previous_definition: dict[str, Any]) -> list[str]:
+    """Return the names of the former defaults that a sweep keeps, according to its definition and its jobs' records."""
+    runs = read_jobs(folder) if previous_definition else []
     shown = former_defaults.find_for_sweep([run.header["config"] for run in runs if run.header.get("config")])
-    return [name for name in former_defaults.FORMER_DEFAULTS if name in shown or name in _list_former_defaults(begun)]
+    return [
+        name
+        for name in former_defaults.FORMER_DEFAULTS
+        if name in shown or name in _list_former_defaults(previous_definition)
+    ]
 
 
 def _list_former_defaults(definition: dict[str, Any]) -> list[str]:
@@ -282,7 +295,7 @@ def _list_former_defaults(definition: dict[str, Any]) -> list[str]:
 def resolve_job(
     config: DictConfig, sweep: Path, folder: Path, overrides: Sequence[str], objects: dict[str, Any] | None = None
 ) -> RunConfig:
-    """The resolved config of the job in `folder`, whose lengths are counted as in the recorded jobs of its sweep."""
+    """Resolve the config of the job in `folder`, computing its lengths the same way as for the sweep's recorded jobs."""
     algorithm = config.get("algorithm")
     if isinstance(algorithm, DictConfig) and is_walk(cast("dict[str, Any]", OmegaConf.to_container(algorithm))):
         former_defaults.keep_idle_counts(
@@ -293,12 +306,12 @@ def resolve_job(
 
 
 def keep_former_defaults(config: RunConfig, folder: Path, overrides: list[str]) -> RunConfig:
-    """The config of a new job in the sweep of this folder, with the defaults of the release that began the sweep."""
+    """Return a new job's config with the defaults of the release that started the sweep in `folder`."""
     return former_defaults.restore_defaults(config, _list_former_defaults(read_sweep_definition(folder)), overrides)
 
 
 def _make_loader(loader: Any) -> Any:
-    """A loader that keeps the config files as they are now, or Hydra's own if it lacks the internals for that."""
+    """Return a loader that snapshots the config files. Warn and return `loader` if Hydra lacks the internals for that."""
     try:
         from experiments.config.composing import Composer
 
@@ -312,7 +325,7 @@ def _make_loader(loader: Any) -> Any:
 
 
 def _choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack | None) -> bool:
-    """`launcher.choose_pool`, or False if Hydra lacks the internals for that."""
+    """Call `launcher.choose_pool`. Warn and return False if Hydra lacks the internals for it."""
     try:
         from experiments.config.launcher import choose_pool
 
@@ -325,16 +338,18 @@ def _choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStac
 def refuse_sweep(folder: Path) -> None:
     """Raise ValueError if the folder of a single run holds a sweep."""
     if (folder / SWEEP).exists():
-        raise ValueError(f"{folder} holds a sweep. A folder holds one run or one sweep. Choose another (hydra.run.dir)")
+        raise ValueError(
+            f"{folder} holds a sweep, so a single run cannot use it. Choose another folder (hydra.run.dir)"
+        )
 
 
 def to_unresolved(node: Any) -> Any:
-    """A node of a config as plain data, without resolving interpolations, as some have a value only in a job."""
+    """Convert a config node to plain data without resolving interpolations, since some resolve only inside a job."""
     return OmegaConf.to_container(node, resolve=False)
 
 
 def write_hydra_files(config: DictConfig, hydra_config: DictConfig, folder: Path) -> None:
-    """Write the files that Hydra writes for a job, but only after the folder was checked."""
+    """Write a job's .hydra folder. Hydra itself would write it before the job's folder has been checked."""
     subfolder = folder / ".hydra"
     subfolder.mkdir(exist_ok=True)
     nodes = {
@@ -348,7 +363,7 @@ def write_hydra_files(config: DictConfig, hydra_config: DictConfig, folder: Path
 
 
 def read_jobs(folder: Path) -> list[records.Run]:
-    """The records of a sweep, in the order of the jobs; an unreadable one has the status "unreadable"."""
+    """Return the records of a sweep, in the order of the jobs; an unreadable one has the status "unreadable"."""
     return [_read_job(job) for job in sorted(records.find(folder), key=lambda path: (len(str(path)), str(path)))]
 
 
@@ -362,7 +377,7 @@ def _read_job(job: Path) -> records.Run:
 
 
 def summarize_sweep(folder: Path) -> str:
-    """Counts by status, and a line with overrides and reason for each run that is not done."""
+    """Summarize a sweep: the overrides and the reason of each run that is not done, and the number of runs by status."""
     counts: dict[str, int] = {}
     runs = read_jobs(folder)
     lines = []
@@ -389,25 +404,24 @@ def summarize_sweep(folder: Path) -> str:
 
 
 def _find_unused_options(folder: Path, runs: list[records.Run]) -> list[str]:
-    """The options that the sweep has added (++) and that no job has."""
-    words, _ = extending.split_grids(read_sweep_definition(folder).get("overrides", ()))
-    added = [word.lstrip("+").partition("=")[0].replace("/", ".") for word in words if word.startswith("+")]
+    """Return the options that the sweep has added (++) and that no job has."""
+    shared, _ = extending.split_grids(read_sweep_definition(folder).get("overrides", ()))
+    added = [entry.lstrip("+").partition("=")[0].replace("/", ".") for entry in shared if entry.startswith("+")]
     if not added or not all(run.config for run in runs):
         return []
-    have = {f"{key}." for run in runs for key in flatten_config(run.config)}
-    added = [
-        key for key in added if key.partition(".")[0] in schema.KEYS
-    ]  # the loader checks custom groups and helper keys
-    return [printable(key) for key in added if not any(name.startswith(f"{key}.") for name in have)]
+    job_keys = {f"{key}." for run in runs for key in flatten_config(run.config)}
+    # The loader checks custom groups and helper keys.
+    added = [key for key in added if key.partition(".")[0] in schema.KEYS]
+    return [printable(key) for key in added if not any(name.startswith(f"{key}.") for name in job_keys)]
 
 
 def find_varied_overrides(folder: Path, overrides: list[str]) -> list[str]:
-    """Those overrides of a job for which the sweep in `folder` has several values."""
+    """Return those overrides of a job that vary within the sweep in `folder`."""
     return varied.find_varied(read_sweep_definition(folder), overrides)
 
 
 def _count_jobs(overrides: list[str], loader: Any = None) -> int | None:
-    """How many jobs the overrides describe; of several for a key the last one counts. None if Hydra's sweeper decides.
+    """Count a sweep's jobs, or return None if they cannot be enumerated. The last override of each key applies.
 
     >>> _count_jobs(["algorithm=dpsgd,choco", "topology=ring", "seed=range(0,3)", "task.model.hidden=[64,32]"])
     6

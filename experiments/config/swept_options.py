@@ -1,6 +1,6 @@
 """Lets a sweep set an option of the choices that it sweeps over: `-m compressor=topk,randk compressor.ratio=0.1`.
 
-Hydra first composes a config without the swept choices, and refuses the option if the default choice lacks it.
+Hydra first composes a config without the swept choices, and rejects the option if the default choice lacks it.
 """
 
 import itertools
@@ -17,38 +17,45 @@ from experiments.config.schema import CONFIG_NAME, KEYS
 
 
 def mark_swept_options(words: Sequence[str], conf: Path) -> list[str]:
-    """The words of a sweep, with `++` before each option that all its jobs have and the default choices lack.
+    """Prefix `++` to each override whose option exists in all jobs of the sweep, but not in the default choices.
 
     Raises SystemExit if only some of the jobs have such an option.
     """
     try:
-        sources = [word for word in replace_config_dir(words) if word.startswith(("hydra.searchpath=", CONFIG_NAME))]
+        sources = [
+            override
+            for override in replace_config_dir(words)
+            if override.startswith(("hydra.searchpath=", CONFIG_NAME))
+        ]
         folders = [conf, *_list_folders(sources)]
     except (ValueError, HydraException):  # Hydra reports it
         return list(words)
     choices = {}
-    for word in words:
-        match = re.fullmatch(r"(\+?([\w/]+))=([\w/,.:-]+)", word)
+    for override in words:
+        match = re.fullmatch(r"(\+?([\w/]+))=([\w/,.:-]+)", override)
         if match and any((folder / match[2]).is_dir() for folder in folders):
             choices[match[1]] = match[3].split(",")
-    return [_mark_option(word, choices, sources) if _may_be_missing(word, choices) else word for word in words]
+    return [
+        _mark_option(override, choices, sources) if _may_be_missing(override, choices) else override
+        for override in words
+    ]
 
 
 def _list_folders(sources: Sequence[str]) -> list[Path]:
-    """The folders of `hydra.searchpath` among these options."""
-    words = [word for word in sources if word.startswith("hydra.searchpath=")]
-    paths = OverridesParser.create().parse_override(words[-1]).value() if words else []
+    """Return the folders of `hydra.searchpath` among these options."""
+    search_paths = [override for override in sources if override.startswith("hydra.searchpath=")]
+    paths = OverridesParser.create().parse_override(search_paths[-1]).value() if search_paths else []
     return [Path(str(path).removeprefix("file://")) for path in paths] if isinstance(paths, list) else []
 
 
-def _may_be_missing(word: str, choices: dict[str, list[str]]) -> bool:
-    """Whether a word sets an option of a group, or a helper key."""
-    match = re.match(r"(?!hydra\.)(\w[\w.]*)=", word)
+def _may_be_missing(override: str, choices: dict[str, list[str]]) -> bool:
+    """Return whether an override sets an option of a group, or a helper key."""
+    match = re.match(r"(?!hydra\.)(\w[\w.]*)=", override)
     return match is not None and match[1] not in KEYS and match[1] not in choices
 
 
-def _mark_option(word: str, choices: dict[str, list[str]], sources: Sequence[str]) -> str:
-    key = word.partition("=")[0]
+def _mark_option(override: str, choices: dict[str, list[str]], sources: Sequence[str]) -> str:
+    key = override.partition("=")[0]
     fixed = [*sources, *(f"{group}={names[0]}" for group, names in choices.items() if len(names) == 1)]
     swept = [
         [f"{group}={name}" for name in names]
@@ -57,23 +64,23 @@ def _mark_option(word: str, choices: dict[str, list[str]], sources: Sequence[str
     ]
     try:
         if not swept or has_option(key, fixed):
-            return word
+            return override
         jobs = list(itertools.product(*swept))
         lacking = [" ".join(job) for job in jobs if not has_option(key, [*fixed, *job])]
     except ValueError:  # a misspelt choice, or a recipe file: Hydra decides
-        return word
-    if len(lacking) == len(jobs):  # misspelt, or added by another word
-        return word
+        return override
+    if len(lacking) == len(jobs):  # misspelt, or added by another override
+        return override
     if lacking:
         raise SystemExit(
-            f"error: {word}: there is no such option with {', '.join(lacking)}. "
-            f"Write ++{word} to set it in the other jobs."
+            f"error: {override}: there is no such option with {', '.join(lacking)}. "
+            f"Write ++{override} to set it in the other jobs."
         )
-    return f"++{word}"
+    return f"++{override}"
 
 
 def has_option(key: str, choices: Sequence[str]) -> bool:
-    """Whether the config of these options has a key, which may be dotted."""
+    """Return whether the config composed from `choices` has `key`, which may be dotted."""
     parent, _, name = key.rpartition(".")
     node = OmegaConf.select(compose_cached(tuple(choices)), parent)
     return OmegaConf.is_list(node) or (OmegaConf.is_dict(node) and name in list(node))

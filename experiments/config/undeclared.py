@@ -10,7 +10,7 @@ from experiments.record.settings import flatten_config
 
 
 def check_optimizer(config: Mapping[str, Any], default: Mapping[str, Any]) -> None:
-    """Raise ValueError if the config's optimizer is not the `default`, and the algorithm would keep one of its own."""
+    """Raise ValueError if the config changes the optimizer from `default`, but the algorithm would ignore that."""
     cls = own_files.find_algorithm_class(config["algorithm"])
     if cls is None or config["optimizer"] == default or _gets_optimizer(config):
         return
@@ -26,20 +26,20 @@ def check_optimizer(config: Mapping[str, Any], default: Mapping[str, Any]) -> No
 
 
 def describe_undeclared(config: Mapping[str, Any]) -> Iterator[str]:
-    """A note for each of the user's classes that annotates options, but is no dataclass."""
+    """Yield a note for each user-defined class that annotates options but is not a dataclass."""
     for group in ("algorithm", "compressor", "attack"):
         cls = own_files.find_target(config.get(group) or {})
         if not inspect.isclass(cls) or "__dataclass_fields__" in vars(cls) or "__init__" in vars(cls):
             continue
         if names := [name for name, hint in inspect.get_annotations(cls).items() if _is_option(cls, name, hint)]:
             yield (
-                f"{cls.__name__} is no dataclass, so its annotations of {', '.join(names)} define no options and change no "
+                f"{cls.__name__} is not a dataclass, so its annotations of {', '.join(names)} define no options and change no "
                 "defaults. Put @dataclass(frozen=True) above the class"
             )
 
 
 def describe_unused_optimizer(config: Mapping[str, Any], keys: list[str]) -> str:
-    """A note if some of the given `keys` belong to the optimizer, and the algorithm gets none of its values."""
+    """Return a note if `keys` include optimizer options that never reach the algorithm, or else an empty string."""
     given = [key for key in keys if key.partition(".")[0] == "optimizer"]
     if not given or _gets_optimizer(config):
         return ""
@@ -47,7 +47,7 @@ def describe_unused_optimizer(config: Mapping[str, Any], keys: list[str]) -> str
 
 
 def _gets_optimizer(config: Mapping[str, Any]) -> bool:
-    """Whether the algorithm gets the optimizer, or its rate as with `step: ${optimizer.lr}` in a YAML file."""
+    """Return whether the algorithm gets the optimizer, or its rate as with `step: ${optimizer.lr}` in a YAML file."""
     algorithm = config["algorithm"]
     optimizer = config.get("optimizer") or {}
     if "optimizer" in algorithm or contains_part(algorithm, optimizer):
@@ -56,7 +56,7 @@ def _gets_optimizer(config: Mapping[str, Any]) -> bool:
 
 
 def _is_option(cls: type, name: str, hint: Any) -> bool:
-    """Whether an annotation is meant as an option, and not as a flag that a base class defines."""
+    """Return whether an annotation is meant as an option, and not as a flag that a base class defines."""
     if name.startswith("_") or "ClassVar" in str(hint):
         return False
     return name in inspect.signature(cls).parameters or not any(hasattr(base, name) for base in cls.__bases__)

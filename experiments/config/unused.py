@@ -1,4 +1,4 @@
-"""Notes on options that a run does not use: they would have no effect, and nobody would see it."""
+"""Notes on options that a run would otherwise ignore silently."""
 
 import re
 import warnings
@@ -15,19 +15,19 @@ from experiments.config.schema import CONF
 from experiments.run_config import RunConfig
 from gossip.network.transports.launchers import launcher_variables
 
-# an option, and the part that uses it: the part has a copy of its value, or a key of its name
+# Maps an option to the component that uses it. That component has a copy of its value, or a key with its name.
 USERS = {"topology": "schedule", "weights": "schedule", "partition": "task", "batch": "task"}
 _SIGNS = {"_target_": "gossip.Sign"}
 
 
 def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
-    """What to know of a resolved config, of which the `overrides` were given: sentences.
+    """Yield notes for the user about options in a resolved config that have no effect, or a surprising one.
 
     >>> graph = {"topology": {"_target_": "graphs.torus"}, "schedule": {"_target_": "graphs.one_peer_exponential", "n": 4}}
     >>> graph |= {"resume": None, "resume_average": False}
     >>> rest = {"algorithm": {"_target_": "gossip.DPSGD"}, "task": {"_target_": "mine.task", "batch": 8}, "batch": 8}
     >>> list(make_notes(graph | rest, ["topology=torus", "batch=8"]))
-    ['topology=… has no effect, as graphs.one_peer_exponential takes none']
+    ['topology=… has no effect, as graphs.one_peer_exponential does not use it']
     """
     if note := _note_compressor(config):
         yield note
@@ -39,7 +39,7 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
     if _asks_for_clipping_without_flag(config["algorithm"]):
         yield "algorithm.batch and algorithm.clip ask the task to clip each example. Set adds_noise = True or False in the class"
     if others := launcher_variables():
-        yield f"{others['WORLD_SIZE']} processes were started, and each does a run of its own. launch=workers makes it one run"
+        yield f"{others['WORLD_SIZE']} processes were started, and each runs separately. Pass launch=workers for one joint run"
     if config["resume_average"] and config["resume"] is None:
         yield "resume_average=true has no effect without resume=FOLDER"
     if config.get("cosine_floor") and not (config["scheduler"] or {}).get("_target_", "").endswith("CosineAnnealingLR"):
@@ -51,12 +51,12 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
     for name, part in USERS.items():
         node = options[part]
         if name in given and name not in node and options[name] not in _list_values(node):
-            yield f"{name}=… has no effect, as {node.get('_target_', part)} takes none"
+            yield f"{name}=… has no effect, as {node.get('_target_', part)} does not use it"
 
 
 def describe_ignored_options(config: RunConfig, overrides: Sequence[str]) -> list[str]:
-    """Notes on options that do not reach the user's classes. Unlike most notes, a sweep and a search show them too."""
-    keys = [word.lstrip("+").partition("=")[0] for word in overrides]
+    """Return notes on options that do not reach the user's classes. Unlike most notes, sweeps and `tune` show these too."""
+    keys = [override.lstrip("+").partition("=")[0] for override in overrides]
     notes = [*undeclared.describe_undeclared(config), undeclared.describe_unused_optimizer(config, keys)]
     return [note for note in notes if note]
 
@@ -64,12 +64,12 @@ def describe_ignored_options(config: RunConfig, overrides: Sequence[str]) -> lis
 def warn_of_removed(
     removed: Sequence[str], overrides: Sequence[str], varied: Sequence[str], choices: Mapping[str, str]
 ) -> None:
-    """Warn of the options from config files that a job has lost, if all jobs of its sweep lose them.
+    """Warn about options from config files that were removed from this job, if no job of the sweep can use them.
 
-    The sweep's summary reports those that are among the `overrides`.
+    Removed options that come from `overrides` are reported in the sweep's summary instead.
     """
-    given = {word.lstrip("+").partition("=")[0] for word in overrides}
-    swept = {word.lstrip("+").partition("=")[0] for word in varied} & choices.keys()
+    given = {override.lstrip("+").partition("=")[0] for override in overrides}
+    swept = {override.lstrip("+").partition("=")[0] for override in varied} & choices.keys()
     if "recipe" in given or swept - {"topology", "weights", "schedule", "partition", "cost", "faults", "attack"}:
         return  # another job may have another choice
     for key in removed:
@@ -81,9 +81,10 @@ def warn_of_removed(
 
 
 def describe_inherited_factor(config: RunConfig, overrides: Sequence[str]) -> str:
-    """A note if `optimizer.lr` multiplies two rates, and a file has set it that did not choose these rates."""
+    """Return a note if an `optimizer.lr` inherited from a config file scales two learning rates that were set elsewhere."""
     optimizer = config.get("optimizer") or {}
-    factor, parts = optimizer.get("lr", 1), [optimizer.get("matrices"), optimizer.get("others")]
+    factor = optimizer.get("lr", 1)
+    parts = [optimizer.get("matrices"), optimizer.get("others")]
     rates: list[Any] = [part.get("lr") if isinstance(part, Mapping) else None for part in parts]
     if factor == 1 or not all(isinstance(number, int | float) for number in (factor, *rates)):
         return ""
@@ -96,19 +97,22 @@ def describe_inherited_factor(config: RunConfig, overrides: Sequence[str]) -> st
     files = " or ".join(f"{group}={name}" for group in ("study", "recipe") if (name := config.get(group)))
     return (
         f"optimizer.lr={factor:g} is inherited from {files or 'a config file'}, and multiplies both learning rates. The "
-        f"matrices get {factor * rates[0]:g} and the other parameters {factor * rates[1]:g}. Give optimizer.lr=1 for "
+        f"matrices get {factor * rates[0]:g} and the other parameters {factor * rates[1]:g}. Pass optimizer.lr=1 for "
         f"{rates[0]:g} and {rates[1]:g}"
     )
 
 
 def _read_recipe_factor(recipe: str | None) -> float | None:
-    """The `optimizer.lr` that a built-in recipe sets."""
+    """Return the `optimizer.lr` that a built-in recipe sets."""
     path = CONF / "recipe" / f"{recipe}.yaml"
     return OmegaConf.select(OmegaConf.load(path), "optimizer.lr") if path.is_file() else None
 
 
 def _asks_for_clipping_without_flag(algorithm: Mapping[str, Any]) -> bool:
-    """Before 0.4.0, the options `batch` and `clip` were enough for that, and nobody should lose their privacy unnoticed."""
+    """Return whether an algorithm sets `batch` and `clip`, but its class does not declare `adds_noise`.
+
+    Before 0.4.0, these two options alone enabled per-example clipping, and privacy must not be lost silently.
+    """
     if algorithm.get("batch") in (None, 1) or not algorithm.get("clip"):
         return False
     cls = own_files.find_algorithm_class(algorithm)
@@ -116,13 +120,15 @@ def _asks_for_clipping_without_flag(algorithm: Mapping[str, Any]) -> bool:
 
 
 def _list_values(node: Any) -> list[Any]:
-    """All values in a config's node, at any depth."""
-    inner = list(node.values()) if isinstance(node, Mapping) else node if isinstance(node, list) else []
+    """Return all values in a config's node, at any depth."""
+    if not isinstance(node, Mapping | list):
+        return []
+    inner = list(node.values()) if isinstance(node, Mapping) else node
     return [*inner, *(value for each in inner for value in _list_values(each))]
 
 
 def _note_compressor(config: RunConfig) -> str:
-    """The algorithm does not use its compressor, or sends whole models without one."""
+    """Return a note if the algorithm ignores the chosen compressor, or could compress but has none."""
     if optional_compressor.applies_to(config):
         return optional_compressor.describe(config)
     name = config["algorithm"].get("_file_") or config["algorithm"]["_target_"].rpartition(".")[2]
@@ -134,7 +140,7 @@ def _note_compressor(config: RunConfig) -> str:
         note = f"{name} takes no compressor, so {chosen} is not used"
         cls = own_files.find_algorithm_class(config["algorithm"])
         if cls is not None and cls.averages_gradients is True:  # a subclass may make the flag a property
-            note += ". To compress its gradients, give algorithm=compressed_allreduce"
+            note += ". To compress its gradients, pass algorithm=compressed_allreduce"
         return note
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":
         if note := _note_replaced_default(config["algorithm"]):
@@ -145,7 +151,7 @@ def _note_compressor(config: RunConfig) -> str:
 
 
 def _note_replaced_default(algorithm: Mapping[str, Any]) -> str:
-    """A class from a user's file gets compressor=identity even if it has, or inherits, another default."""
+    """Return a note if compressor=identity replaces the default compressor that a FILE.py:NAME class has or inherits."""
     if "_file_" not in algorithm:
         return ""
     cls = own_files.find_algorithm_class(algorithm)
@@ -158,7 +164,7 @@ def _note_replaced_default(algorithm: Mapping[str, Any]) -> str:
 
 
 def _accepts_compressor(config: RunConfig, compressor: Mapping[str, Any]) -> bool:
-    """Whether the algorithm of a config can be made with this compressor."""
+    """Return whether the algorithm of a config can be made with this compressor."""
     try:
         instantiate(optional_compressor.with_compressor(config, compressor)["algorithm"])
     except InstantiationException:

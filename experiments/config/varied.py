@@ -10,7 +10,7 @@ from experiments.config import extending
 
 
 def find_varied(definition: Mapping[str, Any], overrides: Sequence[str]) -> list[str]:
-    """Those overrides of a job for which its sweep has several values. `definition` is the content of sweep.json.
+    """Return those overrides of a job that vary within its sweep. `definition` is the content of sweep.json.
 
     A recipe file stands for those of its options in which the sweep's recipe files differ.
 
@@ -20,40 +20,50 @@ def find_varied(definition: Mapping[str, Any], overrides: Sequence[str]) -> list
     """
     parser = OverridesParser.create()
     shared, grids = extending.split_grids(definition.get("overrides", ()))
-    last = _index([*shared, *(word for choice in grids if choice in overrides for word in grids[choice])])
-    own = _index(overrides)
+    sweep_overrides = _index_by_key(
+        [*shared, *(override for choice in grids if choice in overrides for override in grids[choice])]
+    )
+    job_overrides = _index_by_key(overrides)
     varied = []
-    for position, (key, word) in enumerate(own.items()):
-        if key not in last or word == last[key] or not _is_sweep(parser, last[key]):
+    for position, (key, override) in enumerate(job_overrides.items()):
+        if (
+            key not in sweep_overrides
+            or override == sweep_overrides[key]
+            or not _is_sweep(parser, sweep_overrides[key])
+        ):
             continue
         if key == "recipe":
-            file = str(parser.parse_override(word).value())
-            later = list(own)[position + 1 :]
-            varied += _find_varied_in_recipe(file, definition.get("recipes"), later) or [word]
+            file = str(parser.parse_override(override).value())
+            later = list(job_overrides)[position + 1 :]
+            varied += _find_varied_in_recipe(file, definition.get("recipes"), later) or [override]
         else:
-            varied.append(word)
-    return list(_index(varied).values())
+            varied.append(override)
+    return list(_index_by_key(varied).values())
 
 
 def _find_varied_in_recipe(file: str, recipes: Any, overridden: Sequence[str]) -> list[str]:
-    """The options of a recipe file that another of the `recipes` lacks or sets differently."""
+    """Return the options of a recipe file that another of the `recipes` lacks or sets differently."""
     if not isinstance(recipes, dict) or file not in recipes:
         return []
-    all_options = [_index(words) for words in recipes.values()]
+    all_options = [_index_by_key(overrides) for overrides in recipes.values()]
     varied = []
-    for key, word in _index(recipes[file]).items():
-        if key not in overridden and not key.startswith("hydra") and any(each.get(key) != word for each in all_options):
-            varied.append(word)
+    for key, override in _index_by_key(recipes[file]).items():
+        if (
+            key not in overridden
+            and not key.startswith("hydra")
+            and any(each.get(key) != override for each in all_options)
+        ):
+            varied.append(override)
     return varied
 
 
-def _index(words: Sequence[str]) -> dict[str, str]:
-    """The last override of each key."""
-    return {word.partition("=")[0].lstrip("+"): word for word in words}
+def _index_by_key(overrides: Sequence[str]) -> dict[str, str]:
+    """Map each key to its last override."""
+    return {override.partition("=")[0].lstrip("+"): override for override in overrides}
 
 
-def _is_sweep(parser: OverridesParser, word: str) -> bool:
+def _is_sweep(parser: OverridesParser, override: str) -> bool:
     try:
-        return parser.parse_override(word).is_sweep_override()
-    except HydraException:  # a sweeper with a syntax of its own
+        return parser.parse_override(override).is_sweep_override()
+    except HydraException:  # a sweeper with a custom syntax
         return True

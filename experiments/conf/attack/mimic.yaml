@@ -1,4 +1,4 @@
 # All attackers send what one honest worker sends.
 _target_: gossip.attacks.Mimic
-workers: [0]  # who attacks
-victim: 1  # whom all attackers copy
+workers: [0]  # the ids of the attacking workers
+victim: 1  # the honest worker whose messages all attackers copy

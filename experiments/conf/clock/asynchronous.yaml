@@ -3,7 +3,7 @@
 # allreduce it is a parameter server. cost= sets how long steps and messages take.
 _target_: gossip.Asynchronous
 geometric: false      # true: draw the number of local steps from a geometric distribution with mean local_steps
-interval: null        # exchange after as many local steps as fit into so many seconds; see clock=paced
+interval: null        # exchange after as many local steps as fit into this many seconds; see clock=paced
 adapt_first: false    # true: apply the gradient before the two workers average, instead of after
 wait: true            # true: wait for the neighbour's reply before starting the next gradient
 bound: null           # the most steps that a worker may be ahead of the slowest; null: no limit

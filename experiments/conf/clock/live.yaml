@@ -2,4 +2,4 @@
 kind: live
 reweight: false  # scale steps by mean steps / own steps, so that the data of fast workers do not count more
 consensus: null  # rounds of gossip at the end; null: until the disagreement is down to 1 %, 0: none
-pace: null       # the least seconds per step, for all or for each worker; it emulates slow machines on one host
+pace: null       # the minimum seconds per step, as one value or one per worker; it emulates slow machines on one host

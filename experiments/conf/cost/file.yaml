@@ -1,4 +1,4 @@
-# What `gossip-sgd calibrate` has measured.
+# Step times and link speeds from a file that `gossip-sgd calibrate` wrote.
 _target_: experiments.calibrate.read
 path: ???
 processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

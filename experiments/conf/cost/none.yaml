@@ -1,2 +1,2 @@
-# No simulated seconds.
+# No cost model: the run does not compute simulated time.
 {}

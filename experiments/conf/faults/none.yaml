@@ -1,2 +1,2 @@
-# Nothing goes wrong.
+# No faults are injected.
 {}

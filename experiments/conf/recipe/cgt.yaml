@@ -1,5 +1,5 @@
 # @package _global_
-# C-GT: BEER whose public copies follow slowly, for unbiased compressors that are no contraction (Liao et al. 2021, arXiv 2103.13748).
+# C-GT: BEER whose public copies follow slowly, for unbiased compressors that are not contractive (Liao et al. 2021, arXiv 2103.13748).
 # lr: best of the grid of `python -m experiments.studies.tune recipe=cgt`.
 defaults:
   - override /algorithm: beer

@@ -1,5 +1,5 @@
 # @package _global_
-# MoTEF: BEER with gradients averaged over time, for noisy ones (Islamov et al. 2024, arXiv 2405.20114).
+# MoTEF: BEER with gradients averaged over time to reduce their noise (Islamov et al. 2024, arXiv 2405.20114).
 # lr and gamma: best of the grids of `python -m experiments.studies.tune recipe=motef`, without and with algorithm.gamma=0.0625.
 defaults:
   - override /algorithm: beer

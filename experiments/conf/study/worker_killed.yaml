@@ -1,5 +1,5 @@
 # @package _global_
-# A worker dies at half time. The study compares accuracies with and without this failure, on IID and heterogeneous data:
+# A worker dies halfway through the run. The study compares accuracies with and without this failure, on IID and heterogeneous data:
 # `python -m experiments.studies.worker_killed`.
 defaults:
   - override /recipe: dpsgd

@@ -5,7 +5,7 @@ _target_: experiments.data.tasks.fashion.fashion
 path: null  # a folder with the files; null: find or download them
 flat: true  # a model gets 784 numbers; false: 1 × 28 × 28
 size: null  # images are resized to this many pixels per side, for example for a pretrained model; null: no resizing
-standardise: false  # true: normalise each channel to mean 0 and standard deviation 1; pretrained: as the model was
+standardise: false  # true: normalise each channel to mean 0 and standard deviation 1; pretrained: as in pretraining
 augment: false  # shift and mirror the training images at random
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}

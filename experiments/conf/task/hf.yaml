@@ -11,18 +11,18 @@ separator: null   # of local CSV files; null: found from the file; or comma, sem
 header: null      # or true, false, which calls the columns 0, 1, …
 encoding: null    # or a name such as cp1251
 train: train      # a split, or a slice of one
-test: null        # a split, or a share of train; null: test, else validation, else 0.1
+test: null        # a split, or a fraction of train; null: test, else validation, else 0.1
 input: null       # a column or a list of them; null: the image, else the texts, else all numbers
 target: auto      # a column; null: predict the next token
 unlabelled: auto  # the label of rows to drop; auto: a rare -1 beside 0, 1, 2, …; null: only empty cells
 kind: auto        # classification, regression, or completion: the loss covers only the responses
 tokenizer: null   # null: that of task.model=transformers, else bytes
-context: 128      # tokens of a sample, at most
+context: 128      # the maximum number of tokens per sample
 size: null        # pixels to which images are scaled; null: the shorter side of the first
 standardise: false  # of images; true: by the data's statistics, pretrained: by the model's
 augment: false
 split_seed: 0
-test_rows: spread  # which rows of texts a share holds out; spread: some from all parts, last: the end
+test_rows: spread  # which text rows are held out if test is a fraction; spread: from all parts, last: from the end
 model: null
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}

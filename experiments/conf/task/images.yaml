@@ -8,7 +8,7 @@ size: 32  # pixels, to which all images are scaled
 grey: false
 test: 0.2  # the share of images in the test set, unless the folder has train/ and test/
 split_seed: 0
-standardise: false  # true: normalise each channel to mean 0 and standard deviation 1; pretrained: as the model was
+standardise: false  # true: normalise each channel to mean 0 and standard deviation 1; pretrained: as in pretraining
 augment: false  # shift and mirror the training images at random
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}

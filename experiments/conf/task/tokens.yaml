@@ -5,7 +5,7 @@ defaults:
 _target_: experiments.data.tasks.tokens.Tokens
 path: ???          # a folder with train and val files, or with a subfolder for each source
 context: 256       # tokens of a sample
-vocabulary: null   # null: by tokens.json or meta.pkl, else by the largest token
+vocabulary: null   # the vocabulary size; null: from tokens.json or meta.pkl, or else from the largest token
 token_dtype: null  # of files without a header: uint8, uint16, uint32, int64; null: by tokens.json, else by their content
 test_samples: 256  # null: all
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig

@@ -3,7 +3,7 @@ path: ???  # edge list, GraphML or another format that graphs.from_file reads
 n: ${n}
 directed: false
 renumber: false  # true: number the file's ids from 0. This also happens if the file has exactly n ids
-matrix: null     # whether text is an adjacency matrix; null: by its shape
+matrix: null     # whether a text file is an adjacency matrix; null: inferred from its shape
 separator: null  # null: found from the file; or comma, semicolon, tab, space
 decimal: null    # or point, comma
 header: null     # or true, false

@@ -45,7 +45,7 @@ def test_the_flag_adds_to_a_search_path(flag):
 def test_a_missing_folder_is_named(flag, capsys):
     assert tune.main(["over={optimizer.lr: [0.1]}", *flag]) == 2
     assert f"{' '.join(flag)} " in (said := capsys.readouterr().err)
-    assert "names no folder" in said
+    assert "is not a folder" in said
 
 
 @pytest.mark.integration

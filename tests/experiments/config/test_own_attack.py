@@ -66,7 +66,7 @@ def test_the_averaged_model_leaves_out_the_attackers_of_an_own_attack():
 
 
 def test_a_wrong_class_and_a_wrong_shape_are_explained():
-    with pytest.raises(ValueError, match="is no attack. Name a subclass of gossip.attacks.Attack"):
+    with pytest.raises(ValueError, match="must be a subclass of gossip.attacks.Attack"):
         notebook("mine.py:Plain")
     with pytest.raises(
         ValueError, match=r"Short must return a tensor of the shape \(2, 8\).*returned the shape \(2, 1\)"

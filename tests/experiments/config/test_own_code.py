@@ -96,7 +96,7 @@ def test_a_sweep_is_not_continued_with_other_code_unless_its_version_is_given(he
     assert first.header["sources"] == {"leaky.py": LEAKY}
     edit("leaky.py")
     for seeds in ("0,1", "2,3,0,1"):
-        with pytest.raises(SystemExit, match=f"Your code has changed since.*give code={first.config['code']}"):
+        with pytest.raises(SystemExit, match=f"Your code has changed since.*pass code={first.config['code']}"):
             sweep("s", f"seed={seeds}")
     assert len(records.find(tmp_path / "s")) == 2
     sweep("other", "seed=2,3")

@@ -138,7 +138,7 @@ def test_an_option_of_a_replaced_choice_is_left_out_with_a_warning(word, key):
     write("study/s", "task: {model: {hidden: [8]}}" if "model" in key else "partition: {alpha: 0.5}")
     with pytest.warns(UserWarning, match=f"{key} is set in a config file, but is not used"):
         assert config("study=s", word) == config(word)
-    with pytest.raises(ValueError, match=f"{key} is no option"):
+    with pytest.raises(ValueError, match=f"{key} is not an option"):
         config("study=s", word, f"{key}=1")
 
 
@@ -204,7 +204,7 @@ def test_a_class_that_would_ignore_the_optimizer_is_refused():
 @pytest.mark.parametrize(
     ("algorithm", "note"),
     [
-        ("mine.py:Plain", "Plain is no dataclass"),
+        ("mine.py:Plain", "Plain is not a dataclass"),
         ("mine.py:Child", "annotations of gamma define no options"),
         ("mine.py:make", "optimizer.lr=… has no effect"),
         ("choco", None),

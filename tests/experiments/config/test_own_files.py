@@ -86,12 +86,12 @@ def test_any_path(path, tmp_path):
         ("algorithm=yours.py:Mine", "cannot be read"),
         ("algorithm=mine.py", "FILE.py:NAME"),
         ("algorithm=mine.py:Min", "defines Mine"),
-        ("algorithm=mine.py:Few", "no algorithm"),
-        ("optimizer=mine.py:Few", "no optimizer"),
+        ("algorithm=mine.py:Few", "must be a subclass of gossip.Algorithm"),
+        ("optimizer=mine.py:Few", "must be a subclass of torch.optim.Optimizer"),
         ("optimizer=mine.py:Heavy optimizer.beta=2", "Did you mean optimizer.betas"),
         ("compressor=mine.py:made", "Name a class"),
         ("algorithm=mine.py:Mine algorithm.bost=2", "Did you mean algorithm.boost"),
-        ("algorithm=mine.py:Mine algorithm.boost=big", "mine.py:Mine takes a number"),
+        ("algorithm=mine.py:Mine algorithm.boost=big", "must be a number for mine.py:Mine"),
     ],
 )
 def test_mistakes_are_named(options, error):

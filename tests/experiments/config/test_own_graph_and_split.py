@@ -97,9 +97,9 @@ def test_a_notebook_counts_its_own_samples_even_if_iid_reads_no_labels():
     ("options", "error"),
     [
         ("topology=mine.py:star task=quadratic", "mine.py:star takes label histograms, and the task"),
-        ("partition=mine.py:star", r"begins with the arguments \(labels, n\)"),
+        ("partition=mine.py:star", r"must take \(labels, n\) as its first arguments"),
         ("partition=mine.py:shards partition.shif=1", "Did you mean partition.shift"),
-        ("weights=mine.py:lazy weights.keep=much", "takes a number"),
+        ("weights=mine.py:lazy weights.keep=much", "must be a number"),
     ],
 )
 def test_mistakes_are_named(options, error):

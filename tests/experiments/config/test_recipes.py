@@ -46,7 +46,7 @@ def test_a_sweep_over_files_of_options_runs_each_as_it_would_run_alone(tmp_path,
         assert run.complete
         assert run.header["config"] == make_config([*files.get(name, [f"recipe={name}"]), *rest]) | {"recipe": name}
     assert [row["label"] for row in compare("s", by="recipe", figure=False).rows] == ["b ü.yml", "a.yaml", "dpsgd"]
-    with pytest.raises(SystemExit, match="gives several values. .* Add -m"):
+    with pytest.raises(SystemExit, match="has several values, .* Add -m"):
         sweep("a.yaml,dpsgd")
     with pytest.raises(SystemExit, match="recipe=c.yaml: the file cannot be read"):
         sweep("a.yaml,c.yaml", "-m")

@@ -32,7 +32,7 @@ def test_it_is_used_or_noted(options, used):
 def test_the_note_says_why():
     chosen = make_config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=warmup", "clock=asynchronous"])
     (note,) = unused.make_notes(chosen, [])
-    assert "so gossip.WarmUp is not used. With one: WarmUp" in note
+    assert "so gossip.WarmUp is not used. Reason: WarmUp" in note
 
 
 @pytest.mark.parametrize(

@@ -1,2 +1,2 @@
 _target_: gossip.work.Constant
-seconds: 0.01  # of a local step; or a list, one per worker
+seconds: 0.01  # the duration of a local step, or a list with one per worker

@@ -1,4 +1,4 @@
-# Hydra's own lines are not news: the run prints what matters.
+# Hides Hydra's routine log messages, because the run prints its own progress.
 version: 1
 root:
   level: WARNING

@@ -15,7 +15,7 @@ handlers:
     class: logging.StreamHandler
     formatter: warning
 loggers:
-  gossip.step_size.lag:  # compression leaves a part of the model behind
+  gossip.step_size.lag:  # warns if compression makes part of the model lag
     handlers: [terminal]
 root:
   level: INFO

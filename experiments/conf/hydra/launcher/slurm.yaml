@@ -4,10 +4,10 @@ defaults:
   - submitit_slurm
   - _self_
 
-account: null         # who pays; null: the cluster's default
-partition: null       # which queue
+account: null         # the Slurm account to charge; null: the cluster's default
+partition: null       # the Slurm partition (queue)
 timeout_min: 60       # minutes per run
 cpus_per_task: 4      # launch=workers starts its processes on these
 mem_gb: 8
 gpus_per_node: null
-array_parallelism: 64 # runs at the same time
+array_parallelism: 64 # the maximum number of simultaneous runs
