@@ -1,4 +1,4 @@
-"""The best learning rate, γ or any other option of each method, at equal budget and on seeds of their own.
+"""Tunes the learning rate, γ or any other option of each method, with equal budgets and on separate tuning seeds.
 
 gossip-sgd tune over='{optimizer.lr: loguniform(1e-3,1)}' algorithm=dpsgd,exact_diffusion topology=ring,torus
 """
@@ -87,45 +87,49 @@ OWN = {
     "jobs": "0",
     "out": "",
 }
-MOST = 10_000  # trials
-PROBES = 12  # points of a method of which one must be valid before anything runs
-MORE_WORK = ("local_steps", "local_epochs", "accumulate", "batch", "interval")  # in a round
-OF_TRAINING = ("suboptimality", "distance")  # metrics of convex tasks that no test set has a part in
+MOST = 10_000  # the maximum of trials=
+PROBES = 12  # how many points of a method are checked before the search; one of them must be valid
+MORE_WORK = ("local_steps", "local_epochs", "accumulate", "batch", "interval")  # these add computation to a round
+OF_TRAINING = ("suboptimality", "distance")  # metrics of convex tasks that do not use a test set
 SUBOPTIMALITY = f"{AVERAGED}suboptimality"
+_ONLY_METHOD = "all"  # the method's name, in the table and in file names, if no option has several values
 
 
 def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
-    """The command; returns its exit status."""
+    """Run `gossip-sgd tune`, and return its exit status."""
     return run_command(USAGE, arguments, say, partial(_tune, arguments, say))
 
 
 def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
-    own, given = split_options(arguments, OWN)
-    trials, seeds = (parse_count(name, own[name], OWN[name]) for name in ("trials", "seeds"))
-    jobs = parse_count("jobs", own["jobs"], "2", least=0)
-    factor = _parse_stress(own["stress"])
-    _check_options(own, given, trials)
-    over, named = ranges.read(own["over"]), methods(given)
-    spaces = _spaces(over, named)
-    # what is wrong is said before anything runs
-    firsts = [_start_first_trial(options, spaces[name], trials) for name, options in named.items()]
+    tune_options, train_options = split_options(arguments, OWN)
+    trials = parse_count("trials", tune_options["trials"], OWN["trials"])
+    seeds = parse_count("seeds", tune_options["seeds"], OWN["seeds"])
+    jobs = parse_count("jobs", tune_options["jobs"], "2", least=0)
+    factor = _parse_stress(tune_options["stress"])
+    _check_options(tune_options, train_options, trials)
+    over = ranges.read(tune_options["over"])
+    method_options = methods(train_options)
+    spaces = _spaces_by_method(over, method_options)
+    # Report invalid options before any trial runs.
+    started = [_start_first_trial(options, spaces[name], trials) for name, options in method_options.items()]
+    first_configs = {name: config for name, (config, _) in zip(method_options, started)}
     personalized = any(
-        _personalizes(options, spaces[name], first) for (name, options), (first, _) in zip(named.items(), firsts)
+        _personalizes(options, spaces[name], first_configs[name]) for name, options in method_options.items()
     )
-    task = firsts[0][1]
+    first_config, task = started[0]
     measured = _list_metrics(task, personalized)
-    metric = _metric(own["metric"], measured, personalized)
-    warnings = list(_find_use_of_test_set(metric, measured, firsts[0][0], task))
-    warnings += _find_unequal_work(over, [first for first, _ in firsts])
+    metric = _metric(tune_options["metric"], measured, personalized)
+    warnings = list(_find_use_of_test_set(metric, measured, first_config, task))
+    warnings += _find_unequal_work(over, list(first_configs.values()))
     if personalized:
         warnings += _find_unfairness_to_personalized(metric, measured, task)
-    for (name, options), (first, _) in zip(named.items(), firsts):
-        warnings += unused.describe_ignored_options(first, [*options, *spaces[name]])
+    for name, options in method_options.items():
+        warnings += unused.describe_ignored_options(first_configs[name], [*options, *spaces[name]])
         if grid := grids.describe_unused_grid(compose_cached(tuple(options), hydra=True), ignored=["seed", *over]):
             warnings.append(f"tune does not run the config's grid. To tune each of its cells, add {grid}")
     for warning in dict.fromkeys(warnings):
         say(f"warning: {warning}")
-    folder = Path(own["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
+    folder = Path(tune_options["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
     folder.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
 
@@ -135,76 +139,78 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         return parallel_map(run_trial, *zip(*todo), unit="trial", processes=jobs)
 
     tuner = Tuner(folder / "trials.jsonl", metric, range(1000, 1000 + seeds), run, plan_trial)
-    found: dict[str, list[Trial]] = {}
-    commands, notes = [], []
-    for name, options in named.items():
-        if own["sampler"] != "local" and has_former_points(tuner, options, spaces[name], trials):
+    results: dict[str, list[Trial]] = {}
+    commands = []
+    notes = []
+    for name, options in method_options.items():
+        for_method = "" if name == _ONLY_METHOD else f" for {name}"
+        if tune_options["sampler"] != "local" and has_former_points(tuner, options, spaces[name], trials):
             notes.append(
-                f"note: the search for {name} began before 0.7.0 and keeps its points, which cover the ranges unevenly. "
+                f"note: the search{for_method} began before 0.7.0 and keeps its points, which cover the ranges unevenly. "
                 "For even points, pass a new folder as out="
             )
-        found[name] = search(tuner, options, spaces[name], trials, own["sampler"], own["halving"] == "true")
+        results[name] = search(
+            tuner, options, spaces[name], trials, tune_options["sampler"], tune_options["halving"] == "true"
+        )
         if factor is not None:
-            found[name], survived, told = stress_rates(tuner, found[name], spaces[name], factor)
-            if told:
-                notes.append(f"{'stress test' if survived else 'warning: stress test'} of {name}: {'; '.join(told)}")
-        if not math.isnan(found[name][0].value):
-            commands.append(_write_recipe(folder, name, found[name][0]))
-    say(f"\n{table(found, metric, over)}\n")
+            results[name], survived, stress_notes = stress_rates(tuner, results[name], spaces[name], factor)
+            if stress_notes:
+                prefix = "" if survived else "warning: "
+                notes.append(f"{prefix}stress test of the tuned learning rate{for_method}: {'; '.join(stress_notes)}")
+        if not math.isnan(results[name][0].value):
+            commands.append(_write_recipe(folder, name, results[name][0]))
+    say(f"\n{table(results, metric, over)}\n")
     for note in notes:
         say(note)
     for reason in tuner.trials.outdated:
         say(f"note: trials stored in {tuner.memory} were repeated, because {reason}")
     if tuner.refusals:
-        say(f"note: some trials were refused and left out, such as {next(iter(tuner.refusals.values()))}")
+        say(
+            f"note: some trials were skipped because their options are invalid, such as {next(iter(tuner.refusals.values()))}"
+        )
     if seeds == 1:
         say("note: one seed may favour a value that diverges on others. seeds=2 averages two runs of each trial")
     path = folder / "tuned.png"
-    figure(found, metric).savefig(path, dpi=150)
+    figure(results, metric).savefig(path, dpi=150)
     say(f"figure: {path}")
     if commands:
-        commands.append(shlex.join(["gossip-sgd", "compare", f"{folder}/runs", f"y={_on_test_set(metric, measured)}"]))
+        commands.append(shlex.join(["gossip-sgd", "compare", f"{folder}/runs", f"y={_test_metric(metric, measured)}"]))
         say("\n".join(["to train the tuned methods on other seeds and compare them:", *commands]))
 
 
 def _parse_stress(text: str) -> float | None:
-    """The factor of the stress test; None if there is none."""
+    """Parse `stress=` into the factor of the stress test, or None if the test is disabled."""
     if text in ("true", "false"):
         return FACTOR if text == "true" else None
     factor = parse_number("stress", text, OWN["stress"])
     if factor <= 1:
-        raise ValueError(
-            f"stress={text} is not above 1. It multiplies the tuned learning rate. Give stress={FACTOR}, or stress=false."
-        )
+        raise ValueError(f"stress must be > 1, true or false, got {text}. It multiplies the tuned learning rate.")
     return factor
 
 
-def _check_options(own: Mapping[str, str], given: Sequence[str], trials: int) -> None:
-    if not own["over"]:
-        raise ValueError(f"over=… is missing. It says what is tuned. {ranges.REMEDY}")
+def _check_options(tune_options: Mapping[str, str], given: Sequence[str], trials: int) -> None:
+    if not tune_options["over"]:
+        raise ValueError(f"over=… is missing. It defines the search space. {ranges.REMEDY}")
     if trials > MOST:
-        raise ValueError(f"trials={trials} is beyond {MOST}. Each is several runs. Give trials={OWN['trials']}, say.")
-    if own["sampler"] not in SAMPLERS:
-        raise ValueError(
-            f"sampler={own['sampler']} is neither even nor optuna nor local. It chooses the points. Give one of these."
-        )
-    if own["sampler"] == "optuna":
+        raise ValueError(f"trials must be at most {MOST}, got {trials}")
+    if tune_options["sampler"] not in SAMPLERS:
+        raise ValueError(f"sampler must be even, optuna or local, got {tune_options['sampler']!r}")
+    if tune_options["sampler"] == "optuna":
         sampling.check()
-    if own["halving"] not in ("true", "false"):
-        raise ValueError(
-            f"halving={own['halving']} is neither true nor false. It says whether trials are cut short. Give one of these."
-        )
+    if tune_options["halving"] not in ("true", "false"):
+        raise ValueError(f"halving must be true or false, got {tune_options['halving']!r}")
     if any(re.match(r"\+*seed=", option) for option in given):
         raise ValueError(
-            "seed=… has no effect here. Trials have seeds of their own, from 1000 on. Give seeds=3 for three runs of each trial."
+            "seed=… has no effect in tune, whose trials use the seeds from 1000 on. Pass seeds=3 for three runs of each trial."
         )
 
 
 def _start_first_trial(
     options: Sequence[str], space: Mapping[str, ranges.Values], trials: int
 ) -> tuple[RunConfig, Task]:
-    """The config and the task of a point that is valid. If a sample of the points has none, the first one's error is raised."""
-    points, errors = ranges.points(space, trials), []
+    """Return the config and task of the first valid point in a sample of the space. If none is valid, raise the first error."""
+    points = ranges.points(space, trials)
+    errors = []
     for point in points[:: math.ceil(len(points) / PROBES)]:
         try:
             first = make_config([*options, *words(normalise_point(options, space, point))])
@@ -215,7 +221,7 @@ def _start_first_trial(
 
 
 def _find_use_of_test_set(metric: str, measured: Collection[str], config: RunConfig, task: Task) -> Iterator[str]:
-    """A warning if the search selects on the test set, with a remedy that the task accepts."""
+    """Yield a warning if the search selects on the test set, with a remedy that suits the task."""
     name = metric.rpartition("/")[2]
     if not metric.startswith("eval/") or name.startswith("val_") or name in OF_TRAINING:
         return
@@ -230,27 +236,27 @@ def _find_use_of_test_set(metric: str, measured: Collection[str], config: RunCon
     yield f"the options are chosen on the test set, which makes the result optimistic. {remedy}"
 
 
-def _find_unequal_work(over: Mapping[str, ranges.Values], firsts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """A warning if some trials would get more computation than others."""
-    in_rounds = any(all(first.get(key) is None for key in ("budget", "epochs", "tokens")) for first in firsts)
+def _find_unequal_work(over: Mapping[str, ranges.Values], configs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield a warning if some trials would get more computation than others."""
+    in_rounds = any(all(config.get(key) is None for key in ("budget", "epochs", "tokens")) for config in configs)
     more_work = [key for key in MORE_WORK if key in over]
     if in_rounds and more_work:
         yield (
-            f"in equal rounds, a larger {more_work[0]} gets more computation, which is unfair. "
-            "Give budget=simulated:SECONDS or epochs=…"
+            f"with a fixed number of rounds, a larger {more_work[0]} gets more computation, which is unfair. "
+            "Pass budget=simulated:SECONDS or epochs=…"
         )
 
 
 def _find_unfairness_to_personalized(metric: str, measured: Collection[str], task: Task) -> Iterator[str]:
-    """What would misjudge a method whose workers keep their own models."""
+    """Yield warnings if the metric or the test set would misjudge a method that trains a personalized model per worker."""
     if metric.startswith(AVERAGED):
-        yield "a method personalizes, and none of its workers uses the averaged model. Leave out metric=…"
+        yield "a method is personalized, so none of its workers uses the averaged model. Leave out metric=…"
     if supports(task, CanHoldOut) and not personal_metric(measured, (OWN_TEST,)):
-        yield "a method personalizes, and the workers have no test sets of their own. worker_tests=0.2 holds them out"
+        yield "a method is personalized, but the workers have no local test sets. Pass worker_tests=0.2 to hold them out"
 
 
-def _on_test_set(metric: str, measured: Collection[str]) -> str:
-    """The metric by which the tuned methods are compared."""
+def _test_metric(metric: str, measured: Collection[str]) -> str:
+    """Return the test-set counterpart of the tuning metric, by which the tuned methods are compared."""
     tested = metric.replace("/val_", "/")
     if not personal_metric(measured, (OWN_TEST,)) and f"/{OWN_VALIDATION}" in metric:
         return tested.replace(f"/{OWN_TEST}", "/")
@@ -258,7 +264,10 @@ def _on_test_set(metric: str, measured: Collection[str]) -> str:
 
 
 def _write_recipe(folder: Path, name: str, best: Trial) -> str:
-    """Write the options of a method's best trial into a file that works in a copy of the project; the command that runs it."""
+    """Write the best trial's options to a recipe file, and return the command that trains with it.
+
+    The search path is made relative, so that the file also works in a copy of the project.
+    """
     options = [_make_relative(option) for option in best.method if option != "track=off"]
     file = re.sub(r"[^\w.-]+", "-", name)
     text = yaml.safe_dump([*options, *words(best.point)], allow_unicode=True)
@@ -268,7 +277,7 @@ def _write_recipe(folder: Path, name: str, best: Trial) -> str:
 
 
 def _make_relative(option: str) -> str:
-    """`hydra.searchpath` with its folders relative to the working directory; any other option as it is."""
+    """Make the folders of a `hydra.searchpath` override relative to the working directory. Leave other overrides unchanged."""
     if not option.startswith("hydra.searchpath="):
         return option
     paths = OverridesParser.create().parse_override(option).value()
@@ -281,17 +290,24 @@ def _make_relative(option: str) -> str:
     return format_override("hydra.searchpath", relative)
 
 
-def _spaces(over: dict[str, Any], named: dict[str, list[str]]) -> dict[str, dict[str, Any]]:
-    """What is tuned for each method: the options that it has. One that no method has stays, so that it is refused."""
-    having = {
-        key: [name for name, options in named.items() if re.fullmatch(r"\w+\.[\w.]+", key) and has_option(key, options)]
+def _spaces_by_method(over: dict[str, Any], method_options: dict[str, list[str]]) -> dict[str, dict[str, Any]]:
+    """Restrict the search space to the options that each method has. An option that none has is kept, to raise an error."""
+    methods_with = {
+        key: [
+            name
+            for name, options in method_options.items()
+            if re.fullmatch(r"\w+\.[\w.]+", key) and has_option(key, options)
+        ]
         for key in over
     }
-    return {name: {key: over[key] for key in over if name in (having[key] or named)} for name in named}
+    return {
+        name: {key: over[key] for key in over if name in (methods_with[key] or method_options)}
+        for name in method_options
+    }
 
 
 def _personalizes(options: Sequence[str], space: Mapping[str, ranges.Values], first: RunConfig) -> bool:
-    """Whether the workers of a method keep their own models, in its first trial or with any algorithm that is tried."""
+    """Return whether a method trains personalized models, in its first trial or with any algorithm in the search space."""
     found = [check_parts(first).algorithm.personalizes]
     for key in space.keys() & {"algorithm", "recipe"}:
         for choice in space[key]:
@@ -301,14 +317,14 @@ def _personalizes(options: Sequence[str], space: Mapping[str, ranges.Values], fi
 
 
 def _list_metrics(task: Task, of_workers: bool) -> dict[str, float]:
-    """An evaluation of the task's start: of the averaged model, and if asked of one worker."""
+    """Evaluate the task's initial model to find out which metrics exist. `of_workers` includes the per-worker metrics."""
     x = task.initial()[None]
     found = metrics.measure_models(task, metrics.LocalNetwork(), x, torch.zeros(1), individually=of_workers)
     return dict(found)
 
 
 def _metric(asked: str, measured: Mapping[str, float], personalized: bool) -> str:
-    """The metric that is asked for, or the default; ValueError if the task does not measure it."""
+    """Return the requested metric, or the default. Raise ValueError if the task does not measure it."""
     if not asked and SUBOPTIMALITY in measured and not personalized:
         return SUBOPTIMALITY
     if not asked:
@@ -319,32 +335,35 @@ def _metric(asked: str, measured: Mapping[str, float], personalized: bool) -> st
 
 
 def methods(options: Sequence[str]) -> dict[str, list[str]]:
-    """Every combination of options with several values, written as for a sweep, by the words in which they differ.
+    """Expand options with several values, as in a sweep, into all combinations, keyed by the overrides in which they differ.
 
     >>> methods(["algorithm=dpsgd,choco", "topology.edges=[[0,1],[1,2]]"])["algorithm=choco"]
     ['algorithm=choco', 'topology.edges=[[0,1],[1,2]]']
     """
-    each, parser = [], OverridesParser.create()
+    alternatives = []
+    parser = OverridesParser.create()
     with raise_as_value_error():
-        for word in command_line.translate_arguments(options, CONF):
-            if word in ("-m", "--multirun"):  # several values define several methods anyway
+        for argument in command_line.translate_arguments(options, CONF):
+            if argument in ("-m", "--multirun"):  # several values define several methods anyway
                 continue
-            if word.startswith("-"):
+            if argument.startswith("-"):
                 raise ValueError(
-                    f"{word} is a flag of train only. tune takes --config-dir, --config-path and --config-name."
+                    f"{argument} is a flag of train only. tune takes --config-dir, --config-path and --config-name."
                 )
-            found = parser.parse_override(word)
-            values = found.sweep_string_iterator() if found.is_sweep_override() else ()
+            override = parser.parse_override(argument)
+            values = override.sweep_string_iterator() if override.is_sweep_override() else ()
             values = [value.replace("\\:", ":") for value in values]  # Hydra escapes it needlessly
-            each.append([f"{found.get_key_element()}={value}" for value in values] or [word])
-    several = [k for k, values in enumerate(each) if len(values) > 1]
-    return {
-        " ".join(chosen[k] for k in several) or "all": _expand_recipes(chosen) for chosen in itertools.product(*each)
-    }
+            alternatives.append([f"{override.get_key_element()}={value}" for value in values] or [argument])
+    swept = [k for k, values in enumerate(alternatives) if len(values) > 1]
+    method_options = {}
+    for chosen in itertools.product(*alternatives):
+        name = " ".join(chosen[k] for k in swept) or _ONLY_METHOD
+        method_options[name] = _expand_recipes(chosen)
+    return method_options
 
 
 def _expand_recipes(options: Sequence[str]) -> list[str]:
-    """The options of each `recipe=FILE.yaml` in its place. A tuned recipe lists them."""
+    """Replace each `recipe=FILE.yaml` with the overrides in the file, so that the tuned recipe lists them."""
     expanded = []
     for option in options:
         if option.startswith("recipe="):

@@ -1,1 +1,1 @@
-"""Tuning: the best options of each method at equal budget, by successive halving."""
+"""Tunes the options of each method with equal budgets, by successive halving or local search."""

@@ -1,4 +1,4 @@
-"""Successive halving: all points train a little, the best third goes on (Jamieson and Talwalkar 2016, arXiv 1502.07943)."""
+"""Successive halving: train all points briefly, and the best third for longer (Jamieson and Talwalkar 2016, arXiv 1502.07943)."""
 
 import contextlib
 import itertools
@@ -32,18 +32,19 @@ Point = Mapping[str, Any]  # the values of the tuned options
 
 
 class RefusedOptions(ValueError):
-    """The options of a trial describe no run."""
+    """The options of a trial are invalid."""
 
 
 @dataclass(frozen=True)
 class Trial:
-    """A point of a method that ran for so many rounds.
+    """The result of training a method at one point of the search space.
 
     Attributes:
-        method: its options.
-        point: the values that are tuned.
-        rounds: of its rung. A point with other local steps, say, runs the same share of its own length.
-        value: of the metric, mean over the seeds; NaN if a run diverged.
+        method: the method's options.
+        point: the values of the tuned options.
+        rounds: the length of the rung. A point that changes the full length, for example through its local steps, runs the same
+            fraction of that length.
+        value: the metric, averaged over the seeds, or NaN if a run diverged.
     """
 
     method: tuple[str, ...]
@@ -53,33 +54,35 @@ class Trial:
 
 
 class _Stopped(Exception):
-    """Ends a run of which only the beginning is wanted."""
+    """Raised to stop a run early."""
 
 
 def measured(
     options: Sequence[str], rounds: int | None, seeds: Iterable[int], metric: str, share: float = 1.0
 ) -> float:
-    """The metric at the end of a run, mean over the seeds; NaN if a run diverged. ValueError names options that are wrong.
+    """Train once per seed, and return the mean of the final metric, or NaN if a run diverged.
 
-    With `rounds=None` the options set the length. With a `share` below 1, the run keeps its schedule, and stops after its
-    warm-up and this share of the other rounds.
+    With `rounds=None`, the options set the length. With `share` below 1, the run keeps its schedule, but stops after the warm-up
+    and that fraction of the remaining rounds.
+
+    Raises `RefusedOptions`, a ValueError, if the options are invalid.
     """
     length = _choose_length(rounds)
-    found = []
+    values = []
     for seed in seeds:
         try:
             objects: dict[str, Any] = {}  # so that the task is loaded once
-            chosen = make_config(options, objects, seed=seed, **length)
-            setup = build(chosen, objects)._replace(tests_workers=not metric.startswith("eval/average/"))
-            last = _train_to_end(chosen, setup) if share >= 1 else _train_beginning(chosen, setup, share)
+            config = make_config(options, objects, seed=seed, **length)
+            setup = build(config, objects)._replace(tests_workers=not metric.startswith("eval/average/"))
+            last = _train_to_end(config, setup) if share >= 1 else _train_beginning(config, setup, share)
         except gossip.NotFinite:
             return math.nan
-        except (ValueError, InstantiationException) as error:  # as text, which also another process can send
+        except (ValueError, InstantiationException) as error:  # only the text can be sent between processes
             raise RefusedOptions(f"{' '.join(options)}: {format_error(error)}") from None
         if last is None:
             return math.nan
-        found.append(get_metric(last, metric))
-    return sum(found) / len(found)
+        values.append(get_metric(last, metric))
+    return sum(values) / len(values)
 
 
 def _choose_length(rounds: int | None) -> dict[str, int]:
@@ -87,8 +90,9 @@ def _choose_length(rounds: int | None) -> dict[str, int]:
 
 
 def identify_trial(options: Sequence[str], rounds: int | None, seeds: Sequence[int], *measure: Any) -> TrialKey:
-    """The key of the trial with these arguments of `run_trial`."""
-    arguments, configs = (options, rounds, seeds, *measure), []
+    """Return the lookup key of the trial that `run_trial` would run with these arguments."""
+    arguments = (options, rounds, seeds, *measure)
+    configs = []
     try:
         unresolved = compose_cached(tuple(options))
         for seed in seeds:
@@ -103,17 +107,18 @@ def identify_trial(options: Sequence[str], rounds: int | None, seeds: Sequence[i
 
 
 def _train_to_end(config: RunConfig, setup: Setup) -> dict[str, float] | None:
-    """The last evaluation; None if the run has diverged before."""
+    """Train, and return the final evaluation, or None if the run diverged."""
     evaluations: list[dict[str, float]] = []
     train(config, setup, evaluations.append)
     return evaluations[-1] if evaluations[-1]["round"] == config["rounds"] else None
 
 
 def _train_beginning(config: RunConfig, setup: Setup, share: float) -> dict[str, float] | None:
-    """The evaluation after the warm-up and a share of the other rounds; None if the run has diverged."""
+    """Train for the warm-up and the fraction `share` of the rest. Return the evaluation there, or None after divergence."""
     warm_up = min(1.0, count_warmup_steps(config, setup.task) / max(1, count_steps(config)))
     stop = max(1, math.ceil(config["rounds"] * (warm_up + share * (1 - warm_up))))
-    find_divergence, last = Divergence(), list[dict[str, float]]()
+    find_divergence = Divergence()
+    last: list[dict[str, float]] = []
 
     def watch(entry: dict[str, Any]) -> None:
         if "event" not in entry and find_divergence(entry) is None and entry["round"] >= stop:
@@ -130,7 +135,7 @@ def _train_beginning(config: RunConfig, setup: Setup, share: float) -> dict[str,
 def run_trial(
     options: Sequence[str], rounds: int | None, seeds: Iterable[int], metric: str, share: float = 1.0
 ) -> float | str:
-    """`measured`, or the reason why these options are refused: one such point does not end a search."""
+    """Return the result of `measured`, or the error message for invalid options, so that one bad point ends no search."""
     try:
         return measured(options, rounds, seeds, metric, share)
     except RefusedOptions as error:
@@ -138,12 +143,12 @@ def run_trial(
 
 
 def plan_plain_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:
-    """The options and the rounds of a trial whose point has no effect on its length."""
+    """Return the options and the rounds of a trial whose point has no effect on its length."""
     return (*method, *words(point)), rounds
 
 
 def lengths(points: int, rounds: int) -> list[int]:
-    """The rounds of the trials, the shortest first: a third of the points goes on to three times as many.
+    """Return the rounds of each rung, shortest first. Each rung has a third of the points and three times the rounds.
 
     >>> lengths(points=18, rounds=300), lengths(points=18, rounds=20)
     ([33, 100, 300], [7, 20])
@@ -153,18 +158,18 @@ def lengths(points: int, rounds: int) -> list[int]:
 
 
 class Tuner:
-    """Trials of one or more methods, each kept in a file, so that a search that was interrupted goes on.
+    """Runs the trials of one or more methods, and stores them in a file so that an interrupted search can resume.
 
     Args:
-        memory: the file, a line of JSON for each trial.
-        metric: what is tuned for.
-        seeds: of the trials; no reported run should use them.
-        run: calls `run_trial` for many lists of arguments, in several processes or one after the other.
-        plan_trial: gives the options and rounds of a trial from its method, its point and the rounds of its rung.
+        memory: the file, with one JSON line per trial.
+        metric: the metric to optimize.
+        seeds: the seeds of the trials. Reported runs should use other seeds.
+        run: calls `run_trial` for each tuple of arguments, in parallel or sequentially.
+        plan_trial: returns a trial's options and rounds, given its method, its point and the rounds of its rung.
 
     Attributes:
-        refusals: why trials did not run, by their options.
-        trials: those in the file.
+        refusals: the error messages of invalid trials, by their options.
+        trials: the stored trials.
     """
 
     def __init__(
@@ -175,14 +180,20 @@ class Tuner:
         run: Callable[[list[tuple]], Iterable[float | str]] = lambda jobs: itertools.starmap(run_trial, jobs),
         plan_trial: Callable[[Sequence[str], Point, int], tuple[tuple[str, ...], int | None]] = plan_plain_trial,
     ) -> None:
-        self.memory, self.metric, self.seeds = memory, metric, tuple(seeds)
-        self.run, self.plan_trial = run, plan_trial
+        self.memory = memory
+        self.metric = metric
+        self.seeds = tuple(seeds)
+        self.run = run
+        self.plan_trial = plan_trial
         self.trials = Trials(memory)
         self.known: dict[str, float] = self.trials.known
         self.refusals: dict[tuple[str, ...], str] = {}
 
     def __call__(self, method: Sequence[str], points: Sequence[Point], rounds: int, count: int = 0) -> list[Trial]:
-        """Tune a method within `rounds`: all trials, the best of the longest first, with the `lengths` of `count` points."""
+        """Run successive halving up to `rounds`, and return all trials, longest first and best first within each length.
+
+        The rungs are planned for `count` points, by default `len(points)`.
+        """
         tried: list[Trial] = []
         alive = list(points)
         rungs = lengths(count or len(alive), rounds)
@@ -190,48 +201,48 @@ class Tuner:
             trials = self.run_trials(method, alive, length)
             tried = trials + tried
             promoted = [trial.point for trial in trials[: math.ceil(len(trials) / THIRD)]]
-            # A short trial may be refused where a long one is not, as if one round exceeds its part of the budget.
+            # A short trial may be invalid although a long one is valid, for example if one round exceeds its budget.
             alive = promoted + [point for point in alive if all(point != trial.point for trial in trials)]
         return tried
 
     def run_trials(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[Trial]:
-        """The trials of these points at one length, the best first, without those that are refused."""
+        """Run each point for `rounds` rounds, and return the trials, best first. Invalid points are omitted."""
         outcomes = zip(points, self._run_missing(method, points, rounds))
         trials = [Trial(tuple(method), point, rounds, found) for point, found in outcomes if found is not None]
         return sorted(trials, key=lambda trial: self.rank(trial.value))
 
     def rank(self, value: float) -> float:
-        """Lower is better; runs that diverged come last."""
+        """Convert a metric to a sort key: lower is better, and a diverged run comes last."""
         if math.isnan(value):
             return math.inf
         return -value if higher_is_better(self.metric) else value
 
     def costs(self, method: Sequence[str], rounds: int, points: Sequence[Point]) -> list[float]:
-        """The rank of each point after so many rounds."""
+        """Return each point's sort key (see `rank`) after `rounds` rounds."""
         return [self.rank(value) for value in self.values(method, points, rounds)]
 
     def values(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[float]:
-        """The metric of each point after so many rounds; NaN if it diverged or is refused."""
+        """Return each point's metric after `rounds` rounds, or NaN if it diverged or is invalid."""
         return [math.nan if found is None else found for found in self._run_missing(method, points, rounds)]
 
     def run_beginnings(
         self, method: Sequence[str], point: Point, rounds: int, seeds: Sequence[int], share: float
     ) -> list[float | None]:
-        """For each seed, the metric of a trial that is stopped early (see `measured`); None if it is refused."""
+        """Run a trial that stops early (see `measured`), and return its metric for each seed, or None if it is invalid."""
         planned = self.plan_trial(method, point, rounds)
         return self._run_jobs([(*planned, (seed,), self.metric, share) for seed in seeds])
 
     def _run_missing(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[float | None]:
-        """The metric of each point, from the file where it is known; None if the point is refused."""
+        """Return each point's metric, or None if it is invalid. Only trials that are not stored yet are run."""
         jobs = [(*self.plan_trial(method, point, rounds), self.seeds, self.metric) for point in points]
         return self._run_jobs(jobs)
 
     def _run_jobs(self, jobs: Sequence[tuple]) -> list[float | None]:
-        """The result of `run_trial` for each list of arguments, from the file where it is known; None if it is refused."""
+        """Return the metric for each tuple of `run_trial` arguments, or None if they are invalid. Stored results are reused."""
         keys = [identify_trial(*job) for job in jobs]
         missing = {key.identity: key for key in keys if key not in self.trials}
         results = self.run([tuple(key.arguments) for key in missing.values()])
-        for result, key in zip(results, missing.values()):  # in this order the bar comes to its end
+        for result, key in zip(results, missing.values()):  # `results` first, so that its progress bar finishes
             if isinstance(result, str):
                 self.refusals[key.arguments[0]] = result
             else:
@@ -241,7 +252,7 @@ class Tuner:
 
 
 def words(point: Point) -> list[str]:
-    """The options of a point, as on the command line.
+    """Format a point as command-line overrides.
 
     >>> words({"optimizer.lr": 0.1, "overlap": True})
     ['optimizer.lr=0.1', 'overlap=true']

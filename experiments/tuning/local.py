@@ -2,7 +2,8 @@
 
 With few trials and many options, it makes better use of a sensible start than points that are spread over all ranges.
 
-A new momentum μ keeps η / (1 − μ), and η stays a factor of 1.25 below any that broke down.
+When the momentum μ changes, η changes too, so that η / (1 − μ) is constant. The chosen η stays a factor of 1.25 below any that
+broke down.
 """
 
 import math
@@ -11,10 +12,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from experiments.tuning.halving import Point, Trial
 from experiments.tuning.ranges import Values, is_number, round_within
 
-FACTOR = 1.5  # of the first steps in a logarithmic range
-SHARE = 0.2  # of a uniform range, for the first steps
+FACTOR = 1.5  # the initial multiplicative step in a logarithmic range
+SHARE = 0.2  # the initial step in a uniform range, as a fraction of its width
 REFINEMENTS = 3  # how often the steps are halved
-MARGIN = 1.25  # the factor that a chosen step size keeps from one that broke down
+MARGIN = 1.25  # the chosen step size stays this factor below one that broke down
 
 
 def search_locally(
@@ -24,16 +25,16 @@ def search_locally(
     cost: Callable[[Point], float | None],
     normalise: Callable[[Point], Point] = dict,
 ) -> None:
-    """Call `cost` for at most so many points, the start first.
+    """Minimize `cost` by compass search from `start`, evaluating at most `trials` points.
 
-    The options take turns, in the order of `space`. One moves on for as long as that helps: a number to its neighbour in a
-    list or by a step in a range, any other value to each alternative. After a turn of all options without a gain, the steps are
-    halved.
+    The options are varied one at a time, in the order of `space`. A numeric option keeps moving while the cost falls, to the next
+    value of its list or by a step in its range. Any other option tries each alternative. After a pass over all options without
+    improvement, the steps are halved.
 
     Args:
         start: a value for every option.
-        cost: lower is better, and infinity is a run that diverged. None is a point that is refused, which counts as no trial.
-        normalise: gives the point that is run. Points with the same result are one trial.
+        cost: lower is better, and infinity means that the run diverged. None marks an invalid point, which uses up no trial.
+        normalise: maps a point to the one that is run. Points that map to the same one count as one trial.
 
     >>> from experiments.tuning.local import search_locally
     >>> tried = []
@@ -48,7 +49,7 @@ def search_locally(
 
 
 def choose_with_margin(trials: Sequence[Trial], space: Mapping[str, Values], higher_is_better: bool) -> Trial:
-    """The best of these sorted trials, unless a slightly larger step size broke down. Then the best that keeps a distance.
+    """Return the best of the sorted trials, or the best with a safety margin if a slightly larger step size broke down.
 
     The best learning rate of a few seeds often lies at the edge of stability, and diverges on other seeds. Step sizes are the
     logarithmic ranges.
@@ -67,23 +68,23 @@ def choose_with_margin(trials: Sequence[Trial], space: Mapping[str, Values], hig
         values = space[key]
         if isinstance(values, list) or not values[2]:
             continue
-        line = [trial for trial in trials if {**trial.point, key: value} == best.point]
-        broken = [trial.point[key] for trial in line if is_broken(trial) and trial.point[key] > value]
+        along_axis = [trial for trial in trials if {**trial.point, key: value} == best.point]
+        broken = [trial.point[key] for trial in along_axis if is_broken(trial) and trial.point[key] > value]
         limit = min(broken, default=math.inf) / MARGIN
-        safe = [trial for trial in line if trial.point[key] <= limit and not is_broken(trial)]
+        safe = [trial for trial in along_axis if trial.point[key] <= limit and not is_broken(trial)]
         if value > limit and safe:
             return safe[0]
     return best
 
 
 def broke_down(value: float, best: float, higher_is_better: bool) -> bool:
-    """Whether a run diverged, lost a tenth of the best accuracy, or has twice the best loss."""
+    """Return whether a run diverged, lost a tenth of the best accuracy, or has twice the best loss."""
     limit = find_breakdown_limit(best, higher_is_better)
     return not (value >= limit if higher_is_better else value <= limit)
 
 
 def find_breakdown_limit(best: float, higher_is_better: bool) -> float:
-    """The worst value that is no breakdown beside the best one."""
+    """Return the worst value of the metric that does not count as a breakdown, given the best value."""
     return best - 0.1 * abs(best) if higher_is_better else best + abs(best)
 
 
@@ -98,14 +99,18 @@ class _Search:
         cost: Callable[[Point], float | None],
         normalise: Callable[[Point], Point],
     ) -> None:
-        self._space, self._trials_left, self._cost, self._normalise = space, trials, cost, normalise
+        self._space = space
+        self._trials_left = trials
+        self._cost = cost
+        self._normalise = normalise
         self._seen: list[Point] = []
         self._directions = dict.fromkeys(space, 1)  # the one that has helped last is tried first
-        self._best, self._least = dict(start), math.inf
+        self._best = dict(start)
+        self._least = math.inf
         self._try_point(self._best)
 
     def improve(self, scale: float) -> bool:
-        """Give every option a turn; returns whether the best point has changed."""
+        """Vary each option in turn, and return whether the best point has changed."""
         before = self._best
         for key, values in self._space.items():
             if isinstance(values, list) and not all(map(is_number, values)):
@@ -120,18 +125,19 @@ class _Search:
         return self._best is not before
 
     def _walk(self, key: str, direction: int, scale: float) -> bool:
-        """Move one option for as long as that helps; returns whether it has."""
-        before, values = self._best, self._space[key]
+        """Move one option in one direction while the cost falls, and return whether the best point has changed."""
+        before = self._best
+        values = self._space[key]
         for value in _steps(values, before[key], direction, scale):
             improved = self._try_point(self._move(key, value))
-            # While every run diverges, nothing but smaller step sizes can show the way.
+            # While every run diverges, keep lowering the step size even without improvement.
             escapes = math.isinf(self._least) and direction < 0 and isinstance(values, tuple) and values[2]
             if not (improved or escapes) or not self._trials_left:
                 break
         return self._best is not before
 
     def _move(self, key: str, value: float) -> dict[str, object]:
-        """The best point with one new value. With a momentum μ, the learning rate moves too, so that η / (1 − μ) stays."""
+        """Return the best point with one value changed. A new momentum μ also changes η, to keep η / (1 − μ) constant."""
         point = self._best | {key: value}
         rate = key.removesuffix("momentum") + "lr"
         rates = self._space.get(rate)
@@ -151,12 +157,13 @@ class _Search:
         self._trials_left -= 1
         if cost >= self._least:
             return False
-        self._best, self._least = point, cost
+        self._best = point
+        self._least = cost
         return True
 
 
 def _steps(values: Values, start: float, direction: int, scale: float) -> Iterator[float]:
-    """The values that follow `start` in one direction, up to the end of the list or range."""
+    """Yield the values that follow `start` in one direction, up to the end of the list or range."""
     if isinstance(values, list):
         yield from sorted((value for value in values if direction * (value - start) > 0), reverse=direction < 0)
         return

@@ -1,4 +1,4 @@
-"""What is tuned: options and their values, lists or ranges, as points that cover them evenly."""
+"""Parses the search space, a list or range of values for each option, and covers it evenly with points."""
 
 import itertools
 import math
@@ -13,63 +13,62 @@ Values = list[Any] | tuple[float, float, bool]  # a list, or a range: low, high,
 
 
 def read(text: str) -> dict[str, Values]:
-    """The options of `over={optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}`.
+    """Parse a search space such as `{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}`.
 
-    A list stays one, a range becomes (low, high, whether logarithmic).
+    A list stays a list, and a range becomes (low, high, is_logarithmic).
 
     >>> read("{optimizer.lr: loguniform(1e-3, 1), batch: [16, 32]}")
     {'optimizer.lr': (0.001, 1.0, True), 'batch': [16, 32]}
     """
-    # a comma inside brackets would end a value of YAML
+    # Without quotes, YAML would split a range at its comma.
     quoted = RANGE.sub(lambda found: f"'{found[0]}'", text)
     try:
         given = yaml.safe_load(quoted)
     except yaml.YAMLError as error:
         raise ValueError(f"over={text} cannot be read ({' '.join(str(error).split())}). {REMEDY}") from None
     if not isinstance(given, dict) or not given:
-        raise ValueError(f"over={text} is no list of options with their values. {REMEDY}")
+        raise ValueError(f"over={text} must map options to their values. {REMEDY}")
     found: dict[str, Values] = {}
     if fixed := {"seed", "rounds", "budget", "evaluate_every"} & given.keys():
         raise ValueError(
-            f"over={{{min(fixed)}: …}} has no effect. Trials have seeds of their own, and train for a part of "
-            "rounds=… or budget=…. Leave it out."
+            f"over={{{min(fixed)}: …}} has no effect. The tuner sets each trial's seeds, and trains it for a fraction of "
+            "rounds=… or budget=…. Remove this option from over."
         )
     for key, values in given.items():
         match = RANGE.fullmatch(values) if isinstance(values, str) else None
         if match:
-            low, high = _number(key, match[2]), _number(key, match[3])
+            low, high = _parse_bound(key, match[2]), _parse_bound(key, match[3])
             if not -math.inf < low < high < math.inf or (match[1] and low <= 0):
-                raise ValueError(
-                    f"{key}: {values} is no range. It goes from a lower number{' above 0' * bool(match[1])} to a higher."
-                )
+                rule = "0 < low < high" if match[1] else "low < high"
+                raise ValueError(f"{key}: {values} is not a valid range. Its bounds must be finite, with {rule}.")
             found[str(key)] = low, high, bool(match[1])
         elif isinstance(values, list) and values:
-            found[str(key)] = [_plain(value) for value in values]
+            found[str(key)] = [_float_if_numeric(value) for value in values]
         else:
-            raise ValueError(f"{key}: {values} is no list and no range. {REMEDY}")
+            raise ValueError(f"{key}: {values} must be a non-empty list or a range. {REMEDY}")
     return found
 
 
 REMEDY = "Write over='{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}'."
 
 
-def _plain(value: Any) -> Any:
-    """YAML takes 1e-3 for text."""
+def _float_if_numeric(value: Any) -> Any:
+    """Convert a numeric string to a float, because YAML reads 1e-3 as a string."""
     try:
         return float(value) if isinstance(value, str) else value
     except ValueError:
         return value
 
 
-def _number(key: Any, text: str) -> float:
+def _parse_bound(key: Any, text: str) -> float:
     try:
         return float(text)
     except ValueError:
-        raise ValueError(f"{key}: {text} is no number. {REMEDY}") from None
+        raise ValueError(f"{key}: {text} is not a number. {REMEDY}") from None
 
 
 def points(ranges: Mapping[str, Any], trials: int, *, former: bool = False) -> list[dict[str, Any]]:
-    """The values that are tried: all combinations of lists, and as many places of the ranges as the trials allow.
+    """Return the points to try: every combination of the lists, each with as many values of the ranges as `trials` allows.
 
     One range is cut into equal steps. Several ranges are covered by `sobol_places`, or with `former` by the sequence that
     releases before 0.7.0 used.
@@ -81,22 +80,22 @@ def points(ranges: Mapping[str, Any], trials: int, *, former: bool = False) -> l
     """
     lists = {key: values for key, values in ranges.items() if isinstance(values, list)}
     spans = {key: values for key, values in ranges.items() if not isinstance(values, list)}
-    combined = [dict(zip(lists, values)) for values in itertools.product(*lists.values())]
+    list_points = [dict(zip(lists, values)) for values in itertools.product(*lists.values())]
     if not spans:
-        return combined
-    count = max(2, trials // len(combined))
+        return list_points
+    count = max(2, trials // len(list_points))
     if len(spans) == 1:
         places = [[k / (count - 1)] for k in range(count)]
     elif former:
         places = _former_places(count, len(spans))
     else:
         places = sobol_places(count, len(spans))
-    found = [{key: value_at(span, u) for (key, span), u in zip(spans.items(), place)} for place in places]
-    return [one | other for one in combined for other in found]
+    range_points = [{key: value_at(span, u) for (key, span), u in zip(spans.items(), place)} for place in places]
+    return [from_lists | from_ranges for from_lists in list_points for from_ranges in range_points]
 
 
 def sobol_places(count: int, dimensions: int) -> list[list[float]]:
-    """The first `count` points of a shifted Sobol sequence in the unit cube, as a list of shape (count, dimensions).
+    """Return the first `count` points of a shifted Sobol sequence in the unit cube, as a list of shape (count, dimensions).
 
     Along every axis, the first 2^m points are equally spaced, and the following points halve the gaps. So no gap is as wide as
     2 / count, and a larger count keeps the points of a smaller one. The sequence is not scrambled, because the result of
@@ -114,7 +113,7 @@ def sobol_places(count: int, dimensions: int) -> list[list[float]]:
 
 
 def _former_places(count: int, dimensions: int) -> list[list[float]]:
-    """An additive recurrence (Roberts 2018). Its first few dozen points form clusters along single axes."""
+    """Return the points used before 0.7.0, an additive recurrence (Roberts 2018). The first few dozen cluster along axes."""
     root = 2.0
     for _ in range(60):  # the root of x^(d + 1) = x + 1
         root = (1 + root) ** (1 / (dimensions + 1))
@@ -122,14 +121,14 @@ def _former_places(count: int, dimensions: int) -> list[list[float]]:
 
 
 def value_at(span: tuple[float, float, bool], u: float) -> float:
-    """The value at a share u of the range, rounded by `round_within`."""
+    """Return the value at the fraction `u` of the range, rounded by `round_within`."""
     low, high, logarithmic = span
     value = low * (high / low) ** u if logarithmic else low + (high - low) * u
     return round_within(value, span)
 
 
 def round_within(value: float, span: tuple[float, float, bool]) -> float:
-    """The nearest value in the range, with three digits, or with as many as give a narrow range fifty steps.
+    """Round to three significant digits and clamp to the range. A narrow range gets enough digits for fifty steps.
 
     >>> round_within(0.12345, (0.0, 1.0, False)), round_within(0.99962, (0.99, 0.9999, False))
     (0.123, 0.9996)
@@ -144,7 +143,7 @@ def round_within(value: float, span: tuple[float, float, bool]) -> float:
 
 
 def round_to_whole(value: float, span: tuple[float, float, bool]) -> int:
-    """The nearest whole number in the range, or beside a range that has none.
+    """Round to the nearest integer in the range, or simply to the nearest integer if the range contains none.
 
     >>> [round_to_whole(value, (1.4, 3.6, False)) for value in (1.4, 2.6, 3.6)]
     [2, 3, 3]
@@ -156,5 +155,5 @@ def round_to_whole(value: float, span: tuple[float, float, bool]) -> int:
 
 
 def is_number(value: object) -> TypeGuard[float]:
-    """Whether a value is a number, which True and False are not."""
+    """Return whether a value is an int or a float, but not a bool."""
     return isinstance(value, int | float) and not isinstance(value, bool)

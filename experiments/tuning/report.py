@@ -1,8 +1,8 @@
-"""What tuning found: a table with the best values, and how much the metric depends on them."""
+"""Reports the results of tuning: a table of the best values, and a figure of the metric against each option."""
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from experiments.comparison.styles import assign_markers, assign_styles
 from experiments.record.keys import format_title
@@ -12,12 +12,12 @@ from experiments.tuning.ranges import Values, is_number, value_at
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-NEAR = 0.1  # the share of a range that counts as its end
+NEAR = 0.1  # the fraction of a range that counts as its end
 COLUMNS = 3  # of panels
 
 
 def edges(trials: Sequence[Trial]) -> list[str]:
-    """The tuned options whose best value is the lowest or the highest that was tried, of three or more.
+    """Return the options whose best value is the lowest or highest one tried, if at least three values were tried.
 
     >>> [*map(edges, ([Trial((), {"lr": lr}, 9, 0.5) for lr in order] for order in ((1, 2, 3), (2, 1, 3))))]
     [['lr'], []]
@@ -31,7 +31,7 @@ def edges(trials: Sequence[Trial]) -> list[str]:
 
 
 def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
-    """What to do about each option whose best value is on the edge of what was tried.
+    """Advise a wider range or more trials for each option whose best value is the lowest or highest one tried.
 
     A wider range helps only if the value is near the range's end, too. Otherwise the trials have not reached that end.
 
@@ -41,7 +41,8 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
     """
     advice = []
     for key in edges(trials):
-        best, values = trials[0].point[key], space.get(key, [])
+        best = trials[0].point[key]
+        values = space.get(key, [])
         is_highest = all(t.point[key] <= best for t in trials if is_number(t.point.get(key)))
         if isinstance(values, list):
             beyond = [value for value in values if is_number(value) and (value > best if is_highest else value < best)]
@@ -58,7 +59,7 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
 
 
 def table(found: Mapping[str, Sequence[Trial]], metric: str, space: Mapping[str, Values] | None = None) -> str:
-    """A line for each method: the best point, its metric, and where more trials or a wider range in `space` may be better."""
+    """Format one line per method, with its best point, its metric, and advice on more trials or a wider range in `space`."""
     width = max(map(len, found))
     lines = [f"{'':{width}}  {metric}"]
     for name, trials in found.items():
@@ -71,55 +72,60 @@ def table(found: Mapping[str, Sequence[Trial]], metric: str, space: Mapping[str,
 
 
 def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
-    """The metric over each numeric option, a colour for each method; large dots ran longest."""
+    """Plot the metric against each numeric option, with one colour per method. Large markers show the longest trials."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    every = [trial for trials in found.values() for trial in trials]
-    tried = {key: [t.point[key] for t in every if key in t.point] for key in {k: 0 for t in every for k in t.point}}
+    all_trials = [trial for trials in found.values() for trial in trials]
+    tried: dict[str, list[Any]] = {}
+    for trial in all_trials:
+        for key, value in trial.point.items():
+            tried.setdefault(key, []).append(value)
     keys = [key for key, values in tried.items() if all(map(is_number, values))] or list(tried)
-    columns, rows = min(len(keys), COLUMNS), math.ceil(len(keys) / COLUMNS)
-    drawn = Figure(figsize=(1 + 4.5 * columns, 3.6 * rows), layout="constrained")
-    FigureCanvasAgg(drawn)
-    longest, styles = max(trial.rounds for trial in every), assign_styles(list(found))
+    columns = min(len(keys), COLUMNS)
+    rows = math.ceil(len(keys) / COLUMNS)
+    fig = Figure(figsize=(1 + 4.5 * columns, 3.6 * rows), layout="constrained")
+    FigureCanvasAgg(fig)
+    longest = max(trial.rounds for trial in all_trials)
+    styles = assign_styles(list(found))
     markers = assign_markers(found)
-    panels = drawn.subplots(rows, columns, squeeze=False, sharey=True).flatten()
+    panels = fig.subplots(rows, columns, squeeze=False, sharey=True).flatten()
     for panel in panels[len(keys) :]:
         panel.remove()
     for panel, key in zip(panels, keys):
-        numbers = all(map(is_number, tried[key]))
+        is_numeric = all(map(is_number, tried[key]))
         for name, trials in found.items():
             colour, dash = styles[name]
             if len(trials[0].point) > 1:  # neighbours along this axis differ in other options too
                 dash = ""
             for rounds in sorted({trial.rounds for trial in trials}):
                 shown = sorted(
-                    (t.point[key] if numbers else str(t.point[key]), t.value)
+                    (t.point[key] if is_numeric else str(t.point[key]), t.value)
                     for t in trials
                     if key in t.point and t.rounds == rounds and math.isfinite(t.value)
                 )
                 if shown:
-                    last = rounds == longest
-                    look = {"label": name, "markersize": 6} if last else {"markersize": 3, "alpha": 0.4}
-                    panel.plot(*zip(*shown), marker=markers[name], color=colour, linestyle=dash, **look)
-        values = tried[key] if numbers else []
+                    is_longest = rounds == longest
+                    style = {"label": name, "markersize": 6} if is_longest else {"markersize": 3, "alpha": 0.4}
+                    panel.plot(*zip(*shown), marker=markers[name], color=colour, linestyle=dash, **style)
+        values = tried[key] if is_numeric else []
         if values and min(values) > 0 and max(values) > 20 * min(values):
             panel.set_xscale("log")
         panel.set_xlabel(key)
         panel.grid(True, color="0.9", linewidth=0.6)
     for panel in panels[::columns]:
         panel.set_ylabel(format_title(metric))
-    entries = {name: line for panel in drawn.axes for line, name in zip(*panel.get_legend_handles_labels())}
+    entries = {name: line for panel in fig.axes for line, name in zip(*panel.get_legend_handles_labels())}
     if entries:  # none if all trials diverged
-        across = max(1, int(13 * drawn.get_figwidth() / (max(map(len, entries)) + 12)))  # 13 letters to an inch
-        drawn.set_figheight(drawn.get_figheight() + 0.2 * math.ceil(len(entries) / across))
-        drawn.legend(
+        legend_columns = max(1, int(13 * fig.get_figwidth() / (max(map(len, entries)) + 12)))  # 13 letters to an inch
+        fig.set_figheight(fig.get_figheight() + 0.2 * math.ceil(len(entries) / legend_columns))
+        fig.legend(
             entries.values(),
             entries,
             loc="outside lower center",
-            ncols=across,
+            ncols=legend_columns,
             frameon=False,
             fontsize="small",
             handlelength=4,
         )
-    return drawn
+    return fig

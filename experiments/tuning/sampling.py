@@ -1,7 +1,7 @@
-"""Points that learn from those before, by Optuna's tree-structured Parzen estimator: for many options, of which few matter.
+"""Samples points with Optuna's tree-structured Parzen estimator, which suits many options of which few matter.
 
-Successive halving then goes on with the best third, as it does with points that are spread evenly (Falkner et al. 2018, BOHB,
-arXiv 1807.01774). The trials' file holds all values, and the same values lead to the same points: so a search goes on from it.
+Successive halving then promotes the best third, as it does with evenly spread points (Falkner et al. 2018, BOHB,
+arXiv 1807.01774). The same results lead to the same points, so a search can resume from its file of trials.
 """
 
 import warnings
@@ -14,12 +14,12 @@ BATCH = 4  # trials that run at once
 
 
 def check() -> None:
-    """Raise ValueError where Optuna is not installed."""
+    """Raise ValueError if Optuna is not installed. Otherwise limit its logging to warnings."""
     try:
         import optuna  # pyrefly: ignore
     except ImportError:
         raise ValueError(
-            "sampler=optuna, and Optuna is not installed. It is an extra. pip install '.[tune]' in the clone"
+            "sampler=optuna needs Optuna, which is not installed. Run pip install '.[tune]' in the clone"
         ) from None
     optuna.logging.set_verbosity(optuna.logging.WARNING)
 
@@ -31,40 +31,41 @@ def points(
     *,
     former: bool = False,
 ) -> list[dict[str, Any]]:
-    """So many points, a third of them spread evenly; `cost` measures a few at once, lower is better, infinity for a failure.
+    """Sample `trials` points, and return the distinct ones. The first third are spread evenly, and Optuna chooses the rest.
 
-    `former` is passed to `ranges.points`.
+    `cost` evaluates a batch of points: lower is better, and infinity means failure. `former` is passed to `ranges.points`.
     """
     import optuna  # pyrefly: ignore
 
-    kinds = {key: _distribution(values) for key, values in given.items()}
+    distributions = {key: _distribution(values) for key, values in given.items()}
     with warnings.catch_warnings(action="ignore", category=optuna.exceptions.ExperimentalWarning):  # in Optuna 4
         sampler = optuna.samplers.TPESampler(seed=0, multivariate=True, constant_liar=True, n_startup_trials=0)
-    study, found = optuna.create_study(sampler=sampler), list[dict[str, Any]]()
+    study = optuna.create_study(sampler=sampler)
+    sampled: list[dict[str, Any]] = []
     spread = ranges.points(given, max(2, trials // 3), former=former)
-    for point in spread[:: max(1, 3 * len(spread) // trials)]:  # of many combinations some
-        study.enqueue_trial({key: _place(values, point[key]) for key, values in given.items()})
-    while len(found) < trials:
-        asked = [study.ask(kinds) for _ in range(min(BATCH, trials - len(found)))]
-        chosen = [{key: _value(values, trial.params[key]) for key, values in given.items()} for trial in asked]
+    for point in spread[:: max(1, 3 * len(spread) // trials)]:  # subsample a large grid
+        study.enqueue_trial({key: _to_optuna(values, point[key]) for key, values in given.items()})
+    while len(sampled) < trials:
+        asked = [study.ask(distributions) for _ in range(min(BATCH, trials - len(sampled)))]
+        chosen = [{key: _from_optuna(values, trial.params[key]) for key, values in given.items()} for trial in asked]
         for trial, value in zip(asked, cost(chosen)):
             study.tell(trial, min(value, 1e300))
-        found += chosen
-    return [point for k, point in enumerate(found) if point not in found[:k]]
+        sampled += chosen
+    return [point for k, point in enumerate(sampled) if point not in sampled[:k]]
 
 
-def _distribution(values: Any) -> Any:
+def _distribution(values: ranges.Values) -> Any:
     from optuna.distributions import CategoricalDistribution, FloatDistribution  # pyrefly: ignore
 
     if isinstance(values, list):
-        return CategoricalDistribution(range(len(values)))  # their places: a value may be a list
+        return CategoricalDistribution(range(len(values)))  # indices, because a value may be a list
     low, high, logarithmic = values
     return FloatDistribution(low, high, log=logarithmic)
 
 
-def _place(values: Any, value: Any) -> Any:
+def _to_optuna(values: ranges.Values, value: Any) -> Any:
     return values.index(value) if isinstance(values, list) else min(max(value, values[0]), values[1])
 
 
-def _value(values: Any, place: Any) -> Any:
-    return values[place] if isinstance(values, list) else ranges.round_within(place, values)
+def _from_optuna(values: ranges.Values, parameter: Any) -> Any:
+    return values[parameter] if isinstance(values, list) else ranges.round_within(parameter, values)

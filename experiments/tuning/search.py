@@ -33,7 +33,7 @@ def search(
     sampler: str = "even",
     halving: bool = True,
 ) -> list[Trial]:
-    """Tune a method: all its trials, the chosen one first. Raises ValueError if every point is refused.
+    """Tune a method, and return all its trials with the chosen one first. Raise ValueError if every point is invalid.
 
     Args:
         method: options of `gossip-sgd train`.
@@ -42,8 +42,8 @@ def search(
         sampler: one of `SAMPLERS`. The trials of "local" always have full length.
         halving: whether only the best points reach the full length.
     """
-    for remembered in (_read_length, _takes_whole_numbers):  # files may have changed since the last search
-        remembered.cache_clear()
+    for cached_function in (_read_length, _is_integer_option):  # files may have changed since the last search
+        cached_function.cache_clear()
     rounds = count_rounds(tuple(method))
     normalise = partial(normalise_point, method, space)
     if sampler == "local":
@@ -79,7 +79,7 @@ def search(
 
 
 def has_former_points(tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int) -> bool:
-    """Whether a release before 0.7.0 began this search, so that it continues with the points of that release.
+    """Return whether a release before 0.7.0 began this search, so that it continues with the points of that release.
 
     The file of trials does not name its sampler, and the two samplers can share points after rounding to integers. So the
     sampler with more stored points is taken.
@@ -96,50 +96,51 @@ def has_former_points(tuner: Tuner, method: Sequence[str], space: Mapping[str, V
 
 
 def _drop_budget(options: Sequence[str]) -> tuple[str, ...]:
-    """The options without the budget, which differs between the trials of one point."""
+    """Return the options without the budget, which differs between the trials of one point."""
     return tuple(option for option in options if not option.startswith("budget="))
 
 
 def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:
-    """The options and the rounds of a trial at the rung `rounds`, for `Tuner`.
+    """Return the options and the rounds of a trial at the rung `rounds`, for `Tuner`.
 
-    Every point runs the same share of its own length, so one with more local steps or accumulation gets no more work than the
-    `budget`, `epochs` or `tokens` give it.
+    Every point runs the same fraction of its full length. So a point with more local steps or accumulation gets no more
+    computation than `budget`, `epochs` or `tokens` allow.
     """
     options = (*method, *words(point))
-    full, budget = _read_length(tuple(method))
+    method_rounds, budget = _read_length(tuple(method))
     if budget is not None:
-        if rounds == full:
+        if rounds == method_rounds:
             return options, None
-        return (*options, f"budget={Budget.parse(budget).scaled(rounds / full)}"), None
-    lengthening = {key: value for key, value in point.items() if key.partition(".")[0] not in SAME_LENGTH}
+        return (*options, f"budget={Budget.parse(budget).scaled(rounds / method_rounds)}"), None
+    length_options = {key: value for key, value in point.items() if key.partition(".")[0] not in SAME_LENGTH}
     try:
-        own = count_rounds((*method, *words(lengthening)))
+        point_rounds = count_rounds((*method, *words(length_options)))
     except BAD_OPTIONS:  # the trial reports it
         return options, rounds
-    return options, max(1, round(own * rounds / full))
+    return options, max(1, round(point_rounds * rounds / method_rounds))
 
 
 def count_rounds(options: tuple[str, ...]) -> int:
-    """The full length of a run with these options."""
+    """Return the number of rounds of a full run with these options."""
     return _read_length(options)[0]
 
 
 @lru_cache(256)
 def _read_length(options: tuple[str, ...]) -> tuple[int, str | None]:
-    """The rounds of a run, and the budget from which they follow, if it has one."""
+    """Return the rounds of a run, and the budget from which they follow, if it has one."""
     config = make_config(options)
     return config["rounds"], config.get("budget")
 
 
 def find_start(method: Sequence[str], space: Mapping[str, Values]) -> dict[str, object]:
-    """Where a local search begins: the values that the method has, or the nearest that `space` allows."""
+    """Return the starting point of a local search: the method's current values, or the nearest ones in `space`."""
     chosen = compose_cached(tuple(method), hydra=True).hydra.runtime.choices
     start: dict[str, object] = {}
     for key, values in space.items():
-        given = (
-            chosen.get(key) if _is_group(key) else OmegaConf.select(compose_cached(tuple(method)), key, default=None)
-        )
+        if _is_group(key):
+            given = chosen.get(key)
+        else:
+            given = OmegaConf.select(compose_cached(tuple(method)), key, default=None)
         if isinstance(values, list):
             if is_number(given) and all(map(is_number, values)):
                 distances = [abs(value - given) for value in values]
@@ -154,17 +155,18 @@ def find_start(method: Sequence[str], space: Mapping[str, Values]) -> dict[str, 
 
 
 def normalise_point(method: Sequence[str], space: Mapping[str, Values], point: Point) -> dict[str, object]:
-    """The point as it is run: with whole numbers for options that count, and without options that its choices lack.
+    """Round a point's integer options, and drop the options that its choices of config files do not have.
 
     So `compressor.bits` can be tuned beside `compressor`, although signs have no bits.
     """
     choices = words({key: value for key, value in point.items() if _is_group(key)})
-    options, normal = (*method, *choices), dict(point)
+    options = (*method, *choices)
+    normal = dict(point)
     for key, value in point.items():
         values = space[key]
         if _belongs_to_another_choice(method, space, options, key):
             del normal[key]
-        elif isinstance(values, tuple) and _takes_whole_numbers(options, key, math.floor(values[0]) + 0.5):
+        elif isinstance(values, tuple) and _is_integer_option(options, key, math.floor(values[0]) + 0.5):
             normal[key] = ranges.round_to_whole(value, values)
     return normal
 
@@ -172,7 +174,10 @@ def normalise_point(method: Sequence[str], space: Mapping[str, Values], point: P
 def _belongs_to_another_choice(
     method: Sequence[str], space: Mapping[str, Values], options: Sequence[str], key: str
 ) -> bool:
-    """Whether these options lack a dotted key that another tuned choice of its group has. A misspelt key is kept, and refused."""
+    """Return whether a dotted key is missing with these options, but exists in another tuned choice of its group.
+
+    This is False for a misspelt key, so that the trial reports it.
+    """
     group, dot, _ = key.partition(".")
     if not dot or group not in space:
         return False
@@ -184,8 +189,8 @@ def _belongs_to_another_choice(
 
 
 @lru_cache(256)
-def _takes_whole_numbers(options: tuple[str, ...], key: str, fraction: float) -> bool:
-    """Whether an option has a whole number now and refuses a fraction, as `local_steps` does and `optimizer.lr=1` does not."""
+def _is_integer_option(options: tuple[str, ...], key: str, fraction: float) -> bool:
+    """Return whether an option holds an integer and rejects a fraction: True for `local_steps`, False for `optimizer.lr=1`."""
     try:
         if type(OmegaConf.select(compose_cached(options), key, default=None)) is not int:
             return False

@@ -1,6 +1,6 @@
-"""The file of trials of the tuner and the studies: a line of JSON, [name, result], for each trial.
+"""Stores the trials of the tuner and the studies in a file, with one JSON line [name, result] per trial.
 
-The name of a trial is a JSON list: the arguments that describe it to a reader, and then {"identity": …}, by which it is found.
+A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …}, which is the lookup key.
 Before 0.6.0, the list ended with the digests of the user's code instead.
 """
 
@@ -17,7 +17,7 @@ from experiments.record.settings import dump, flatten_config
 
 
 def read_trials(path: Path) -> dict[str, Any]:
-    """The results by name, without the lines that were cut when a search was ended."""
+    """Read the results by trial name, skipping lines that an interrupted search left incomplete."""
     trials: dict[str, Any] = {}
     for line in path.read_bytes().splitlines() if path.exists() else ():
         with contextlib.suppress(ValueError, TypeError):
@@ -27,7 +27,7 @@ def read_trials(path: Path) -> dict[str, Any]:
 
 
 def add_trial(path: Path, name: str, result: Any) -> None:
-    """Append a trial in one write, as several processes may share the file. After a cut line it begins a new one."""
+    """Append a trial in one write, since processes may share the file. Start a new line if the last one is incomplete."""
     path.parent.mkdir(parents=True, exist_ok=True)
     line = json.dumps([name, result]).encode() + b"\n"
     with path.open("a+b") as file:
@@ -38,12 +38,12 @@ def add_trial(path: Path, name: str, result: Any) -> None:
 
 
 class TrialKey(NamedTuple):
-    """What a trial is looked up by.
+    """The lookup key of a trial.
 
     Attributes:
-        arguments: its options and the like, as plain data.
-        configs: those of its runs, resolved.
-        identity: that of these runs, and of what is measured.
+        arguments: the trial's options and other arguments, as plain data.
+        configs: the resolved configs of its runs.
+        identity: identifies these runs and what is measured.
         has_files: whether the runs read any of the user's files.
     """
 
@@ -54,7 +54,7 @@ class TrialKey(NamedTuple):
 
 
 def make_key(arguments: Sequence[Any], configs: Sequence[Mapping[str, Any]], measured: Any = None) -> TrialKey:
-    """The key of a trial that would begin now. `measured` is plain data on all that counts beside the configs."""
+    """Build a trial's key from the current files. `measured` is any plain data besides the configs that affects the result."""
     origins = [find_origin(config) for config in configs]
     identity = dump([*map(compute_identity, configs, origins), measured])
     has_files = any(origin.files or _list_code(config) for config, origin in zip(configs, origins))
@@ -62,7 +62,7 @@ def make_key(arguments: Sequence[Any], configs: Sequence[Mapping[str, Any]], mea
 
 
 def _list_code(config: Mapping[str, Any]) -> set[str]:
-    """The digests of the user's code in a config."""
+    """Return the digests of the user's code in a config."""
     options = flatten_config(config)
     return {value for key, value in options.items() if value and (key == "code" or key.endswith("._digest_"))}
 
@@ -70,18 +70,19 @@ def _list_code(config: Mapping[str, Any]) -> set[str]:
 class Trials:
     """The trials in a file, by their identity.
 
-    A trial of an earlier release has none. It is found by its arguments, unless its method may have changed since.
+    A trial from an earlier release has no identity. It is found by its arguments, unless its method may have changed since.
 
     Attributes:
         known: the results by name.
-        outdated: why trials that the file has under the same arguments were not taken.
+        outdated: the reasons why stored trials with matching arguments were not reused.
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.known = path, read_trials(path)
+        self.path = path
+        self.known = read_trials(path)
         self.outdated: list[str] = []
         self._results: dict[str, Any] = {}  # by identity
-        self._identified: set[str] = set()  # the arguments of these
+        self._identified: set[str] = set()  # the arguments of the trials in `_results`
         self._former: list[tuple[list[Any], Any]] = []
         for name, result in self.known.items():
             items = _parse_name(name)
@@ -93,50 +94,53 @@ class Trials:
 
     def __contains__(self, key: TrialKey) -> bool:
         if key.identity not in self._results:
-            self._adopt(key)
+            self._reuse_legacy_trial(key)
         return key.identity in self._results
 
     def get(self, key: TrialKey) -> Any:
-        """The result of a trial that was added or found; None for another."""
+        """Return a trial's result, or None. A trial from an earlier release is only found after `key in trials`."""
         return self._results.get(key.identity)
 
     def list_options(self) -> list[list[str]]:
-        """The command-line options of each stored trial of the tuner."""
+        """Return the command-line options of each stored trial of the tuner."""
         firsts = [_parse_name(name)[0] for name in self.known]
         return [list(map(str, options)) for options in firsts if isinstance(options, list)]
 
     def add(self, key: TrialKey, result: Any) -> None:
-        """Keep a result, also in the file."""
+        """Store a result in memory, and append it to the file."""
         name = json.dumps([*key.arguments, {"identity": key.identity}])
         self.known[name] = self._results[key.identity] = result
         self._identified.add(dump(key.arguments))
         add_trial(self.path, name, result)
 
-    def _adopt(self, key: TrialKey) -> None:
-        """Take the trial of an earlier release with these arguments, if there is one that still holds."""
+    def _reuse_legacy_trial(self, key: TrialKey) -> None:
+        """Reuse an earlier release's trial with the same arguments, if its result is still valid."""
         if dump(key.arguments) in self._identified:
-            self._note("your data, code or config files have changed since, or the library has corrected a result")
+            self._add_outdated_reason(
+                "your data, code or config files have changed since, or the library has corrected a result"
+            )
             return
-        arguments, code = json.loads(json.dumps(key.arguments)), set().union(*map(_list_code, key.configs))
+        arguments = json.loads(json.dumps(key.arguments))
+        code = set().union(*map(_list_code, key.configs))
         for items, result in self._former:
             digests = items[len(arguments) :]
             if items[: len(arguments)] != arguments or not all(isinstance(d, str) and d in code for d in digests):
                 continue
             if reason := next(filter(None, map(_explain_change, key.configs)), ""):
-                self._note(reason)
+                self._add_outdated_reason(reason)
             elif key.has_files:  # so that a later edit is noticed
                 self.add(key, result)
             else:
                 self._results[key.identity] = result
             return
 
-    def _note(self, reason: str) -> None:
+    def _add_outdated_reason(self, reason: str) -> None:
         if reason not in self.outdated:
             self.outdated.append(reason)
 
 
 def _parse_name(name: Any) -> list[Any]:
-    """The items of a name. The studies of earlier releases have written a plain text, which is its only item."""
+    """Parse a trial's name into a list. A plain string, as the studies of earlier releases wrote, becomes a single item."""
     with contextlib.suppress(ValueError, TypeError):
         if isinstance(items := json.loads(name), list) and items:
             return items
@@ -144,9 +148,9 @@ def _parse_name(name: Any) -> list[Any]:
 
 
 def _explain_change(config: Mapping[str, Any]) -> str:
-    """Why a trial of an unknown earlier release may have another result than this config has now; empty if it has the same."""
+    """Return why an earlier release may have given another result for this config, or "" if the result is the same."""
     if corrections := find_corrections(config):
         return describe_corrections(corrections)
     if former_defaults.may_have_differed(config):
-        return "they are of an earlier release, in which these options may have had another meaning"
+        return "they come from an earlier release, in which these options may have had another meaning"
     return ""

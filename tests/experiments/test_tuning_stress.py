@@ -121,7 +121,7 @@ def test_the_command_steps_back_from_the_edge_of_stability_unless_told_not_to(tm
         assert yaml.safe_load((tmp_path / "all.yaml").read_text())[-1] == f"optimizer.lr={rate}"
         assert any("stepped back to optimizer.lr=0.05" in line for line in lines) == (not option)
     assert tune.main([*words, "stress=0.5"]) == 2
-    assert "stress=0.5 is not above 1" in capsys.readouterr().err
+    assert "stress must be > 1, true or false, got 0.5" in capsys.readouterr().err
 
 
 def test_a_whole_number_stays_within_fractional_bounds():
