@@ -4,7 +4,7 @@ from experiments.studies import remembered
 from experiments.tuning.trials import read_trials
 
 
-def test_a_cut_line_loses_only_its_own_trial(tmp_path):
+def test_truncated_line_does_not_corrupt_other_trials(tmp_path):
     path = tmp_path / "trials.jsonl"
     path.write_text('["a", 1]\n["b", 2')
     assert [remembered(path, name, lambda: 3) for name in "ab"] == [1, 3]

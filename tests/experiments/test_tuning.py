@@ -35,7 +35,7 @@ def test_halving_finds_the_best_point_with_a_fraction_of_the_rounds(tmp_path):
     assert sum(rounds for _, rounds, *_ in ran) == 27 * 10 + 9 * 30 + 3 * 90  # a third of 27 · 90
 
 
-def test_a_search_goes_on_where_it_was_interrupted(tmp_path):
+def test_interrupted_search_resumes_from_stored_trials(tmp_path):
     count = itertools.count()
 
     def run(jobs):
@@ -52,12 +52,12 @@ def test_a_search_goes_on_where_it_was_interrupted(tmp_path):
     assert next(count) == 6 + 4  # the nine points, the failed one twice
 
 
-def test_a_line_that_was_cut_is_computed_anew(tmp_path):
+def test_truncated_line_in_the_trial_file_is_ignored(tmp_path):
     (tmp_path / "trials.jsonl").write_text('["known", 1.0]\n["cut sh')
     assert Tuner(tmp_path / "trials.jsonl").known == {"known": 1.0}
 
 
-def test_the_processes_are_as_many_as_asked_for_and_values_need_not_be_numbers(tmp_path, monkeypatch):
+def test_tune_respects_jobs_and_accepts_non_numeric_values(tmp_path, monkeypatch):
     asked = []
 
     def parallel_map(function, *arguments, unit, processes):
@@ -71,7 +71,7 @@ def test_the_processes_are_as_many_as_asked_for_and_values_need_not_be_numbers(t
     assert yaml.safe_load((tmp_path / "all.yaml").read_text())[-1] in ("clip=null", "clip=1.0")
 
 
-def test_without_a_metric_it_is_one_that_the_task_measures():
+def test_default_metric_is_one_that_the_task_measures():
     for task, name in (("quadratic", "suboptimality"), ("logistic", "suboptimality"), ("digits", "accuracy")):
         options = [f"task={task}", "n=4"]
         measured = tune._list_metrics(build(make_config(options)).task, of_workers=False)
@@ -94,19 +94,19 @@ def test_validation_is_advised_only_if_the_task_accepts_it(task, metric, advice)
     assert [advice in warning for warning in warnings] == ([True] if advice else [])
 
 
-def test_a_method_whose_trials_all_diverge_is_said_to():
+def test_report_handles_a_method_whose_trials_all_diverge():
     found = {"dpsgd": [Trial((), {"lr": lr}, 9, math.nan) for lr in (1.0, 2.0)]}
     assert "dpsgd  no trial stayed finite" in report.table(found, "loss")
     assert report.figure(found, "loss").axes
 
 
-def test_a_run_that_diverges_is_the_worst():
+def test_diverged_trial_is_nan_and_ranks_last():
     options = [*QUADRATIC, "optimizer.lr=100"]
     assert math.isnan(measured(options, 40, [0], DISTANCE))
     assert Tuner(Path("none"), DISTANCE).rank(float("nan")) > 1e9
 
 
-def test_the_command_tunes_each_method_and_leaves_options_that_run(tmp_path, capsys):
+def test_tune_writes_a_runnable_recipe_for_each_method(tmp_path, capsys):
     words = ["over={optimizer.lr: loguniform(1e-3, 1)}", "trials=4", "rounds=12", f"metric={DISTANCE}", "jobs=1"]
     assert tune.main([*words, *QUADRATIC, "algorithm=dpsgd,exact_diffusion", f"out={tmp_path}"]) == 0
     printed = capsys.readouterr().out
@@ -143,14 +143,14 @@ def test_the_command_tunes_each_method_and_leaves_options_that_run(tmp_path, cap
         (["over={optimizer.lr: [1]}", "clock=live", "launch=workers"], "clock=live in a simulation"),
     ],
 )
-def test_what_cannot_be_tuned_is_said_before_anything_runs(words, said, capsys, tmp_path):
+def test_invalid_arguments_fail_before_any_trial_runs(words, said, capsys, tmp_path):
     assert tune.main([*words, *QUADRATIC, f"out={tmp_path / 'new'}"]) == 2
     assert said in capsys.readouterr().err
     assert not (tmp_path / "new").exists()
 
 
 @pytest.mark.integration
-def test_a_sweeper_gets_the_accuracy_of_a_run_that_is_done(tmp_path):
+def test_job_objective_is_the_final_metric_or_infinite_after_divergence(tmp_path):
     chosen = make_config([*QUADRATIC, "rounds=3", "evaluate_every=3"])
     job.run(chosen, tmp_path)
     last = json.loads((tmp_path / "metrics.jsonl").read_text().splitlines()[-1])
@@ -167,7 +167,7 @@ def test_several_ranges_are_covered_evenly():
 
 
 @pytest.mark.parametrize("dimensions", [2, 3, 8])
-def test_no_range_has_a_wide_gap_for_any_number_of_trials_and_more_trials_keep_the_points(dimensions):
+def test_sobol_points_leave_no_wide_gap_and_extend_shorter_sequences(dimensions):
     longest = ranges.sobol_places(70, dimensions)
     for count in range(2, 71):
         places = ranges.sobol_places(count, dimensions)
@@ -194,7 +194,7 @@ def test_a_continued_search_keeps_the_points_of_its_release(former, length, tmp_
     assert tried == begun
 
 
-def test_optuna_finds_a_narrow_optimum_that_even_points_miss_and_goes_on_from_the_file(tmp_path):
+def test_optuna_beats_even_sampling_and_is_reproducible(tmp_path):
     pytest.importorskip("optuna", reason="the extra 'tune' is not installed")
     given = ranges.read("{lr: loguniform(1e-4, 1), gamma: uniform(0, 1), hidden: [[8], [64, 32]]}")
 
@@ -214,7 +214,7 @@ def test_optuna_finds_a_narrow_optimum_that_even_points_miss_and_goes_on_from_th
     assert again == first
 
 
-def test_the_command_with_optuna(tmp_path, capsys, monkeypatch):
+def test_tune_runs_with_optuna_and_reports_if_it_is_missing(tmp_path, capsys, monkeypatch):
     words = ["over={optimizer.lr: loguniform(1e-3, 100)}", "trials=6", "rounds=15", f"metric={DISTANCE}", "jobs=1"]
     words += [*QUADRATIC, f"out={tmp_path}", "sampler=optuna", "stress=false"]
     with monkeypatch.context() as without:

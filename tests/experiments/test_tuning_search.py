@@ -58,7 +58,7 @@ def test_a_new_momentum_keeps_the_effective_learning_rate_of_its_own_optimizer()
     assert tried[1] == {"outer.momentum": 0.9, "outer.lr": 0.2, "lr": 0.3}
 
 
-def test_local_search_leaves_a_start_that_diverges_and_a_refused_point_costs_no_trial():
+def test_local_search_escapes_a_diverging_start_and_does_not_count_invalid_points():
     def cost(point):
         if point["steps"] == 1:
             return None
@@ -81,7 +81,7 @@ def test_local_search_keeps_a_distance_from_a_learning_rate_that_broke_down(beyo
 
 
 @pytest.mark.parametrize(("beyond", "chosen"), [(0.9, 0.1), (math.nan, 0.1), (0.7, 0.15)])
-def test_a_loss_that_doubles_or_diverges_has_broken_down(beyond, chosen):
+def test_doubled_or_diverged_loss_counts_as_a_breakdown(beyond, chosen):
     trials = [Trial((), {"lr": lr}, 9, loss) for lr, loss in ((0.15, 0.4), (0.1, 0.5), (0.18, beyond))]
     assert choose_with_margin(trials, {"lr": (0.01, 1, True)}, higher_is_better=False).point == {"lr": chosen}
 
@@ -94,7 +94,7 @@ def test_local_search_begins_at_the_options_given_or_the_nearest_allowed():
     assert start == {"optimizer.lr": 0.2, "local_steps": 4, "topology": "torus", "clip": 2.0}
 
 
-def test_ranges_of_counts_give_whole_numbers_and_bits_belong_to_their_compressor():
+def test_normalise_point_rounds_integer_options_and_drops_inapplicable_ones():
     over = "{local_steps: uniform(1, 8), optimizer.lr: uniform(0, 2), compressor: [sign, nearest], "
     over += "compressor.bits: uniform(2, 4)}"
     method, space = [*QUADRATIC, "algorithm=choco", "optimizer.lr=1"], ranges.read(over)
@@ -111,7 +111,7 @@ def test_more_local_steps_or_accumulation_get_no_more_epochs():
         assert plan_trial(method, point, full // 3)[1] == pytest.approx(rounds / 3, abs=1)
 
 
-def test_every_trial_has_the_budget_or_the_share_of_its_rung(tmp_path):
+def test_trial_budget_scales_with_its_rung(tmp_path):
     method = [*QUADRATIC, "cost=wan", "budget=simulated:0.6"]
     _, trials = run_tune(tmp_path, "over={local_steps: [1, 2, 4]}", f"metric={DISTANCE}", *method)
     short = [measured(options, None, [1000], "simulated") for options, *_ in trials[:3]]
@@ -148,7 +148,7 @@ def test_the_command_searches_both_momenta_steps_bits_accumulation_and_the_graph
     assert (tmp_path / "tuned.png").stat().st_size > 5_000
 
 
-def test_a_refused_point_is_left_out_and_named(tmp_path):
+def test_invalid_point_is_skipped_and_reported(tmp_path):
     printed, trials = run_tune(tmp_path, "over={overlap: [3, 1]}", "local_steps=2", "rounds=4", *QUADRATIC)
     assert [options[-1] for options, *_ in trials] == ["overlap=1"]
     assert "local_steps=2, got overlap=3" in printed
@@ -205,7 +205,7 @@ def test_a_tuned_recipe_works_in_a_copy_of_the_project_and_is_tracked(tmp_path, 
     assert (chosen["rounds"], chosen["optimizer"]["lr"], chosen["track"]) == (3, 0.02, "offline")
 
 
-def test_each_of_several_files_of_options_is_tuned_as_it_is_now_and_gives_a_recipe(tmp_path, monkeypatch):
+def test_tune_rereads_each_recipe_file_and_writes_a_tuned_recipe(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "b.yaml").write_text("- rounds=2")
     for rounds in (3, 4):

@@ -31,14 +31,14 @@ def stress(folder, accuracy, point, space):
     return stress_rates(tuner, tuner.run_trials((), [point], 100), space), ran
 
 
-def test_a_safe_rate_stays_for_less_than_a_full_run_on_further_seeds(tmp_path):
+def test_stable_rate_is_kept_after_short_runs_on_new_seeds(tmp_path):
     found, ran = stress(tmp_path, lambda *_: 0.8, {"optimizer.lr": 0.1}, {"optimizer.lr": RANGE})
     assert (found.trials[0].point, found.survived) == ({"optimizer.lr": 0.1}, True)
     assert ran[1:] == [({"optimizer.lr": 0.13}, (seed,), 0.25) for seed in (1002, 1003, 1004)]
 
 
 @pytest.mark.parametrize("beyond", [math.nan, 0.1])
-def test_a_rate_at_the_edge_of_one_seed_steps_back_and_is_remembered(beyond, tmp_path):
+def test_rate_that_fails_on_one_seed_is_lowered_and_runs_are_cached(beyond, tmp_path):
     def accuracy(point, seed, share):
         return beyond if seed == 1003 and point["lr"] > 0.12 else 0.7 + point["lr"]
 
@@ -52,7 +52,7 @@ def test_a_rate_at_the_edge_of_one_seed_steps_back_and_is_remembered(beyond, tmp
 @pytest.mark.parametrize(
     ("raised", "unraised", "chosen"), [(0.58, 0.6, 0.1), (0.52, 0.53, 0.1), (0.52, 0.6, 0.0769), (0.1, 0.1, 0.0769)]
 )
-def test_an_unfinished_run_or_a_harder_seed_is_no_collapse(raised, unraised, chosen, tmp_path):
+def test_short_run_or_harder_seed_does_not_count_as_a_breakdown(raised, unraised, chosen, tmp_path):
     def accuracy(point, seed, share):
         if seed == 1002 and point["lr"] >= 0.1:
             return raised if point["lr"] > 0.1 else unraised
@@ -62,7 +62,7 @@ def test_an_unfinished_run_or_a_harder_seed_is_no_collapse(raised, unraised, cho
 
 
 @pytest.mark.parametrize("slope", [0.1, -0.5])
-def test_seeds_that_start_slowly_at_every_rate_are_no_collapse(slope, tmp_path):
+def test_seed_that_is_slow_at_every_rate_does_not_count_as_a_breakdown(slope, tmp_path):
     def accuracy(point, seed, share):
         if share == 1:
             return 0.23
@@ -81,7 +81,7 @@ def test_a_collapse_on_an_easy_seed_is_not_hidden_by_the_seed_of_the_tuner(tmp_p
     assert stress(tmp_path, accuracy, {"lr": 0.1}, {"lr": RANGE})[0].trials[0].point == {"lr": 0.0769}
 
 
-def test_only_the_rate_that_fails_steps_back_and_a_list_has_its_own_steps(tmp_path):
+def test_only_the_failing_rate_is_lowered_to_its_next_listed_value(tmp_path):
     point = {"optimizer.lr": 0.1, "algorithm.outer.lr": 1.0, "algorithm.gamma": 0.5}
     space = dict.fromkeys(point, RANGE) | {"algorithm.outer.lr": [0.2, 0.7, 1.0]}
     found, ran = stress(tmp_path, lambda p, *_: math.nan if p["algorithm.outer.lr"] > 1.2 else 0.8, point, space)
@@ -90,19 +90,19 @@ def test_only_the_rate_that_fails_steps_back_and_a_list_has_its_own_steps(tmp_pa
 
 
 @pytest.mark.parametrize(("values", "trials"), [(RANGE, 1 + STEPS_BACK), ((0.09, 1.0, True), 2), ([0.1, 1.0], 1)])
-def test_steps_back_are_bounded_and_a_failure_is_told(values, trials, tmp_path):
+def test_rate_reductions_are_limited_and_failure_is_reported(values, trials, tmp_path):
     found, _ = stress(tmp_path, lambda _, seed, share: math.nan if seed == 1002 else 0.8, {"lr": 0.1}, {"lr": values})
     assert (len(found.trials), found.survived) == (trials, False)
     assert "may diverge on other seeds" in found.notes[-1]
 
 
-def test_a_step_back_whose_full_trial_diverges_is_not_chosen(tmp_path):
+def test_lowered_rate_is_not_chosen_if_its_full_trial_diverges(tmp_path):
     found, _ = stress(tmp_path, lambda p, *_: 0.8 if p["lr"] == 0.1 else math.nan, {"lr": 0.1}, {"lr": RANGE})
     assert (found.trials[0].point, found.survived) == ({"lr": 0.1}, False)
 
 
 @pytest.mark.parametrize("method", ["algorithm=dpsgd", "algorithm=adpsgd"])
-def test_a_short_run_is_the_beginning_of_the_full_one_beyond_its_warm_up(method):
+def test_short_run_matches_the_start_of_the_full_run(method):
     options = [*QUADRATIC, method, "scheduler=cosine", "warmup_steps=20", "rounds=40"]
     config, evaluations = make_config(options, seed=3, evaluate_every=25), []
     train(config, build(config), evaluations.append)
@@ -111,7 +111,7 @@ def test_a_short_run_is_the_beginning_of_the_full_one_beyond_its_warm_up(method)
     assert math.isnan(measured([*options, "optimizer.lr=100"], 40, [3], DISTANCE, share=0.25))
 
 
-def test_the_command_steps_back_from_the_edge_of_stability_unless_told_not_to(tmp_path, monkeypatch, capsys):
+def test_tune_lowers_an_unstable_rate_unless_stress_is_disabled(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(tune, "figure", lambda *_: type("Blank", (), {"savefig": lambda *_, **__: None})())
     words = [*QUADRATIC, "algorithm=allreduce", "rounds=40", f"metric={DISTANCE}", "jobs=1"]
     words += ["over={optimizer.lr: [0.001, 0.05, 1.7]}", "halving=false", f"out={tmp_path}"]
@@ -124,7 +124,7 @@ def test_the_command_steps_back_from_the_edge_of_stability_unless_told_not_to(tm
     assert "stress must be > 1, true or false, got 0.5" in capsys.readouterr().err
 
 
-def test_a_whole_number_stays_within_fractional_bounds():
+def test_integer_option_stays_within_fractional_bounds():
     space = {"local_steps": (1.4, 3.6, False)}
     found = [normalise_point(QUADRATIC, space, {"local_steps": value})["local_steps"] for value in (1.4, 3.6)]
     assert found == [2, 3]

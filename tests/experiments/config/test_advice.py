@@ -28,7 +28,7 @@ SMALL = "task=quadratic n=4"
         ("n=2 task.model=logreg partition=iid", "task=quadratic"),
     ],
 )
-def test_following_the_advice_resumes_the_run(tmp_path, begun, given):
+def test_resume_succeeds_with_the_overrides_that_the_error_suggests(tmp_path, begun, given):
     first, second = tmp_path / "first", tmp_path / "second"
     train.run(make_config([*QUIET, *begun.split(), "rounds=1", "checkpoint_every=1"]), first)
     words = [*QUIET, *given.split(), "rounds=2", f"resume={first}"]

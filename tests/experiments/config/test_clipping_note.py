@@ -15,7 +15,7 @@ from tests.support.variants import ALGORITHMS, schedule_for, variants
 
 
 @pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda cls: cls.__name__)
-def test_there_is_a_note_unless_the_optimizer_gets_the_workers_gradients(cls):
+def test_clipping_note_appears_unless_the_optimizer_gets_raw_worker_gradients(cls):
     gradients, stepped = [], []
 
     def factory(params):
@@ -49,6 +49,6 @@ def test_there_is_a_note_unless_the_optimizer_gets_the_workers_gradients(cls):
         ("algorithm=allreduce clip=1 clock=asynchronous", "divided by n"),
     ],
 )
-def test_the_note_of_the_command(words, said):
+def test_clipping_note_names_the_clipped_vector(words, said):
     notes = [note for note in make_notes(configs.config(*words.split()), words.split()) if note.startswith("clip=")]
     assert [said in note for note in notes] == ([] if said is None else [True])

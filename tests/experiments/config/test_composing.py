@@ -50,7 +50,7 @@ def test_job_with_helper_keys_matches_the_uncached_loader(loaders, overrides):
     assert OmegaConf.to_yaml(ours.load_sweep_config(master, overrides.split())) == OmegaConf.to_yaml(expected)
 
 
-def test_values_need_no_composing(loaders, monkeypatch):
+def test_value_overrides_reuse_the_cached_composition(loaders, monkeypatch):
     theirs, ours, master = loaders
     ours.load_sweep_config(master, ["algorithm=sgp", "seed=0"])
     monkeypatch.setattr(ours, "load_configuration", lambda **_: pytest.fail("composed again"))
@@ -83,7 +83,7 @@ def test_edited_config_file_changes_the_next_sweep_but_not_the_running_one(loade
 
 
 @pytest.mark.integration
-def test_the_words_of_the_command_are_read_without_torch():
+def test_importing_train_does_not_import_torch():
     program = "import sys, experiments.train; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], timeout=PATIENCE).returncode == 0
 

@@ -13,7 +13,7 @@ NAMES = sorted(path.stem for path in (CONF / "algorithm").glob("*.yaml") if b"${
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_default_is_that_of_the_class_and_the_advice_works(name):
+def test_default_compressor_matches_the_class_and_the_suggested_one_works(name):
     chosen = config(f"algorithm={name}")
     algorithm = instantiate(chosen["algorithm"])
     assert algorithm.compressor == type(algorithm).compressor
@@ -25,7 +25,7 @@ def test_the_default_is_that_of_the_class_and_the_advice_works(name):
         assert instantiate(advised["algorithm"]).compressor != gossip.Identity()
 
 
-def test_options_and_recipes_replace_the_default():
+def test_overrides_and_recipes_replace_the_default_compressor():
     def compressor(*options):
         return instantiate(config(*options)["algorithm"]).compressor
 
@@ -35,7 +35,7 @@ def test_options_and_recipes_replace_the_default():
 
 
 @pytest.mark.parametrize(("parent", "name"), [("DeMo", "demo"), ("SparseLoCo", "sparseloco")])
-def test_a_subclass_in_a_file_is_told_that_it_lacks_the_default_of_its_parent(parent, name, tmp_path):
+def test_custom_subclass_gets_a_note_when_its_default_compressor_is_replaced(parent, name, tmp_path):
     (tmp_path / "mine.py").write_text(f"import gossip\nclass Mine(gossip.{parent}): pass\n")
     choice = f"algorithm={tmp_path}/mine.py:Mine"
     default = getattr(gossip, parent).compressor

@@ -35,21 +35,21 @@ def run_train(monkeypatch, *words):
 
 
 @pytest.mark.parametrize("flag", [["--config-dir", FOLDER], [f"--config-dir={FOLDER}"], ["-cd", FOLDER]])
-def test_the_flag_adds_to_a_search_path(flag):
+def test_config_dir_extends_an_existing_search_path(flag):
     words = ["optimizer=mine", *flag, "topology=mine", "hydra.searchpath=[file://other]"]
     found = make_config(replace_config_dir(words))
     assert (found["optimizer"]["lr"], found["topology"]["_target_"]) == (0.25, "graphs.star")
 
 
 @pytest.mark.parametrize("flag", [["--config-dir", "missing"], ["--config-dir"]])
-def test_a_missing_folder_is_named(flag, capsys):
+def test_missing_config_dir_is_reported(flag, capsys):
     assert tune.main(["over={optimizer.lr: [0.1]}", *flag]) == 2
     assert f"{' '.join(flag)} " in (said := capsys.readouterr().err)
     assert "is not a folder" in said
 
 
 @pytest.mark.integration
-def test_what_tune_finds_runs_without_the_flag(monkeypatch):
+def test_tuned_recipe_runs_without_config_dir(monkeypatch):
     words = ["over={optimizer.lr: [0.1, 0.2]}", "algorithm=mine,dpsgd", *SMALL, "rounds=3", "jobs=1", "out=tuned"]
     assert tune.main(["--config-dir", FOLDER, *words]) == 0
     run_train(monkeypatch, "-m", "recipe=tuned/algorithm-mine.yaml,tuned/algorithm-dpsgd.yaml", "hydra.sweep.dir=s")
@@ -58,7 +58,7 @@ def test_what_tune_finds_runs_without_the_flag(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_plan_keeps_the_folder():
+def test_plan_stores_config_dir():
     words = [
         "links=lan",
         "target=0.15",
@@ -77,7 +77,7 @@ def test_a_plan_keeps_the_folder():
 
 
 @pytest.mark.integration
-def test_data_and_export_find_the_task(monkeypatch):
+def test_data_and_export_find_a_task_in_config_dir(monkeypatch):
     task = ["--config-dir", FOLDER, "task=mine", "n=2"]
     run_train(monkeypatch, *task, "rounds=1", "checkpoint_every=1", "track=off", "progress=false", "hydra.run.dir=r")
     assert data.main([*task, "save=split.json"]) == 0

@@ -29,14 +29,14 @@ def words(path, *more):
 
 
 @pytest.mark.parametrize("text", ["a b\nb c\n", "0 1\n1 2\n", "1 2\n2 3\n"])
-def test_n_is_that_of_the_file_unless_it_is_given(folder, text):
+def test_n_defaults_to_the_size_of_the_graph_file(folder, text):
     (folder / "net.txt").write_text(text)
     setup = build(make_config(words("net.txt")))
     assert (setup.task.n, setup.topology.degree.tolist()) == (3, [1, 2, 1])
     assert make_config(words("net.txt", "n=16"))["n"] == make_config(words("net.txt"), n=16)["n"] == 16
 
 
-def test_weights_given_mixes_by_the_file_and_the_default_warns():
+def test_file_weights_are_used_with_weights_given_and_warn_otherwise():
     np.testing.assert_allclose(build(make_config(words("W.npy", "weights=given"))).schedule(0).to_dense(), RING)
     with pytest.warns(UserWarning, match="not used.*weights=given"):
         default = build(make_config(words("W.npy"))).schedule
@@ -45,7 +45,7 @@ def test_weights_given_mixes_by_the_file_and_the_default_warns():
 
 
 @pytest.mark.integration
-def test_a_run_on_given_weights_is_the_run_on_the_matrix():
+def test_run_with_file_weights_matches_run_with_the_same_matrix():
     x = torch.arange(160.0).view(40, 4).sin()
     data, options = (x, x[:, 0] > 0), {"n": 4, "rounds": 5, "partition": "iid", "folder": None, "progress": False}
     from_file = {"graph": "file", "topology.path": "W.npy", "weights": "given"}
@@ -54,7 +54,7 @@ def test_a_run_on_given_weights_is_the_run_on_the_matrix():
     assert given == pytest.approx(matrix, rel=1e-6) != thirds
 
 
-def test_named_hosts_of_links_are_the_workers_of_the_topology(folder):
+def test_link_file_hosts_are_matched_to_workers_by_name(folder):
     (folder / "net.txt").write_text("Pisa Graz\nGraz Ulm\n")
     (folder / "links.txt").write_text("Ulm Graz 250ms 8Mbit\nGraz Pisa 500ms 8Mbit\n")
     links = build(make_config(words("net.txt", "cost=links", "cost.links.path=links.txt"))).cost.links
@@ -77,5 +77,5 @@ def test_the_command_that_graphs_suggests_runs(folder, capsys, name):
 
 
 @pytest.mark.parametrize("text", ["runs/a (1)", "a\\b", "a\\", 'a\\"b', "a\tb"])
-def test_hydra_reads_back_the_text_of_an_option(text):
+def test_format_override_round_trips_through_the_hydra_parser(text):
     assert OverridesParser.create().parse_override(format_override("resume", text)).value() == text

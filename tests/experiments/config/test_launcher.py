@@ -113,7 +113,7 @@ def read_numbers(folder):
     return [[row | {"seconds": 0} for row in run.rows] for run in sweep.read_jobs(Path(folder))]
 
 
-def test_records_keep_their_bits_and_a_sweep_is_extended_and_refused_as_before(command, capsys):
+def test_pool_sweep_matches_serial_records_and_extension_rules(command, capsys):
     words = [*SMALL, "track=off", "algorithm=dpsgd,choco"]
     command(*words, "seed=1")
     first = Path("s/0/metrics.jsonl").read_bytes()
@@ -131,7 +131,7 @@ def test_records_keep_their_bits_and_a_sweep_is_extended_and_refused_as_before(c
         command(*words, "seed=0,1")
 
 
-def test_jobs_overlap_and_neither_an_edit_nor_a_failure_nor_a_death_stops_the_others(command, capsys):
+def test_pool_jobs_run_concurrently_and_survive_edits_and_other_jobs_failing(command, capsys):
     Path("mine.py").write_text(MEETING)
     words = [*SMALL, "track=off", "hydra/launcher=pool"]
     with pytest.raises(SystemExit) as ended:
@@ -241,7 +241,7 @@ def test_all_batches_of_a_sweeper_get_their_objectives_in_order_from_one_pool(co
         "+hydra.callbacks.mine._target_=hydra.experimental.callback.Callback",
     ],
 )
-def test_other_sweeps_run_in_the_process_of_the_command(command, monkeypatch, words):
+def test_sweeps_that_cannot_use_the_pool_run_in_the_main_process(command, monkeypatch, words):
     Path("conf/study").mkdir(parents=True)
     Path("conf/study/basic.yaml").write_text("# @package _global_\ndefaults: [override /hydra/launcher: basic]")
     ran = []

@@ -44,7 +44,7 @@ def notebook(attack, **options):
     return experiments.run("logreg", data, data, n=4, rounds=3, folder=None, progress=False, attack=attack, **options)
 
 
-def test_a_sweep_gives_each_attack_its_options_and_none_to_none(here):  # noqa: F811
+def test_sweep_passes_attack_options_only_to_attacks_that_take_them(here):  # noqa: F811
     options = ("++attack.workers=[0,3]", "++attack.scale=2.0", "++attack.factor=2.0", "hydra.sweep.dir=sweep")
     here("-m", "attack=none,sign_flip,mine.py:Flip", *options, *SMALL)
     none, built_in, own = (records.read(Path("sweep", str(job))) for job in range(3))
@@ -60,12 +60,12 @@ def test_a_sweep_drops_the_options_of_faults_and_costs_for_none(here):  # noqa: 
     assert (none["faults"], none["cost"], drop["faults"]["p"]) == ({}, {}, 0.5)
 
 
-def test_the_averaged_model_leaves_out_the_attackers_of_an_own_attack():
+def test_averaged_model_excludes_attackers_of_a_custom_attack():
     own, built_in = notebook("mine.py:Flip"), notebook("sign_flip")
     assert torch.equal(own.model[1].weight, built_in.model[1].weight)
 
 
-def test_a_wrong_class_and_a_wrong_shape_are_explained():
+def test_custom_attack_with_wrong_class_or_shape_raises():
     with pytest.raises(ValueError, match="must be a subclass of gossip.attacks.Attack"):
         notebook("mine.py:Plain")
     with pytest.raises(

@@ -70,7 +70,7 @@ def files(tmp_path, monkeypatch):
         ("task=python task.path=data.py", "rates.py"),
     ],
 )
-def test_the_version_follows_the_files_that_a_run_uses(options, file):
+def test_code_version_changes_only_with_files_that_the_run_uses(options, file):
     before = make_config(options.split())["code"]
     edit("unused.py")
     assert make_config(options.split())["code"] == before
@@ -78,7 +78,7 @@ def test_the_version_follows_the_files_that_a_run_uses(options, file):
     assert make_config(options.split())["code"] not in (before, None)
 
 
-def test_libraries_have_no_version_and_a_loaded_module_keeps_its_own():
+def test_code_version_ignores_libraries_and_edits_to_imported_modules():
     assert make_config(["task.model=torch.nn.Linear", "scheduler=cosine", "recipe=choco_topk"])["code"] is None
     assert make_config(["task.model=sklearn.svm.SVC"])["code"] is None
     before = make_config(["algorithm._target_=leaky.Leaky"])["code"]
@@ -117,7 +117,7 @@ def test_a_search_repeats_its_trials_after_an_edit():
 
 
 @pytest.mark.integration
-def test_a_class_of_a_notebook_has_the_version_of_its_methods(monkeypatch):
+def test_code_version_of_a_notebook_class_depends_only_on_its_methods(monkeypatch):
     def version(leak, rest=""):
         cell = {"__name__": "__main__", "gossip": gossip}
         source = LEAKY.replace("from rates import LEAK", rest).replace("LEAK", str(leak))

@@ -103,13 +103,13 @@ def test_a_file_that_would_have_no_effect_is_refused(name, text, word, message):
         config(word)
 
 
-def test_a_file_that_a_built_in_one_hides_is_named():
+def test_config_file_shadowed_by_a_built_in_one_warns():
     write("study/demo", "n: 4")
     with pytest.warns(UserWarning, match="study/demo.yaml is not used"):
         config("study=demo")
 
 
-def test_helper_keys_pair_values_and_leave_no_trace():
+def test_helper_keys_set_several_options_and_are_dropped_from_the_config():
     write("study/pairs", PAIRS)
     write("scale/large", "n: 8\nbatch: 32")
     expected = config("n=8", "batch=32")
@@ -126,7 +126,7 @@ def test_helper_keys_work_with_other_lengths(length):
 
 @pytest.mark.parametrize("text", ["defaults: [train, _self_]\nn: 4\ntopology: star", "n: 4\ntopology: star"])
 @pytest.mark.parametrize("flags", ["--config-dir conf --config-name mine", "-cp conf -cn=mine.yaml"])
-def test_a_primary_config_builds_on_ours(text, flags):
+def test_custom_primary_config_extends_train_yaml(text, flags):
     write("mine", text)
     assert make_config(replace_config_dir(flags.split())) == config("n=4", "topology=star")
 
@@ -234,7 +234,7 @@ def test_each_swept_study_runs_its_own_grid_in_the_folder_of_the_sweep(run_sweep
 
 
 @pytest.mark.integration
-def test_a_swept_study_does_not_move_its_jobs(here):  # noqa: F811
+def test_swept_study_does_not_change_the_sweep_folder(here):  # noqa: F811
     for name in "ab":
         write(f"study/{name}", f"n: 4\nhydra: {{sweep: {{dir: {name}}}}}")
     here("-m", "--config-dir", "conf", "study=a,b", *SMALL)
@@ -269,7 +269,7 @@ def test_compare_names_custom_groups_and_helper_keys(run_sweep, capsys):
 
 
 @pytest.mark.integration
-def test_recipe_files_name_rows_and_their_settings_name_runs(run_sweep):
+def test_compare_labels_by_recipe_file_and_run_names_show_varied_options(run_sweep):
     for name, rate in {"a": 0.01, "b": 0.02, "c": 0.03}.items():
         Path(f"{name}.yaml").write_text(json.dumps(["n=4", f"optimizer.lr={rate}"]))
     run_sweep("recipe=a.yaml", *SMALL, folder="r/1")
@@ -290,7 +290,7 @@ def test_a_recipe_that_names_itself_keeps_that_name_in_compare(run_sweep):
 
 
 @pytest.mark.integration
-def test_a_failed_interpolation_is_the_reason_of_its_job(run_sweep, capsys):
+def test_sweep_reports_an_interpolation_error_as_the_failure_reason(run_sweep, capsys):
     with pytest.raises(SystemExit):
         run_sweep(*SMALL, "n=4", 'rounds="${eval:256//${n}}"')
     assert "Unsupported interpolation type eval (config key: rounds)" in capsys.readouterr().out

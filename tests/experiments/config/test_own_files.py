@@ -61,7 +61,7 @@ def command(folder, *words):
     assert code == 0, output
 
 
-def test_arguments_are_options():
+def test_constructor_arguments_of_custom_classes_become_config_options():
     options = "algorithm.boost=2", "algorithm.pair=[3]", "compressor.ratio=0.25", "topology.hub=1", "optimizer.lr=0.5"
     setup = build(make_config([*SMALL, *ALL, *options]))
     algorithm = setup.algorithm
@@ -71,7 +71,7 @@ def test_arguments_are_options():
 
 
 @pytest.mark.parametrize("path", ["./mine.py", "{0}/mine.py", "../{0.name}/mine.py", "my ideas/v1.2.py"])
-def test_any_path(path, tmp_path):
+def test_python_file_choice_accepts_various_path_forms(path, tmp_path):
     Path("my ideas").mkdir()
     Path("my ideas/v1.2.py").write_text(SOURCE, encoding="utf-8")
     assert (
@@ -94,12 +94,12 @@ def test_any_path(path, tmp_path):
         ("algorithm=mine.py:Mine algorithm.boost=big", "must be a number for mine.py:Mine"),
     ],
 )
-def test_mistakes_are_named(options, error):
+def test_invalid_python_file_choice_raises_a_specific_error(options, error):
     with pytest.raises(ValueError, match=error):
         make_config([*SMALL, *options.split()])
 
 
-def test_an_edit_makes_another_config_and_leaves_the_former_alone():
+def test_editing_a_python_file_changes_new_configs_but_not_existing_ones():
     before = make_config([*SMALL, *ALL])
     Path("mine.py").write_text(SOURCE + "Mine.edited = True\n", encoding="utf-8")
     after = make_config([*SMALL, *ALL])
@@ -131,7 +131,7 @@ OWN = (
 
 
 @pytest.mark.integration
-def test_a_schedule_and_an_optimizer_run_and_resume_like_those_of_the_library(tmp_path):
+def test_custom_schedule_and_optimizer_run_and_resume_like_built_in_ones(tmp_path):
     same = "schedule=matchings", "optimizer=momentum", "optimizer.lr=0.1", "optimizer.momentum=0.5", *OWN[3:]
     expected = run(make_config([*SMALL, *same]), tmp_path / "library", keep=1)[-1]
     run(make_config([*SMALL, *OWN, "rounds=2", "checkpoint_every=2"]), tmp_path / "half")
@@ -146,7 +146,7 @@ def test_a_schedule_and_an_optimizer_run_and_resume_like_those_of_the_library(tm
 
 
 @pytest.mark.slow
-def test_a_schedule_and_an_optimizer_are_swept_and_run_in_processes(tmp_path):
+def test_custom_schedule_and_optimizer_work_in_sweeps_and_processes(tmp_path):
     swept = "optimizer=mine.py:Heavy,sgd", "++optimizer.betas=[0.5,0.0]", "schedule=mine.py:sparse", *OWN[3:]
     command(tmp_path, "-m", *SMALL, *swept, "hydra.sweep.dir=sweep")
     run(make_config([*SMALL, *OWN, "launch=workers"]), tmp_path / "real")

@@ -56,7 +56,7 @@ def hub(setup):
     return int(setup.topology.in_degree.argmax())
 
 
-def test_the_graph_follows_the_partition_and_the_weights_follow_the_graph():
+def test_custom_topology_gets_label_histograms_and_custom_weights_get_the_topology():
     for option, expected in (("seed=0", 0), ("seed=1", 1), ("partition.shift=2", 2)):
         setup = built(*ALL, option, "weights.keep=0.25")
         assert hub(setup) == expected
@@ -70,14 +70,14 @@ def test_histograms_count_the_samples_that_are_trained_on(group):
     assert float(setup.schedule(0).to_dense()[0, 1]) == pytest.approx(setup.task.size / 30_000)
 
 
-def test_an_argument_of_that_name_keeps_its_default_and_a_given_value():
+def test_histograms_argument_keeps_its_default_or_explicit_value():
     assert built("topology=mine.py:optional", "task=quadratic").topology.regular
     assert hub(built("topology=mine.py:listed", "task=quadratic", "topology.histograms=[[0],[5],[1]]")) == 1
     assert hub(built("topology=mine.py:optional", "topology.histograms=from_task", ALL[2], "seed=2")) == 2
 
 
 @pytest.mark.integration
-def test_a_notebook_counts_its_own_samples_even_if_iid_reads_no_labels():
+def test_histograms_work_with_notebook_data_and_an_iid_partition():
     class Samples(torch.utils.data.Dataset):
         def __len__(self):
             return 30
@@ -102,7 +102,7 @@ def test_a_notebook_counts_its_own_samples_even_if_iid_reads_no_labels():
         ("weights=mine.py:lazy weights.keep=much", "must be a number"),
     ],
 )
-def test_mistakes_are_named(options, error):
+def test_invalid_python_file_choice_raises_a_specific_error(options, error):
     with pytest.raises(Exception, match=error):
         built(*options.split())
 
@@ -119,7 +119,7 @@ def test_a_resumed_run_equals_the_whole_one_and_needs_the_same_source(tmp_path):
 
 
 @pytest.mark.slow
-def test_they_are_swept_and_run_in_processes(tmp_path):
+def test_custom_graph_and_partition_work_in_sweeps_and_processes(tmp_path):
     swept = (
         ALL[0],
         "weights=mine.py:lazy,auto",

@@ -24,7 +24,7 @@ def test_recipes_run(recipe, tmp_path):
     assert records.read(tmp_path).status["status"] == "done"
 
 
-def test_a_sweep_over_files_of_options_runs_each_as_it_would_run_alone(tmp_path, monkeypatch):
+def test_sweep_over_recipe_files_matches_single_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     files = {
         "a.yaml": ["recipe=choco_sign", "algorithm.gamma=0.3", "optimizer.lr=0.5", "epochs=9", "rounds=3"],

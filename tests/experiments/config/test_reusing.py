@@ -46,14 +46,14 @@ def compositions(monkeypatch):
         "+_a=1 _a=2 ++_a=3 _a=2",
     ],
 )
-def test_the_config_is_that_of_hydra(words, compositions):
+def test_cached_config_equals_uncached_config(words, compositions):
     cached, composed = compose_cached(tuple(words.split())), compose_config(words.split())
     assert OmegaConf.to_yaml(cached) == OmegaConf.to_yaml(composed)
     assert OmegaConf.is_struct(cached)
 
 
 @pytest.mark.parametrize("word", ["optimizer.lrr=1", "n=many", "seed=1,2", "seed=[", "algorithm=chocco"])
-def test_errors_are_those_of_hydra(word):
+def test_cached_and_uncached_composition_raise_the_same_errors(word):
     with pytest.raises(ValueError) as expected:
         compose_config([word])
     with pytest.raises(ValueError) as found:
@@ -61,7 +61,7 @@ def test_errors_are_those_of_hydra(word):
     assert str(found.value) == str(expected.value)
 
 
-def test_other_values_need_no_composition_and_change_no_later_config(monkeypatch):
+def test_cached_config_is_reused_and_unaffected_by_changes_to_a_copy(monkeypatch):
     monkeypatch.setattr(options, "_CACHE", reusing.CompositionCache())
     compose_cached(("n=4", "topology=torus")).rounds = 7
     monkeypatch.setattr(options, "compose", None)
@@ -139,7 +139,7 @@ def test_a_config_that_is_stored_again_is_composed_again(monkeypatch):
         assert compose_cached(("optimizer=stored",)).optimizer.lr == lr
 
 
-def test_the_task_that_gave_the_length_is_not_loaded_again():
+def test_task_loaded_to_convert_epochs_is_reused_by_build():
     objects = {}
     config = make_config(["n=2", "epochs=1"], objects)
     assert build(config, objects).task is objects["task"]

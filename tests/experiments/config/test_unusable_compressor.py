@@ -21,7 +21,7 @@ from experiments.runners.building import build
         ("algorithm=noloco clock=asynchronous", True),
     ],
 )
-def test_it_is_used_or_noted(options, used):
+def test_optional_compressor_is_used_or_reported_as_unused(options, used):
     words = ["task=quadratic", "n=4", "compressor=sign", *options.split()]
     chosen = make_config(words)
     assert type(build(chosen).algorithm.compressor).__name__ == ("Sign" if used else "Identity")
@@ -29,7 +29,7 @@ def test_it_is_used_or_noted(options, used):
     assert any("compresses its messages by gossip.Sign" in note for note in unused.make_notes(chosen, words)) == used
 
 
-def test_the_note_says_why():
+def test_unused_compressor_note_gives_the_reason():
     chosen = make_config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=warmup", "clock=asynchronous"])
     (note,) = unused.make_notes(chosen, [])
     assert "so gossip.WarmUp is not used. Reason: WarmUp" in note
@@ -43,13 +43,13 @@ def test_the_note_says_why():
         ("algorithm.pull=50 schedule=matchings", "pull=50"),
     ],
 )
-def test_other_mistakes_are_still_refused(options, error):
+def test_dropping_an_optional_compressor_does_not_hide_other_errors(options, error):
     with pytest.raises(Exception, match=error):
         build(make_config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=topk", *options.split()]))
 
 
 @pytest.mark.integration
-def test_a_sweep_says_it_once_for_each_algorithm(here, capsys):
+def test_sweep_prints_the_compressor_note_once_per_algorithm(here, capsys):
     small = (
         "task=quadratic",
         "n=4",
