@@ -133,8 +133,10 @@ def _normalize_value(text: str) -> float | str:
 def with_used_graphs(runs: list[Run]) -> tuple[list[Run], list[str]]:
     """Correct the runs whose header says that the algorithm ignores the graph, although its results depend on it.
 
-    The evidence is two runs with equal seeds that end differently on different graphs. Returns all runs, and notes.
+    The evidence is two runs with equal seeds that end differently on different graphs. Earlier releases predicted the flag
+    before the run, and could be wrong. Returns all runs, and notes.
     """
+    runs = _share_own_mixing_between_seeds(runs)
     first_of: dict[tuple[str, str], Run] = {}
     refuted = set()
     for run in runs:
@@ -153,6 +155,26 @@ def with_used_graphs(runs: list[Run]) -> tuple[list[Run], list[str]]:
     names = join_labels(sorted(map(printable, refuted)))
     whose = "its" if len(refuted) == 1 else "their"
     return corrected, [f"{names} seemed to use no graph, but {whose} results depend on it"]
+
+
+def _share_own_mixing_between_seeds(runs: list[Run]) -> list[Run]:
+    """Give all seeds of a config the same `own_mixing`, so that they stay in one row.
+
+    It is True if it is in all seeds with an evaluation after round 0. One that diverged or failed earlier could not report it.
+    """
+    if not any(run.header.get(OWN_MIXING) for run in runs):
+        return runs
+    settings = [dump(extract_setting(run.config)) for run in runs]
+    flags: dict[str, list[bool]] = defaultdict(list)
+    for run, setting in zip(runs, settings):
+        if OWN_MIXING in run.header and run.columns.last("round"):
+            flags[setting].append(run.header[OWN_MIXING] is True)
+    shared = []
+    for run, setting in zip(runs, settings):
+        if OWN_MIXING in run.header and setting in flags:
+            run = replace(run, header=run.header | {OWN_MIXING: all(flags[setting])})
+        shared.append(run)
+    return shared
 
 
 def _end_differently(run: Run, other: Run) -> bool:

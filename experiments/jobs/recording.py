@@ -23,6 +23,7 @@ from experiments.record import records, spending, tracking, writing
 from experiments.record.divergence import Divergence
 from experiments.record.graph import describe_mixing
 from experiments.record.latest import link_latest
+from experiments.record.own_mixing import MixingHeader
 from experiments.record.summary import format_summary
 from experiments.record.workers import Evaluation
 from experiments.run_config import RunConfig
@@ -71,7 +72,7 @@ def run_with_record(
         say(report)
     partition = setup.task.partition if supports(setup.task, HasPartition) else None
     split = picture.to_record(partition) if isinstance(partition, Partition) else None
-    mixing = describe_mixing(config, setup.algorithm, setup.schedule, d=len(setup.task.initial()))
+    mixing = describe_mixing(config, setup.algorithm, setup.schedule)
     header = writing.make_header(config, setup.topology, choices=choices or {}, split=split, **mixing)
     header["read"] = list(setup.read)
     header["revisions"] = sorted({*resuming.list_revisions(config), *header["revisions"]})
@@ -92,18 +93,23 @@ def run_with_record(
         header["note"] = "; ".join(filter(None, [header.get("note"), FEDAVG_NOTE]))
     planned, resumed = config["rounds"], config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
+    mixing_header = MixingHeader(header)
+    if resumed is not None and begun:
+        mixing_header.resume(records.read_header(Path(resumed)), begun)
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars
     # The tracker opens once the folder is ours, and closes last: the record and the summary never wait for its server.
     with contextlib.ExitStack() as last:
-        with writing.Writer(folder, header, planned, in_place, begun, overrides=overrides or []) as writer:
+        with writing.Writer(
+            folder, mixing_header.current, planned, in_place, begun, overrides=overrides or []
+        ) as writer:
             tracker = last.enter_context(
                 tracking.open_tracker(
-                    config["track"], config, folder, swept=bool(progress), header=header, varied=varied
+                    config["track"], config, folder, swept=bool(progress), header=mixing_header.current, varied=varied
                 )
             )
             link_latest(folder)  # not before: resume=runs/latest means the run before this one
             with tqdm(total=planned, desc=progress or "rounds", unit="round", leave=not progress, disable=quiet) as bar:
-                reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(config, setup))
+                reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(config, setup), mixing_header)
                 result = _run_and_set_status(run, reporter, begun, config)
         say(_summarize_run(writer.last, folder))
         tracker.finish(failed=reporter.divergence is not None)  # W&B knows no other state that keeps a run out of means
@@ -142,8 +148,14 @@ class _Reporter:
     """Passes evaluations on to the record, the tracker and the progress bar, and collects events."""
 
     def __init__(
-        self, writer: writing.Writer, tracker: tracking.NullTracker, bar: tqdm, rate: Callable[[float], float] | None
+        self,
+        writer: writing.Writer,
+        tracker: tracking.NullTracker,
+        bar: tqdm,
+        rate: Callable[[float], float] | None,
+        mixing_header: MixingHeader,
     ):
+        self.mixing_header = mixing_header
         self.writer, self.tracker, self.bar, self.rate = writer, tracker, bar, rate
         self.events: list[str] = []
         self.divergence: str | None = None  # why the run has diverged
@@ -161,6 +173,8 @@ class _Reporter:
         if self.rate is not None and isinstance(evaluation, Evaluation):  # those of a resumed run have it already
             evaluation = copy(evaluation)  # keeps its `each`, the metrics per worker
             evaluation["train/lr"] = self.rate(evaluation.steps)
+        if isinstance(evaluation, Evaluation):
+            self.mixing_header.update(evaluation.used_links, [self.writer, self.tracker])
         self.writer.log(evaluation)
         self.tracker.log(evaluation)
         self.divergence = self.divergence or self.diverged(evaluation)

@@ -11,27 +11,23 @@ from typing import Any
 
 import numpy as np
 
-from experiments.record.effective import OWN_MIXING, uses_graph, with_own_mixing
+from experiments.record.effective import OWN_MIXING, uses_graph
 
 MAX_ROUNDS = 32  # rounds of which the graph is recorded
 MAX_WORKERS = 1024  # workers up to which the spectral gap is recorded: its time can grow with n³
 
 
-def describe_mixing(config: Mapping[str, Any], algorithm: Any, schedule: Any, *, d: int = 16) -> dict[str, Any]:
-    """The header's fields that follow from a prepared algorithm on models of d parameters.
+def describe_mixing(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
+    """Return the header fields `gamma`, `personalized`, `own_mixing`, `mixing` and `spectral_gap` for a prepared algorithm.
 
-    They are `gamma`, `personalized` and `own_mixing`; and `mixing` and `spectral_gap`, which are None without a graph.
+    The last two are None if the config uses no graph. `own_mixing` is False until the run shows otherwise, see `MixingHeader`.
     """
     import graphs
-    from experiments.record.own_mixing import has_own_mixing
 
     fields: dict[str, Any] = {"gamma": algorithm.get_gamma(), "mixing": None, "spectral_gap": None}
-    may_lack_graph = not uses_graph({**config, OWN_MIXING: True})
-    if may_lack_graph and fields["gamma"] is not None:  # one that is not given follows from the graph
-        may_lack_graph = fields["gamma"] == config["algorithm"].get("gamma")
     fields["personalized"] = bool(algorithm.personalizes)
-    fields[OWN_MIXING] = may_lack_graph and has_own_mixing(algorithm, schedule, d)
-    if not uses_graph(with_own_mixing(config, fields)):
+    fields[OWN_MIXING] = False
+    if not uses_graph(config):
         return fields
     fields["mixing"] = mixing = average_weights(schedule)
     if mixing and "contraction" in mixing:

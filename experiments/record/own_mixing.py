@@ -1,81 +1,88 @@
-"""Finds out whether a user's algorithm chooses its own W (`net.follow`) and leaves the graph of the run unused."""
+"""Records whether a user's algorithm chooses its own W (`net.follow`) and leaves the graph of the run unused.
 
-import contextlib
-import copy
-import dataclasses
-import inspect
-import io
-from collections.abc import Iterator
-from types import CodeType
-from typing import Any
+The config cannot tell, so each evaluation reports which links the algorithm has used so far. The header of a new run names the
+graph. It drops the graph once the algorithm has communicated without it, and gets it back for good if the graph is used later.
+"""
 
-import torch
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gossip.clocks.gradient import BatchGradient
-from gossip.clocks.rounds import Rounds
-from gossip.network.network import Network
-from gossip.state.optimizer import sgd
-from gossip.traffic.dry_run import dry_run
-from graphs import Schedule
+from experiments.record.effective import OWN_MIXING, uses_graph
 
-ROUNDS = 128  # of the trial
-SMALL = 16  # parameters of its model
-MOST_NUMBERS = 1 << 21  # of all models, if the algorithm needs the size of the real one
+if TYPE_CHECKING:
+    from experiments.record.tracking import NullTracker
+    from experiments.record.writing import Writer
+    from gossip import Algorithm
+
+_WITHOUT_GRAPH = {OWN_MIXING: True, "mixing": None, "spectral_gap": None}
 
 
-def has_own_mixing(algorithm: Any, schedule: Schedule, d: int = SMALL) -> bool:
-    """Whether a user's algorithm calls `net.follow`, and never uses the schedule in a trial of `ROUNDS` rounds.
+class UsedLinks(NamedTuple):
+    """The flags `used_graph` and `used_own_links` of `gossip.clocks.rounds.Rounds`."""
 
-    This is a prediction. `compare` checks it on runs that differ in nothing but their graph.
+    graph: bool = False
+    own: bool = False
+
+
+def merge_used_links(flags: Iterable[Sequence[bool]]) -> UsedLinks:
+    """Return the links that any worker has used, given each worker's pair of flags.
+
+    >>> merge_used_links([(False, True), (True, False)])
+    UsedLinks(graph=True, own=True)
+    """
+    return UsedLinks(*map(any, zip(*flags)))
+
+
+def may_have_own_mixing(algorithm: "Algorithm") -> bool:
+    """Return whether the algorithm is user-defined and not an all-reduce. For all others, `uses_graph` reads the config."""
+    is_built_in = type(algorithm).__module__.startswith("gossip.")
+    return not is_built_in and not algorithm.averages_all
+
+
+class MixingHeader:
+    """Keeps `own_mixing`, `mixing` and `spectral_gap` in a run's header consistent with the links that the run has used.
 
     Args:
-        d: the size of the model that the algorithm may be bound to.
+        header: the header of the run, with its graph.
     """
-    if not _may_follow(type(algorithm)):
-        return False
-    sizes = [SMALL, d] if SMALL != d <= MOST_NUMBERS // schedule.n else [SMALL]
-    for size in sizes:
-        try:
-            with dry_run(), contextlib.redirect_stdout(io.StringIO()):
-                return _try(algorithm, schedule, size)
-        except Exception:  # the run itself reports what is wrong with the algorithm
-            continue
-    return False
+
+    def __init__(self, header: Mapping[str, Any]) -> None:
+        self._with_graph = header
+        self._used = UsedLinks(graph=_needs_graph(header))
+
+    @property
+    def current(self) -> Mapping[str, Any]:
+        """The header that describes the run so far."""
+        if self._is_graph_unused:
+            return {**self._with_graph, **_WITHOUT_GRAPH}
+        return self._with_graph
+
+    @property
+    def _is_graph_unused(self) -> bool:
+        return self._used.own and not self._used.graph
+
+    def resume(self, stored_header: Mapping[str, Any], evaluations: Sequence[Mapping[str, Any]]) -> None:
+        """Take over what the record of the resumed run says about the links, unless it has no evaluation after round 0."""
+        if any(evaluation["round"] > 0 for evaluation in evaluations):
+            had_own_mixing = stored_header.get(OWN_MIXING) is True
+            self._used = merge_used_links([self._used, UsedLinks(graph=not had_own_mixing, own=had_own_mixing)])
+
+    def update(self, used: UsedLinks, sinks: Iterable["Writer | NullTracker"]) -> None:
+        """Add links that the run has used. If that changes the header, replace it in the record and in the tracker."""
+        was_graph_unused = self._is_graph_unused
+        self._used = merge_used_links([self._used, used])
+        if self._is_graph_unused != was_graph_unused:
+            for sink in sinks:
+                sink.replace_header(self.current)
 
 
-def _try(algorithm: Any, schedule: Schedule, d: int) -> bool:
-    if dataclasses.is_dataclass(algorithm) and any(
-        field.name == "optimizer" for field in dataclasses.fields(algorithm)
-    ):
-        algorithm = dataclasses.replace(algorithm, optimizer=sgd)  # that of `wrap` steps the user's model
-    algorithm, net = copy.deepcopy(algorithm), Network(schedule)
-    optima = torch.rand(schedule.n, d, generator=torch.Generator().manual_seed(0), device="cpu")
-    rounds = Rounds(algorithm, net, algorithm.init(torch.ones_like(optima), net))
-    for _ in range(ROUNDS):
-        rounds.step(BatchGradient(lambda x: (x - optima, (x - optima).square().sum(1) / 2)))
-        if rounds.used_graph:
-            return False
-    return rounds.used_own_links
-
-
-def _may_follow(cls: type) -> bool:
-    """Whether the user's methods of a class, or the functions that they name, have the word `follow`. No other is tried."""
-    own = [base for base in cls.__mro__ if not base.__module__.startswith("gossip.")]
-    pending, seen = [getattr(member, "__func__", member) for base in own for member in vars(base).values()], set()
-    while pending:
-        function = pending.pop()
-        if inspect.isfunction(function) and function not in seen:
-            seen.add(function)
-            names = set(_list_names(function.__code__))
-            if "follow" in names:
-                return True
-            pending += [function.__globals__.get(name) for name in names]
-            pending.append(getattr(function, "__wrapped__", None))
-    return False
-
-
-def _list_names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _list_names(constant)
+def _needs_graph(header: Mapping[str, Any]) -> bool:
+    """Return whether the run depends on its graph even if the algorithm never uses it."""
+    config = header["config"]
+    if uses_graph({**config, OWN_MIXING: True}):
+        return True
+    cost = config.get("cost")
+    if isinstance(cost, Mapping) and cost.get("average") == "graph":
+        return True
+    # A γ that the config does not set was derived from the graph.
+    return header["gamma"] not in (None, config["algorithm"].get("gamma"))

@@ -16,6 +16,7 @@ from experiments.record.described import describe_object
 from experiments.record.graph import describe_mixing
 from experiments.record.latest import link_latest
 from experiments.record.lock import Locked
+from experiments.record.own_mixing import MixingHeader, UsedLinks, may_have_own_mixing, merge_used_links
 from experiments.record.settings import flatten_config
 from experiments.record.upgrade import is_walk
 from gossip.checkpoint.transfer import catch_error, raise_together
@@ -23,6 +24,7 @@ from gossip.integrations.training import Wrapped, at_average, metrics_of
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.state.metrics import PREFIX
 from gossip.wrapping.base import get_manager
+from gossip.wrapping.lockstep_manager import LockstepManager
 
 Numbers = Mapping[str, Any]
 
@@ -59,6 +61,7 @@ class Recorder:
         self.optimizer, self.folder = optimizer, Path(folder)
         self._open = contextlib.ExitStack()
         self._sinks: list[writing.Writer | tracking.NullTracker] = []
+        self._mixing_header: MixingHeader | None = None  # only at the rank that writes
         self._seconds, self._written = 0.0, True
         self._bits = self._own_bits = 0.0  # at the last evaluation: per worker, and of this one
         error = catch_error(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
@@ -93,7 +96,9 @@ class Recorder:
             own = {}
         if not manager.was_active():
             train.pop("loss", None)
-        *numbers, writers = zip(*optimizer.transport.gather((own, average, train, bool(self._sinks)), "gather a row"))
+        local_report = (own, average, train, self._get_used_links(), bool(self._sinks))
+        *numbers, used_links, writers = zip(*optimizer.transport.gather(local_report, "gather a row"))
+        self._update_header(merge_used_links(used_links))
         owns, averages, trains = map(_columns, numbers)
         alone = len(writers) < len(optimizer.members)  # a newcomer before its first step has only its own numbers
         if self._written and not (any(writers) or alone):
@@ -124,8 +129,23 @@ class Recorder:
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
         BEFORE_DISCONNECT.pop(id(self), None)
         atexit.unregister(self._at_exit)
-        self._sinks = []
-        self._open.__exit__(kind, error, trace)
+        try:
+            with contextlib.suppress(OSError):  # must not hide the error that ended the loop
+                self._update_header(self._get_used_links())  # for the steps since the last evaluation
+        finally:
+            self._sinks = []
+            self._open.__exit__(kind, error, trace)
+
+    def _get_used_links(self) -> UsedLinks:
+        """Return which links a user's algorithm has used at this worker."""
+        manager = get_manager(self.optimizer)
+        if isinstance(manager, LockstepManager) and may_have_own_mixing(manager.run.algorithm):
+            return UsedLinks(manager.run.used_graph, manager.run.used_own_links)
+        return UsedLinks()
+
+    def _update_header(self, used: UsedLinks) -> None:
+        if self._mixing_header is not None:
+            self._mixing_header.update(used, self._sinks)
 
     def _count_bits(self) -> float:
         """Bits per worker, summed between evaluations. A mean of the workers' totals would fall when a newcomer joins."""
@@ -167,6 +187,10 @@ class Recorder:
         )
         self._seconds = begun[-1]["seconds"] if begun else 0.0
         header = writing.make_header(config, choices={}, **describe_mixing(config, run.algorithm, run.schedule))
+        self._mixing_header = MixingHeader(header)
+        if begun:
+            self._mixing_header.resume(records.read_header(self.folder), begun)
+        header = self._mixing_header.current
         varied = [f"{key}={value}" for key, value in flatten_config(describe_object(given)).items()]
         with contextlib.ExitStack() as stack:
             last = stack.enter_context(contextlib.ExitStack())  # the record never waits for the tracker's server

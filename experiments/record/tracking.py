@@ -20,7 +20,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +55,9 @@ class NullTracker:
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Do nothing."""
 
+    def replace_header(self, header: Mapping[str, Any]) -> None:
+        """Do nothing."""
+
     def finish(self, failed: bool = False) -> None:
         """Do nothing."""
 
@@ -70,10 +73,19 @@ class Tracker(NullTracker):
 
     Calls from another process or after `finish` are ignored, and so are all errors of the service, each with one warning in the
     log. Leaving a `with` block finishes the run, as failed if an exception passes. Evaluations up to the round `sent` are
-    skipped, because a resumed online run has them already.
+    skipped, because a resumed online run has them already. `relabel` applies a new header to the run.
     """
 
-    def __init__(self, run: Any, folder: Path, service: str = "W&B", sent: float | None = None) -> None:
+    def __init__(
+        self,
+        run: Any,
+        folder: Path,
+        service: str = "W&B",
+        sent: float | None = None,
+        *,
+        relabel: Callable[[Mapping[str, Any]], None] | None = None,
+    ) -> None:
+        self._relabel = relabel
         self._sent = sent
         self._run, self._folder, self._pid, self._service = run, folder, os.getpid(), service
         self._warned: set[str] = set()
@@ -90,6 +102,11 @@ class Tracker(NullTracker):
             self._safely(lambda: self._note_order(metrics))
             count = sum(isinstance(v, float) and not math.isfinite(v) for v in metrics.values())
             self._safely(lambda: self._run.log({**metrics, "nonfinite": count} if count else dict(metrics)))
+
+    def replace_header(self, header: Mapping[str, Any]) -> None:
+        """Update the name, group, tags and config of a W&B run after the header of its record has changed."""
+        if self._relabel is not None and self._usable("replace_header"):
+            self._safely(partial(self._relabel, header))
 
     def finish(self, failed: bool = False) -> None:
         """Close the run; a second call does nothing."""
@@ -199,16 +216,13 @@ def open_tracker(
 
         if not _start_service(mode, timeout):
             return NullTracker()
-        named = with_own_mixing(config, header or {})
         id, continued = _identify(config, Path(folder), mode == "online", swept)
         run = wandb.init(
             project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
             entity=os.environ.get("WANDB_ENTITY") or None,
             dir=os.environ.get("WANDB_DIR") or str(folder),
-            group=os.environ.get("WANDB_RUN_GROUP") or make_group_name(named, read_origin(header) if header else None),
             job_type=os.environ.get("WANDB_JOB_TYPE") or str(config.get("study") or "train"),
-            tags=os.environ["WANDB_TAGS"].split(",") if os.environ.get("WANDB_TAGS") else names.make_tags(named),
-            name=os.environ.get("WANDB_NAME") or names.run_name(named, varied or _agent_options()) or None,
+            **_make_labels(config, header or {}, varied),
             id=id,
             resume="allow" if continued else None,
             allow_val_change=True if continued else None,
@@ -234,7 +248,29 @@ def open_tracker(
         os.environ[OFFLINE] = "1"
         return open_tracker(track, config, folder, timeout, swept, header=header, varied=varied)
     log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has none
-    return Tracker(run, Path(folder), sent=sent)
+    return Tracker(run, Path(folder), sent=sent, relabel=partial(_relabel_run, run, config, varied))
+
+
+def _make_labels(config: Mapping[str, Any], header: Mapping[str, Any], varied: Sequence[str]) -> dict[str, Any]:
+    """Return the `group`, `tags` and `name` of a W&B run. W&B's environment variables take precedence."""
+    config = with_own_mixing(config, header)
+    origin = read_origin(header) if header else None
+    tags = os.environ.get("WANDB_TAGS")
+    return {
+        "group": os.environ.get("WANDB_RUN_GROUP") or make_group_name(config, origin),
+        "tags": tags.split(",") if tags else names.make_tags(config),
+        "name": os.environ.get("WANDB_NAME") or names.run_name(config, varied or _agent_options()) or None,
+    }
+
+
+def _relabel_run(run: Any, config: Mapping[str, Any], varied: Sequence[str], header: Mapping[str, Any]) -> None:
+    """Update everything in an open W&B run that depends on whether the graph is used."""
+    wandb_config = _make_wandb_config(config, header)
+    run.config.update({key: wandb_config[key] for key in ("graph", "spectral_gap", CONFIG_KEY)}, allow_val_change=True)
+    labels = _make_labels(config, header, varied)
+    run._settings.run_group = labels["group"]  # W&B has no setter for the group. The two setters below send it along.
+    run.tags = labels["tags"]
+    run.name = labels["name"]
 
 
 def choose_mode(track: str) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.record.files import parse_json_object, read_regular_file, write_atomically
+from experiments.record.own_mixing import UsedLinks
 from experiments.record.settings import decode, encode
 
 NAME = "workers.jsonl"
@@ -22,12 +23,13 @@ class Evaluation(dict[str, float]):
     """Metrics, with those of each worker: `each` maps a metric to a list of numbers, and "workers" to their ids.
 
     `steps` are the local steps of a worker so far, from which the learning rate follows. `gradient_path` has the `name` and the
-    `reason` of `gossip.Oracle.gradient_path`.
+    `reason` of `gossip.Oracle.gradient_path`. `used_links` tells which links a user's algorithm has used so far.
     """
 
     each: Mapping[str, Sequence[float]]
     steps: float = 0.0
     gradient_path: dict[str, str] | None = None
+    used_links: UsedLinks = UsedLinks()
 
 
 def write(folder: Path, metrics: Mapping[str, float]) -> None:

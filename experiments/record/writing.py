@@ -127,6 +127,15 @@ class Writer:
             self._status["gradient_path"] = path
             write_status(self.folder, self._status)
 
+    def replace_header(self, header: Mapping[str, Any]) -> None:
+        """Replace the header of the running record atomically, and keep its evaluations."""
+        with self._file():  # raises if the file is no longer this run's
+            _, _, evaluations = self._path.read_bytes().partition(b"\n")
+        try:
+            write_atomically(self._path, lambda file: file.write(_encode_line(header) + evaluations))
+        finally:  # an interrupted run must still recognize its file, to record its status
+            self._inode = self._path.stat().st_ino
+
     def finish(self, status: str = "done", reason: str | None = None) -> None:
         """Write the final run.json, once; `reason` is a sentence or a traceback."""
         if status not in records.STATUSES:

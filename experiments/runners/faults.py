@@ -44,17 +44,10 @@ class FaultyRun(SynchronousRun):
 
     def capture_checkpoint(self) -> dict[str, Any]:
         """Return a checkpoint of the surviving workers."""
-        fields = {"alive": list(self.alive), "sent": self.retired[:, BITS].clone(), "used_links": self.used_links}
-        return super().capture_checkpoint() | fields
-
-    @property
-    def used_links(self) -> list[bool]:
-        """Two flags: whether the algorithm has communicated over the graph, and whether over links that it chooses itself."""
-        return [self.engine.used_graph, self.engine.used_own_links]
-
-    @used_links.setter
-    def used_links(self, used: list[bool]) -> None:
-        self.engine.used_graph, self.engine.used_own_links = used
+        fields = {"alive": list(self.alive), "sent": self.retired[:, BITS].clone()}
+        state_dict = super().capture_checkpoint() | fields
+        state_dict.setdefault("used_links", self.used_links)
+        return state_dict
 
     def restore(self, state_dict: dict[str, Any]) -> int:
         """Load a checkpoint, with the workers that were alive when it was saved, and return its round."""

@@ -15,6 +15,7 @@ from torch import Tensor
 import gossip
 from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
+from experiments.record.own_mixing import UsedLinks, may_have_own_mixing
 from experiments.run_config import RunConfig
 from experiments.runners import preemption
 from experiments.runners.activity import warn_of_missed_length
@@ -125,6 +126,10 @@ class RunWithIdleWorkers(Protocol):
 
     def gather_participation(self) -> tuple[Tensor | None, Tensor | None]:
         """Update `activity`, and return the masks `stepped` and `counted` of `EvaluationPoint`. Every process must call this."""
+        ...
+
+    def gather_used_links(self) -> UsedLinks:
+        """Return which links the algorithm has used in any process. Every process must call this."""
         ...
 
 
@@ -348,6 +353,8 @@ class TrainingLoop:
         )
         evaluation, models = evaluate_models(self.config, run.setup, net, point)
         evaluation |= run.collect_metrics()
+        if self._in_rounds is not None and may_have_own_mixing(run.setup.algorithm):
+            evaluation.used_links = self._in_rounds.gather_used_links()
         all_models = net.gather(models) if self.keep else None
         if self.keep and counted is not None:
             self.model_workers = torch.tensor(run.alive)[net.gather(counted)].tolist()

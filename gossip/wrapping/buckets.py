@@ -63,6 +63,7 @@ class Buckets:
         self.enabled = True
         self.released = False  # whether a later optimizer has taken over the parameters
         self._whole_state = state
+        self._whole_net = net
         self.parts = [RowSlice(row, *slices) for slices in _split_into_buckets([p.numel() for p in row.params], count)]
         self._copies: list[tuple[Tensor, Tensor]] = []  # (leaf of another shape than the row, a bucket's copy)
         self.states = [tree.map_nodes(partial(self._slice_node, part), state) for part in self.parts]
@@ -208,6 +209,9 @@ class Buckets:
         self.states = [self.algorithm.receive(state, net) for state, net in zip(self.states, self.nets)]
         for leaf, bucket_copy in self._copies:
             leaf.copy_(bucket_copy)
+        # `Rounds` reads these flags from the network of the whole row, which carries none of the buckets' messages.
+        self._whole_net.used_graph = any(net.used_graph for net in self.nets)
+        self._whole_net.used_own_links = any(net.used_own_links for net in self.nets)
         self.begin(next_round)
         self._stepped = 0
         self._sent = 0

@@ -137,7 +137,9 @@ class LockstepManager(Manager):
     def describe_run(self) -> RunFacts:
         run = self.run
         net = self.run.net
-        return RunFacts(run.algorithm, run.state, net.schedule, net.seed, run.local_steps, net.meter)
+        # Reading `net.schedule` during an overlapped exchange would count as a use of the graph by the algorithm.
+        schedule = vars(net)["schedule"]
+        return RunFacts(run.algorithm, run.state, schedule, net.seed, run.local_steps, net.meter)
 
     # -- a step and its exchange -------------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from experiments.comparison.comparison import compare
 from experiments.config import options
 from experiments.jobs import job
 from experiments.record import names, records, tracking
+from tests.experiments.record.test_own_mixing import OWN
 from tests.support.wandb_server import ENTITY, PROJECT, Server
 
 pytestmark = pytest.mark.integration
@@ -69,6 +70,18 @@ def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(ser
     for run in server.runs.values():  # as an earlier release has left them
         run.values["config"] = '{"algorithm": {"value": "choco"}, "seed": {"value": 0}}'
     assert len(compare(f"wandb:{ENTITY}/{PROJECT}", figure=False).rows) == 2
+
+
+@pytest.mark.parametrize(("graph_in", "graph", "gap"), [(-1, None, None), (3, "ring", pytest.approx(2 / 3))])
+def test_wandb_shows_the_graph_only_if_a_custom_algorithm_used_it(graph_in, graph, gap, server, tmp_path):
+    job.run(options.make_config([*SMALL, OWN, f"algorithm.graph_in={graph_in}"]), tmp_path / "run")
+    (run,) = server.runs.values()
+    assert (run.config["graph"], run.config["spectral_gap"]) == (graph, gap)
+    for key in ("displayName", "groupName", "tags"):
+        assert ("ring" in run.values[key]) == bool(graph), key
+    assert json.loads(run.config[names.CONFIG_KEY]["header"])["own_mixing"] is (graph is None)
+    both = compare([tmp_path / "run", f"wandb:{ENTITY}/{PROJECT}"], figure=False)
+    assert [row["runs"] for row in both.rows] == [1]
 
 
 def test_a_run_that_is_deleted_after_the_listing_is_left_out(server, tmp_path):
