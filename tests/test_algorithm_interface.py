@@ -63,7 +63,7 @@ def find_violations(source):
     return [node.lineno for node in ast.walk(ast.parse(source)) if is_violation(node)]
 
 
-def test_no_code_knows_an_algorithm_by_its_name_or_probes_it():
+def test_no_code_special_cases_algorithms_by_name_or_attribute():
     paths = [path for folder in ("gossip", "experiments", "docs/_ext") for path in (ROOT / folder).rglob("*.py")]
     names = [path.relative_to(ROOT).as_posix() for path in paths]
     wrong = [
@@ -90,7 +90,7 @@ def test_no_code_knows_an_algorithm_by_its_name_or_probes_it():
         'vars(algorithm)["compressor"]',
     ],
 )
-def test_each_kind_of_violation_is_found(source):
+def test_source_check_detects_each_kind_of_violation(source):
     assert find_violations(source)
 
 
@@ -129,7 +129,7 @@ def test_corrected_choco_is_exact_only_with_its_correction(correction, share, ex
     assert algorithm.exact == exact == bool((last.x - 1.5).abs().max() < 1e-4)
 
 
-def test_a_reason_against_local_steps_refuses_them():
+def test_one_step_flag_rejects_local_steps_with_its_reason():
     class Mine(gossip.DPSGD):
         one_step = "tosses a coin in every step"
 
@@ -137,7 +137,7 @@ def test_a_reason_against_local_steps_refuses_them():
         gossip.check(Mine(), graphs.as_schedule(graphs.ring(4)), local_steps=2)
 
 
-def test_options_that_only_share_a_name_mean_nothing():
+def test_custom_fields_named_like_builtin_options_are_ignored():
     @dataclass(frozen=True)
     class Mine(gossip.DPSGD):
         rank: int = 1
@@ -153,7 +153,7 @@ def test_options_that_only_share_a_name_mean_nothing():
     assert Mine().estimate_message_bytes(4, 40_000) == Averaging().estimate_message_bytes(4, 40_000) == [40_000]
 
 
-def test_a_class_that_merely_has_the_optional_attributes_is_understood():
+def test_duck_typed_optional_attributes_are_recognized():
     class Hooks:
         def bind(self, layout):
             return replace(self, size=layout.d)
@@ -181,7 +181,7 @@ def test_a_class_that_merely_has_the_optional_attributes_is_understood():
     assert prepared.get_privacy() == Privacy(clip=1.0, sigma=2.0, batch=4, secret=False)
 
 
-def test_an_outer_optimizer_is_known_although_it_shares_its_factory():
+def test_outer_optimizers_are_listed_even_with_shared_factory():
     factory, net = partial(torch.optim.SGD, lr=0.5), gossip.Network(graphs.as_schedule(graphs.ring(3)))
     for algorithm, outer in [
         (gossip.NoLoCo(factory, factory, fragments=2), ["outer.0", "outer.1"]),
@@ -196,10 +196,10 @@ def test_an_outer_optimizer_is_known_although_it_shares_its_factory():
     [gossip.DPSGD(message_dtype="bfloat16"), gossip.Choco(compressor=gossip.Sign(bucket=256)), gossip.SPICE()],
     ids=lambda algorithm: type(algorithm).__name__,
 )
-def test_the_estimate_of_a_message_is_what_is_sent(algorithm):
+def test_estimate_message_bytes_matches_bytes_sent(algorithm):
     *_, last = gossip.simulate(lambda x, *_: x + 1, algorithm, graphs.complete(2), 1, x0=torch.zeros(8192))
     assert algorithm.estimate_message_bytes(2, 4 * 8192) == [last.bits / 2 / 8]
 
 
-def test_only_the_papers_with_a_compressor_have_one_by_default():
+def test_only_demo_and_sparseloco_compress_by_default():
     assert {name for name in CLASSES if getattr(gossip, name).compresses_by_default()} == {"DeMo", "SparseLoCo"}

@@ -94,14 +94,14 @@ def top(path: Path) -> set[str]:
     return {name.split(".")[0] for name in imports(path)}
 
 
-def test_the_packages_are_found():
+def test_import_scan_finds_all_packages():
     assert all(len(files) > 5 for files in FILES.values())
     assert "gossip.network.network" in imports(
         ROOT / "gossip" / "algorithms" / "dpsgd.py"
     )  # relative imports are resolved
 
 
-def test_imports_run_one_way():
+def test_packages_do_not_import_higher_layers():
     wrong = [f for f in FILES["graphs"] if top(f) & {"gossip", "experiments"}]
     wrong += [f for f in FILES["gossip"] if "experiments" in top(f)]
     assert wrong == []
@@ -125,7 +125,7 @@ def modules_imported(path: Path, known: set[str]) -> set[str]:
     return found & known
 
 
-def test_no_modules_import_each_other():
+def test_no_import_cycles():
     """Not even inside a function, or for types alone."""
     paths = [path for files in FILES.values() for path in files]
     modules = {".".join(p.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): p for p in paths}
@@ -135,7 +135,7 @@ def test_no_modules_import_each_other():
     assert cycles(imported) == [["gossip.run.preparation", "gossip.simulation"]]
 
 
-def test_only_the_transport_knows_torch_distributed():
+def test_only_transport_code_uses_torch_distributed():
     users = {
         str(f.relative_to(ROOT)) for f in FILES["gossip"] + FILES["graphs"]
         if any(name.startswith("torch.distributed") for name in imports(f)) or "torch.distributed." in code(f)
@@ -144,7 +144,7 @@ def test_only_the_transport_knows_torch_distributed():
     assert any(user.startswith("gossip/network/transports/") for user in users)
 
 
-def test_rooms_of_gossip_import_in_one_order():
+def test_gossip_subpackages_respect_layer_order():
     def room(name: str) -> str:
         parts = name.split(".")[1:] if name.startswith("gossip.") else [""]
         return ".".join(parts[:2]) if ".".join(parts[:2]) in ROOMS else parts[0]
@@ -191,13 +191,13 @@ def upward_imports(imported: dict[Path, set[str]]) -> list[str]:
     return wrong
 
 
-def test_the_folders_of_experiments_import_in_one_order():
+def test_experiments_subpackages_respect_layer_order():
     assert upward_imports({path: imports(path) for path in FILES["experiments"]}) == []
     planted = {ROOT / "experiments/record/keys.py": {"experiments.runners.setup", "experiments.data.picture"}}
     assert upward_imports(planted) == ["keys.py imports runners"]
 
 
-def test_engines_ask_what_an_algorithm_can_do_and_never_test_its_class():
+def test_engines_do_not_use_isinstance_on_algorithms():
     classes = set(importlib.import_module("gossip.algorithms").__all__)
     wrong = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
@@ -209,7 +209,7 @@ def test_engines_ask_what_an_algorithm_can_do_and_never_test_its_class():
     assert wrong == []
 
 
-def test_errors_are_a_few_short_sentences():
+def test_error_messages_are_short():
     """The fact with its value, the rule and the remedy; perhaps the cause behind them."""
     long = []
     for path in [f for files in FILES.values() for f in files]:
@@ -227,7 +227,7 @@ def test_errors_are_a_few_short_sentences():
 
 
 @pytest.mark.parametrize("package", ["graphs", "gossip"])
-def test_no_module_has_the_name_of_a_function_beside_it(package):
+def test_no_exported_callable_shadows_a_submodule(package):
     for init in [f for f in FILES[package] if f.name == "__init__.py"]:
         module = importlib.import_module(".".join(init.parent.relative_to(ROOT).parts))
         beside = {p.stem for p in init.parent.glob("[!_]*.py")} | {
@@ -246,7 +246,7 @@ def code(path: Path) -> str:
     return ast.unparse(tree)
 
 
-def test_importing_is_light():
+def test_import_loads_no_heavy_dependencies():
     program = (
         "import importlib, sys\n"
         "for name in ('graphs', 'gossip', 'experiments.record.tracking'):\n"
@@ -282,12 +282,12 @@ print(round(float(gossip.consensus(x, graphs.ring(4), rounds=50)[0]), 12))  # th
 """
 
 
-def test_a_torch_without_distributed_simulates():
+def test_simulation_works_without_torch_distributed():
     ran = subprocess.run([sys.executable, "-c", WITHOUT_DISTRIBUTED], capture_output=True, text=True, timeout=PATIENCE)
     assert ran.stdout == "1.5\n", ran.stderr
 
 
-def test_an_algorithm_is_one_file():
+def test_each_algorithm_file_defines_one_algorithm():
     for path in (ROOT / "gossip" / "algorithms").glob("[!_]*.py"):
         classes = [n for n in parsed(path).body if isinstance(n, ast.ClassDef)]
         assert (

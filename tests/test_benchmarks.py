@@ -6,7 +6,7 @@ from tests.benchmarks import engine, wire
 from tests.benchmarks.harness import Row, compared
 
 
-def test_a_change_for_the_worse_is_marked_in_the_direction_of_the_goal():
+def test_regressions_are_marked_according_to_goal_direction():
     old = {
         "a": [Row("speed", "x", 2.0, "≥ 1", True), Row("cost", "x", 2.0, "≤ 3", True), Row("gone", "x", 1, "", True)]
     }
@@ -16,11 +16,11 @@ def test_a_change_for_the_worse_is_marked_in_the_direction_of_the_goal():
     assert cost.rstrip().endswith("-10.0%")
 
 
-def test_both_sides_of_the_benchmark_of_convolutions_compute_the_same():
+def test_convolution_benchmark_variants_agree():
     ours, vectorised = engine.convolutions(2)
     torch.testing.assert_close(ours()[1], vectorised()[0])
 
 
-def test_the_transport_that_takes_no_time_serves_a_network():
+def test_benchmark_stub_transport_works_with_network():
     exchange = wire.own_python(10)
     assert [int(exchange().meter.messages.sum()) for _ in range(2)] == [2, 4]

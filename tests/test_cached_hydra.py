@@ -23,7 +23,7 @@ from tests.support import cached_hydra
         "algorithm=unknown",
     ],
 )
-def test_a_cached_composition_is_that_of_hydra(words, monkeypatch):
+def test_cached_compose_matches_hydra(words, monkeypatch):
     def outcome(compose):
         try:
             with hydra.initialize_config_dir(str(CONF), version_base="1.3"):
@@ -38,7 +38,7 @@ def test_a_cached_composition_is_that_of_hydra(words, monkeypatch):
     assert cached == outcome(hydra.compose)
 
 
-def test_a_copy_of_a_config_has_flags_of_its_own():
+def test_copied_config_has_independent_flags():
     config = OmegaConf.create({"inner": {"n": 1}})
     OmegaConf.set_struct(config.inner, True)
     copied = copy.deepcopy(config)

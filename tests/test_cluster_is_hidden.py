@@ -6,7 +6,7 @@ import shutil
 from tests.support.cluster import hide_cluster
 
 
-def test_commands_and_variables_of_a_cluster_go_and_all_others_stay(tmp_path):
+def test_hide_cluster_removes_only_cluster_commands_and_variables(tmp_path):
     for name in ("srun", "make"):
         (tmp_path / name).touch(mode=0o755)
     environment = {"PATH": str(tmp_path), "SLURM_NTASKS": "4", "PMI_RANK": "0", "MASTER_ADDR": "node1", "HOME": "/"}

@@ -93,7 +93,7 @@ def wrapped(folder, task, schedule):
 
 
 @pytest.mark.parametrize("schedule", ["matchings", pytest.param("one_peer_exponential", marks=pytest.mark.slow)])
-def test_a_loss_and_a_return_give_one_run_at_all_three_entry_points(schedule, tmp_path):
+def test_worker_failure_and_rejoin_match_across_simulate_cli_and_wrap(schedule, tmp_path):
     options = (f"schedule={schedule}", *REJOIN)
     setup = build(configs.config(*COMMAND, *options))
     algorithm, kill = gossip.DPSGD(gossip.scheduled(SGD, COSINE)), Kill(1, DEATH, back=BACK)
@@ -123,7 +123,7 @@ def test_a_loss_and_a_return_give_one_run_at_all_three_entry_points(schedule, tm
     ],
     ids=["one peer", "push-sum"],
 )
-def test_processes_have_the_simulation_s_run_under_all_planned_faults(options, tmp_path):
+def test_processes_match_simulation_under_injected_faults(options, tmp_path):
     faults = (Kill(4, 2, back=6), Kill(3, 6), Cut((1, 2), 3, 9), Drop(0.2))
     here, record = commanded(tmp_path / "here", *options, faults=faults)
     processes, their_record = commanded(tmp_path / "processes", *options, "launch=workers", faults=faults)
@@ -164,7 +164,7 @@ def test_after_an_unplanned_death_every_worker_takes_each_step_once(tmp_path):
 
 
 @pytest.mark.parametrize("launch", ["here", pytest.param("workers", marks=pytest.mark.slow)])
-def test_a_checkpoint_on_the_static_graph_of_earlier_releases_resumes_on_its_schedule(launch, tmp_path, recwarn):
+def test_legacy_post_fault_checkpoint_resumes_on_configured_schedule(launch, tmp_path, recwarn):
     """They replaced any schedule by the topology after a fault. A run whose schedule is that topology saves the same."""
     options = ("faults=kill", "faults.round=2", "checkpoint_every=6", "scheduler=constant")
     commanded(tmp_path / "first", *options, "rounds=6")
@@ -179,7 +179,7 @@ def test_a_checkpoint_on_the_static_graph_of_earlier_releases_resumes_on_its_sch
     assert not [warning for warning in recwarn if "another graph" in str(warning.message)]
 
 
-def test_simulate_leaves_out_a_worker_that_is_not_finite_also_after_a_loss():
+def test_simulate_skips_nonfinite_worker_after_another_worker_dies():
     def gradient(x, workers, step):
         return torch.where((workers[:, None] == 3) & (step == 4), torch.nan, x - workers[:, None])
 
@@ -244,7 +244,7 @@ class Signs:
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_the_labels_of_a_task_of_one_s_own_are_flipped_in_a_copy(accumulate):
+def test_label_flip_does_not_modify_custom_task(accumulate):
     task, attack = Signs(), gossip.attacks.LabelFlip((1,))
     (last,) = gossip.simulate(task, gossip.DPSGD(), graphs.complete(3), 1, attack=attack, accumulate=accumulate)
     assert last.x.flatten().tolist() == pytest.approx([0.1 / 3] * 3)
@@ -293,7 +293,7 @@ class Namesakes(gossip.Algorithm):
 
 
 @pytest.mark.parametrize("more", [("accumulate=2",), ("clock=asynchronous",)], ids=["lockstep", "asynchronous"])
-def test_the_names_of_a_user_s_options_mean_nothing(more, tmp_path):
+def test_cli_ignores_custom_fields_named_like_builtin_options(more, tmp_path):
     options = (*DIGITS, *more, "launch=here")
     own = {"_target_": f"{__name__}.Namesakes", **{f.name: f.default for f in fields(Namesakes)[1:]}}
     config = config_of(*options)
@@ -308,7 +308,7 @@ def test_the_names_of_a_user_s_options_mean_nothing(more, tmp_path):
     same(torch.stack([record.x for record in run]), models)
 
 
-def test_the_names_of_a_user_s_options_mean_nothing_to_wrap(tmp_path, recwarn):
+def test_wrap_ignores_custom_fields_named_like_builtin_options(tmp_path, recwarn):
     x = torch.nn.Parameter(torch.zeros(2))
     transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
     try:
@@ -361,7 +361,7 @@ def logged_sgd(params, folder):
     return optimizer
 
 
-def test_a_live_worker_returns_with_momentum_and_no_learning_rate_climbs(tmp_path):
+def test_live_worker_rejoins_with_momentum_and_lr_never_increases(tmp_path):
     options = ("n=3", "rounds=40", "clock=live", "launch=workers", "clock.pace=[0,0.05,0]", "evaluate_every=40")
     config = configs.config(*COMMAND, *options, "faults=rejoin", "faults.round=5", "faults.back=10")
     config["task"] = {"_target_": f"{__name__}.Slope", "n": 3, "folder": str(tmp_path)}

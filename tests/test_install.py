@@ -49,13 +49,13 @@ def python(folder: Path, *words: str) -> subprocess.CompletedProcess:
 
 
 @pytest.mark.integration
-def test_there_is_one_version(tmp_path):
+def test_version_matches_in_packages_changelog_and_cli(tmp_path):
     assert gossip.__version__ == experiments.__version__ == PROJECT["version"]
     assert f"\n## {gossip.__version__}\n" in (ROOT / "CHANGELOG.md").read_text()
     assert python(tmp_path, "-m", "gossip_sgd", "--version").stdout == f"gossip-sgd {gossip.__version__}\n"
 
 
-def test_the_oldest_versions_are_the_declared_bounds():
+def test_oldest_pins_match_declared_lower_bounds():
     pins = dict(re.findall(r"(\S+)==(\S+)", (ROOT / "tests" / "oldest.txt").read_text()))
     required = dict(re.findall(r"([\w-]+)>=([\d.]+)", str(PROJECT["dependencies"])))
     bounds = required | dict(re.findall(r"([\w-]+)>=([\d.]+)", str(PROJECT["optional-dependencies"])))
@@ -71,14 +71,14 @@ def test_each_command_has_help(command, tmp_path):
     assert f"gossip-sgd {command}" in output
 
 
-def test_an_unknown_command_is_refused(monkeypatch, capsys):
+def test_unknown_command_exits_with_list_of_choices(monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["gossip-sgd", "trian"])
     assert console.main() == 2
     assert "Choose from train, compare" in capsys.readouterr().err
 
 
 @pytest.mark.integration
-def test_the_command_and_its_workers_run_beside_namesakes(tmp_path):
+def test_cli_runs_when_user_modules_shadow_package_names(tmp_path):
     (tmp_path / "experiments").mkdir()
     for name in ("experiments/__init__.py", "graphs.py"):
         (tmp_path / name).write_text("raise SystemExit('the wrong module')")
@@ -103,7 +103,7 @@ def project(tmp_path):
 
 
 @pytest.mark.integration
-def test_the_modules_of_a_folder_without_init_import_beside_ours(project):
+def test_user_experiments_folder_without_init_stays_importable(project):
     program = "import experiments.utils, experiments.nets.small, experiments.config; from experiments import models"
     ran = python(project, "-W", "error", "-c", f"{program}; print(experiments.config.__file__)")
     ours = str(ROOT / "experiments" / "config" / "__init__.py")
@@ -115,7 +115,7 @@ def test_the_modules_of_a_folder_without_init_import_beside_ours(project):
 @pytest.mark.parametrize(
     "words", [("-m", "experiments.train"), ("-c", "import experiments.train"), ("-c", "from experiments import train")]
 )
-def test_a_module_that_both_have_is_refused_and_the_remedy_works(project, words):
+def test_module_name_clash_raises_and_adding_init_fixes_it(project, words):
     ran = python(project, *words)
     assert (ran.returncode, ran.stdout) == (1, "")
     assert re.search(r"train\.py clashes with experiments\.train.* add an empty __init__\.py", ran.stderr)
@@ -124,7 +124,7 @@ def test_a_module_that_both_have_is_refused_and_the_remedy_works(project, words)
 
 
 @pytest.mark.integration
-def test_no_file_of_such_a_folder_replaces_a_module_of_ours(project):
+def test_user_experiments_folder_cannot_shadow_installed_modules(project):
     names = {*(module.name for module in pkgutil.iter_modules(experiments.__path__)), "load"}
     for name in (names | {former.split(".")[1] for former in experiments.deprecated.MOVED}) - {"compare"}:
         (project / "experiments" / f"{name}.py").write_text("raise SystemExit('the wrong module')")
@@ -141,7 +141,7 @@ LOOKS = ("compare .", "watch .", "compare . html=page.html", "export .", "graphs
 
 @pytest.mark.integration
 @pytest.mark.parametrize("words", [slow_unless(words in LOOKS[:2], words) for words in LOOKS])
-def test_looking_at_a_run_executes_nothing_of_its_folder(words, tmp_path):
+def test_inspecting_a_run_executes_no_code_from_its_folder(words, tmp_path):
     """The folder has namesakes of installed modules, and of missing ones that libraries try to import."""
     job.run(
         options.make_config([*SMALL, "checkpoint_every=2", *["task=digits"] * words.startswith("export")]), tmp_path
@@ -191,7 +191,7 @@ def test_the_working_directory_is_imported_only_for_training_or_by_name(words, t
 
 
 @pytest.mark.integration
-def test_a_sweep_sets_an_option_of_its_choices_even_without_the_internals_of_hydra(tmp_path):
+def test_sweep_sets_group_options_without_hydra_internals(tmp_path):
     program = (
         "import random, sys; sys.modules['experiments.config.composing'] = None\n"
         "from experiments.train import cli; state = random.getstate(); cli(); assert random.getstate() == state"
@@ -209,7 +209,7 @@ def test_a_sweep_sets_an_option_of_its_choices_even_without_the_internals_of_hyd
 
 
 @pytest.mark.integration
-def test_a_run_leaves_the_start_method_and_the_random_state(tmp_path):
+def test_run_preserves_start_method_and_random_state(tmp_path):
     config, state = options.make_config([*SMALL, "launch=workers"]), random.getstate()
     with pool.start_method():
         for method in (None, "spawn"):
@@ -220,7 +220,7 @@ def test_a_run_leaves_the_start_method_and_the_random_state(tmp_path):
     assert random.getstate() == state
 
 
-def test_tf32_is_left_as_it_was_on_each_level():
+def test_full_precision_restores_all_tf32_settings():
     levels = torch.backends, torch.backends.cudnn, torch.backends.cuda.matmul
     for values in itertools.product(("none", "ieee", "tf32"), repeat=3):
         for level, value in zip(levels, values):
@@ -235,7 +235,7 @@ def test_tf32_is_left_as_it_was_on_each_level():
         assert tuple(after) == values
 
 
-def test_srun_with_pmi2_is_srun(monkeypatch):
+def test_srun_is_detected_despite_pmi2_variables(monkeypatch):
     srun = {"PROCID": "1", "STEP_NUM_TASKS": "4", "STEP_TASKS_PER_NODE": "4", "STEP_LAUNCHER_PORT": "40000"}
     for name, value in srun.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
@@ -248,7 +248,7 @@ def test_srun_with_pmi2_is_srun(monkeypatch):
     assert launcher_variables()["WORLD_SIZE"] == "8"
 
 
-def test_store_and_interface_on_windows(monkeypatch):
+def test_windows_parses_store_urls_and_selects_no_interface(monkeypatch):
     monkeypatch.setattr(connecting, "sys", SimpleNamespace(platform="win32"))
     for url, path in {
         "file:///C:/My%20Temp/store": r"C:\My Temp\store",
@@ -261,7 +261,7 @@ def test_store_and_interface_on_windows(monkeypatch):
 
 
 @pytest.mark.integration
-def test_runs_latest_without_the_right_to_make_links(monkeypatch, tmp_path, capsys):
+def test_runs_latest_works_without_symlink_permission(monkeypatch, tmp_path, capsys):
     def refused(*_):
         raise OSError(1314, "A required privilege is not held")
 

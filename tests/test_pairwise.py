@@ -11,7 +11,7 @@ def options_of(case):
     return dict(zip("abcd", case))
 
 
-def test_a_few_cases_have_every_pair_that_any_has():
+def test_cover_keeps_all_option_pairs_with_few_cases():
     chosen = cover(CASES, options_of, given=CASES[:3])
     assert chosen[:3] == CASES[:3]
     assert len(chosen) < len(CASES) / 4

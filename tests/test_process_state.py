@@ -75,7 +75,7 @@ def find_private_torch_names(source):
     return {name for name in of_torch if "._" in name.replace(".__", ".")}
 
 
-def test_private_torch_names_are_found():
+def test_source_check_detects_private_torch_names():
     source = """
 from torch.utils.data._utils import signal_handling
 import torch.distributed as dist

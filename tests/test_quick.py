@@ -25,5 +25,5 @@ def attempts(rank, size, store):
 
 
 @pytest.mark.integration
-def test_every_way_to_start_a_process_skips_the_test_and_works_afterwards(tmp_path):
+def test_no_processes_intercepts_every_process_start_and_is_reversible(tmp_path):
     assert values(launch(attempts, 1, tmp_path)) == [(["starts a process"] * 4, 0)]

@@ -36,7 +36,7 @@ class Logging(gossip.DPSGD):
         slow_unless(False, "launch=workers clock=live"),
     ],
 )
-def test_the_command_records_the_mean_over_the_workers_that_it_evaluates(tmp_path, options):
+def test_cli_records_mean_over_evaluated_workers(tmp_path, options):
     small = ["task=quadratic", "n=5", "rounds=6", "evaluate_every=2", "dtype=float64", "track=off", "progress=false"]
     train.run(make_config([*small, f"algorithm={__file__}:Logging", *options.split()]), tmp_path)
     rows = records.read(tmp_path).rows
@@ -47,7 +47,7 @@ def test_the_command_records_the_mean_over_the_workers_that_it_evaluates(tmp_pat
 
 
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous()], ids=["lockstep", "asynchronous"])
-def test_the_records_of_simulate_have_the_mean(clock):
+def test_simulate_records_mean_over_workers(clock):
     b = torch.arange(4.0)[:, None]
     run = gossip.simulate(lambda x, i, _: x - b[i], Logging(), graphs.ring(4), 3, x0=torch.zeros(1), clock=clock)
     for record in run:
@@ -72,7 +72,7 @@ def _wrapped(rank, size, store, folder):
 
 
 @pytest.mark.integration
-def test_wrap_reports_the_workers_own_number_and_records_the_mean(tmp_path):
+def test_wrap_reports_local_value_and_records_the_mean(tmp_path):
     assert values(launch(_wrapped, 2, tmp_path, tmp_path)) == [[(1, 2.5)] * 2, [(4, 2.5)] * 2]
     for clock in ("lockstep", "live"):
         assert records.read(tmp_path / clock).rows[0]["algorithm/square"] == 2.5
@@ -88,7 +88,7 @@ def test_wrap_reports_the_workers_own_number_and_records_the_mean(tmp_path):
         ({"a": torch.ones(2)}, "each of the 3 workers"),
     ],
 )
-def test_what_is_no_number_is_refused(returned, words):
+def test_invalid_state_metrics_raise(returned, words):
     class Wrong(gossip.DPSGD):
         def state_metrics(self, state):
             return returned
@@ -97,7 +97,7 @@ def test_what_is_no_number_is_refused(returned, words):
         read_metrics(Wrong(), gossip.ModelState(torch.ones(3, 2), None))
 
 
-def test_an_option_of_that_name_is_not_called():
+def test_dataclass_field_named_state_metrics_is_not_called():
     @dataclass(frozen=True)
     class Former(gossip.DPSGD):
         state_metrics: object = print

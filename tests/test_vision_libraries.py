@@ -58,7 +58,7 @@ def test_the_command_trains_a_model_on_a_folder_of_images(pictures, model):
 
 @pytest.mark.parametrize("name", ["torchvision:resnet18", "torchvision:vit_b_32", "timm:test_vit"])
 @pytest.mark.parametrize("shape", [(3, 32, 32), (1024,)], ids=["colour", "flat grey"])
-def test_a_model_takes_the_images_and_classes_of_the_task(name, shape):
+def test_model_adapts_to_image_shape_and_class_count(name, shape):
     model = maker(name, shape, 7)()
     assert model(torch.zeros(2, *shape)).shape == (2, 7)
 
@@ -92,7 +92,7 @@ def train(model, optimizer):
 
 
 @pytest.mark.parametrize("name", ["sgd", "adamw", "lamb", "lion", "rmsproptf", "lookahead_sgd"])
-def test_a_single_worker_trains_like_the_optimizer_of_timm(transport, name):
+def test_single_wrapped_worker_matches_plain_timm_optimizer(transport, name):
     model = nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 2))
     plain = copy.deepcopy(model)
     train(plain, optim.create_optimizer_v2(plain, name, lr=0.02, weight_decay=0.01))

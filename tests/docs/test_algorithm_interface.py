@@ -17,13 +17,13 @@ MEMBERS = {
 }
 
 
-def test_the_page_starts_with_what_every_algorithm_needs():
+def test_page_lists_required_members_first():
     names = [name for name, *_ in ROWS]
     assert names[:6] == ["optimizer", "init", "compute", "mixes", "send", "receive"]
     assert "unites" in names
 
 
-def test_every_member_has_a_row_of_its_kind_or_is_described_by_a_docstring():
+def test_every_member_is_documented_in_table_or_docstring():
     kinds = {name: "method" if inspect.isroutine(value) else "flag" for name, value in MEMBERS.items()}
     listed = {name: kind for name, _, kind, _ in ROWS if kind != "optional"}
     with_code = {
@@ -33,7 +33,7 @@ def test_every_member_has_a_row_of_its_kind_or_is_described_by_a_docstring():
     assert dict.fromkeys(DESCRIBED, "flag") | with_docstring | listed == kinds
 
 
-def test_signatures_and_defaults_are_those_of_the_class():
+def test_documented_signatures_and_defaults_match_the_class():
     for name, arguments, kind, default in ROWS:
         if kind == "method":
             assert arguments == ", ".join(list(inspect.signature(MEMBERS[name]).parameters)[1:]), name

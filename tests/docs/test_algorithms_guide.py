@@ -11,7 +11,7 @@ from tests.docs.tables_algorithms import ALGORITHMS, D, N, message
 from tests.support.placed import needed
 
 
-def test_a_message_has_the_bits_of_the_formula():
+def test_message_sizes_match_formulas():
     """Of float32, uncompressed: models and single numbers as the formulas say; one model for all that are not named here."""
     ring, gather, half = 2 * (N - 1) / N, N - 1, math.isqrt(D)
     sparse = gossip.TopK(1 / 32, chunk=4096).kept(D)
@@ -32,7 +32,7 @@ def test_a_message_has_the_bits_of_the_formula():
         assert message(cls(**needed(cls), **plain)) == 32 * numbers.get(cls.__name__, D), cls.__name__
 
 
-def test_no_algorithm_or_attack_takes_nan_for_a_number():
+def test_algorithms_and_attacks_reject_nan_options():
     for cls in (*ALGORITHMS, *attacks.Attack.__subclasses__()):
         for field in fields(cls):
             if "float" in str(field.type):

@@ -16,7 +16,7 @@ def shown():
     return ran(*blocks(TEXT))
 
 
-def test_a_compressor_of_ones_own(shown):
+def test_example_compressor_has_stated_error_and_size(shown):
     names, _ = shown
     compressor = names["RandomBlock"](100)
     x = torch.randn(8, 600, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
@@ -26,7 +26,7 @@ def test_a_compressor_of_ones_own(shown):
     assert payloads[0].bits == 100 * 64 + 64
 
 
-def test_a_compressor_of_ones_own_in_choco(shown):
+def test_example_compressor_converges_in_choco(shown):
     x = torch.randn(8, 600, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     y, distance = gossip.consensus(
         x, graphs.ring(8), 400, compressor=shown[0]["RandomBlock"](100), gamma=0.1, history=True

@@ -115,11 +115,11 @@ def list_figure_names(svg: str) -> list[str]:
 
 
 @pytest.mark.parametrize("name", [ARCHITECTURE, CONTRIBUTING])
-def test_what_a_page_names_exists(name):
+def test_paths_and_names_in_page_exist(name):
     assert find_missing(page(name)) == []
 
 
-def test_what_the_figure_names_exists():
+def test_names_in_architecture_figure_exist():
     names = list_figure_names(page(FIGURE))
     assert {"gossip", "simulate", "Network", "send"} <= set(names)
     assert [name for name in names if not exists(name)] == []
@@ -160,5 +160,5 @@ def test_the_tables_list_every_folder_of_the_packages():
         ),
     ],
 )
-def test_a_wrong_path_or_name_is_found(name, right, wrong, found):
+def test_check_detects_wrong_path_or_name(name, right, wrong, found):
     assert found in find_missing(page(name).replace(right, wrong))

@@ -25,7 +25,7 @@ def shown(tmp_path, monkeypatch):
     return ran(*blocks(page("how-to/compare.md")), parts)
 
 
-def test_the_python_runs(shown):
+def test_comparison_and_custom_task_examples_run(shown):
     names, ((table,),) = shown
     assert table.startswith("| algorithm,topology | runs | eval/average/accuracy |")
     assert "| dpsgd ring | 2 |" in table

@@ -18,7 +18,7 @@ SCRIPT = "".join(block.code for block in parse(TEXT) if block.language == "bash"
 COMMANDS = [arguments for module, arguments in invocations(SCRIPT) if module == "graphs"]
 
 
-def test_every_function_is_named():
+def test_every_public_function_is_documented():
     public = {name for name in graphs.__all__ if inspect.isfunction(getattr(graphs, name))}
     named = set(re.findall(r"`(?:graphs\.)?(\w+)[(`]", TEXT)) | set(re.findall(r"graphs\.(\w+)\(", TEXT))
     assert public - named == set()
@@ -36,13 +36,13 @@ def test_every_function_is_named():
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
-def test_the_command_runs(command, tmp_path, monkeypatch, capsys):
+def test_documented_command_runs(command, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     mpl.use("agg")
     assert main(command) == 0
     assert "gap" in capsys.readouterr().out
 
 
-def test_the_gap_of_a_long_ring_has_ten_digits():
+def test_spectral_gap_of_large_ring_is_accurate_to_ten_digits():
     exact = 4 / 3 * math.sin(math.pi / 10**5) ** 2
     assert graphs.gap(graphs.metropolis(graphs.ring(10**5))) == pytest.approx(exact, rel=1e-10)

@@ -17,12 +17,12 @@ def shown():
     return ran(blocks(TEXT)[-1])[0]
 
 
-def test_the_live_clock_accepts_its_algorithm(shown):
+def test_live_clock_accepts_tutorial_algorithm(shown):
     assert refuse_unless_pairwise(shown["DPSGD"]()) is None
 
 
 @pytest.mark.parametrize("options", [{}, {"overlap": True}, {"clock": gossip.Asynchronous()}])
-def test_an_algorithm_of_ones_own_is_dpsgd(shown, options):
+def test_tutorial_algorithm_matches_builtin_dpsgd(shown, options):
     b = torch.randn(6, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     ends = []
     for algorithm in (shown["DPSGD"](), gossip.DPSGD()):
@@ -39,13 +39,13 @@ def test_an_algorithm_of_ones_own_is_dpsgd(shown, options):
 
 
 @pytest.mark.parametrize("name", ["compute", "receive"])
-def test_a_map_that_forgets_to_return_the_state_is_named(shown, name):
+def test_method_that_returns_no_state_raises(shown, name):
     forgetful = type("Forgetful", (shown["DPSGD"],), {name: lambda self, state, _: None})
     with pytest.raises(TypeError, match=f"Forgetful.{name} returned None"):
         list(gossip.simulate(lambda x, *_: x, forgetful(), graphs.ring(3), 1, x0=torch.zeros(1)))
 
 
-def test_a_compressor_that_makes_no_payload_is_refused():
+def test_compressor_that_returns_no_payload_raises():
     class Wrong:
         gamma = 0.5
 

@@ -61,7 +61,7 @@ def check_walk(walk: list[tuple[str, str]], calls: list[tuple[str, str]]) -> Non
     assert [call for call in calls if call in walk] == walk
 
 
-def test_the_walk_in_a_simulation():
+def test_documented_call_sequence_matches_simulate():
     gradient = lambda x, workers, step: x - 1  # noqa: E731
     records = gossip.simulate(gradient, gossip.DPSGD(), graphs.ring(8), 3, x0=torch.zeros(3))
     next(records)
@@ -85,7 +85,7 @@ def _traced_step(rank, size, store):
     return list(trace.calls)
 
 
-def test_the_walk_under_wrap(tmp_path):
+def test_documented_call_sequence_matches_wrap(tmp_path):
     walk = column(3)
     for calls in values(launch(_traced_step, SIZE, tmp_path)):
         check_walk(walk, calls)
@@ -107,7 +107,7 @@ def by_hand(x: torch.Tensor, W: torch.Tensor, rounds: int, gradient) -> torch.Te
 
 
 @pytest.mark.parametrize("topology", [graphs.ring(8), graphs.star(8)], ids=["ring", "star"])
-def test_in_a_simulation_it_is_the_formula(topology):
+def test_heavy_ball_simulation_matches_formula(topology):
     b = torch.randn(8, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     gradient = lambda x, workers, step: x - b[workers]  # noqa: E731
     x0 = torch.zeros(4, dtype=torch.float64)
@@ -117,7 +117,7 @@ def test_in_a_simulation_it_is_the_formula(topology):
     assert last.bits == 30 * topology.messages * 4 * 64
 
 
-def test_without_gradients_it_agrees_faster_than_gossip_on_the_same_mean():
+def test_heavy_ball_preserves_mean_and_mixes_faster_than_dpsgd():
     zero, x0 = lambda x, *_: torch.zeros_like(x), torch.randn(8, 4, dtype=torch.float64)  # noqa: E731
     ends = {}
     for algorithm in (shown()["HeavyBall"](), gossip.DPSGD()):
@@ -127,7 +127,7 @@ def test_without_gradients_it_agrees_faster_than_gossip_on_the_same_mean():
     assert (fast.x.mean(0) - x0.mean(0)).abs().max() < 1e-14
 
 
-def test_in_virtual_time_the_mean_is_kept_and_all_agree():
+def test_asynchronous_heavy_ball_preserves_mean_and_reaches_consensus():
     zero, x0 = lambda x, *_: torch.zeros_like(x), torch.randn(8, 4, dtype=torch.float64)  # noqa: E731
     ring, clock = graphs.ring(8), gossip.Asynchronous()
     *_, last = gossip.simulate(zero, shown()["HeavyBall"](), ring, 40, x0=x0, clock=clock)
@@ -143,7 +143,7 @@ def _script(rank, size, store, options):
     return weight, report
 
 
-def test_in_real_processes_it_is_the_same(tmp_path):
+def test_heavy_ball_in_processes_matches_simulation(tmp_path):
     said = values(launch(_script, SIZE, tmp_path, {}))
     torch.manual_seed(0)
     x0 = torch.nn.Linear(10, 1, bias=False).double().weight.detach()[0]
@@ -154,7 +154,7 @@ def test_in_real_processes_it_is_the_same(tmp_path):
         assert report["rounds"] == ROUNDS
 
 
-def test_live_all_end_at_one_model(tmp_path):
+def test_live_heavy_ball_ends_with_equal_models(tmp_path):
     said = values(launch(_script, SIZE, tmp_path, {"clock": "live"}))
     first = said[0][0]
     assert all(torch.equal(weight, first) for weight, _ in said)
@@ -162,7 +162,7 @@ def test_live_all_end_at_one_model(tmp_path):
     assert all(report["steps"] == ROUNDS and report["exchanges"] + report["answers"] > 0 for _, report in said)
 
 
-def test_live_an_exchange_is_the_formula(tmp_path):
+def test_live_heavy_ball_exchange_matches_formula(tmp_path):
     """Two workers at 0 and 2 meet twice: ±1 each way, and then β times that."""
     barrier = threading.Barrier(2)
 

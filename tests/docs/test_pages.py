@@ -85,7 +85,7 @@ def folder(tmp_path, monkeypatch):
 @pytest.mark.filterwarnings("ignore:Starting from v1.9.0")  # Lightning without TensorBoard
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")  # torch_geometric calls it on import
 @pytest.mark.parametrize("path", [marked(path) for path in PAGES if any(map(runs, parse(page(path))))])
-def test_examples(path, folder, capsys):
+def test_examples_run_and_print_documented_output(path, folder, capsys):
     names, printed = {}, ""
     torch.manual_seed(0)
     for number, block in enumerate(parse(page(path)), 1):
@@ -107,7 +107,7 @@ def test_examples(path, folder, capsys):
 
 
 @pytest.mark.parametrize("path", PAGES, ids=name)
-def test_syntax_and_options(path):
+def test_code_blocks_have_valid_syntax_and_options(path):
     for block in parse(page(path)):
         assert block.directive in ("", "run", "output") or (block.directive in ("file", "skip") and block.argument)
         if block.language == "python":
@@ -119,7 +119,7 @@ def test_syntax_and_options(path):
 
 
 @pytest.mark.parametrize("command", ["gossip-sgd train -m ronds=1,2", "bash -c 'torchrun -m experiments.plan ronds=1'"])
-def test_a_misspelt_option_is_found(command):
+def test_check_detects_misspelt_option(command):
     (invocation,) = commands.invocations(command)
     with pytest.raises(Exception, match="ronds"):
         commands.check(*invocation)
@@ -138,14 +138,14 @@ def anchors(path):
 
 
 @pytest.mark.parametrize("path", PAGES, ids=name)
-def test_links(path):
+def test_links_and_anchors_resolve(path):
     for target, anchor in links(path):
         assert target.is_file() or any(target.glob("*.md")), target
         assert not anchor or anchor in anchors(target), target
 
 
 @pytest.mark.parametrize("path", [path for path in PAGES if "<!-- table:" in page(path)], ids=name)
-def test_generated_tables(path):
+def test_generated_tables_are_up_to_date(path):
     assert filled(page(path)) == page(path), f"run python -m tests.tables {name(path)}"
 
 
@@ -155,7 +155,7 @@ def test_every_page_and_figure_can_be_reached():
     assert not [file for file in map(Path.resolve, files) if not linked & {file, file.parent}]
 
 
-def test_install_hints_name_extras_of_the_clone():
+def test_install_hints_use_local_path_and_existing_extras():
     extras = tomllib.loads(page(ROOT / "pyproject.toml"))["project"]["optional-dependencies"]
     sources = [path for package in ("gossip", "graphs", "experiments") for path in (ROOT / package).rglob("*.*")]
     for path in (*PAGES, *(path for path in sources if path.suffix in (".py", ".yaml"))):

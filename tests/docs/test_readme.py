@@ -72,7 +72,7 @@ def test_the_first_command_prints_the_summary(tmp_path, monkeypatch, capsys):
     assert not find_stale_lines(SUMMARY, printed), printed
 
 
-def test_a_stale_summary_is_found():
+def test_check_detects_stale_summary():
     shown = "round 300, 23 MB, 5 s of training\neval/accuracy 0.95\neval/loss 0.15"
     assert not find_stale_lines(shown, shown.replace("5 s", "9.1 s").replace("0.95", "0.94"))
     assert len(find_stale_lines(shown, "round 300, 46 MB, 5 s of training\neval/accuracy 0.9")) == 3
@@ -105,17 +105,17 @@ def test_the_sweep_prints_the_table(tmp_path, monkeypatch, capsys):
     assert len(printed.splitlines()) == len(TABLE.splitlines()) + 2  # who leads, and where the figure is
 
 
-def test_a_stale_number_or_mark_is_found():
+def test_check_detects_stale_table_cells():
     shown = "recipe  accuracy  MB\ndpsgd  0.954 ± 0.004  23*"
     assert not find_stale_cells(shown, shown.replace("0.954", "0.950"))
     assert find_stale_cells(shown, shown.replace("0.954", "0.940").replace("*", "")) == ["0.954 ± 0.004", "23*"]
 
 
-def test_the_demo_runs_the_sweep():
+def test_demo_uses_the_readme_sweep_options():
     assert set(SWEEP[0][1]) - {"-m"} <= set(demo.SWEEP)
 
 
-def test_a_poor_result_is_found(tmp_path, monkeypatch):
+def test_check_detects_undertrained_model(tmp_path, monkeypatch):
     run([("experiments.train", ["rounds=25"])], tmp_path, monkeypatch)
     with pytest.raises(AssertionError, match="rounds=25"):
         check_records(tmp_path)

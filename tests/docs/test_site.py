@@ -18,7 +18,7 @@ def test_every_page_is_in_the_sidebar():
     assert [name for name in names if not any(fnmatch(name, entry) for entry in entries)] == [], "add it to index.md"
 
 
-def test_the_first_page_cuts_the_readme_at_headings_that_it_has():
+def test_index_include_markers_exist_in_readme():
     cuts = re.findall(r'^:(?:start-after|end-before): "(.*)"$', page("index.md"), re.MULTILINE)
     assert cuts
     assert set(cuts) <= set(page(README).splitlines())

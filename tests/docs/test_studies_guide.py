@@ -15,7 +15,7 @@ FOLDER = Path(studies.__file__).parent
 TABLE = page("results/published.md").partition("## The scripts behind this manual")[2].partition("\n## ")[0]
 
 
-def test_every_study_has_its_command_which_is_one():
+def test_every_study_is_documented_and_has_a_main():
     named = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| (.*?) \|", TABLE, re.MULTILINE)))
     modules = {path.stem: path.stem for path in FOLDER.glob("[!_]*.py")}
     del modules["choco_authors"]  # the resolvers of study=choco_authors, which `gossip-sgd train` runs
@@ -27,7 +27,7 @@ def test_every_study_has_its_command_which_is_one():
 @pytest.mark.parametrize(
     ("name", "word", "code"), [("demo", "--help", 0), ("topologies", "-h", 0), ("attacks", "n=8", 2)]
 )
-def test_no_study_begins_for_help_nor_with_an_option_that_it_ignores(name, word, code, monkeypatch, capsys):
+def test_study_exits_early_on_help_or_unused_option(name, word, code, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", [name, word])
     monkeypatch.delitem(sys.modules, f"experiments.studies.{name}", raising=False)
     with pytest.raises(SystemExit) as ended:

@@ -22,7 +22,7 @@ from tests.support.guides import blocks, page, ran
 TEXT = {name: page(f"tutorials/{name}.md") for name in ("own-data", "own-model", "pretrained")}
 
 
-def test_a_table_of_ones_own_is_three_commands_from_a_figure(tmp_path, monkeypatch, capsys):
+def test_csv_tutorial_trains_and_writes_a_figure(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     wine = load_wine(as_frame=True).frame.rename(columns={"target": "label"})
     wine.assign(label=wine["label"].map({0: "a", 1: "b", 2: "c"})).to_csv("data.csv", index=False)
@@ -48,7 +48,7 @@ def test_a_table_of_ones_own_is_three_commands_from_a_figure(tmp_path, monkeypat
     assert torch.load(tmp_path / "model.pt")
 
 
-def test_own_model_and_arrays_train(tmp_path, monkeypatch):
+def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (code,) = blocks(TEXT["own-model"])
     *lines, last = code.replace('"rounds": 1000', '"rounds": 60, "progress": False').splitlines()
@@ -60,7 +60,7 @@ def test_own_model_and_arrays_train(tmp_path, monkeypatch):
         assert eval(expression, names) is not None
 
 
-def test_own_model_with_compression_ends_level_with_dpsgd(tmp_path, monkeypatch, caplog):
+def test_custom_model_with_compression_matches_dpsgd_accuracy(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     (code,) = blocks(TEXT["own-model"])
     *lines, _ = code.replace('"exact_diffusion", ', "").replace('"lr"', '"progress": False, "lr"').splitlines()
@@ -152,7 +152,7 @@ def test_a_pretrained_model_is_simulated_with_dropout(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("group", "column"), [("task", "`task.path` is"), ("partition", "how the samples are divided")]
 )
-def test_the_tables_name_what_there_is(group, column):
+def test_tables_list_only_existing_configs(group, column):
     table = (
         (page("reference/input-files.md") + page("reference/datasets.md"))
         .partition(f"| {group} | {column} |")[2]

@@ -46,7 +46,7 @@ def commanded(folder, *words):
         slow("launch=workers"),
     ],
 )
-def test_the_command_takes_the_steps_of_the_large_batch(tmp_path, options):
+def test_cli_accumulation_matches_large_batch(tmp_path, options):
     small, row = commanded(tmp_path / "small", *options.split(), *SMALL)
     large, expected = commanded(tmp_path / "large", *options.split(), *LARGE)
     same(small, large)
@@ -74,7 +74,7 @@ def samples(count=24):
 
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("smoothing", [0.0, 0.2])
-def test_each_part_counts_by_its_targets(name, smoothing):
+def test_microbatches_are_weighted_by_target_count(name, smoothing):
     model, (inputs, targets) = nn.Linear(4, 3).double(), samples(14)
     targets[[0, 1, 3, 8]] = -100  # the first part of worker 0 has no target
     x, batch = samples(30)[0][:, 0].view(2, 15), (inputs.view(2, 7, 4), targets.view(2, 7))
@@ -103,7 +103,7 @@ def packed(items):
 
 
 @pytest.mark.parametrize("kind", ["dataset", "stream"])
-def test_batches_that_cannot_be_cut_are_collated_in_parts(kind, monkeypatch):
+def test_unsliceable_batches_are_collated_as_microbatches(kind, monkeypatch):
     items = [(x[: 2 + k % 3, None], int(y)) for k, (x, y) in enumerate(zip(*samples()))]
     source, split = (items, reshuffled) if kind == "dataset" else (lambda: iter(items), iid)
     make = partial(Supervised, Recurrent, source, items, split, 2, collate_fn=packed, dtype="float64")
@@ -116,7 +116,7 @@ def test_batches_that_cannot_be_cut_are_collated_in_parts(kind, monkeypatch):
     assert small.batch_size == 2
 
 
-def test_a_model_with_its_own_loss_sees_only_the_small_batch():
+def test_model_that_computes_its_loss_sees_only_microbatches():
     class Own(nn.Linear):
         def forward(self, x, labels):
             sizes.append(len(x))
@@ -158,7 +158,7 @@ def test_simulated_time_and_the_planner_count_every_batch(monkeypatch):
 
 
 @pytest.mark.parametrize("task", ["digits", "logistic"])
-def test_a_full_batch_is_divided(task):
+def test_accumulated_full_batch_gradient_matches_single_pass(task):
     whole = build(make_config([*COMMON, f"task={task}", "batch=null"])).task
     x = whole.initial().expand(3, -1) + 0.01
     found = [t.clone() for t in with_accumulation(whole, 7).gradient(x, torch.arange(3), 0)]
@@ -195,7 +195,7 @@ def _loop(rank, transport, send):
 
 
 @pytest.mark.integration
-def test_all_three_entry_points_agree(tmp_path):
+def test_simulate_cli_and_wrap_agree(tmp_path):
     task = build(make_config([*COMMON, "batch=50"])).task
     *_, last = gossip.simulate(task, gossip.DPSGD(), graphs.ring(3), 4, accumulate=3, label_smoothing=0.1)
     same(commanded(tmp_path, *SMALL, "label_smoothing=0.1")[0][-1], last.x)
@@ -205,7 +205,7 @@ def test_all_three_entry_points_agree(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["digits", "logistic", slow("karate")])
-def test_label_smoothing_changes_the_gradient_of_the_loss_but_no_test(name):
+def test_label_smoothing_affects_training_but_not_evaluation(name):
     plain = build(make_config([*COMMON, f"task={name}"])).task
     smoothed, workers = with_label_smoothing(plain, 0.2), torch.arange(3)
     x = plain.initial().expand(3, -1) + 0.1 * torch.linspace(-1, 1, len(plain.initial())).double()
@@ -225,6 +225,6 @@ def test_label_smoothing_changes_the_gradient_of_the_loss_but_no_test(name):
         ("label_smoothing=0.1 task=quadratic", "Only classes can be smoothed"),
     ],
 )
-def test_wrong_options_are_refused(tmp_path, options, words):
+def test_invalid_options_raise(tmp_path, options, words):
     with pytest.raises(ValueError, match=words):
         commanded(tmp_path, *options.split())

@@ -49,7 +49,7 @@ def run_to_end(config):
         ("megabytes:0.0005", "algorithm=choco compressor=threshold algorithm.gamma=0.2 rounds=10"),
     ],
 )
-def test_a_budgeted_run_is_the_longest_that_fits_and_equals_the_run_of_its_length(budget, words):
+def test_budget_picks_the_most_rounds_that_fit_and_matches_fixed_length_run(budget, words):
     axis, amount = budget.split(":")
     budgeted = config_of(f"{words} budget={budget}")
     rounds, last = budgeted["rounds"], run_to_end(budgeted)
@@ -72,7 +72,7 @@ def test_a_timed_final_average_costs_a_ring_all_reduce(algorithm):
 
 
 @pytest.mark.parametrize("way", ["doubling", "direct", "graph", "fastest", "server"])
-def test_a_timed_final_average_costs_what_a_round_of_all_reduce_sends(way):
+def test_timed_final_average_costs_one_all_reduce_round(way):
     words = f"n=6 cost=routed cost.links.topology=ring cost.links.latency=0.01 cost.average={way} rounds=1"
     apart, timed = (run_to_end(config_of(f"{words} final_average={value}")) for value in (False, "timed"))
     one_round = run_to_end(config_of(f"{words} algorithm=allreduce cost.work.seconds=0"))
@@ -85,13 +85,13 @@ def test_final_average_takes_every_spelling_of_true_and_false(text, value):
     assert config_of(f"final_average={text}")["final_average"] is value
 
 
-def test_an_unknown_final_average_is_refused():
+def test_unknown_final_average_raises():
     with pytest.raises(ValueError, match="final_average must be true, false or timed, got 'timd'"):
         config_of("final_average=timd")
 
 
 @pytest.mark.slow
-def test_other_processes_spend_what_was_rehearsed(tmp_path):
+def test_multiprocess_run_spends_the_budget_predicted_by_dry_run(tmp_path):
     config = config_of("launch=blocks launch.processes=2 launch.threads=1 cost/work=exponential budget=simulated:0.5")
     train.run(config, tmp_path)
     assert config["rounds"] == config_of("cost/work=exponential budget=simulated:0.5")["rounds"]
@@ -114,13 +114,13 @@ def test_other_processes_spend_what_was_rehearsed(tmp_path):
         ("rounds=400 scheduler=step", {"step_size": 25}),
     ],
 )
-def test_the_schedule_keeps_its_shares(words, expected):
+def test_budget_rescales_lr_schedule_proportionally(words, expected):
     config = config_of(f"{words} cost=compute cost.work.seconds=0.01 budget=simulated:1")  # 100 steps
     found = config | config["scheduler"]
     assert {key: found[key] for key in expected} == expected
 
 
-def test_the_last_length_on_the_command_line_counts():
+def test_last_of_budget_and_rounds_overrides_wins():
     words = ["task=random_quadratic", "n=4", "cost=wan"]
     first = options.make_config([*words, "budget=simulated:1", "rounds=7"])
     assert (first["rounds"], first["budget"], first["fitted"]) == (7, None, None)
@@ -139,13 +139,13 @@ def test_the_last_length_on_the_command_line_counts():
         ("budget=megabytes:1 faults=kill faults.seconds=2 launch=workers", "Schedule it by round"),
     ],
 )
-def test_a_budget_that_cannot_be_kept_is_refused(words, message):
+def test_invalid_or_infeasible_budget_raises(words, message):
     with pytest.raises(ValueError, match=message):
         config_of(words)
 
 
 @pytest.mark.integration
-def test_seeds_of_different_lengths_are_repetitions(here, tmp_path):  # noqa: F811
+def test_seeds_with_different_round_counts_are_grouped_by_budget(here, tmp_path):  # noqa: F811
     words = [*COMMON, "cost/work=exponential", "rounds=300", "warmup_steps=30", "hydra.sweep.dir=sweep"]
     here("-m", *words, "budget=simulated:0.3,simulated:0.6", "seed=0,1,2")
     runs = [records.read(folder) for folder in sorted((tmp_path / "sweep").glob("[0-9]"))]
@@ -169,7 +169,7 @@ def test_a_resumed_run_spends_the_rest_of_its_budget(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_notebook_takes_a_budget():
+def test_experiments_run_accepts_a_budget():
     x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
     data = x, x[:, 0] > 0
     given = {"n": 4, "scheduler": "cosine", "warmup_steps": 30, "folder": None, "progress": False}
@@ -181,7 +181,7 @@ def test_a_notebook_takes_a_budget():
     assert records.read(result.folder).config["warmup_steps"] == 30
 
 
-def test_a_warm_up_keeps_its_length_unless_a_length_is_given():
+def test_budget_rescales_warmup_only_if_rounds_is_set():
     words = ["task=random_quadratic", "n=4", "cost=wan", "warmup_steps=30"]
     found = [
         options.make_config([*words, *more, "budget=simulated:1"])["warmup_steps"] for more in ([], ["rounds=300"])
@@ -190,7 +190,7 @@ def test_a_warm_up_keeps_its_length_unless_a_length_is_given():
 
 
 @pytest.mark.integration
-def test_a_missed_budget_and_a_long_warm_up_are_on_record(tmp_path):
+def test_missed_budget_and_overlong_warmup_are_recorded(tmp_path):
     config = config_of("scheduler=constant warmup_steps=20 budget=simulated:0.3")
     for name, rounds in {"kept": 14, "above": 15, "below": 12}.items():
         train.run(config | {"rounds": rounds, "seed": rounds}, tmp_path / name)

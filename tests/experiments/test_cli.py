@@ -60,7 +60,7 @@ def config(*overrides):
 # -- one run --------------------------------------------------------------------------------------------------------
 
 
-def test_a_run_leaves_its_record_and_one_offline_run_of_wandb(here, tmp_path, capfd):
+def test_run_writes_its_record_and_one_offline_wandb_run(here, tmp_path, capfd):
     here(*SMALL, "track=offline", "launch=blocks")
     said = capfd.readouterr()
     assert "Traceback" not in said.err
@@ -82,7 +82,7 @@ def test_a_run_leaves_its_record_and_one_offline_run_of_wandb(here, tmp_path, ca
 
 
 @pytest.mark.slow
-def test_resume_of_the_latest_run(tmp_path):
+def test_resume_accepts_runs_latest(tmp_path):
     assert command(*SMALL, "checkpoint_every=4", cwd=tmp_path).returncode == 0
     latest = tmp_path / "runs" / "latest"
     former = latest.resolve()
@@ -93,7 +93,7 @@ def test_resume_of_the_latest_run(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_refused_run_leaves_a_former_one_in_its_folder_as_it_is(tmp_path):
+def test_rejected_run_does_not_overwrite_existing_run(tmp_path):
     run(config(), tmp_path)
     before = {p.name: p.read_text() for p in tmp_path.glob("*.json*")}
     with pytest.raises(ValueError, match="already holds a run.*another folder, or resume") as caught:
@@ -107,7 +107,7 @@ def test_a_refused_run_leaves_a_former_one_in_its_folder_as_it_is(tmp_path):
 
 
 @pytest.mark.integration
-def test_wandb_mode_disabled(tmp_path, monkeypatch):
+def test_wandb_mode_disabled_writes_no_wandb_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "disabled")
     run(config("track=offline"), tmp_path)
     assert records.read(tmp_path).status["status"] == "done"
@@ -115,14 +115,14 @@ def test_wandb_mode_disabled(tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
-def test_the_latest_run_is_the_one_that_goes_on(tmp_path, monkeypatch):
+def test_runs_latest_is_linked_before_training_starts(tmp_path, monkeypatch):
     monkeypatch.setattr(job, "train", lambda *_, **__: os.replace(tmp_path / "runs" / "latest", tmp_path / "seen"))
     with pytest.raises(KeyError):  # of the summary: nothing was trained
         run(config(), tmp_path / "runs" / "day" / "time")
     assert (tmp_path / "seen").resolve() == tmp_path / "runs" / "day" / "time"
 
 
-def test_runs_latest_is_the_newest_run_or_sweep_and_no_job_of_a_sweep(tmp_path):
+def test_runs_latest_links_to_newest_run_or_sweep_but_not_sweep_jobs(tmp_path):
     for name in ("runs/day/time", "runs/long", "runs/sweep", "elsewhere"):
         (tmp_path / name).mkdir(parents=True)
         link_latest(tmp_path / name)
@@ -134,7 +134,7 @@ def test_runs_latest_is_the_newest_run_or_sweep_and_no_job_of_a_sweep(tmp_path):
 
 
 @pytest.mark.integration
-def test_help(tmp_path):
+def test_help_prints_usage_and_writes_no_files(tmp_path):
     # In a process of its own: the choices that Hydra lists depend on what earlier tests have registered.
     command = [sys.executable, "-m", "experiments.train", "--help"]
     said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=PATIENCE).stdout
@@ -152,7 +152,7 @@ def test_help(tmp_path):
 
 
 @pytest.mark.slow
-def test_two_commands_at_once(tmp_path):
+def test_concurrent_commands_get_separate_run_folders(tmp_path):
     words = [sys.executable, "-m", "experiments.train", *SMALL, "launch=blocks", "progress=false"]
     env = {**ENV, "PYTHONPATH": str(ROOT)}
     both = [subprocess.Popen(words, cwd=tmp_path, env=env, stderr=subprocess.PIPE, text=True) for _ in range(2)]
@@ -165,7 +165,7 @@ def test_two_commands_at_once(tmp_path):
 # -- sweeps ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_sweep_records_incompatible_pairs_and_goes_on_and_seeds_equal_single_runs(here, tmp_path, capsys):
+def test_sweep_skips_incompatible_jobs_and_matches_single_runs(here, tmp_path, capsys):
     swept = ("algorithm=dpsgd,choco", "schedule=static,one_peer_exponential", "seed=1,2", "task.sigma=0.5")
     here("-m", *SMALL, *swept)
     said = capsys.readouterr()
@@ -191,7 +191,7 @@ def test_a_sweep_records_incompatible_pairs_and_goes_on_and_seeds_equal_single_r
 
 
 @pytest.mark.integration
-def test_a_sweep_goes_on_past_failures_and_exits_with_1(here, tmp_path, capsys):
+def test_sweep_continues_after_failed_jobs_and_exits_with_1(here, tmp_path, capsys):
     with pytest.raises(SystemExit) as ended:
         here("-m", *SMALL[1:], "n=4,7", "optimizer.lr=0.1,bad", "topology=torus")
     assert ended.value.code == 1
@@ -209,9 +209,7 @@ def test_a_sweep_goes_on_past_failures_and_exits_with_1(here, tmp_path, capsys):
 
 
 @pytest.mark.integration
-def test_a_sweep_that_is_repeated_in_its_folder_does_what_is_left_and_another_is_refused(
-    here, tmp_path, monkeypatch, capsys
-):
+def test_sweep_folder_resumes_the_same_sweep_and_rejects_a_different_one(here, tmp_path, monkeypatch, capsys):
     swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "checkpoint_every=2", "seed=0,1,2")
     here(*swept)
     whole = {job: (tmp_path / "s" / job / records.METRICS).read_text() for job in "012"}
@@ -256,7 +254,7 @@ def test_a_sweep_with_more_values_runs_only_what_is_missing(here, tmp_path, monk
 
 
 @pytest.mark.integration
-def test_a_sweep_from_before_demo_compressed_continues_with_or_without_naming_it(here, tmp_path, capsys):
+def test_legacy_uncompressed_demo_sweep_resumes_with_or_without_compressor_override(here, tmp_path, capsys):
     swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "algorithm=demo", "checkpoint_every=2")
     here(*swept, "compressor=identity", "seed=0")
     for file in (tmp_path / "s" / records.SWEEP, tmp_path / "s" / "0" / records.RUN):
@@ -275,7 +273,7 @@ def test_a_sweep_from_before_demo_compressed_continues_with_or_without_naming_it
     assert "sweep: 2 done" in capsys.readouterr().out
 
 
-def test_the_checkpoint_of_a_training_loop_is_named_as_such(tmp_path):
+def test_resume_from_gossip_save_checkpoint_raises_and_suggests_gossip_load(tmp_path):
     gossip.connect(0, 1, (tmp_path / "store").as_uri())
     try:
         inner = torch.optim.SGD(torch.nn.Linear(2, 1).parameters(), lr=0.1)
@@ -295,7 +293,7 @@ def test_a_shuffled_sweep_can_be_repeated(here, tmp_path, capsys):
 
 
 @pytest.mark.integration
-def test_a_recipe_of_one_s_own_is_recorded_by_its_name(here, tmp_path):
+def test_custom_recipe_is_recorded_by_name(here, tmp_path):
     (tmp_path / "own" / "recipe").mkdir(parents=True)
     (tmp_path / "own" / "recipe" / "slow.yaml").write_text("# @package _global_\noptimizer: {lr: 0.01}\n")
     here(*SMALL, "progress=false", "--config-dir=own", "recipe=slow", "hydra.run.dir=a")
@@ -304,7 +302,7 @@ def test_a_recipe_of_one_s_own_is_recorded_by_its_name(here, tmp_path):
 
 
 @pytest.mark.integration
-def test_a_repeated_study_moves_nothing(here, tmp_path, monkeypatch):
+def test_rerunning_a_study_keeps_job_numbers(here, tmp_path, monkeypatch):
     file = tmp_path / "conf" / "study" / "mine.yaml"
     file.parent.mkdir(parents=True)
     file.write_text("# @package _global_\nhydra:\n  sweeper:\n    params:\n      seed: 0,1\n")
@@ -317,7 +315,7 @@ def test_a_repeated_study_moves_nothing(here, tmp_path, monkeypatch):
     here(*swept, "algorithm=dpsgd,allreduce")
 
 
-def test_a_kill_between_two_numbers_is_put_right(tmp_path, monkeypatch):
+def test_interrupted_job_renumbering_recovers(tmp_path, monkeypatch):
     def numbered(*seeds):
         extending.renumber_jobs(tmp_path, [f"seed={','.join(map(str, seeds))}"])
         return [json.loads((tmp_path / str(k) / records.RUN).read_text())["overrides"][0] for k in range(len(seeds))]
@@ -342,7 +340,7 @@ def test_a_kill_between_two_numbers_is_put_right(tmp_path, monkeypatch):
     assert len(list(tmp_path.iterdir())) == 4
 
 
-def test_a_job_that_was_killed_before_its_run_json_moves_too(tmp_path):
+def test_job_without_run_json_is_renumbered(tmp_path):
     (tmp_path / "0" / ".hydra").mkdir(parents=True)
     (tmp_path / "0" / ".hydra" / "overrides.yaml").write_text("- seed=0\n")
     (tmp_path / "0" / records.METRICS).touch()
@@ -351,7 +349,7 @@ def test_a_job_that_was_killed_before_its_run_json_moves_too(tmp_path):
 
 
 @pytest.mark.integration
-def test_options_of_one_choice_in_a_sweep_over_a_group_and_m_in_the_middle(here, tmp_path, capsys):
+def test_group_sweep_applies_option_only_where_it_exists_with_m_flag_mid_command(here, tmp_path, capsys):
     swept = ("compressor=topk,sign", "-m", "++compressor.ratio=0.3", "hydra.sweep.dir=s", "hydra.job.chdir=true")
     here(*SMALL, "progress=false", "algorithm=choco", *swept)
     config = [records.read(tmp_path / "s" / job).config for job in "01"]
@@ -368,7 +366,7 @@ def test_options_of_one_choice_in_a_sweep_over_a_group_and_m_in_the_middle(here,
 
 
 @pytest.mark.integration
-def test_a_console_without_the_letters_of_a_report_ends_no_run(here, tmp_path, monkeypatch):
+def test_ascii_console_does_not_crash_on_unicode_report(here, tmp_path, monkeypatch):
     said = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", said)
     here(*SMALL, "progress=false", "hydra.run.dir=r")
@@ -403,7 +401,7 @@ def test_config_files_that_are_edited_during_a_sweep_change_no_later_job(here, t
 
 
 @pytest.mark.integration
-def test_the_launcher_of_a_sweep_is_named_and_another_in_a_study_gets_a_warning(here, tmp_path, monkeypatch, capsys):
+def test_sweep_prints_its_launcher_and_warns_if_study_requests_another(here, tmp_path, monkeypatch, capsys):
     asks = "# @package _global_\ndefaults: [override /hydra/launcher: mine]"
     for name, text in {"hydra/launcher/mine": "defaults: [basic]", "study/mine": asks, "study/other": ""}.items():
         file = tmp_path / "conf" / f"{name}.yaml"
@@ -415,7 +413,7 @@ def test_the_launcher_of_a_sweep_is_named_and_another_in_a_study_gets_a_warning(
     assert "sweep: 2 jobs, hydra/launcher=basic\n" in capsys.readouterr().out
 
 
-def test_a_sweep_is_summed_up_however_deep_its_folders_are(tmp_path):
+def test_sweep_summary_finds_nested_job_folders(tmp_path):
     for name, status in (("a b/seed=1", "done"), ("a b/seed=0", "failed")):
         writing.write_status(tmp_path / name, {"status": status, "reason": "no disk", "planned": 4})
     (tmp_path / "sweep.json").write_text('{"overrides": [], "jobs": 4}')
@@ -426,7 +424,7 @@ def test_a_sweep_is_summed_up_however_deep_its_folders_are(tmp_path):
     assert "sweep: 1 failed, 1 unreadable, 2 without" in sweep.summarize_sweep(tmp_path)
 
 
-def test_an_interval_is_nothing_to_sweep_over(here):
+def test_sweep_over_interval_is_rejected(here):
     with pytest.raises(
         SystemExit, match=r"error: optimizer.lr=interval\(0.1,1\) is an interval. There is nothing to count through"
     ):
@@ -435,7 +433,7 @@ def test_an_interval_is_nothing_to_sweep_over(here):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])  # from Slurm, and from a terminal that is closed
-def test_a_signal_ends_a_sweep_with_a_summary_and_how_to_go_on(here, tmp_path, monkeypatch, capsys, number):
+def test_signal_ends_sweep_with_summary_and_resume_hint(here, tmp_path, monkeypatch, capsys, number):
     def ended(config, folder, **options):
         with writing.Writer(folder, {}, planned=4, overrides=options["overrides"]) as record:
             record.log({"round": 2})
@@ -454,7 +452,7 @@ def test_a_signal_ends_a_sweep_with_a_summary_and_how_to_go_on(here, tmp_path, m
 
 
 @pytest.mark.slow
-def test_a_sweep_in_parallel_starts_processes_of_its_own(tmp_path):
+def test_joblib_sweep_runs_multiprocess_jobs(tmp_path):
     pytest.importorskip("hydra_plugins.hydra_joblib_launcher")
     parallel = ("hydra/launcher=joblib", "hydra.launcher.n_jobs=2", "launch=blocks", "seed=0,1", "topology=ring,star")
     done = command("-m", *SMALL, *parallel, cwd=tmp_path)
@@ -465,7 +463,7 @@ def test_a_sweep_in_parallel_starts_processes_of_its_own(tmp_path):
 # -- errors ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_error_is_one_paragraph_and_on_record(here, tmp_path, capfd):
+def test_config_error_is_printed_without_traceback_and_recorded(here, tmp_path, capfd):
     with pytest.raises(SystemExit, match="^1$"):
         here(*SMALL, "n=7", "topology=torus", "launch=workers")
     said = capfd.readouterr()
@@ -505,24 +503,24 @@ def test_misspelt_keys_get_a_suggestion(monkeypatch, argument, says):
     assert says in str(caught.value)
 
 
-def test_two_modes_of_the_command_are_refused_in_a_line(here):
+def test_conflicting_hydra_modes_exit_with_short_error(here):
     with pytest.raises(SystemExit, match="error: Only one of --run, --multirun, --cfg, .* can be specified"):
         here("-m", "--cfg", "job")
 
 
-def test_a_model_where_none_is_chosen_and_one_instead_of_the_file_s(here):
+def test_model_override_is_rejected_for_quadratic_and_applied_to_python_task(here):
     with pytest.raises(SystemExit, match="error: task/model=… has no effect on what is chosen here"):
         here("task=quadratic", "task.model=cnn")
     task = configs.config("task=python", "task.path=a.py", "task/model=mlp", "task.model.hidden=[8]")["task"]
     assert task["model"] == {"_target_": "experiments.data.models.mlp", "_partial_": True, "hidden": [8]}
 
 
-def test_an_optimizer_that_the_algorithm_would_not_use_is_refused():
+def test_unused_optimizer_override_raises():
     with pytest.raises(ValueError, match="optimizer=… would have no effect.*leave out ~algorithm.optimizer"):
         schema.check_config(config("~algorithm.optimizer", "optimizer.lr=0.5"))
 
 
-def test_the_words_of_a_sweep_agent_are_overrides(monkeypatch):
+def test_wandb_agent_flags_become_hydra_overrides(monkeypatch):
     words = command_line.translate_arguments(["n=4", "--optimizer.lr=0.1", "--seed=3", "-m", "--config-dir=conf"], CONF)
     assert words == ["-m", "n=4", "optimizer.lr=0.1", "seed=3", "--config-dir=conf"]
     monkeypatch.setenv("RANK", "1")
@@ -531,7 +529,7 @@ def test_the_words_of_a_sweep_agent_are_overrides(monkeypatch):
     assert words == ["n=4", *command_line.OTHER_RANK_OVERRIDES, "--config-dir=conf"]
 
 
-def test_processes_of_srun_do_one_run_if_it_has_several_processes(monkeypatch):
+def test_srun_tasks_share_one_run_only_with_multiprocess_launch(monkeypatch):
     for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"):
         monkeypatch.setenv(name, "")  # removed after the test
         monkeypatch.delenv(name)
@@ -546,7 +544,7 @@ def test_processes_of_srun_do_one_run_if_it_has_several_processes(monkeypatch):
 
 
 @pytest.mark.integration
-def test_a_diverged_run_does_not_end_the_sweep_of_an_agent(here, monkeypatch):
+def test_diverged_run_exits_cleanly_under_wandb_agent(here, monkeypatch):
     words = [*SMALL, "progress=false", "optimizer.lr=1e30"]
     with pytest.raises(SystemExit) as stop:
         here(*words)
@@ -555,13 +553,13 @@ def test_a_diverged_run_does_not_end_the_sweep_of_an_agent(here, monkeypatch):
     here(*words)
 
 
-def test_text_with_signs_is_told_how_to_be_quoted(here):
+def test_override_with_special_characters_gets_quoting_hint(here):
     with pytest.raises(SystemExit, match=r"""'task\.path="a\(1\)\.csv"'"""):
         here("task=csv", "task.path=a(1).csv")
 
 
 @pytest.mark.integration
-def test_the_number_of_a_job_in_a_sweep_and_in_a_single_run(here, tmp_path, capsys):
+def test_hydra_job_num_resolves_in_sweep_and_fails_in_single_run(here, tmp_path, capsys):
     here("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "seed=${hydra:job.num}", "n=2,3")
     assert [records.read(tmp_path / "s" / job).config["seed"] for job in "01"] == [0, 1]
     assert json.loads((tmp_path / "s" / "sweep.json").read_text())["jobs"] == 2
@@ -571,7 +569,7 @@ def test_the_number_of_a_job_in_a_sweep_and_in_a_single_run(here, tmp_path, caps
     assert records.read(tmp_path / "a").status["status"] == "failed"
 
 
-def test_the_top_level_is_typed():
+def test_top_level_options_are_type_checked():
     assert config("n=08")["n"] == 8
     for wrong in ("rounds=many", "n=1.5", "overlap=maybe", "seed=null"):
         with pytest.raises(ConfigCompositionException) as caught:
@@ -582,7 +580,7 @@ def test_the_top_level_is_typed():
 
 
 @pytest.mark.parametrize("flag", ["-m", "--multirun"])
-def test_multirun_under_torchrun_is_refused(monkeypatch, flag):
+def test_multirun_under_torchrun_is_rejected(monkeypatch, flag):
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
     monkeypatch.setattr(sys, "argv", ["train", flag, "seed=0,1"])
@@ -677,7 +675,7 @@ def trains(*overrides):
 
 
 @pytest.mark.integration
-def test_parts_of_their_own_by_searchpath_here_and_under_torchrun(own, here):
+def test_custom_components_on_searchpath_work_in_one_process_and_under_torchrun(own, here):
     here(*OWN)
     alone = trajectory(own / "runs" / "latest")
     assert [r[0] for r in alone] == [0, 2, 4]
@@ -704,7 +702,7 @@ def test_a_failing_worker_ends_the_run_with_its_traceback(own, here, capsys):
 
 
 @pytest.mark.slow
-def test_under_torchrun_a_rank_that_cannot_build_the_run_is_on_record(own):
+def test_torchrun_records_setup_failure_of_another_rank(own):
     text = 'import os\nfrom gossip import DPSGD\nassert os.environ["RANK"] == "0", "not installed here"\n'
     (own / "mine" / "absent.py").write_text(text)
     done = torchrun(2, "algorithm._target_=mine.absent.DPSGD", "task=quadratic", "n=2", "launch=workers", cwd=own)
@@ -715,7 +713,7 @@ def test_under_torchrun_a_rank_that_cannot_build_the_run_is_on_record(own):
 
 
 @pytest.mark.slow
-def test_under_torchrun_a_failing_worker_does_not_wait_and_refusals_are_told_once(own):
+def test_torchrun_fails_fast_on_worker_error_and_prints_config_errors_once(own):
     done = torchrun(3, *OWN, "task.fails=true", "launch=blocks", cwd=own)
     assert done.returncode == 1
     assert "error: rank 1 failed:\nTraceback" in done.stderr

@@ -6,7 +6,7 @@ import gossip
 from experiments.studies import compression_choice as study
 
 
-def test_its_convolution_is_that_of_torch():
+def test_convolution_matches_torch_conv2d():
     layer, x = study.Convolution(3, 5, 4), torch.randn(2, 14, 14, 3)
     kernel = layer.weight.view(5, 4, 4, 3).permute(0, 3, 1, 2)
     expected = torch.conv2d(x.permute(0, 3, 1, 2), kernel, layer.bias, stride=2).permute(0, 2, 3, 1)
@@ -26,7 +26,7 @@ def test_every_model_trains_and_its_bits_are_counted(monkeypatch):
         assert 1.125 <= found["bits"] < 1.13
 
 
-def test_tuning_chooses_and_other_seeds_are_reported(monkeypatch):
+def test_tuning_and_reporting_use_different_seeds(monkeypatch):
     good, lucky = (study.Setting(gossip.Sign(), gamma) for gamma in (0.5, 0.8))
     tuning, reported = {study.EXACT: 80, good: 79, lucky: 70}, {study.EXACT: 80, good: 78, lucky: 90}
 

@@ -23,7 +23,7 @@ def lose_peer(*arguments):
     [(tracking, "open_tracker"), (job, "run_rank"), (job, "_read_first_failure")],
     ids=["before the training", "during it", "after its error"],
 )
-def test_the_run_is_recorded_as_failed(module, name, tmp_path, monkeypatch, request):
+def test_sigterm_after_rank_failure_records_the_original_error(module, name, tmp_path, monkeypatch, request):
     store = dist.HashStore()
     store.set("first", "rank 1 failed: the cause")
     transport = SimpleNamespace(rank=0, backend="gloo", store=lambda *_, **__: store, gather=lambda own, _: [own])

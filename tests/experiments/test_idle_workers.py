@@ -29,7 +29,7 @@ def make_task(n):
 
 
 @pytest.mark.integration
-def test_the_record_of_teleportation_equals_a_plain_loop(monkeypatch):
+def test_teleportation_example_matches_plain_loop(monkeypatch):
     code = re.search(r"teleportation.py -->\n```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[1]
     assert len(code.splitlines()) < 50
     module = types.ModuleType("teleportation")
@@ -53,7 +53,7 @@ def test_the_record_of_teleportation_equals_a_plain_loop(monkeypatch):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("count_idle", "share"), [(False, 8), (True, 1)])
-def test_epochs_count_the_gradients_of_a_walk(count_idle, share):
+def test_random_walk_epochs_follow_count_idle(count_idle, share):
     task = make_task(8)
     result = experiments.run(task, algorithm="random_walk", epochs=1, count_idle=count_idle, **QUIET)
     assert result["round"] == pytest.approx(share * task.size / (8 * task.batch_size), abs=1)
@@ -66,7 +66,7 @@ def test_an_idle_straggler_takes_no_time():
     assert last.seconds == pytest.approx(0.06)
 
 
-def test_former_walks_are_another_setting():
+def test_legacy_random_walk_config_differs_from_count_idle_false():
     old = {"algorithm": {"_target_": "gossip.RandomWalk"}, "task": {}, "launch": {"kind": "here"}}
     assert extract_setting(upgrade_config(old)) != extract_setting(upgrade_config(old | {"count_idle": False}))
 
@@ -82,7 +82,7 @@ def last_row(folder, *options):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("launch", ["here", slow_unless(False, "blocks"), slow_unless(False, "workers")])
-def test_a_resumed_run_has_the_record_of_a_simulation(tmp_path, launch):
+def test_resumed_fedavg_matches_uninterrupted_simulation(tmp_path, launch):
     options = [*FEDAVG, "worker_tests=0.2"]
     whole = last_row(tmp_path / "whole", *options)
     assert whole["samples"] == 6 * 2 * 32 * 2 / 4
@@ -94,13 +94,13 @@ def test_a_resumed_run_has_the_record_of_a_simulation(tmp_path, launch):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("launch", ["here", slow_unless(False, "workers")])
-def test_the_steps_of_a_worker_that_leaves_and_returns_are_kept(tmp_path, launch):
+def test_sample_count_survives_worker_rejoin(tmp_path, launch):
     row = last_row(tmp_path, *FEDAVG, "faults=rejoin", "faults.round=2", "faults.back=4", f"launch={launch}")
     assert row["samples"] == 6 * 2 * 32 * 2 / 4
 
 
 @pytest.mark.integration
-def test_an_export_is_the_evaluated_model(tmp_path):
+def test_random_walk_exports_the_evaluated_model(tmp_path):
     row = last_row(tmp_path, "algorithm=random_walk", "checkpoint_every=6")
     norm = sum(float(p.square().sum()) for p in gossip.export(tmp_path).values())
     assert norm == pytest.approx(row["consensus/norm"], rel=1e-12)
@@ -108,7 +108,7 @@ def test_an_export_is_the_evaluated_model(tmp_path):
 
 
 @pytest.mark.integration
-def test_the_recipe_names_the_published_method(tmp_path):
+def test_fedavg_recipe_points_to_fedavg_algorithm(tmp_path):
     said = []
     train.run(make_config(["recipe=fedavg", *SMALL, "rounds=1", "schedule.count=2"]), tmp_path, say=said.append)
     assert any("algorithm=fedavg" in line for line in said)

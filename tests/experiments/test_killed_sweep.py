@@ -75,7 +75,7 @@ def lines(path):
 
 
 @pytest.mark.slow
-def test_killed_where_a_record_has_just_begun_and_amid_an_evaluation(here, moments, tmp_path):  # noqa: F811
+def test_sweep_resumes_after_kill_at_record_start_or_during_evaluation(here, moments, tmp_path):  # noqa: F811
     files = [(lines(m / "0" / records.METRICS), lines(m / "0" / workers.NAME), m) for m in moments]
     begun = next(moment for rows, _, moment in files if rows == 1)  # the header alone
     between = [moment for rows, each, moment in files if rows == each > 2]  # the record has a header more
@@ -86,7 +86,7 @@ def test_killed_where_a_record_has_just_begun_and_amid_an_evaluation(here, momen
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_killed_at_any_moment(here, moments, tmp_path):  # noqa: F811
+def test_sweep_resumes_after_kill_at_any_point(here, moments, tmp_path):  # noqa: F811
     whole = table(tmp_path / "s"), [(True, [0, 2, 4, 6])] * 2
     assert len(moments) > 50
     for moment in moments:
@@ -100,7 +100,7 @@ def at_work(folder, since):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_five_kills_one_after_the_other(here, tmp_path, monkeypatch):  # noqa: F811
+def test_sweep_gives_same_table_after_five_kills(here, tmp_path, monkeypatch):  # noqa: F811
     jobs = ("rounds=1500", "evaluate_every=50", "checkpoint_every=100", "algorithm=dpsgd,choco", "seed=0,1")
     here(*SWEEP, *jobs)
     whole = table(tmp_path / "s")

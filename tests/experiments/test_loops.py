@@ -43,7 +43,7 @@ def curve(out):
 
 @pytest.mark.slow
 @pytest.mark.data
-def test_killed_and_started_again_the_curve_is_that_of_an_unbroken_run(tmp_path):
+def test_killed_and_restarted_script_matches_uninterrupted_run(tmp_path):
     outside.require("fashion")
     killed, unbroken = tmp_path / "killed", tmp_path / "unbroken"
     (tmp_path / "stalling.py").write_text(STALLING)

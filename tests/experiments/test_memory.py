@@ -41,7 +41,7 @@ def count_copies(folder, *options):
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("model_is_large")
-def test_adamw_holds_four_copies_for_each_worker_and_two_more(tmp_path):
+def test_adamw_peak_memory_is_about_four_model_copies_per_worker(tmp_path):
     """Each worker has its model, its gradient and two moments."""
     protocol = "clip=1", "decay_biases=false", "checkpoint_every=1"
     assert 4 * N < count_copies(tmp_path / "first", *protocol) < 4 * N + 3
@@ -49,7 +49,7 @@ def test_adamw_holds_four_copies_for_each_worker_and_two_more(tmp_path):
     assert 4 * N < count_copies(tmp_path / "second", *protocol, "rounds=3", f"resume={tmp_path}/first") < 4 * N + 4
 
 
-def test_building_a_large_run_makes_no_rows_and_still_checks_the_optimizer(monkeypatch):
+def test_building_large_run_allocates_no_worker_models_but_validates_optimizer(monkeypatch):
     monkeypatch.setattr(building, "LARGEST_TRIAL", MODEL)
     data = torch.ones(32, WIDTH), torch.arange(32) % 2
     objects = {"task": Supervised(make_model, data, data, iid, 8, 4)}
@@ -62,7 +62,7 @@ def test_building_a_large_run_makes_no_rows_and_still_checks_the_optimizer(monke
 
 
 @pytest.mark.parametrize("counted", [None, torch.tensor([True, False, True])])
-def test_blocks_of_columns_give_the_average_and_the_distances(counted, monkeypatch):
+def test_chunked_average_and_distances_match_direct_computation(counted, monkeypatch):
     monkeypatch.setattr(metrics, "COLUMNS", 4)
     x = torch.randn(3, 11, generator=torch.Generator().manual_seed(0))
     center = (x if counted is None else x[counted]).double().mean(0, keepdim=True)

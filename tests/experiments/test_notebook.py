@@ -29,7 +29,7 @@ def result():
 
 
 @pytest.mark.integration
-def test_the_result_says_how_it_went(result):
+def test_result_repr_and_html_summarize_the_run(result):
     said = repr(result)
     assert said.startswith("DPSGD, 4 workers, round 30, ")
     assert f"accuracy: {result['eval/average/accuracy']:.4g} averaged model" in said
@@ -43,14 +43,14 @@ def test_the_result_says_how_it_went(result):
 
 
 @pytest.mark.integration
-def test_the_model_is_the_average_and_predicts(result):
+def test_result_model_is_the_average_and_reproduces_accuracy(result):
     right = (result.model(DATA[1][0]).argmax(1) == DATA[1][1]).double().mean()
     assert float(right) == result["eval/average/accuracy"] > 0.8
     torch.testing.assert_close(result.model.weight, result.models[:, :8].mean(0).view(2, 4))
 
 
 @pytest.mark.integration
-def test_the_model_takes_bytes_as_in_the_training_and_metrics_have_any_name():
+def test_result_model_accepts_uint8_inputs_and_metric_names_may_contain_slashes():
     x, y = (X * 60 + 128).clamp(0, 255).byte(), X[:, 0] > 0
     own_metric = {"right/all": lambda outputs, targets: (outputs.argmax(1) == targets).double().mean()}
     options = {"n": 4, "rounds": 60, "lr": 1.0, "data": {"metrics": own_metric}, **QUIET}
@@ -83,7 +83,7 @@ def test_names_and_objects_give_the_same_run(result):
 
 
 @pytest.mark.integration
-def test_records_compare_whether_they_are_kept_or_not(result, tmp_path):
+def test_compare_accepts_saved_and_unsaved_runs(result, tmp_path):
     choco = gossip.Choco(compressor=gossip.TopK(0.5))
     kept = experiments.run(nn.Linear(4, 2), *DATA, algorithm=choco, n=4, rounds=30, folder=tmp_path, progress=False)
     assert records.read(kept.folder).config["algorithm"]["compressor"]["ratio"] == 0.5
@@ -92,7 +92,7 @@ def test_records_compare_whether_they_are_kept_or_not(result, tmp_path):
 
 
 @pytest.mark.integration
-def test_runs_with_different_objects_are_no_repetitions():
+def test_runs_with_different_objects_are_not_treated_as_duplicates():
     path = graphs.path(4)
     matrices, rates = (graphs.metropolis(path), graphs.fdla(path)), (0.1, 0.5)
     sent = (graphs.epidemic(4, 1), graphs.epidemic(4, 1, seed=1))
@@ -110,7 +110,7 @@ def test_runs_with_different_objects_are_no_repetitions():
 
 
 @pytest.mark.integration
-def test_an_algorithm_keeps_its_optimizer_at_another_learning_rate(capsys):
+def test_lr_override_keeps_other_optimizer_settings(capsys):
     momentum = gossip.DPSGD(partial(torch.optim.SGD, lr=1.0, momentum=0.9))
     found = experiments.run(quadratic(4), algorithm=momentum, lr=0.1, compressor="topk", rounds=2, **QUIET)
     assert found.config["algorithm"]["optimizer"] == {
@@ -133,14 +133,14 @@ def test_a_warning_is_shown_once(capsys, monkeypatch):
 
 
 @pytest.mark.integration
-def test_an_algorithm_takes_the_compressor_that_is_named(result):
+def test_compressor_name_applies_to_algorithm_instance(result):
     found = experiments.run(result.model, *DATA, algorithm=gossip.Choco(), compressor="sign", n=4, rounds=2, **QUIET)
     assert found.config["algorithm"]["compressor"]["_target_"] == "gossip.Sign"
     assert found["train/compression"] > 2
 
 
 @pytest.mark.integration
-def test_the_users_model_stays_as_it_is():
+def test_run_does_not_modify_the_input_model():
     model = nn.Linear(4, 2)
     before = model.weight.clone()
     experiments.run(model, *DATA, n=4, rounds=2, dtype="float64", **QUIET)
@@ -149,7 +149,7 @@ def test_the_users_model_stays_as_it_is():
 
 
 @pytest.mark.integration
-def test_what_else_the_process_does_has_no_influence(tmp_path):
+def test_run_is_independent_of_global_torch_and_hydra_state(tmp_path):
     (tmp_path / "mine.yaml").write_text("a: 1")
     made = [experiments.run("mlp", *DATA, n=4, rounds=2, **QUIET)]
     torch.set_default_dtype(torch.float64)
@@ -165,7 +165,7 @@ def test_what_else_the_process_does_has_no_influence(tmp_path):
 
 
 @pytest.mark.integration
-def test_whole_tasks_and_values():
+def test_run_accepts_task_objects_and_regression_targets():
     found = experiments.run(quadratic(6), algorithm="exact_diffusion", rounds=200, **QUIET)
     assert found["eval/worst/distance"] < 1e-6
     assert found.config["n"] == 6
@@ -186,14 +186,14 @@ def test_a_recipe_chooses_algorithm_and_graph():
 
 
 @pytest.mark.integration
-def test_options_may_be_numbers_of_numpy():
+def test_options_accept_numpy_scalars():
     options = {"n": np.int64(4), "rounds": np.int64(2), "seed": np.int64(1), "lr": np.float32(0.5)}
     found = experiments.run("logreg", *DATA, **options, **QUIET)
     assert (found.config["seed"], found["round"], found["train/lr"]) == (1, 2, 0.5)
 
 
 @pytest.mark.integration
-def test_a_run_that_diverges_says_so():
+def test_diverged_run_reports_status_and_suggests_lower_lr():
     found = experiments.run(quadratic(4), lr=1e9, rounds=300, **QUIET)
     assert found.status == "diverged"
     assert "lower optimizer.lr" in repr(found)
@@ -218,17 +218,17 @@ def test_a_run_that_diverges_says_so():
         ({"optimizer": torch.optim.SGD([X])}, r"optimizer=SGD\(…\) is neither.*partial"),  # which was left aside
     ],
 )
-def test_what_does_not_fit_is_a_value_error(options, words):
+def test_invalid_options_raise_value_error(options, words):
     with pytest.raises(ValueError, match=words):
         experiments.run(nn.Linear(4, 2), *DATA, **QUIET, **options)
 
 
-def test_other_names_are_refused_as_ever():
+def test_unknown_package_attribute_raises_attribute_error():
     with pytest.raises(AttributeError, match="no attribute 'runn'"):
         _ = experiments.runn
 
 
-def test_a_failure_of_wandb_leaves_no_variable_and_the_next_run_tries_again(monkeypatch):
+def test_wandb_failure_does_not_leak_offline_mode_into_next_run(monkeypatch):
     tried = []
 
     def start_service(mode, timeout):

@@ -35,7 +35,7 @@ def first_round(folder, *options):
 
 
 @pytest.mark.parametrize(("recipe", "peak"), [("allreduce", 1.6), ("dpsgd", 0.6), ("choco_sign", 1.6)])
-def test_the_learning_rates_of_the_ring_table(cifar, recipe, peak):
+def test_cifar10_learning_rates_match_the_paper(cifar, recipe, peak):
     words = ["study=choco_cifar10", f"recipe={recipe}", cifar]
     task = build(make_config(words)).task
     task.size = 50_000
@@ -146,7 +146,7 @@ ROWS = {  # the peak learning rate, γ, and the bits that are sent of a tensor o
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_each_row_of_the_authors_has_its_settings(row):
+def test_choco_authors_configs_have_expected_lr_gamma_and_message_size(row):
     peak, gamma, bits = ROWS[row]
     chosen = make_config(["study=choco_authors", f"study/row={row}"])
     assert (chosen["optimizer"]["lr"], chosen["algorithm"].get("gamma")) == (peak, gamma)
@@ -162,7 +162,7 @@ def test_each_row_of_the_authors_has_its_settings(row):
             assert (levels - s * x / x.norm()).abs().max() < 1.01
 
 
-def test_the_authors_rates_weight_decay_and_public_copies(cifar):
+def test_choco_authors_lr_schedule_weight_decay_and_zero_public_copies(cifar):
     setup = build(make_config(["study=choco_authors", "study/row=top1", cifar]))
     x = torch.ones(8, setup.task.layout.d)
     state = setup.algorithm.init(x, gossip.Network(setup.schedule))
@@ -176,7 +176,7 @@ def test_the_authors_rates_weight_decay_and_public_copies(cifar):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", ROWS)
-def test_each_row_of_the_authors_starts(tmp_path, cifar, row):
+def test_each_choco_authors_config_runs_one_round(tmp_path, cifar, row):
     _, rows = first_round(tmp_path, "study=choco_authors", f"study/row={row}", cifar, "batch=2", "task.test_samples=2")
     assert rows[0]["train/lr"] == 0.1
     assert rows[-1]["bits"] > 0

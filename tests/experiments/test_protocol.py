@@ -35,21 +35,21 @@ def rows_of(folder, *options):
     return records.read(folder).rows
 
 
-def test_epochs_set_rounds_and_all_that_refers_to_them():
+def test_epochs_set_rounds_and_dependent_options():
     lengths = ["epochs=10", "local_epochs=0.5", "evaluate_every_epochs=2"]
     found = make_config(["n=4", "batch=18", "scheduler=cosine", "faults=cut", *lengths])  # 19.96 steps an epoch
     assert (found["local_steps"], found["rounds"], found["evaluate_every"]) == (10, 20, 4)
     assert (found["scheduler"]["T_max"], found["faults"]["round"]) == (200, 10)
 
 
-def test_the_later_of_epochs_and_rounds_counts():
+def test_last_of_epochs_and_rounds_overrides_wins():
     assert make_config([*SMALL, "rounds=7", "epochs=2"])["rounds"] == 2
     for found in (make_config([*SMALL, "epochs=2", "rounds=7"]), make_config([*SMALL, "epochs=2"], rounds=7)):
         assert (found["rounds"], found["epochs"]) == (7, None)
 
 
 @pytest.mark.integration
-def test_epochs_in_a_notebook_are_of_its_own_data():
+def test_experiments_run_counts_epochs_on_the_passed_data():
     x = torch.linspace(-1, 1, 160).view(80, 2)
     data, options = (x, x[:, 0] > 0), {"scheduler": "multistep", "folder": None, "progress": False}
     result = experiments.run("logreg", data, data, n=4, batch=5, epochs=3, evaluate_every_epochs=1, **options)
@@ -90,7 +90,7 @@ def test_learning_rates_follow_their_formulas(tmp_path, options, rates):
     assert [row["train/lr"] for row in rows[:-1]] == pytest.approx(rates)
 
 
-def test_a_warm_up_in_steps_needs_no_samples():
+def test_warmup_steps_work_without_a_dataset():
     setup = build(make_config(["task=quadratic", "warmup_steps=3"]))
     assert gossip.LocalOptimizer(setup.algorithm.optimizer, torch.zeros(1, 1)).lr == pytest.approx(0.1 / 4)
 
@@ -109,7 +109,7 @@ def linear_then_cosine(optimizer):
         linear_then_cosine,
     ],
 )
-def test_without_rounds_a_schedule_stays_at_its_final_rate(scheduler):
+def test_per_worker_scheduler_stays_at_final_lr_past_its_end(scheduler):
     rows, rates = RowOptimizers(gossip.scheduled(partial(torch.optim.SGD, lr=0.1), scheduler), torch.zeros(1, 1)), []
     for step in range(1, 21):
         rows.set_progress([0], [step])
@@ -137,7 +137,7 @@ def test_a_run_that_is_interrupted_in_its_warm_up_resumes_exactly(tmp_path, opti
 @pytest.mark.parametrize(
     "kind", [partial(torch.optim.SGD, momentum=0.9, nesterov=True), torch.optim.Adam, torch.optim.AdamW]
 )
-def test_exempt_parameters_are_a_group_without_weight_decay(kind):
+def test_weight_decay_exemption_matches_torch_param_groups(kind):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 4), nn.LayerNorm(4), nn.Linear(4, 2)).double()
     make, layout = partial(kind, lr=0.1, weight_decay=0.3), gossip.Layout.of(model)
@@ -160,7 +160,7 @@ def test_per_layer_sends_a_scale_for_each_tensor(tmp_path):
     assert rows[-1]["bits"] == 2 * (640 + 32 + 16 + 32)  # two neighbours; 10 biases take two bytes
 
 
-def test_reshuffled_workers_share_every_epoch_anew_whoever_else_is_hosted():
+def test_reshuffled_partition_changes_each_epoch_independently_of_placement():
     batches, everyone = build(make_config([*SMALL, "partition=reshuffled"])).task.batches, torch.arange(3)
     first, second = batches(everyone, 0), batches(everyone, 1)
     for epoch in (first, second):
@@ -170,7 +170,7 @@ def test_reshuffled_workers_share_every_epoch_anew_whoever_else_is_hosted():
 
 
 @pytest.mark.integration
-def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
+def test_adpsgd_is_dpsgd_with_asynchronous_or_live_clock(tmp_path):
     common = [*SMALL, "rounds=5", "cost=stragglers", "clock.wait=false"]
     named = train.run(make_config([*common, "algorithm=adpsgd"]), tmp_path / "a", keep=1)
     assert torch.equal(named, train.run(make_config([*common, "clock=asynchronous"]), tmp_path / "b", keep=1))
@@ -195,17 +195,17 @@ def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
         ("algorithm=adpsgd clock=lockstep", "AD-PSGD has no rounds"),
     ],
 )
-def test_wrong_options_are_refused(options, words):
+def test_invalid_options_raise(options, words):
     with pytest.raises(ValueError, match=words):
         build(make_config(options.split()))
 
 
-def test_a_task_without_samples_has_no_epochs():
+def test_epochs_raise_for_task_without_fixed_sample_count():
     with pytest.raises(ValueError, match="epochs=2 counts epochs.*no fixed number of samples"):
         epochs.convert_lengths(make_config([]) | {"epochs": 2}, SimpleNamespace(n=16))
 
 
-def test_held_out_samples_are_not_trained_on_and_are_of_their_worker():
+def test_held_out_samples_are_excluded_from_training_and_stay_with_their_worker():
     x, y = torch.arange(200.0)[:, None], torch.arange(200) // 100
     task = own.of("logreg", (x, y), (x, y), 2, lambda labels, n, seed: torch.arange(200).split(100), batch=70)
     for _ in range(2):  # the second call takes no more
@@ -223,7 +223,7 @@ def test_held_out_samples_are_not_trained_on_and_are_of_their_worker():
     assert torch.cat([part.inputs for part in task.held_out.validations]).equal(task.held_out.validation.inputs)
 
 
-def test_a_worker_without_validation_samples_does_not_count_in_the_workers_own_validation():
+def test_local_validation_metrics_skip_workers_without_validation_samples():
     x, y = torch.arange(103.0)[:, None], torch.arange(103) // 100
     task = own.of("logreg", (x, y), (x, y), 2, lambda labels, n, seed: torch.arange(103).split(100), batch=2)
     hold_out(task, validation=0.1, worker_tests=0, seed=0)
@@ -252,7 +252,7 @@ def test_held_out_sets_and_the_final_average_agree_between_placements(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_final_average_gives_all_the_average_model_for_one_all_reduce(tmp_path):
+def test_final_average_equalizes_models_and_costs_one_all_reduce(tmp_path):
     options = ["n=5", "rounds=4", "partition=dirichlet", "evaluate_workers=false"]
     apart, merged = (rows_of(tmp_path / value, *options, f"final_average={value}") for value in ("false", "true"))
     assert "eval/mean/loss" not in apart[0]

@@ -18,7 +18,7 @@ def lines_of(*options):
     return build(configs.config("task=quadratic", *options)).cost.links.lines
 
 
-def test_the_network_is_the_topology_or_another_by_name():
+def test_physical_network_defaults_to_topology_and_can_be_overridden():
     assert lines_of("cost=routed", "n=9").topology == graphs.ring(9)
     assert lines_of("cost=routed", "n=9", "cost.links.topology=torus").topology.digest == graphs.torus(n=9).digest
 
@@ -30,7 +30,7 @@ def summary_of(*options):
     return line.removeprefix("routed network: ")
 
 
-def test_a_run_says_what_it_has_assumed(tmp_path):
+def test_network_summary_reports_assumed_latency_and_bandwidth(tmp_path):
     assert summary_of("n=4") == (
         "4 sites, 4 links; latency 0 ms (all assumed); rate 100 Mbit/s (all assumed). The option cost.links.latency gives the "
         "links a latency."
@@ -49,7 +49,7 @@ def test_a_run_says_what_it_has_assumed(tmp_path):
 
 
 @pytest.mark.parametrize("topology", [graphs.abilene(), graphs.ring(5, directed=True)])
-def test_a_plan_keeps_the_lines_in_a_file(topology, tmp_path):
+def test_plan_saves_physical_links_to_a_file(topology, tmp_path):
     links = gossip.routed(topology, 1e6)
     options = fix_network(links, ["cost=routed", "cost.links.bandwidth=1e6"], tmp_path)
     kept = lines_of(*options, f"n={topology.n}", "topology=complete")
@@ -57,7 +57,7 @@ def test_a_plan_keeps_the_lines_in_a_file(topology, tmp_path):
         assert np.allclose(getattr(kept, name), getattr(links.lines, name), rtol=1e-12, atol=0)
 
 
-def test_both_planners_try_the_lines_as_a_graph():
+def test_both_planners_try_the_physical_network_as_gossip_graph():
     cost = gossip.Cost(links=gossip.routed(graphs.star(4), 1e6, 0.01))
     assert "the network's lines" in made_graphs(cost.links, 4, 1e4, 1.0)
     assert "the network's lines" in {choice.graph for choice in choices(cost, 4, 1e4)}

@@ -108,7 +108,7 @@ def _digit(run):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", BAD)
-def test_a_bad_run_is_named_and_left_out(runs, capsys, kind):
+def test_corrupt_run_is_reported_and_skipped(runs, capsys, kind):
     change, reason = BAD[kind]
     change(runs / "1")
     said = compared(runs, capsys)
@@ -123,7 +123,7 @@ def test_a_bad_run_is_named_and_left_out(runs, capsys, kind):
 
 
 @pytest.mark.integration
-def test_an_unsigned_record_of_old_is_read(runs):
+def test_missing_digest_is_accepted_only_in_legacy_records(runs):
     told = json.loads((runs / "1" / records.RUN).read_text())
     del told["digest"]
     (runs / "1" / records.RUN).write_text(json.dumps(told))
@@ -135,7 +135,7 @@ def test_an_unsigned_record_of_old_is_read(runs):
 
 
 @pytest.mark.integration
-def test_names_and_values_cannot_speak_to_the_terminal_a_browser_or_a_spreadsheet(runs, capsys, monkeypatch):
+def test_run_metadata_is_escaped_in_terminal_html_and_csv(runs, capsys, monkeypatch):
     monkeypatch.setenv("FUZZ_SECRET", fuzzed.SECRET)
     for nasty in (
         "\x1b]0;title\x07",
@@ -160,7 +160,7 @@ def test_names_and_values_cannot_speak_to_the_terminal_a_browser_or_a_spreadshee
 
 
 @pytest.mark.integration
-def test_a_long_name_tells_settings_apart_all_the_same(runs, capsys):
+def test_long_names_with_common_prefix_get_distinct_labels(runs, capsys):
     line(b"gossip.DPSGD", b"x" * 300 + b"a")(runs / "0")
     line(b"gossip.DPSGD", b"x" * 300 + b"b")(runs / "1")
     for run in (runs / "0", runs / "1"):
@@ -171,7 +171,7 @@ def test_a_long_name_tells_settings_apart_all_the_same(runs, capsys):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("make", [lambda p, out: p.symlink_to(out), lambda p, out: os.mkfifo(p)])
-def test_the_figure_takes_the_place_of_a_link(runs, tmp_path, capsys, make):
+def test_saving_figure_replaces_link_without_writing_to_its_target(runs, tmp_path, capsys, make):
     outside = tmp_path / "outside"
     outside.write_text("untouched")
     make(runs / "compare.png", outside)
@@ -182,7 +182,7 @@ def test_the_figure_takes_the_place_of_a_link(runs, tmp_path, capsys, make):
 
 
 @pytest.mark.integration
-def test_links_to_folders_are_not_followed(runs, tmp_path):
+def test_directory_symlinks_are_not_followed(runs, tmp_path):
     (tmp_path / "one").mkdir()
     (tmp_path / "one" / "in").symlink_to(runs)
     (runs / "1" / "up").symlink_to("..")
@@ -192,7 +192,7 @@ def test_links_to_folders_are_not_followed(runs, tmp_path):
 
 
 @pytest.mark.integration
-def test_the_summary_of_a_sweep_resolves_and_loads_nothing(runs, tmp_path, monkeypatch):
+def test_sweep_summary_does_not_resolve_interpolations_or_read_pipes(runs, tmp_path, monkeypatch):
     monkeypatch.setenv("FUZZ_SECRET", fuzzed.SECRET)
     writing.write_status(runs / "1", {"status": "failed", "reason": "a\n\x1b[2Jb ${oc.env:FUZZ_SECRET}", "planned": 3})
     (runs / "1" / ".hydra" / "overrides.yaml").write_text(fuzzed.BOMB)
@@ -218,7 +218,7 @@ def test_the_summary_of_a_sweep_resolves_and_loads_nothing(runs, tmp_path, monke
          "links: {{_target_: gossip.Links, latency: .nan}}}}", "latency is no number"),
     ],
 )  # fmt: skip
-def test_a_cost_file_is_numbers(tmp_path, text, reason):
+def test_unsafe_cost_file_is_rejected_without_executing_it(tmp_path, text, reason):
     path = tmp_path / "cost.yaml"
     path.write_text(text if text == fuzzed.BOMB else text.format(ran=tmp_path / "ran"))
     with pytest.raises(ValueError, match="is no cost file") as caught:
@@ -227,7 +227,7 @@ def test_a_cost_file_is_numbers(tmp_path, text, reason):
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_file_is_written_whole_or_not_at_all(tmp_path):
+def test_failed_atomic_write_keeps_the_original_file(tmp_path):
     def full(file):
         file.write(b"half")
         raise OSError(28, "No space left on device")
@@ -240,11 +240,11 @@ def test_a_file_is_written_whole_or_not_at_all(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("trials", [30, pytest.param(400, marks=pytest.mark.slow)])
-def test_random_alterations(trials):
+def test_fuzzing_run_folders_finds_no_failures(trials):
     assert fuzzed.fuzz(trials, seed=1) == []
 
 
 @pytest.mark.integration
-def test_the_command_of_the_alterations(capsys):
+def test_fuzz_command_reports_passed_trials(capsys):
     assert command(["folder", "trials=2"]) == 0
     assert capsys.readouterr().out.strip() == "folder: 2 of 2 trials held"

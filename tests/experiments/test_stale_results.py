@@ -67,13 +67,13 @@ def test_a_trial_is_repeated_after_an_edit_of_its_data_but_not_after_a_move():
     assert (value, "have changed" in reason) == (3.0, True)
 
 
-def test_a_trial_is_repeated_after_an_edit_of_code_that_only_its_point_names():
+def test_trial_reruns_after_edit_of_code_named_only_in_search_space():
     for factor, result, expected in [(0, 1.0, 1.0), (0, 2.0, 1.0), (10, 3.0, 3.0)]:
         Path("mine.py").write_text(f"import gossip\nclass A(gossip.DPSGD):\n    FACTOR = {factor}\n")
         assert tune(["task=quadratic"], {"algorithm": "mine.py:A"}, result)[0] == expected
 
 
-def test_a_former_trial_matches_and_a_later_edit_of_its_data_is_noticed():
+def test_legacy_trial_is_reused_until_its_data_changes():
     store_former_trial([*CSV, "task.path=d.csv"], 1.0)
     assert tune([*CSV, "task.path=d.csv"], {}, 2.0) == (1.0, [])
     write_table(period=3)
@@ -89,7 +89,7 @@ def test_a_former_trial_matches_and_a_later_edit_of_its_data_is_noticed():
         (["algorithm=fedavg"], True),
     ],
 )
-def test_a_former_trial_of_a_changed_method_is_repeated_once_with_a_note(options, is_kept):
+def test_legacy_trial_of_changed_algorithm_reruns_once_with_a_note(options, is_kept):
     store_former_trial(options, 1.0)
     value, reasons = tune(options, {}, 2.0)
     assert (value, len(reasons)) == ((1.0, 0) if is_kept else (2.0, 1))
@@ -97,7 +97,7 @@ def test_a_former_trial_of_a_changed_method_is_repeated_once_with_a_note(options
 
 
 @pytest.mark.integration
-def test_a_sweep_follows_a_moved_file_and_is_refused_after_an_edit(here):
+def test_sweep_accepts_moved_data_file_and_rejects_edited_one(here):
     here("-m", *CSV, "hydra.sweep.dir=sweep", "task.path=d.csv", "seed=0")
     first = Path("sweep/0/metrics.jsonl").read_bytes()
     Path("d.csv").rename("moved.csv")
@@ -126,7 +126,7 @@ def test_runs_on_an_edited_file_are_never_pooled():
 
 
 @pytest.mark.integration
-def test_a_former_sweep_is_extended_and_only_a_corrected_method_is_kept_apart(here):
+def test_extending_legacy_sweep_separates_only_runs_of_corrected_algorithms(here):
     words = ["-m", *CSV, "task.path=d.csv", *CORRECTED, "objective=samples,workers", "hydra.sweep.dir=sweep"]
     words.remove("objective=samples")
     here(*words, "seed=0")
@@ -138,7 +138,7 @@ def test_a_former_sweep_is_extended_and_only_a_corrected_method_is_kept_apart(he
 
 
 @pytest.mark.integration
-def test_a_resumed_run_says_what_has_changed_and_keeps_its_revisions():
+def test_resumed_run_reports_changes_and_records_both_revisions():
     words, said = [*CSV, "task.path=d.csv", *CORRECTED, "checkpoint_every=2"], []
     run(make_config(words), Path("first"))
     shutil.copytree("first", "former")
@@ -152,7 +152,7 @@ def test_a_resumed_run_says_what_has_changed_and_keeps_its_revisions():
 
 
 @pytest.mark.integration
-def test_seeds_that_are_added_to_a_sweep_of_0_4_0_repeat_its_stretched_warm_up(here):
+def test_seeds_added_to_0_4_0_sweep_reuse_its_rescaled_warmup(here):
     def drop_length(header, status):
         del header["config"]["count_idle"]
         status["overrides"].remove("rounds=300")
@@ -168,13 +168,13 @@ def test_seeds_that_are_added_to_a_sweep_of_0_4_0_repeat_its_stretched_warm_up(h
 
 
 @pytest.mark.integration
-def test_a_run_that_is_resumed_with_its_frozen_head_repeats_an_unbroken_one():
+def test_resumed_legacy_lora_run_keeps_its_identity():
     config = make_config(["task.lora={target_modules:[fc]}"])
     former, resumed, new = (compute_identity(config, Origin({}, revisions)) for revisions in ([1], [1, 2], [2]))
     assert former == resumed != new
 
 
-def test_a_study_finds_its_points_and_runs_until_their_data_change():
+def test_study_reuses_cached_results_until_data_changes():
     config = make_config([*CSV, "task.path=d.csv"])
     run(config, Path("runs/own-0123abcd/0"))
     assert find_place(Path("runs"), "own", config).name == "own-0123abcd"
@@ -215,5 +215,5 @@ def test_a_study_finds_its_points_and_runs_until_their_data_change():
         ("cost=routed algorithm=allreduce algorithm.by=graph", 0),
     ],
 )
-def test_a_correction_concerns_only_the_runs_that_it_may_change(words, count):
+def test_corrections_apply_only_to_affected_configs(words, count):
     assert len(find_corrections(make_config(words.split()))) == count

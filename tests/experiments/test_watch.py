@@ -40,7 +40,7 @@ def looked(*words, **more):
 
 
 @pytest.mark.integration
-def test_one_look_says_what_became_of_each_job(folder):
+def test_watch_shows_job_statuses_and_best_runs(folder):
     code, (text,) = looked(folder)
     assert code == 0
     assert f"2 of 6 done  {folder}\n1 running, 1 killed, 1 failed, 1 to come, about " in text
@@ -51,7 +51,7 @@ def test_one_look_says_what_became_of_each_job(folder):
 
 
 @pytest.mark.integration
-def test_a_terminal_is_looked_at_until_nothing_runs(tmp_path):
+def test_terminal_view_refreshes_until_all_jobs_end(tmp_path):
     record = begun(tmp_path, 0, 0.25)
 
     def wait(seconds):
@@ -68,7 +68,7 @@ def test_a_terminal_is_looked_at_until_nothing_runs(tmp_path):
 
 
 @pytest.mark.integration
-def test_ctrl_c_ends_the_view_also_amid_a_look(folder, monkeypatch):
+def test_ctrl_c_exits_cleanly_during_wait_or_scan(folder, monkeypatch):
     def interrupted(*_):
         raise KeyboardInterrupt
 
@@ -79,14 +79,14 @@ def test_ctrl_c_ends_the_view_also_amid_a_look(folder, monkeypatch):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("line", ["[1]", "5", "null", '"text"', '{"round": "soon"}', "[" * 9999])
-def test_lines_that_are_no_evaluation_are_passed_over(tmp_path, line):
+def test_non_evaluation_lines_are_skipped(tmp_path, line):
     with begun(tmp_path, 0, 0.25), (tmp_path / records.METRICS).open("a") as file:
         file.write(f"{line}\n")
     assert "0.25" in looked(tmp_path)[1][0]
 
 
 @pytest.mark.integration
-def test_of_a_long_record_only_the_end_is_read_and_of_one_that_has_ended_nothing_again(tmp_path, monkeypatch):
+def test_scan_reads_only_the_tail_and_does_not_reread_finished_runs(tmp_path, monkeypatch):
     row = {"round": 1, "eval/average/accuracy": 0.5}
     with begun(tmp_path, 0) as record:
         with (tmp_path / records.METRICS).open("a") as file:
@@ -116,7 +116,7 @@ def test_of_a_long_record_only_the_end_is_read_and_of_one_that_has_ended_nothing
         (["{}", "metric="], "metric= has no value"),
     ],
 )
-def test_what_is_wrong_is_one_line(folder, capsys, words, said):
+def test_invalid_arguments_print_one_line_error(folder, capsys, words, said):
     assert looked(*(word.format(folder) for word in words))[0] == 2
     error = capsys.readouterr().err
     assert said in error
@@ -124,12 +124,12 @@ def test_what_is_wrong_is_one_line(folder, capsys, words, said):
 
 
 @pytest.mark.integration
-def test_a_run_before_its_first_evaluation(tmp_path):
+def test_run_without_evaluations_is_shown_at_round_zero(tmp_path):
     record = begun(tmp_path, 0)
     assert "running\n  round 0 of 40  n=4 algorithm=dpsgd seed=0" in looked(tmp_path, "metric=eval/average/loss")[1][0]
     record.finish()
 
 
-def test_an_empty_folder_and_the_help(tmp_path):
+def test_watch_reports_empty_folder_and_prints_help(tmp_path):
     assert looked(tmp_path) == (0, [f"{tmp_path}: no run has begun"])
     assert looked("--help")[1][0].startswith("gossip-sgd watch [FOLDER]")

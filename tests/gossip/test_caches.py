@@ -29,7 +29,7 @@ START = torch.tensor([[0.0], [3.0], [6.0]], dtype=torch.float64)
 
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("by", ["follow", "schedule"])
-def test_a_matrix_that_is_overwritten_counts_with_its_present_contents(write, by):
+def test_mixing_uses_current_values_of_matrix_modified_in_place(write, by):
     W, x, wanted = pair(0).to_sparse() if write == "sparse" else pair(0), START.clone(), START
 
     def make(k):
@@ -52,7 +52,7 @@ def test_an_unchanged_matrix_is_compiled_once():
     assert plans[0] is plans[1]
 
 
-def test_simulated_time_is_that_of_each_rounds_matrix():
+def test_simulated_time_follows_matrix_modified_in_place():
     def seconds(W):
         class Pairs(gossip.DPSGD):
             def send(self, state, net):
@@ -105,7 +105,7 @@ class Plain(Frozen):
     ("value", "calls"),
     [(gossip.Choco(), 1), (gossip.DiLoCo(), 1), (Frozen([1]), 1), (Frozen(Mine(1)), 2), (Plain(1), 2), (pair, 2)],
 )
-def test_only_values_that_show_their_changes_are_cached(value, calls):
+def test_cache_by_value_skips_arguments_that_can_change_undetected(value, calls):
     seen = []
     cached = cache_by_value(4)(seen.append)
     cached(value), cached(value)

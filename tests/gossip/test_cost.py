@@ -38,7 +38,7 @@ def config(*overrides):
 # -- work ----------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_written_into_a_table_later_has_no_part_in_it():
+def test_cost_models_copy_their_input_arrays():
     table = np.ones((2, 2))
     links, constant = Links(table, 1 / table), work.Constant(table[0])
     table[:] = 7
@@ -50,7 +50,7 @@ def test_what_is_written_into_a_table_later_has_no_part_in_it():
     "model",
     [work.Constant(2.0), work.Constant(np.arange(6)), work.Exponential(2.0, 0.5), work.LogNormal(2.0), work.Slow()],
 )
-def test_a_step_takes_what_it_takes_whoever_asks(model):
+def test_step_time_depends_only_on_worker_and_step(model):
     workers, steps = torch.arange(6), torch.tensor([3, 1, 4, 1, 5, 9])
     every = model(workers, steps)
     assert every.dtype == torch.float64
@@ -110,12 +110,12 @@ def test_the_slowest_of_n_exponential_steps_is_the_harmonic_number():
         ),
     ],
 )
-def test_wrong_input_is_named(make, named):
+def test_invalid_cost_arguments_raise(make, named):
     with pytest.raises(ValueError, match=named):
         make()
 
 
-def test_a_trace_is_repeated_and_checked(tmp_path):
+def test_trace_wraps_around_and_validates_its_file(tmp_path):
     np.save(tmp_path / "t.npy", np.array([1.0, 2.0, 3.0]))
     trace = work.Trace(tmp_path / "t.npy")
     assert trace(torch.tensor([0, 7, 2]), torch.tensor([0, 1, 5])).tolist() == [1.0, 2.0, 3.0]
@@ -137,7 +137,7 @@ def test_a_trace_is_repeated_and_checked(tmp_path):
     ("latency", "bandwidth", "reduced", "ring", "peer"),
     [(1e-4, 1.25e9, 0.157, 0.164, 0.082), (5e-3, 1.25e9, 0.304, 0.169, 0.087), (0.0, 1.25e6, 153.6, 163.84, 81.92)],
 )
-def test_the_table_of_the_network_speed_model(latency, bandwidth, reduced, ring, peer):
+def test_round_times_match_latency_bandwidth_formulas(latency, bandwidth, reduced, ring, peer):
     """16 workers, 102.4 MB: an all-reduce 2(n−1)ℓ + 2(n−1)/n M/B, D-PSGD on a ring ℓ + 2M/B, one-peer ℓ + M/B."""
     n, M = 16, 102.4e6
     cost = Cost(FREE, Links(latency, nic=bandwidth))
@@ -160,12 +160,12 @@ def test_the_table_of_the_network_speed_model(latency, bandwidth, reduced, ring,
     assert server == pytest.approx(gossip.cost.server_seconds(n, M, latency, bandwidth), rel=1e-12)
 
 
-def test_a_star_waits_for_the_card_of_its_hub():
+def test_star_is_limited_by_hub_nic():
     cost = Cost(FREE, Links(0.5, nic=10.0))
     assert gossip.seconds_per_round(cost, graphs.star(9), 20.0) == pytest.approx(0.5 + 8 * 2)
 
 
-def test_a_link_slower_than_the_card_decides():
+def test_link_slower_than_nic_is_the_bottleneck():
     bandwidth = torch.full((4, 4), 100.0)
     bandwidth[0, 1] = 1.0
     timeline = Timeline(Cost(FREE, Links(0.0, bandwidth, nic=50.0)), 4)
@@ -173,7 +173,7 @@ def test_a_link_slower_than_the_card_decides():
     assert timeline.clock.tolist() == pytest.approx([10.0, 10.0, 0.4, 0.4])
 
 
-def test_half_duplex_halves_the_card():
+def test_half_duplex_halves_nic_bandwidth():
     full, half = (
         gossip.seconds_per_round(Cost(FREE, Links(0.0, nic=10.0, full_duplex=d)), graphs.ring(6), 20.0)
         for d in (True, False)
@@ -181,7 +181,7 @@ def test_half_duplex_halves_the_card():
     assert (full, half) == pytest.approx((4.0, 8.0))
 
 
-def test_workers_of_a_host_share_its_card_and_do_not_need_it_among_themselves():
+def test_workers_share_host_nic_only_for_inter_host_traffic():
     ring = graphs.metropolis(graphs.ring(8))
     links = gossip.two_level(8, per_host=4, near=0.0, far=1.0, inside=math.inf, nic=10.0)
     timeline = Timeline(Cost(FREE, links), 8)
@@ -192,7 +192,7 @@ def test_workers_of_a_host_share_its_card_and_do_not_need_it_among_themselves():
     assert timeline.clock.tolist() == pytest.approx([1 + 16 * 2.0] * 8)
 
 
-def test_a_handshake_takes_a_delay_more_and_waits_for_the_receiver():
+def test_handshake_adds_one_latency_and_waits_for_receiver():
     plain, polite = (
         gossip.seconds_per_round(Cost(FREE, Links(0.01, handshake=h)), graphs.ring(4), 0.0) for h in (False, True)
     )
@@ -203,7 +203,7 @@ def test_a_handshake_takes_a_delay_more_and_waits_for_the_receiver():
     assert timeline.clock.tolist() == pytest.approx([4.01, 4.02])
 
 
-def test_a_bucket_lets_a_burst_pass_and_fills_again_while_workers_compute():
+def test_token_bucket_allows_bursts_and_refills_during_compute():
     ring = graphs.ring(4)
     links = Links(nic=10.0, burst=20.0)
     timeline = Timeline(Cost(FREE, links), 4)
@@ -217,13 +217,13 @@ def test_a_bucket_lets_a_burst_pass_and_fills_again_while_workers_compute():
     assert (rested, tired) == pytest.approx((3.0, 2.0))
 
 
-def test_connections_at_once_cost_some_of_the_card():
+def test_concurrent_connections_reduce_nic_bandwidth():
     cost = Cost(FREE, Links(nic=10.0, crowding=0.25))
     assert gossip.seconds_per_round(cost, graphs.ring(4), 10.0) == pytest.approx(2 * 1.25)
     assert gossip.seconds_per_round(cost, graphs.one_peer_exponential(4), 10.0) == pytest.approx(1.0)
 
 
-def test_messages_cost_the_cpu_at_both_ends_and_a_collective_once():
+def test_per_message_overhead_is_paid_at_both_ends_and_once_per_collective():
     cost = Cost(FREE, Links(per_message=0.1))
     assert cost.message(0, 1, 0.0) == pytest.approx(0.2)
     assert gossip.seconds_per_round(cost, graphs.ring(6), 0.0) == pytest.approx(0.4)
@@ -252,7 +252,7 @@ def reference(T, tables, matrices, size, overlap):
 
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("seed", range(4))
-def test_the_clocks_are_the_longest_path(overlap, seed):
+def test_worker_times_match_brute_force_critical_path(overlap, seed):
     n, rounds = 7, 9
     generator = torch.Generator().manual_seed(seed)
     latency, bandwidth = (torch.rand(n, n, generator=generator, dtype=torch.float64) for _ in range(2))
@@ -280,7 +280,7 @@ def test_a_delay_travels_one_hop_a_round():
         assert timeline.clock.tolist() == [(k - e) * 10 + e if h <= k else k for h in hops for e in [max(h - 1, 0)]]
 
 
-def test_a_slow_link_counts_in_the_share_of_rounds_that_use_it():
+def test_slow_link_costs_time_only_in_rounds_that_use_it():
     bandwidth = torch.full((8, 8), math.inf)
     bandwidth[0, 1] = 1.0
     cost, one = Cost(FREE, Links(bandwidth=bandwidth)), graphs.one_peer_exponential(8)  # three rounds in turn
@@ -288,7 +288,7 @@ def test_a_slow_link_counts_in_the_share_of_rounds_that_use_it():
         assert gossip.seconds_per_round(cost, one, 3.0, rounds=rounds) == pytest.approx(1.0)
 
 
-def test_a_straggler_sets_everybodys_pace_in_the_end_and_their_idle_time():
+def test_straggler_determines_steady_state_round_time_and_idle_time():
     cost = Cost(work.Slow(work.Constant(1.0), 10.0, (3,)))
     for mixing, average in ((graphs.ring(8), False), (graphs.one_peer_exponential(8), False), (graphs.ring(8), True)):
         assert gossip.seconds_per_round(cost, mixing, 1.0, all_reduce=average) == pytest.approx(10.0)
@@ -307,7 +307,7 @@ def test_overlap_hides_the_shorter_of_work_and_messages():
         assert gossip.seconds_per_round(cost, graphs.ring(6), 10.0) == pytest.approx(seconds + 2.5)
 
 
-def test_a_server_serves_only_the_workers_that_are_left():
+def test_server_time_counts_only_surviving_workers():
     cost = Cost(FREE, Links(0.5, nic=10.0), average="server")
     lost, small = Timeline(cost, 4), Timeline(cost, 3)
     lost.only([0, 1, 3])
@@ -316,7 +316,7 @@ def test_a_server_serves_only_the_workers_that_are_left():
     assert lost.seconds == small.seconds == 2 * (0.5 + 3 * 30 / 10)
 
 
-def test_local_steps_add_up():
+def test_local_step_times_add_up():
     model = work.LogNormal(1.0, seed=3)
     timeline = Timeline(Cost(model), 3, local_steps=4)
     for k in range(2):
@@ -325,7 +325,7 @@ def test_local_steps_add_up():
     assert timeline.clock.tolist() == pytest.approx(expected.tolist())
 
 
-def test_w_along_no_link_is_refused(tmp_path):
+def test_mixing_over_missing_link_raises(tmp_path):
     (tmp_path / "links.csv").write_text("0 1 0.1 1e6\n")
     links = gossip.links.table(tmp_path / "links.csv", n=3)
     with pytest.raises(ValueError, match="worker 2 sends to 0"):
@@ -335,7 +335,7 @@ def test_w_along_no_link_is_refused(tmp_path):
         gossip.links.table(tmp_path / "wrong.csv", n=3)
 
 
-def test_what_no_link_carries_is_refused_before_the_run(tmp_path):
+def test_missing_links_are_detected_before_the_run(tmp_path):
     """A table's gaps are infinitely far: a run that needs one of them would never end, or go on without a worker."""
     (tmp_path / "ring.csv").write_text("".join(f"{i},{(i + 1) % 4},0.5,inf\n" for i in range(4)))
     links = gossip.links.table(tmp_path / "ring.csv", n=4)
@@ -367,7 +367,7 @@ def queue(begin, bytes, nic):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_cards_serve_in_order_and_share_among_those_that_come_together(seed):
+def test_nic_model_matches_reference_queue(seed):
     draw = np.random.default_rng(seed)
     card = draw.integers(0, 4, 30)
     begin, bytes = draw.integers(0, 12, 30).astype(float), draw.uniform(0, 5, 30)
@@ -380,7 +380,7 @@ def test_cards_serve_in_order_and_share_among_those_that_come_together(seed):
 # -- real networks and presets -------------------------------------------------------------------------------------
 
 
-def test_latencies_follow_the_kilometres():
+def test_fibre_latency_follows_distance():
     arpanet = graphs.arpanet(1969)
     links = gossip.fibre(arpanet, bandwidth=7000.0, hop=1e-3)
     i, j = arpanet.names.index("SRI"), arpanet.names.index("UTAH")
@@ -395,7 +395,7 @@ def test_latencies_follow_the_kilometres():
 
 
 @pytest.mark.parametrize("name", sorted(p.stem for p in (CONF / "cost").glob("*.yaml")))
-def test_every_cost_of_the_configuration_can_be_made(name, tmp_path):
+def test_every_cost_config_instantiates(name, tmp_path):
     more = {"file": f"cost.path={tmp_path / 'c.yaml'}", "links": f"cost.links.path={tmp_path / 'l.csv'}"}.get(name)
     (tmp_path / "c.yaml").write_text(COST_FILE)
     (tmp_path / "l.csv").write_text("0 1 0.1 1e6\n")
@@ -404,14 +404,14 @@ def test_every_cost_of_the_configuration_can_be_made(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", sorted(p.stem for p in (CONF / "cost" / "work").glob("*.yaml")))
-def test_every_model_of_work_can_be_made(name, tmp_path):
+def test_every_work_config_instantiates(name, tmp_path):
     (tmp_path / "t.csv").write_text("0.5\n")
     more = [f"cost.work.path={tmp_path / 't.csv'}"] if name == "trace" else []
     cost = instantiate(config("cost=lan", f"cost/work={name}", *more)["cost"])
     assert bool((cost.compute(torch.arange(4), torch.zeros(4, dtype=torch.int64)) > 0).all())
 
 
-def test_a_simulation_in_a_notebook_tells_its_seconds():
+def test_simulate_reports_simulated_seconds():
     cost = Cost(work.Slow(work.Constant(1.0), 10.0, (0,)), Links(0.5, nic=80.0))
     records = list(
         gossip.simulate(
@@ -433,7 +433,7 @@ def simulated(folder):
 
 
 @pytest.mark.integration
-def test_every_placement_simulates_the_same_seconds_and_a_resumed_run_goes_on(tmp_path):
+def test_simulated_time_is_unchanged_by_placement_and_resume(tmp_path):
     run(config(*WAN), tmp_path / "here")
     expected = simulated(tmp_path / "here")
     assert expected[0] == (0, 0.0, None)
@@ -446,7 +446,7 @@ def test_every_placement_simulates_the_same_seconds_and_a_resumed_run_goes_on(tm
 
 
 @pytest.mark.integration
-def test_the_seconds_of_a_run_are_those_of_its_bytes(tmp_path):
+def test_recorded_simulated_and_idle_times_match_formula(tmp_path):
     run(config("cost=wan", "rounds=5", "task.d=10"), tmp_path)
     last = records.read(tmp_path).rows[-1]
     assert last["simulated"] == pytest.approx(5 * (0.01 + 0.01 + 2 * 80 / 12.5e6), rel=1e-9)  # d = 10 in float64
@@ -459,7 +459,7 @@ def test_the_seconds_of_a_run_are_those_of_its_bytes(tmp_path):
 
 
 @pytest.mark.integration
-def test_an_all_reduce_and_a_server_by_name(tmp_path):
+def test_cost_average_selects_ring_or_server_timing(tmp_path):
     model, rounds, n = 80, 3, 4
     for average, seconds in (
         ("ring", 2 * (n - 1) * 0.01 + 2 * (n - 1) / n * model / 12.5e6),
@@ -477,7 +477,7 @@ def test_an_all_reduce_and_a_server_by_name(tmp_path):
 
 
 @pytest.mark.parametrize(("study", "n"), [("where_gossip_wins", 16), ("arpanet_1969", 4), ("geant_2012", 37)])
-def test_the_studies_can_be_made(study, n):
+def test_study_configs_build(study, n):
     setup = trainer.build(configs.config(f"study={study}", "recipe=choco_sign"))
     assert setup.schedule.n == n
     if setup.cost is not None:
@@ -486,7 +486,7 @@ def test_the_studies_can_be_made(study, n):
 
 
 @pytest.mark.slow
-def test_the_map_of_where_gossip_wins(tmp_path, monkeypatch):
+def test_where_gossip_wins_study_builds_figure_and_table(tmp_path, monkeypatch):
     monkeypatch.setattr(where_gossip_wins, "TARGET", 0.05)
     few = ("n=4", "rounds=4", "evaluate_every=1", "track=off", "progress=false", "task.model.hidden=[8]")
     for k, more in enumerate(
@@ -511,14 +511,14 @@ def test_the_map_of_where_gossip_wins(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous()], ids=["lockstep", "asynchronous"])
-def test_a_straggler_that_is_not_there_is_refused(clock):
+def test_out_of_range_straggler_raises(clock):
     cost, zeros = gossip.Cost(gossip.work.Slow(workers=9)), torch.zeros(1)
     run = gossip.simulate(lambda x, *_: x, gossip.DPSGD(), graphs.ring(8), 1, x0=zeros, cost=cost, clock=clock)
     with pytest.raises(ValueError, match="slow workers must be among the workers 0…7, got worker 9"):
         next(run)
 
 
-def test_a_message_may_leave_after_some_of_the_local_steps():
+def test_integer_overlap_hides_message_behind_last_local_steps():
     """Four steps of 1 s and a message of 3 s: 7 s without overlap, 4 s with it; in flight during the last two it ends at 5 s."""
     cost = Cost(work.Constant(1.0), Links(latency=3.0))
     for overlap, seconds in {False: 7.0, True: 4.0, 2: 5.0, 4: 4.0}.items():

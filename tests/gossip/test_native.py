@@ -78,7 +78,7 @@ def test_a_damaged_library_is_never_loaded(host, monkeypatch):
 @pytest.mark.parametrize(
     "make", [os.mkdir, os.mkfifo, lambda path: os.symlink(path, path)], ids=["folder", "pipe", "loop"]
 )
-def test_other_things_may_stand_in_the_cache(host, make):
+def test_library_loads_despite_unexpected_cache_entries(host, make):
     host.answer()
     for file in list(host.cache.iterdir()):
         file.unlink()
@@ -103,7 +103,7 @@ def test_other_things_may_stand_in_the_cache(host, make):
     ],
     ids=["latin", "no_openmp", "asks", "fails", "no_file", "killed", "hidden", "no_library", "cut", "crashes_at_load"],
 )
-def test_a_process_goes_on_and_warns_once_whatever_the_compiler_does(host, caplog, script, expected):
+def test_compiler_failure_falls_back_to_torch_and_warns_once(host, caplog, script, expected):
     host.use(script)
     assert host.answer() == expected
     calls = host.calls
@@ -115,7 +115,7 @@ def test_a_process_goes_on_and_warns_once_whatever_the_compiler_does(host, caplo
 
 
 @pytest.mark.integration
-def test_a_failure_is_forgotten_with_another_compiler_and_with_time(host, monkeypatch):
+def test_failed_build_is_retried_after_expiry_or_compiler_change(host, monkeypatch):
     host.use("exit 1")
     assert host.answer() is None
     with monkeypatch.context() as later:
@@ -127,7 +127,7 @@ def test_a_failure_is_forgotten_with_another_compiler_and_with_time(host, monkey
 
 
 @pytest.mark.integration
-def test_a_compiler_that_hangs_is_ended_and_not_tried_for_the_next_library(host, monkeypatch):
+def test_hanging_compiler_is_killed_and_not_retried(host, monkeypatch):
     file, popen = host.folder / "child", subprocess.Popen
 
     def start_and_let_it_fork(*args, **options):
@@ -150,14 +150,14 @@ def test_a_compiler_that_hangs_is_ended_and_not_tried_for_the_next_library(host,
 @pytest.mark.parametrize(
     ("script", "expected", "calls"), [(f'{REAL} "$@"', 42, 1), ("exit 1", None, 2)], ids=["works", "fails"]
 )
-def test_ranks_that_start_together_share_one_attempt(host, script, expected, calls):
+def test_concurrent_ranks_share_one_build_attempt(host, script, expected, calls):
     host.use(f"sleep 0.1; {script}")
     with ThreadPoolExecutor(6) as ranks:
         assert list(ranks.map(host.answer, range(6))) == [expected] * 6
     assert len(host.calls) == calls
 
 
-def test_ranks_that_find_nothing_after_the_first_do_not_queue(tmp_path, monkeypatch):
+def test_waiting_ranks_build_in_parallel_if_nothing_was_cached(tmp_path, monkeypatch):
     """As on a full disk, where neither a library nor a failure can be kept."""
     together, waiting, clock = threading.Barrier(3, timeout=PATIENCE), set(), Clock()
 
@@ -180,7 +180,7 @@ def test_ranks_that_find_nothing_after_the_first_do_not_queue(tmp_path, monkeypa
 
 
 @pytest.mark.integration
-def test_a_library_is_loaded_beside_the_cache_if_temporary_files_may_not_run(host, monkeypatch):
+def test_library_loads_from_cache_if_temp_dir_is_noexec(host, monkeypatch):
     load = native._load
 
     def load_only_in_cache(path, functions):
@@ -194,7 +194,7 @@ def test_a_library_is_loaded_beside_the_cache_if_temporary_files_may_not_run(hos
 
 
 @pytest.mark.integration
-def test_macos_links_no_second_openmp(host, monkeypatch):
+def test_macos_build_does_not_link_openmp(host, monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     assert host.answer() == 42
     assert "openmp" not in "".join(call.partition(str(host.folder))[0] for call in host.calls)

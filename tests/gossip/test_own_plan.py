@@ -48,7 +48,7 @@ def test_on_a_wan_a_hypercube_is_advised_with_a_warning_that_a_tuned_diloco_may_
     assert "DiLoCo was tried with one outer optimizer only" in str(planned)
 
 
-def test_slow_links_ask_for_options_and_unpacking_gives_the_best_without():
+def test_slow_links_favour_overlap_and_unpacking_gives_best_choice_without_options():
     planned = planned_for(WAN)
     best = planned.choices[0]
     assert (best.method.partition(",")[0], best.options) == ("CHOCO", {"overlap": True})
@@ -92,7 +92,7 @@ def test_workers_with_the_same_data_take_more_local_steps():
         "CHOCO, block signs, ring",
     ],
 )
-def test_predicted_seconds_are_those_of_a_simulation(name):
+def test_predicted_round_time_matches_simulation(name):
     """Of the algorithm's own messages, on links where their bytes decide."""
     planned = planned_for(at(latency=1e-3, nic=1e5))
     choice = next(c for c in planned.choices if c.name == name)
@@ -112,7 +112,7 @@ def skew(alpha, model, loss=None, pack=lambda x, y: (x, y)):
     return heterogeneity(torch.stack([halves for halves, _ in found]), [size for _, size in found])
 
 
-def test_heterogeneity_grows_with_the_skew_of_labels_however_the_batch_is_given():
+def test_heterogeneity_grows_with_label_skew_for_any_batch_format():
     torch.manual_seed(0)
     model = nn.Linear(6, 8)
     same, some, all_ = (skew(alpha, model) for alpha in (0, 0.5, 1))
@@ -136,7 +136,7 @@ def sgd(kind=torch.optim.SGD):
     return kind(nn.Linear(2, 2).parameters(), lr=0.1)
 
 
-def test_adam_on_skewed_data_gets_averaged_gradients(alone):
+def test_plan_picks_powersgd_for_adam_on_skewed_data(alone):
     alone.wrap(sgd(torch.optim.AdamW))
     assert alone.chosen.name == "PowerSGD, rank 4"
     assert "Best guess with Adam and the like: PowerSGD, rank 4." in str(alone)
@@ -154,7 +154,7 @@ def test_adam_on_skewed_data_gets_averaged_gradients(alone):
     ],
     ids=str,
 )
-def test_the_users_options_hold_and_the_choice_fits_them(alone, options):
+def test_plan_wrap_keeps_user_options_and_picks_compatible_algorithm(alone, options):
     algorithm, mixing, given = alone.wrap(sgd(), **options)
     assert options.items() <= given.items()
     checked = fill_defaults(WrapOptions, given)
@@ -168,7 +168,7 @@ def test_the_users_options_hold_and_the_choice_fits_them(alone, options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_a_link_that_became_slow_is_named_and_another_choice_proposed(alone, wrapped):
+def test_replan_reports_slow_link_and_suggests_alternative(alone, wrapped):
     if wrapped:
         alone.wrap(sgd(), local_steps=2, overlap=False)
     used = alone.chosen or next(c for c in alone.choices if not c.options)
@@ -190,7 +190,7 @@ class Alone:
     deal = staticmethod(lambda parts, what: parts[0])
 
 
-def test_after_a_resume_only_the_new_rounds_are_compared():
+def test_replan_after_resume_uses_only_newly_timed_rounds():
     cost = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=1e-3, nic=1e8))
     planned = Planned(tuple(c for c in choices(cost, 2, MODEL) if c.name == "all-reduce"), cost, MODEL)
     planned = replace(planned, choices=(replace(planned.choices[0], seconds=0.05, slowdown=2.0),))
@@ -198,7 +198,7 @@ def test_after_a_resume_only_the_new_rounds_are_compared():
     assert "Worker 0 waits 1.96e+03 ms a round longer for worker 1" in said
 
 
-def test_the_report_of_a_live_optimizer_is_refused():
+def test_replan_rejects_report_of_live_optimizer():
     with pytest.raises(ValueError, match="has no rounds .*a live optimizer"):
         Planned((), gossip.Cost(), MODEL).replan({"steps": 100}, Alone())
 
@@ -253,6 +253,6 @@ def _planned(rank, transport, send):
 
 
 @pytest.mark.integration
-def test_processes_agree_on_a_plan_whose_choices_wrap_takes():
+def test_ranks_agree_on_plan_and_wrap_accepts_its_choices():
     first, second = launch.run_processes(_planned, (), 2)
     assert first == second

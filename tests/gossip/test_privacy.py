@@ -32,7 +32,7 @@ def noise(algorithm, d=20_000, rounds=1, mixed=False) -> torch.Tensor:
 # -- what noise buys -------------------------------------------------------------------------------------------------------
 
 
-def test_epsilon_gives_the_known_numbers_and_the_exact_one_is_smaller():
+def test_renyi_epsilon_matches_reference_and_bounds_exact_epsilon():
     """algorithms_more.md E: by Rényi divergences, δ = 1e−5."""
     for (sigma, steps), known in {(10, 100): 5.298525912, (4, 10): 4.106067823}.items():
         assert epsilon_renyi(sigma, steps) == pytest.approx(known, abs=1e-9)
@@ -40,7 +40,7 @@ def test_epsilon_gives_the_known_numbers_and_the_exact_one_is_smaller():
 
 
 @pytest.mark.parametrize("sigma", [0.5, 1.0, 8.0])
-def test_epsilon_is_that_of_the_worst_event(sigma):
+def test_epsilon_matches_numerically_integrated_delta(sigma):
     """δ = max over events of P(S | x) − e^ε P(S | x′), which for two normal densities is an integral of their difference."""
     e, mu = epsilon(sigma, 4, 1e-3), 2 / sigma
     z = torch.linspace(-12, 12 + mu, 400_001, dtype=torch.float64)
@@ -54,7 +54,7 @@ def test_on_a_ring_a_worker_recovers_every_noisy_value_that_reaches_it():
 
 
 @pytest.mark.parametrize("mixing", [graphs.star(5), graphs.torus(4, 4), graphs.one_peer_exponential(8)])
-def test_the_pairwise_loss_is_the_divergence_of_all_messages_together(mixing):
+def test_pairwise_loss_equals_renyi_divergence_of_all_observed_messages(mixing):
     schedule = graphs.as_schedule(mixing)
     power, seen = torch.eye(schedule.n, dtype=torch.float64), []
     for t in range(3):
@@ -89,7 +89,7 @@ def test_several_exchanges_are_a_power_of_the_mixing_matrix():
     assert last.messages == 3 * 5 * 2 * N
 
 
-def test_correlated_noise_cancels_over_all_and_by_the_closed_form_after_one_exchange():
+def test_correlated_noise_sums_to_zero_and_has_closed_form_variance():
     """algorithms_more.md E: on a ring of 8 its variance is 2 σ_c² at each worker, and 2/9 after one exchange."""
     algorithm = Decor(sgd(1.0), clip=1.0, sigma=0.0, correlated=1.0)
     assert noise(algorithm).var(1).tolist() == pytest.approx([2.0] * N, rel=0.05)
@@ -100,7 +100,7 @@ def test_correlated_noise_cancels_over_all_and_by_the_closed_form_after_one_exch
 @pytest.mark.parametrize(
     "algorithm", [PrivateSGD(sgd(), 1.0, 1.0), Decor(sgd(), 1.0, 1.0)], ids=["PrivateSGD", "Decor"]
 )
-def test_noise_is_new_in_every_step_also_after_a_restart_and_the_same_in_any_placement(algorithm):
+def test_noise_is_fresh_across_steps_and_restarts_and_independent_of_placement(algorithm):
     def run(placement, transport):
         net = Network(RING, placement, transport, seed=3)
         first = algorithm.init(torch.zeros(len(net.workers), D, dtype=torch.float64), net)
@@ -121,7 +121,7 @@ def test_noise_is_new_in_every_step_also_after_a_restart_and_the_same_in_any_pla
 @pytest.mark.parametrize(
     "algorithm", [PrivateSGD(sgd(), 1.0, 1.0), Decor(sgd(), 1.0, 1.0)], ids=["PrivateSGD", "Decor"]
 )
-def test_a_worker_that_returns_draws_with_the_others_what_nobody_has_drawn(algorithm):
+def test_restart_syncs_noise_counters_to_their_maximum(algorithm):
     """One that was restarted begins to count anew; keys of an edge must be drawn from at both ends alike."""
     net = Network(RING)
     state = algorithm.init(torch.zeros(N, D), net)
@@ -129,7 +129,7 @@ def test_a_worker_that_returns_draws_with_the_others_what_nobody_has_drawn(algor
     assert algorithm.restart(state, state.x, torch.arange(N), net).t.tolist() == [6] * N
 
 
-def test_noise_goes_on_after_an_average_or_a_loss_in_a_loop_of_ones_own(tmp_path):
+def test_wrap_draws_fresh_noise_after_averaging_or_worker_failure(tmp_path):
     transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
     x = torch.nn.Parameter(torch.zeros(D))
     optimizer = gossip.wrap(
@@ -154,7 +154,7 @@ def test_noise_goes_on_after_an_average_or_a_loss_in_a_loop_of_ones_own(tmp_path
 
 
 @pytest.mark.parametrize("cls", [PrivateSGD, Decor])
-def test_what_has_no_value_for_all_must_be_given(cls):
+def test_missing_or_invalid_clip_and_sigma_raise(cls):
     for options, said in [
         ({}, "clip=None"),
         ({"clip": 1.0}, "sigma=None"),
@@ -185,7 +185,7 @@ def test_the_oracle_clips_the_gradient_of_each_example():
     assert (oracle(x, inputs, targets)[0] - found).norm(dim=1).max() <= 2 * 0.5 / 5
 
 
-def test_the_command_clips_examples_where_the_noise_is_for_a_batch(tmp_path):
+def test_cli_clips_per_example_when_algorithm_batch_is_set(tmp_path):
     from tests.experiments.runners.test_trainer import config
 
     options = ("algorithm=private_sgd", "algorithm.clip=0.3", "algorithm.sigma=1.0", "task=digits", "batch=4")
@@ -196,7 +196,7 @@ def test_the_command_clips_examples_where_the_noise_is_for_a_batch(tmp_path):
         build(config(*options, "algorithm.batch=5"))
 
 
-def test_secret_noise_has_the_stated_size_and_follows_from_no_state():
+def test_secret_noise_has_stated_std_and_is_not_reproducible():
     algorithm = PrivateSGD(sgd(1.0), clip=1.0, sigma=2.0, secret=918273645)
     x = torch.cat([noise(algorithm), noise(algorithm)])
     assert x.std(1).tolist() == pytest.approx([2.0] * 2 * N, rel=0.05)  # ten standard errors
@@ -224,6 +224,6 @@ def test_a_second_wrap_draws_fresh_noise_or_warns(tmp_path):
         gossip.disconnect()
 
 
-def test_noise_for_clipped_examples_warns_where_nothing_clips_them():
+def test_batch_scaled_noise_warns_without_per_example_clipping():
     with pytest.warns(UserWarning, match="divides its noise by 32"):
         next(gossip.simulate(PROBLEM.gradient, PrivateSGD(sgd(), 1.0, 1.0, batch=32), RING, 1, x0=start()))

@@ -32,13 +32,13 @@ def seconds(algorithm, processing, latency=0.0, **options):
         (gossip.PowerSGD(rank=1), {}, 1 + 2 * 6 * 0.5),  # two all-reduces are one exchange
     ],
 )
-def test_each_exchange_adds_the_seconds_once(algorithm, options, round_without):
+def test_processing_time_is_added_once_per_exchange(algorithm, options, round_without):
     assert seconds(algorithm, 0.0, 0.5, **options) == pytest.approx(5 * round_without)
     assert seconds(algorithm, 0.25, 0.5, **options) == pytest.approx(5 * (round_without + 0.25))
 
 
 @pytest.mark.parametrize("local_steps", [1, 3])
-def test_an_asynchronous_worker_pays_between_its_rounds(local_steps):
+def test_asynchronous_clock_adds_processing_time_between_rounds(local_steps):
     taken = seconds(gossip.DPSGD(), 0.25, clock=gossip.Asynchronous(), local_steps=local_steps)
     assert taken == pytest.approx(5 * local_steps + 4 * 0.25)
 
@@ -51,19 +51,19 @@ def test_processing_is_not_idle_and_a_round_without_messages_has_none():
 
 
 @pytest.mark.parametrize("value", [-1, math.inf, math.nan, "fast", None, True])
-def test_processing_is_a_number_of_seconds(value):
+def test_invalid_processing_time_raises(value):
     with pytest.raises(ValueError, match="measure_processing"):
         gossip.Cost(processing=value)
 
 
 @pytest.mark.integration
-def test_the_command_adds_the_seconds(tmp_path):
+def test_cli_adds_processing_to_simulated_time(tmp_path):
     small = "n=4", "rounds=4", "track=off", "progress=false", "task=quadratic", "cost=compute"
     run(configs.config(*small, "cost.processing=0.5"), tmp_path)
     assert records.read(tmp_path).rows[-1]["simulated"] == pytest.approx(4 * 0.51)
 
 
-def test_a_cost_file_takes_the_option(tmp_path):
+def test_processing_override_applies_to_cost_file(tmp_path):
     path = tmp_path / "cost.yaml"
     work = "work: {_target_: gossip.work.Constant, seconds: 0.1}"
     path.write_text(f"_target_: gossip.Cost\n{work}\nlinks: {{_target_: gossip.Links}}\n")
@@ -71,7 +71,7 @@ def test_a_cost_file_takes_the_option(tmp_path):
     assert instantiate(config["cost"]).processing == 0.5
 
 
-def test_the_default_keeps_the_name_of_a_group():
+def test_default_processing_does_not_change_group_name():
     cost = {"_target_": "gossip.Cost", "average": "ring"}
     former, default, other = (
         names.make_group_name({"n": 4, "cost": cost | more}) for more in ({}, {"processing": 0.0}, {"processing": 0.1})
@@ -80,7 +80,7 @@ def test_the_default_keeps_the_name_of_a_group():
 
 
 @pytest.mark.parametrize("n", [4, 16])
-def test_a_worker_pays_for_its_numbers_and_all_fixed_time_but_not_for_the_optimizer(monkeypatch, n):
+def test_measure_processing_counts_per_worker_and_fixed_time_but_not_optimizer(monkeypatch, n):
     now = [0.0]
     monkeypatch.setattr(processing.time, "perf_counter", lambda: now[0])
 
@@ -100,7 +100,7 @@ def test_a_worker_pays_for_its_numbers_and_all_fixed_time_but_not_for_the_optimi
     assert measured == pytest.approx(8 + 1, abs=0.005)
 
 
-def test_a_compressor_with_its_own_shapes_is_measured_with_a_warning():
+def test_measure_processing_warns_for_compressor_with_explicit_layout():
     choco = gossip.Choco(compressor=gossip.PerLayer(gossip.Sign(), layout=[(32, 32), (32,)]), gamma=0.5)
     with pytest.warns(UserWarning, match="divided by n=4"):
         assert gossip.measure_processing(choco, graphs.ring(4), torch.nn.Linear(32, 32)) >= 0

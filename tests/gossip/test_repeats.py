@@ -32,13 +32,13 @@ def run_rounds(rounds, overlap=False, **links):
 
 
 @pytest.mark.parametrize("options", [{}, {"overlap": True}, {"nic": 1e6, "burst": 5e4}], ids=str)
-def test_the_seconds_are_those_of_solving_each_round(options, monkeypatch):
+def test_cached_round_times_match_uncached(options, monkeypatch):
     looked_up = run_rounds(5, **options)
     monkeypatch.setattr(repeats.Repeats, "solve", lambda self, messages, times, bookings, solve: solve(*times))
     torch.testing.assert_close(looked_up, run_rounds(5, **options), rtol=1e-12, atol=0)
 
 
-def test_few_equal_rounds_are_solved_and_a_resumed_run_has_the_same_bits(monkeypatch):
+def test_repeated_rounds_hit_the_cache_and_resume_exactly(monkeypatch):
     cost, solved, send = (
         gossip.Cost(gossip.work.Constant(0.013), LINKS),
         [],
@@ -55,7 +55,7 @@ def test_few_equal_rounds_are_solved_and_a_resumed_run_has_the_same_bits(monkeyp
     assert np.array_equal(whole.clock, resumed.clock)
 
 
-def test_an_equal_round_waits_for_a_line_or_a_card_that_is_busy_this_time():
+def test_round_cache_accounts_for_busy_links_and_nics():
     solved = repeats.Repeats()
 
     def end(start, line_free=0.0, card_free=0.0):

@@ -20,7 +20,7 @@ def chi_square(counts: torch.Tensor, expected) -> float:
     return float((((counts - expected) ** 2 / expected).sum() - df) / math.sqrt(2 * df))
 
 
-def test_uniform_is_flat():
+def test_uniform_has_expected_range_histogram_and_moments():
     u = rng.uniform(rng.key(0, "test", ROWS), 4096)
     assert u.dtype == torch.float64
     assert u.min() >= 0
@@ -76,7 +76,7 @@ def test_no_two_first_draws_are_equal_over_seeds_and_ranks():
     assert keys.unique().numel() == 50 * 3 * 100
 
 
-def test_rows_never_overlap_further_on_either():
+def test_worker_streams_do_not_overlap():
     """No number of one worker's stream occurs in another's."""
     u = rng.uniform(rng.key(0, "data", torch.arange(16)), 1 << 14)
     assert u.unique().numel() == u.numel()
@@ -105,12 +105,12 @@ def test_keys_of_neighbouring_counters_differ_in_half_their_bits(seed, counter):
     assert 8 <= flipped <= 56  # 32 ± 6σ
 
 
-def test_every_device_draws_what_numpy_draws_here():
+def test_torch_and_numpy_hash_implementations_agree():
     z = torch.tensor([0, 1, -1, 2**63 - 1, -(2**63), 123456789])
     assert torch.equal(rng._finish_anywhere(z.clone()), rng._finish(z.clone()))
 
 
-def test_integers_are_flat_and_bounded_per_row():
+def test_integers_are_uniform_and_respect_per_row_bounds():
     high = torch.tensor([1, 7, 100, 2**40])
     i = rng.integers(rng.key(0, "test", torch.arange(4)), 70_000, high)
     assert i.dtype == torch.int64

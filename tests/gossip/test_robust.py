@@ -45,11 +45,11 @@ FIVE = heard((0.0, 0.0), [(1.0, 0.0), (0.0, 2.0), (-3.0, 0.0), (8.0, 6.0)])
         (lambda h: robust.trimmed_mean(robust.premixed(h)), (-0.5, 0.5)),
     ],
 )
-def test_a_rule_gives_the_known_numbers(rule, wanted):
+def test_aggregation_rule_matches_reference_values(rule, wanted):
     assert rule(FIVE)[0].tolist() == pytest.approx(wanted, abs=1e-9)
 
 
-def test_the_radius_of_he_is_the_square_root_of_five():
+def test_clip_he_uses_expected_clipping_radius():
     v, t = FIVE.z[0, 1:], 5**0.5
     wanted = sum(0.2 * d * min(1, t / float(d.norm())) for d in v)
     assert torch.allclose(robust.clip_he(FIVE)[0], wanted, rtol=0, atol=1e-12)
@@ -92,12 +92,12 @@ def chain(rule, beta, delta, epsilon, rounds=100) -> float:
         ("gts", (0.08, 0.2, 1), 3.452e7),
     ],
 )
-def test_a_chain_with_two_attackers_ends_where_it_is_known_to(rule, setting, wanted):
+def test_chain_with_two_attackers_matches_reference_values(rule, setting, wanted):
     assert chain(RULES[rule], *setting) == pytest.approx(wanted, rel=3e-4)
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_missing_inputs_do_not_count(rule):
+def test_rules_ignore_empty_neighbour_slots(rule):
     """A row of three with two empty slots is what it is without them."""
     three = heard((0.5, 1.0), [(1.0, 0.0), (0.0, 3.0)], f=0 if rule in ("nearest", "gts") else 1)
     pad = torch.nn.functional.pad
@@ -115,14 +115,14 @@ def test_a_worker_alone_keeps_its_model(rule):
 
 
 @pytest.mark.parametrize("rule", ["mean", "clip_he", "clip_plus", "gts", "ios"])
-def test_without_attackers_in_mind_a_rule_is_the_mixing_matrix(rule):
+def test_rule_with_byzantine_zero_matches_dpsgd(rule):
     algorithm, x = gossip.RobustGossip(rule=rule, byzantine=0), start()
     *_, last = gossip.simulate(ZERO, algorithm, SCHEDULES["idle"], 5, x0=x)
     *_, wanted = gossip.simulate(ZERO, gossip.DPSGD(), SCHEDULES["idle"], 5, x0=x)
     assert (last.x - wanted.x).abs().max() < 1e-14
 
 
-def test_weighted_and_unweighted_nna_belong_together():
+def test_gts_with_uniform_weights_is_damped_nna():
     """GTS with uniform weights and b = f/n is x_i + (n − f)/n (NNA − x_i)."""
     x, n = FIVE.z[0, 0], 5
     assert torch.allclose(robust.gts(FIVE)[0], x + (n - 1) / n * (robust.nearest(FIVE)[0] - x), rtol=0, atol=1e-14)
@@ -147,7 +147,7 @@ def attacked(attack, algorithm=None, rounds=1, x0=None, schedule=SCHEDULES["dens
     return last.x.clone()
 
 
-def test_an_attack_replaces_what_honest_workers_hear_and_nothing_else():
+def test_attack_changes_only_messages_to_honest_workers():
     x, W = start(), SCHEDULES["dense"](0).to_dense()
     said = x.clone()
     said[[1, 4]] *= -3
@@ -158,7 +158,7 @@ def test_an_attack_replaces_what_honest_workers_hear_and_nothing_else():
     assert (found - wanted).abs().max() < 1e-14
 
 
-def test_the_formulas_of_attacks_that_know_everything():
+def test_omniscient_attacks_match_their_formulas():
     x, W = start(), SCHEDULES["dense"](0).to_dense()
     bad = [1, 4]
     honest = [i for i in range(N) if i not in bad]
@@ -184,14 +184,14 @@ def test_the_formulas_of_attacks_that_know_everything():
             assert (found[i] - wanted).abs().max() < 1e-13, attack
 
 
-def test_dissensus_of_one_stops_all_mixing():
+def test_dissensus_with_epsilon_one_stops_mixing():
     x = start()
     found = attacked(attacks.Dissensus((0,), epsilon=1.0), x0=x)
     assert (found - x)[1:].abs().max() < 1e-14
 
 
 @pytest.mark.parametrize("algorithm", [gossip.Choco(compressor=gossip.Sign(), gamma=0.3), gossip.GradientTracking()])
-def test_payloads_and_messages_of_several_parts_are_attacked_too(algorithm):
+def test_attacks_apply_to_compressed_and_multipart_messages(algorithm):
     """And the same bytes are counted as without an attack."""
     none, flipped = (
         list(gossip.simulate(Problem.drawn().gradient, algorithm, SCHEDULES["ring"], 3, x0=torch.zeros(13), attack=a))[
@@ -203,7 +203,7 @@ def test_payloads_and_messages_of_several_parts_are_attacked_too(algorithm):
     assert (none.x - flipped.x).abs().max() > 1e-3
 
 
-def test_attacks_are_refused_where_they_cannot_be():
+def test_invalid_or_incompatible_attacks_raise():
     relay = gossip.RelaySGD(sgd())
     tree = graphs.as_schedule(graphs.relay_tree(N))
     assert attacked(attacks.SignFlip((1,)), relay, schedule=tree).isfinite().all()
@@ -234,7 +234,7 @@ def test_attacks_are_refused_where_they_cannot_be():
     ],
     ids=lambda attack: type(attack).__name__,
 )
-def test_an_attack_breaks_the_mean_and_not_the_rules(attack):
+def test_robust_rules_withstand_attack_that_breaks_the_mean(attack):
     """Twelve equal quadratics, all connected: honest models stay near the optimum but under the mean."""
     problem = Problem.drawn(12, noise=0.0, curvature=1.0)
     problem.b.copy_(problem.b[0] + 0.1 * (problem.b - problem.b.mean(0)))
@@ -275,7 +275,7 @@ def test_on_a_ring_with_two_attackers_clipped_gossip_holds_and_the_mean_does_not
     assert clipped > undisturbed - 0.03
 
 
-def test_honest_workers_alone_are_measured():
+def test_metrics_exclude_attackers():
     """Under the median on a complete graph the honest ten agree; the flipped labels of two do not count."""
     rule = ("algorithm=robust_gossip", "algorithm.rule=median", "algorithm.byzantine=2")
     attack = ("attack=label_flip", "attack.workers=[0,6]")
@@ -293,13 +293,13 @@ def test_honest_workers_alone_are_measured():
         (["attack=sign_flip", "attack.workers=[12]"], "must be from 0 to 11"),
     ],
 )
-def test_an_attack_is_refused_before_the_run(overrides, words):
+def test_invalid_attack_config_raises(overrides, words):
     with pytest.raises((ValueError, gossip.Incompatible), match=words):
         trained("topology=ring", *overrides)
 
 
 @pytest.mark.parametrize("algorithm", [gossip.AllReduce(), gossip.SparseLoCo()])
-def test_an_attack_that_would_do_nothing_is_refused(algorithm):
+def test_ineffective_attack_raises_or_warns(algorithm):
     """Averages over all are no messages between neighbours; a worker with wrong labels has its part in them."""
     run = partial(gossip.simulate, ZERO, algorithm, graphs.complete(4), 1, x0=torch.zeros(2))
     with pytest.raises(
@@ -321,7 +321,7 @@ class Constant(attacks.Attack):
 @pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("rule", [*sorted(set(RULES) - {"mean"}), "ClippedGossip"])
-def test_nan_infinite_and_huge_messages_act_like_any_distant_one(rule, dtype):
+def test_rules_treat_nan_inf_and_huge_messages_as_outliers(rule, dtype):
     for n, f, premix in [(5, 1, False), (7, 2, False), (11, 3, False), (13, 5, False), (7, 2, True)]:
         f = 1 if rule == "clip_second" else f
         algorithm = (

@@ -39,7 +39,7 @@ def run(algorithm, topology, cost, rounds=6, **options):
     return last
 
 
-def test_paths_have_the_least_latency_then_the_best_rates():
+def test_routing_minimizes_latency_and_breaks_ties_by_bandwidth():
     ring = graphs.ring(4)
     slow = {(0, 1): 0.5, (1, 2): 0.1, (2, 3): 0.1, (3, 0): 0.1}
     assert gossip.routed(ring, RATE, slow).lines.path(0, 1) == [0, 3, 2, 1]
@@ -48,14 +48,14 @@ def test_paths_have_the_least_latency_then_the_best_rates():
     assert gossip.routed(ring, rates, 0.1).lines.path(0, 2) == [0, 3, 2]
 
 
-def test_ties_load_the_lines_of_a_hypercube_equally():
+def test_routing_balances_load_on_hypercube():
     lines = gossip.routed(graphs.hypercube(n=16), 1.0).lines
     source, target = np.nonzero(~np.eye(16, dtype=bool))
     assert set(lines.time_busiest(source, target, np.ones(240))[1]) == {8.0}
 
 
 @pytest.mark.parametrize("size", [100.0, 1e6])
-def test_a_lone_message_takes_its_formula(size):
+def test_single_message_time_matches_formula(size):
     links = gossip.routed(graphs.path(4), 1e6, 0.01)
     expected = 0.03 + size / 1e6 + 2 * min(size, 1500) / 1e6
     assert links.message(0, 3, size) == pytest.approx(expected)
@@ -63,7 +63,7 @@ def test_a_lone_message_takes_its_formula(size):
 
 
 @pytest.mark.parametrize(("late", "end"), [(0.0, 2.0), (0.5, 2.0), (10.0, 1.0)])
-def test_a_later_step_gets_the_time_that_a_line_has_left(late, end):
+def test_later_message_uses_remaining_link_capacity(late, end):
     links, first = gossip.routed(graphs.path(4), 1e6), np.array([0.0, late, 0.0, 0.0])
     assert clock(links, [(first, [(1, 2, 1e6)]), (0.0, [(0, 3, 1e6)])])[3] == pytest.approx(end, rel=0.01)
 
@@ -71,7 +71,7 @@ def test_a_later_step_gets_the_time_that_a_line_has_left(late, end):
 @pytest.mark.parametrize("size", [1e3, 6e4, 4e6])
 @pytest.mark.parametrize("pattern", ["lines", "overlay", "stragglers", "doubling", "direct"])
 @pytest.mark.parametrize("network", NETWORKS)
-def test_the_clock_is_within_a_quarter_of_packets(network, pattern, size):
+def test_timing_is_within_25_percent_of_packet_simulation(network, pattern, size):
     topology, latency = NETWORKS[network]
     links, n = gossip.routed(topology, RATE, latency), topology.n
     if pattern in ("doubling", "direct"):
@@ -85,24 +85,24 @@ def test_the_clock_is_within_a_quarter_of_packets(network, pattern, size):
     assert clock(links, steps).max() == pytest.approx(max(simulate_packets(links.lines, steps, packet)), rel=0.25)
 
 
-def test_a_direct_average_on_geant_waits_for_its_busiest_line():
+def test_direct_all_reduce_on_geant_is_limited_by_busiest_link():
     geant = graphs.geant(2012)
     seconds = gossip.seconds_per_round(instant(gossip.routed(geant, RATE)), geant, 4e6, 2, all_reduce="direct")
     assert seconds == pytest.approx(3.06, rel=0.02)
 
 
-def test_a_server_stands_at_the_best_site():
+def test_server_is_placed_at_the_best_node():
     star = graphs.star(6)
     cost = instant(gossip.routed(star, 1e6), average="server")
     assert gossip.seconds_per_round(cost, star, 1e6, 2, all_reduce=True) == pytest.approx(2.0)
 
 
-def test_cycle_time_counts_shared_lines():
+def test_cycle_time_accounts_for_shared_links():
     links = gossip.routed(graphs.path(4), 1e6)
     assert graphs.cycle_time(graphs.complete(4), links, 1e6) == pytest.approx(4.0)
 
 
-def test_a_timeline_resumes_with_its_booked_lines():
+def test_timeline_state_dict_restores_link_reservations():
     cost = gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.1), 30, (0,)), gossip.routed(graphs.path(8), 1e6))
     W, whole, resumed = graphs.metropolis(graphs.ring(8)), gossip.Timeline(cost, 8), gossip.Timeline(cost, 8)
     whole.round(0, W, gossip.Sent(1e6))
@@ -113,7 +113,7 @@ def test_a_timeline_resumes_with_its_booked_lines():
 
 
 @pytest.mark.parametrize("options", [{"meet": "server"}, {}, {"wait": False}, {"modes": lambda *_: "synchronous"}])
-def test_the_asynchronous_clock_shares_lines_and_resumes(options):
+def test_asynchronous_clock_models_link_contention_and_resumes(options):
     links = gossip.routed(graphs.path(6), 1e6)
 
     def start(links):
@@ -135,7 +135,7 @@ def diloco():
     return gossip.DiLoCo(compressor=gossip.NearestRounding(bits=4))
 
 
-def test_traffic_goes_round_a_cut_and_pays_while_it_lasts():
+def test_rerouting_around_failed_link_costs_time_while_it_is_down():
     ring = graphs.ring(8)
     cost = instant(gossip.routed(ring, 1e6, 0.01))
     intact, short, long = (run(diloco(), ring, cost, faults=f) for f in (None, Cut((0, 1), 2, 3), Cut((0, 1), 2, 5)))
@@ -143,14 +143,14 @@ def test_traffic_goes_round_a_cut_and_pays_while_it_lasts():
     assert torch.equal(intact.x, long.x)
 
 
-def test_a_method_that_does_not_feel_a_cut_says_so(caplog):
+def test_algorithm_unaffected_by_link_failure_logs_a_notice(caplog):
     ring = graphs.ring(8)
     cut = run(diloco(), ring, None, faults=Cut((0, 1), 2, 4))
     assert "DiLoCo is not affected by the cut of link (0, 1)" in caplog.text
     assert torch.equal(cut.x, run(diloco(), ring, None).x)
 
 
-def test_only_gossip_along_the_lines_survives_a_cut_that_splits_them():
+def test_only_gossip_along_physical_links_survives_network_partition():
     path = graphs.path(4)
     cost, cut = instant(gossip.routed(path, 1e6)), Cut((1, 2), 2, 4)
     choco = gossip.Choco(compressor=gossip.TopK(0.1), gamma=0.1)
@@ -161,12 +161,12 @@ def test_only_gossip_along_the_lines_survives_a_cut_that_splits_them():
 
 
 @pytest.mark.parametrize("average", ["fastest", "server"])
-def test_the_site_of_a_dead_worker_still_forwards(average):
+def test_node_of_dead_worker_still_forwards_traffic(average):
     cost = instant(gossip.routed(graphs.path(4), 1e6, 0.1), average=average)
     assert 6 * 0.3 < run(gossip.AllReduce(), graphs.ring(4), cost, faults=Kill(1, round=1)).seconds < math.inf
 
 
-def test_a_file_gives_latencies_by_kilometres(tmp_path):
+def test_link_file_converts_km_and_mbps_to_latency_and_bandwidth(tmp_path):
     (tmp_path / "lines.csv").write_text("source,target,length_km,bandwidth_Mbps\nA,B,200,8\nB,C,400,80\n")
     lines = gossip.routed(tmp_path / "lines.csv").lines
     assert lines.latency.tolist() == [1e-3, 1e-3, 2e-3, 2e-3]
@@ -184,6 +184,6 @@ def test_a_file_gives_latencies_by_kilometres(tmp_path):
         (lambda: gossip.Timeline(instant(gossip.routed(graphs.ring(8), RATE)), 4), "8 sites"),
     ],
 )
-def test_bad_networks_are_refused(make, message):
+def test_invalid_networks_raise(make, message):
     with pytest.raises(ValueError, match=message):
         make()

@@ -36,7 +36,7 @@ class Task:
 
 
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous()], ids=["lockstep", "asynchronous"])
-def test_without_rounds_there_is_the_record_of_the_start(clock):
+def test_zero_rounds_yield_the_initial_record(clock):
     [only] = simulate(Task(), gossip.DPSGD(), graphs.ring(6), 0, clock=clock)
     assert (only.round, only.bits, only.consensus) == (0, 0, 0)
     assert torch.equal(only.x, torch.zeros(6, 3, dtype=torch.float64))
@@ -45,7 +45,7 @@ def test_without_rounds_there_is_the_record_of_the_start(clock):
 # -- consensus -----------------------------------------------------------------------------------------------------------
 
 
-def test_the_deterministic_trajectory_of_a_ring_of_sixteen():
+def test_consensus_on_ring_of_16_matches_reference_trajectory():
     """(1/n) Σ (x − 7.5)² after 1, 10, 50 and 100 rounds from x_i = i (algorithms.md 5.3)."""
     x, distance = consensus(torch.arange(16.0, dtype=torch.float64), RING, rounds=100, history=True)
     assert distance.dtype == torch.float64
@@ -65,7 +65,7 @@ def unit_rows():
     return torch.from_numpy(x / np.linalg.norm(x, axis=1, keepdims=True))
 
 
-def test_exact_gossip_on_the_choco_ring(unit_rows):
+def test_uncompressed_gossip_matches_reference_distances_and_rate(unit_rows):
     """From .9605: 1.18e-3 after 100 rounds, 3.61e-9 after 400, and asymptotically λ₂² = .9585495560669 a round."""
     assert consensus_distance(unit_rows) == pytest.approx(0.9605, abs=5e-5)
     _, distance = consensus(unit_rows, graphs.ring(25), rounds=400, history=True)
@@ -114,7 +114,7 @@ def test_the_consensus_step_has_a_stability_limit(k, gamma, converges):
 @pytest.mark.parametrize(
     "compressor", [None, gossip.TopK(0.2), gossip.RandK(0.2), gossip.Sign(), gossip.Identity()], ids=repr
 )
-def test_the_average_is_kept_and_the_argument_left_alone(compressor):
+def test_consensus_preserves_mean_and_does_not_modify_input(compressor):
     x = torch.randn(16, 10, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     before, gamma = x.clone(), 1.0 if compressor is None else 0.2
     after = consensus(x, RING, 30, compressor=compressor, gamma=gamma)
@@ -127,7 +127,7 @@ def test_the_average_is_kept_and_the_argument_left_alone(compressor):
     "compressor", [gossip.TopK(0.2), gossip.RandK(0.2), gossip.Sign(), gossip.Identity()], ids=repr
 )
 @pytest.mark.parametrize("shape", [(16,), (16, 1), (16, 3, 2), (16, 20)], ids=str)
-def test_rows_of_any_shape_and_memory_layout(compressor, shape):
+def test_consensus_accepts_any_shape_and_strides(compressor, shape):
     x = torch.randn(*shape, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     strided = torch.stack((x, x), -1)[..., 0]
     turned = x.T.contiguous().T if len(shape) == 2 else strided
@@ -143,7 +143,7 @@ def test_rows_of_any_shape_and_memory_layout(compressor, shape):
 @pytest.mark.parametrize(
     "mixing", [RING, graphs.metropolis(RING), graphs.static(graphs.metropolis(RING))], ids=lambda m: type(m).__name__
 )
-def test_a_topology_a_matrix_and_a_schedule_are_all_mixing(mixing):
+def test_consensus_accepts_topology_matrix_or_schedule(mixing):
     x = torch.arange(16.0, dtype=torch.float64)
     assert torch.equal(consensus(x, mixing, 10), consensus(x, RING, 10))
 
@@ -153,7 +153,7 @@ def test_one_peer_exponential_averages_exactly_in_log_n_rounds():
     assert torch.allclose(consensus(x, graphs.one_peer_exponential(16), 4), x.mean(0).expand(16, 3), rtol=0, atol=1e-14)
 
 
-def test_no_rounds_one_worker_and_parameters_that_require_gradients():
+def test_consensus_handles_zero_rounds_one_worker_and_requires_grad():
     x = torch.randn(16, 3, dtype=torch.float64, requires_grad=True)
     assert torch.equal(consensus(x, RING, 0), x)
     out, distance = consensus(x, RING, 0, history=True)
@@ -164,7 +164,7 @@ def test_no_rounds_one_worker_and_parameters_that_require_gradients():
     assert not out.requires_grad
 
 
-def test_consensus_refuses_what_it_cannot_mean():
+def test_consensus_rejects_invalid_arguments():
     x = torch.zeros(16)
     with pytest.raises(ValueError, match="one row for each of the 16 workers, got 5 rows"):
         consensus(torch.zeros(5), RING, 1)
@@ -186,7 +186,7 @@ def test_consensus_refuses_what_it_cannot_mean():
 # -- simulate ------------------------------------------------------------------------------------------------------------
 
 
-def test_records_say_what_happened():
+def test_records_report_round_traffic_consensus_and_loss():
     task = Task()
     records = list(simulate(task, gossip.DPSGD(), graphs.ring(6), 5, every=2))
     assert [r.round for r in records] == [2, 4, 5]
@@ -206,7 +206,7 @@ def test_records_keep_counting_what_a_dead_worker_has_sent():
     assert [record.bits for record in records] == [record.messages * 3 * 64 for record in records]
 
 
-def test_numbers_of_numpy_and_a_loss_that_is_a_number():
+def test_simulate_accepts_numpy_scalars_and_float_loss():
     task, attack = Task(), gossip.attacks.SignFlip(np.int64(1))
     options = {"local_steps": np.int64(2), "seed": np.int64(3), "attack": attack}
     [record] = simulate(
@@ -215,7 +215,7 @@ def test_numbers_of_numpy_and_a_loss_that_is_a_number():
     assert (record.loss, attack.workers) == (2.5, (1,))
 
 
-def test_local_steps_are_numbered_through_and_messages_are_not():
+def test_local_steps_are_numbered_consecutively_and_add_no_messages():
     task = Task()
     *_, last = simulate(task, gossip.DPSGD(), graphs.ring(6), 4, local_steps=3)
     assert [step for step, _ in task.asked] == list(range(12))
@@ -224,7 +224,7 @@ def test_local_steps_are_numbered_through_and_messages_are_not():
 
 @pytest.mark.parametrize("local_steps", [1, 3])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_a_run_in_two_halves_is_the_run(local_steps, overlap):
+def test_run_split_in_two_matches_uninterrupted_run(local_steps, overlap):
     task, schedule = Task(), graphs.one_peer_exponential(6)
 
     def rounds(*parts):
@@ -253,7 +253,7 @@ def test_a_run_in_two_halves_is_the_run(local_steps, overlap):
     assert steps == steps_again == list(range(7 * local_steps))
 
 
-def test_a_function_is_a_task_when_the_start_is_given():
+def test_simulate_accepts_gradient_function_with_x0():
     b = Task().b
     *_, last = simulate(
         lambda x, workers, step: x - b[workers], gossip.DPSGD(), graphs.ring(6), 5, x0=torch.zeros(3).double()
@@ -263,7 +263,7 @@ def test_a_function_is_a_task_when_the_start_is_given():
     assert math.isnan(last.loss)
 
 
-def test_the_start_may_differ_between_workers_and_is_left_alone():
+def test_x0_may_differ_per_worker_and_is_not_modified():
     x0 = torch.arange(18.0, dtype=torch.float64).view(6, 3)
     before = x0.clone()
     *_, last = simulate(lambda x, *_: torch.zeros_like(x), gossip.DPSGD(), graphs.ring(6), 3, x0=x0)
@@ -281,7 +281,7 @@ def test_the_start_may_differ_between_workers_and_is_left_alone():
     assert strided.x.isfinite().all()
 
 
-def test_the_callers_gradient_mode_is_left_alone():
+def test_simulate_preserves_grad_mode():
     """Between two records the caller may train something of their own; and the task may use autograd."""
     b = Task().b
 
@@ -301,7 +301,7 @@ def test_the_callers_gradient_mode_is_left_alone():
     assert torch.is_grad_enabled()
 
 
-def test_a_start_that_requires_gradients_and_gradients_that_carry_a_graph():
+def test_simulate_detaches_x0_and_gradients():
     b = Task().b
     x0 = torch.zeros(3, dtype=torch.float64, requires_grad=True)
     scale = torch.ones(1, dtype=torch.float64, requires_grad=True)
@@ -311,7 +311,7 @@ def test_a_start_that_requires_gradients_and_gradients_that_carry_a_graph():
     assert torch.allclose(last.x, same.x, rtol=0, atol=1e-14)
 
 
-def test_backward_on_the_rows_themselves_adds_up_nothing_from_step_to_step():
+def test_backward_in_task_does_not_accumulate_gradients_across_steps():
     b, x0 = Task().b, torch.zeros(3, dtype=torch.float64)
 
     def by_backward(x, workers, step):
@@ -334,7 +334,7 @@ class Bare(gossip.DPSGD):
         return state.sub_(grad(state))
 
 
-def test_simulate_refuses_what_cannot_run():
+def test_simulate_rejects_invalid_arguments():
     def start(*args, **options):
         return next(simulate(*args, **options))
 
@@ -400,7 +400,7 @@ def test_half_precision_is_mixed_in_float32(dtype):
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous()], ids=["lockstep", "asynchronous"])
 @pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.AllReduce(), gossip.GradientTracking()], ids=repr)
 @pytest.mark.parametrize("row", [lambda x: x[0], lambda x: x[:1], lambda x: x.double(), lambda x: x.tolist()])
-def test_a_gradient_is_never_broadcast_or_cast(clock, algorithm, row):
+def test_gradient_with_wrong_shape_or_dtype_raises(clock, algorithm, row):
     with pytest.raises(
         ValueError, match=r"The task's gradient at torch.float32 rows \(6, 3\) is .* must return a tensor"
     ):
@@ -408,7 +408,7 @@ def test_a_gradient_is_never_broadcast_or_cast(clock, algorithm, row):
 
 
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous(), gossip.Asynchronous(groups=2)], ids=repr)
-def test_whoever_diverges_is_named_under_any_clock(clock):
+def test_not_finite_error_names_the_worker_under_any_clock(clock):
     def gradient(x, workers, step):
         late = (workers == 5) & (torch.as_tensor(step) == 3)
         return torch.where(late[:, None], torch.nan, x)
@@ -419,7 +419,7 @@ def test_whoever_diverges_is_named_under_any_clock(clock):
 
 
 @pytest.mark.parametrize(("steps", "says"), [(3, "AllReduce averages every gradient"), (0, "must be an integer")])
-def test_local_steps_that_a_clock_would_pass_over_are_refused(steps, says):
+def test_asynchronous_clock_rejects_unsupported_local_steps(steps, says):
     run = simulate(
         lambda x, *_: x,
         gossip.AllReduce(),
@@ -435,7 +435,7 @@ def test_local_steps_that_a_clock_would_pass_over_are_refused(steps, says):
 
 @pytest.mark.parametrize("cls", [gossip.Choco, gossip.DeepSqueeze, gossip.EFDPSGD])
 @pytest.mark.parametrize("compressor", [gossip.TopK, None, "topk", gossip.Moniqua()], ids=repr)
-def test_what_is_no_compressor_or_no_contraction_is_refused(cls, compressor):
+def test_invalid_or_non_contractive_compressor_raises(cls, compressor):
     with pytest.raises(
         ValueError, match=r"compressor must be an instance of a compressor|compressor=.* is not a contraction"
     ):
@@ -443,18 +443,18 @@ def test_what_is_no_compressor_or_no_contraction_is_refused(cls, compressor):
 
 
 @pytest.mark.parametrize("gamma", [0, -1, 2.5, float("nan")])
-def test_a_consensus_step_outside_zero_to_two_is_refused(gamma):
+def test_gamma_outside_zero_to_two_raises(gamma):
     with pytest.raises(ValueError, match=r"gamma must be in \(0, 2\]"):
         gossip.Choco(gamma=gamma)
 
 
-def test_a_cost_that_is_none_is_refused_by_name():
+def test_cost_of_wrong_type_raises():
     with pytest.raises(TypeError, match=r"must be a gossip.Cost.* got cost='lan'"):
         next(simulate(lambda x, workers, step: x, gossip.DPSGD(), graphs.ring(4), 3, x0=torch.zeros(2), cost="lan"))
 
 
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous()], ids=["rounds", "asynchronous"])
-def test_records_may_be_kept_in_a_list(clock):
+def test_records_are_not_overwritten_by_later_rounds(clock):
     """Each has the models of its own round."""
     records = list(
         gossip.simulate(lambda x, *_: x - 1, gossip.DPSGD(), graphs.ring(4), 5, x0=torch.zeros(2), clock=clock)
@@ -464,7 +464,7 @@ def test_records_may_be_kept_in_a_list(clock):
     assert len(set(means)) == 5
 
 
-def test_an_algorithm_that_chooses_its_own_w_is_refused_by_the_asynchronous_clock():
+def test_asynchronous_clock_rejects_net_follow():
     class Follows(gossip.DPSGD):
         def send(self, state, net):
             net.follow(torch.eye(net.n))
@@ -479,7 +479,7 @@ def test_an_algorithm_that_chooses_its_own_w_is_refused_by_the_asynchronous_cloc
 
 
 @pytest.mark.integration
-def test_a_simulation_that_is_left_unfinished_ends_silently_with_python():
+def test_unfinished_simulation_is_silent_at_interpreter_exit():
     code = """
 import torch, gossip, graphs
 def start(**options):

@@ -41,7 +41,7 @@ RING = SCHEDULES["ring"]
 
 
 @pytest.mark.slow
-def test_the_limit_of_top_k_on_a_ring_of_25_is_where_it_is_known_to_be():
+def test_top_k_stability_limit_on_ring_of_25_matches_reference():
     """0.046 is stable and 0.06 is not at d = 2000, and the paper's tuned value is 0.046 (algorithms.md 6.6)."""
     found = probe(Choco(compressor=TopK(0.01)), graphs.ring(25), 2000)
     assert 0.05 < found.limit < 0.063
@@ -49,7 +49,7 @@ def test_the_limit_of_top_k_on_a_ring_of_25_is_where_it_is_known_to_be():
 
 
 @pytest.mark.slow
-def test_the_limit_of_random_k_on_a_ring_of_25_is_where_it_is_known_to_be():
+def test_random_k_stability_limit_on_ring_of_25_matches_reference():
     """0.011 (the paper's) is stable and 0.016 is not."""
     found = probe(Choco(compressor=RandK(0.01)), graphs.ring(25), 2000)
     assert 0.011 < found.limit < 0.017
@@ -62,31 +62,31 @@ def test_the_limit_of_random_k_on_a_ring_of_25_is_where_it_is_known_to_be():
         (1, 1.0, False), (1, 0.3, False), (1, 0.1, True), (4, 1.0, False), (4, 0.3, True), (20, 1.0, True),
     )],
 )  # fmt: skip
-def test_what_is_stable_on_a_ring_of_eight(k, gamma, stands):
+def test_top_k_stability_on_ring_of_8_matches_reference(k, gamma, stands):
     """ChocoSGD issue 7: d = 20."""
     assert stable(Choco(compressor=TopK(k / 20), gamma=gamma), graphs.ring(8), 20) == stands
 
 
-def test_without_compression_one_is_stable_and_the_largest_that_is_tried_is_the_limit():
+def test_probe_without_compression_returns_gamma_one_and_capped_limit():
     assert probe(Choco(), graphs.ring(9), 30) == (1.0, pytest.approx(CAP, abs=0.05))
     assert not stable(Choco(gamma=1.6), graphs.ring(8), 30)  # 2 / (1 − λ_n) = 1.5
 
 
 @pytest.mark.slow
-def test_the_graph_is_taken_into_account():
+def test_stability_depends_on_the_graph():
     algorithm = Choco(compressor=TopK(0.1), gamma=0.3)
     assert not gamma_is_unstable(algorithm, graphs.ring(8), 50)
     assert gamma_is_unstable(algorithm, graphs.complete(8), 50)
 
 
 @pytest.mark.parametrize(("n", "d"), [(1, 10), (8, 0)])
-def test_one_worker_alone_and_an_empty_model_have_any_gamma(n, d):
+def test_any_gamma_is_stable_for_single_worker_or_empty_model(n, d):
     assert probe(Choco(compressor=gossip.Sign()), graphs.complete(n), d).gamma == 1
     assert not gamma_is_unstable(Choco(compressor=gossip.Sign(), gamma=2.0), graphs.complete(n), d)
 
 
 @pytest.mark.slow
-def test_a_folded_row_that_does_not_fill_its_matrix_is_probed_as_it_is():
+def test_low_rank_probe_keeps_the_padding_of_reshaped_vectors():
     assert surrogate_of(gossip.LowRank(1), 200)[:2] == (gossip.LowRank(1), 200)
     assert surrogate_of(gossip.LowRank(1), 20_000)[0].shape is None
     assert not stable(Choco(compressor=gossip.LowRank(1), gamma=1.0), graphs.star(9), 200)
@@ -97,7 +97,7 @@ def test_a_folded_row_that_does_not_fill_its_matrix_is_probed_as_it_is():
     ("cls", "compressor"),
     [(EFDPSGD, Identity()), *(slow_unless(False, cls, TopK(0.2)) for cls in (EFDPSGD, DeepSqueeze))],
 )
-def test_auto_is_resolved_where_runs_begin(cls, compressor):
+def test_consensus_and_simulate_resolve_auto_gamma(cls, compressor):
     x = torch.randn(8, 40, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     _, distance = gossip.consensus(x, graphs.ring(8), 200, compressor=compressor, gamma="auto", history=True)
     assert distance[-1] < 1e-6 * distance[0]
@@ -120,7 +120,7 @@ def test_an_unbiased_compressor_of_high_variance_has_no_stable_gamma():
         probe(Choco(compressor=RandK(0.05, unbiased=True), gamma=0.1), graphs.ring(5), 60)
 
 
-def test_layers_get_the_layout_of_the_model():
+def test_prepare_passes_model_layout_to_per_layer_compressor():
     layout = Layout.of(torch.nn.Linear(6, 5))
     algorithm = prepare(Choco(compressor=PerLayer(LowRank(1)), gamma=0.1), RING, layout.d, layout)
     assert algorithm.compressor.shapes == ((5, 6), (5,))
@@ -128,7 +128,7 @@ def test_layers_get_the_layout_of_the_model():
     assert prepare(own, RING, 35, layout) == own
 
 
-def test_the_probe_looks_at_what_compresses_most():
+def test_probe_surrogate_uses_the_most_compressed_part():
     layout = Layout.of(torch.nn.Sequential(torch.nn.Linear(40, 30), torch.nn.Linear(30, 4)))
     assert surrogate_of(PerLayer(LowRank(2), layout=layout), layout.d)[:2] == (LowRank(2, shape=(30, 30)), 900)
     assert surrogate_of(WarmUp(TopK(0.01)), 10**6)[:2] == (TopK(0.01, "plain"), 400)
@@ -172,7 +172,7 @@ class Mine(gossip.Algorithm):
 
 
 @pytest.mark.parametrize(("gamma", "unstable"), [(0.3, False), (1.0, False), (1.6, True)])
-def test_an_algorithm_of_ones_own_is_probed_by_its_own_methods(gamma, unstable):
+def test_probe_supports_custom_algorithm(gamma, unstable):
     """Without compression 2 / (1 − λ_n) = 1.5 on a ring of eight."""
     assert gossip.gamma_is_unstable(Mine(gamma=gamma), graphs.ring(8), 30) is unstable
     assert gossip.gamma_is_unstable(Mine(TopK(0.5), gamma), graphs.ring(8), 30) in (True, False)
@@ -188,7 +188,7 @@ class OfOneSize(Mine):
 
 
 @pytest.mark.parametrize("algorithm", [Mine("none", "much"), OfOneSize(Sign())], ids=repr)
-def test_the_command_says_that_it_could_not_probe_and_goes_on(algorithm, caplog):
+def test_cli_warns_and_continues_if_probe_fails(algorithm, caplog):
     class Task:
         def initial(self):
             return torch.zeros(900)
@@ -201,7 +201,7 @@ def test_the_command_says_that_it_could_not_probe_and_goes_on(algorithm, caplog)
     assert said == []
 
 
-def test_a_compressor_of_ones_own_needs_a_call_and_delta():
+def test_custom_compressor_needs_only_call_and_delta():
     """A quantiser without δ is a contraction of nobody, but its γ can be given; per layer it is no matrix's."""
 
     class Half:
@@ -222,7 +222,7 @@ def test_a_compressor_of_ones_own_needs_a_call_and_delta():
         Choco(compressor=Half())
 
 
-def test_lead_takes_what_is_unbiased_in_all_its_parts():
+def test_lead_accepts_only_fully_unbiased_compressors():
     for compressor in (
         gossip.QSGD(),
         RangeCoded(gossip.QSGD()),
@@ -242,7 +242,7 @@ def test_lead_takes_what_is_unbiased_in_all_its_parts():
 
 
 @pytest.mark.parametrize("cls", [cls for cls in ALGORITHMS if {"gamma", "compressor"} <= fields(cls)])
-def test_an_algorithm_takes_the_surrogates_of_the_compressors_that_it_takes(cls):
+def test_algorithm_accepts_surrogates_of_supported_compressors(cls):
     """LEAD called the surrogates of all quantisers biased."""
     taken = [c for c in ALL if stood(cls, c)]
     assert taken
@@ -251,7 +251,7 @@ def test_an_algorithm_takes_the_surrogates_of_the_compressors_that_it_takes(cls)
 
 
 @pytest.mark.slow
-def test_lead_is_probed_although_its_models_swing():
+def test_probe_handles_oscillations_of_lead():
     lead = gossip.LEAD(compressor=gossip.LInf(), gamma="auto")
     assert prepare(lead, graphs.ring(8), 2000).gamma == 1
     assert not gamma_is_unstable(gossip.LEAD(compressor=gossip.LInf()), graphs.ring(25), 2000)
@@ -277,7 +277,7 @@ def test_the_remedy_for_a_coarse_unbiased_compressor_is_a_smaller_alpha(monkeypa
     ("levels", "d", "stands", "falls"),
     [slow_unless(False, *case) for case in ((7, 1000, 0.35, 0.7), (7, 9610, 0.1, 0.3), (1, 1000, 0.03, 0.1))],
 )
-def test_a_long_row_is_probed_as_what_it_is(levels, d, stands, falls):
+def test_probed_qsgd_limit_accounts_for_full_model_size(levels, d, stands, falls):
     """One norm for all of d = 9610 has ω = 13: γ = 0.7 made the distance 10²⁸ times as large in 400 rounds."""
     quantiser = gossip.QSGD(levels, rescaled=True)
     found = probe(Choco(compressor=quantiser, gamma="auto"), graphs.torus(4, 4), d)
@@ -287,7 +287,7 @@ def test_a_long_row_is_probed_as_what_it_is(levels, d, stands, falls):
     assert not stable(Choco(compressor=quantiser, gamma=falls), graphs.torus(4, 4), d)  # the rows themselves
 
 
-def test_a_long_row_is_checked_as_what_it_is():
+def test_qsgd_stability_check_accounts_for_full_model_size():
     for gamma, unstable in ((0.35, False), (0.7, True)):
         algorithm = Choco(compressor=gossip.QSGD(7, rescaled=True), gamma=gamma)
         assert gamma_is_unstable(algorithm, graphs.torus(4, 4), 1000) is unstable
@@ -297,7 +297,7 @@ def test_a_long_row_is_checked_as_what_it_is():
 @pytest.mark.parametrize(
     "quantiser", [gossip.QSGD(7, rescaled=True), gossip.QSGD(7, bucket=512, rescaled=True)], ids=repr
 )
-def test_auto_comes_to_rest_on_long_rows(quantiser):
+def test_auto_gamma_converges_on_large_models(quantiser):
     d = 9610
     x = torch.randn(16, d, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     options = {"compressor": quantiser, "history": True}
@@ -328,7 +328,7 @@ def test_a_shortened_quantiser_has_the_error_of_the_long_one(quantiser, d, size)
     assert errors[0] == pytest.approx(errors[1], rel=0.04)
 
 
-def test_a_quantiser_of_kept_values_is_probed_for_as_many_as_there_are():
+def test_composed_quantiser_surrogate_accounts_for_number_of_kept_values():
     """Top-1 % of 10⁷ leaves 10⁵ numbers to one norm of seven levels, and of 400 only 4."""
     found, size, *_ = surrogate_of(gossip.Compose(TopK(0.01), gossip.QSGD(7)), 10**7)
     assert found.quantiser == gossip.QSGD(7).shortened(10**5, TopK(0.01).kept(size))
@@ -336,7 +336,7 @@ def test_a_quantiser_of_kept_values_is_probed_for_as_many_as_there_are():
 
 
 @pytest.mark.parametrize(("ratio", "graph"), [(0.1, graphs.complete(8)), (0.2, graphs.ring(8))], ids=str)
-def test_the_start_value_of_top_k_is_stable(ratio, graph):
+def test_default_gamma_of_top_k_is_stable(ratio, graph):
     compressor = TopK(ratio)
     assert not gamma_is_unstable(Choco(compressor=compressor, gamma=compressor.gamma), graph, 100)
 
@@ -352,14 +352,14 @@ def test_the_start_value_of_top_k_is_stable(ratio, graph):
     ],
     ids=repr,
 )
-def test_the_start_value_fits_rows_that_keep_less_than_the_ratio(compressor, d):
+def test_default_gamma_shrinks_when_kept_fraction_is_below_ratio(compressor, d):
     """One of 14 is less than a tenth."""
     assert prepare(Choco(compressor=compressor), graphs.complete(8), d).gamma == pytest.approx(compressor.gamma / 1.4)
     x = torch.randn(8, d, generator=torch.Generator().manual_seed(0))
     assert float(gossip.consensus(x, graphs.complete(8), 300, compressor=compressor).std(0).max()) < 0.01
 
 
-def test_the_start_value_of_a_bucket_stands():
+def test_default_gamma_of_bucketed_qsgd_is_stable():
     quantiser = gossip.QSGD(127, bucket=512, rescaled=True)
     assert not gamma_is_unstable(Choco(compressor=quantiser), graphs.star(9), 10**6)
     assert probe(Choco(compressor=quantiser), graphs.ring(8), 10**6).limit > 1  # of gamma=None too
@@ -369,11 +369,11 @@ def test_the_start_value_of_a_bucket_stands():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("levels", "bucket", "graph"), [(1, 512, graphs.ring(25)), (7, 4096, graphs.star(9))], ids=str)
-def test_the_start_value_of_coarser_buckets_stands(levels, bucket, graph):
+def test_default_gamma_of_coarse_bucketed_qsgd_is_stable(levels, bucket, graph):
     assert not gamma_is_unstable(Choco(compressor=gossip.QSGD(levels, bucket=bucket, rescaled=True)), graph, 10**6)
 
 
-def test_a_cut_is_what_threshold_sends():
+def test_dense_threshold_matches_threshold():
     x = torch.randn(6, 90, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     for threshold in (gossip.Threshold(), gossip.Threshold(0.8, 0.5), gossip.Threshold(1.5, 0.4, relative=False)):
         assert torch.equal(DenseThreshold(threshold)(x).dense(), threshold(x).dense())
@@ -403,7 +403,7 @@ def test_deepsqueeze_without_compression_is_dpsgd(schedule, overlap):
 
 
 @pytest.mark.parametrize("compressor", [TopK(0.25), Sign()], ids=repr)
-def test_deepsqueeze_is_its_formula(compressor):
+def test_deepsqueeze_matches_its_formula(compressor):
     """v = x − η g + e, c = C(v), e = v − c, x ← x − η g + γ (W − I) c."""
     W, lr, gamma, problem = RING(0).to_dense(), 0.05, 0.1, Problem.drawn()
     x = e = torch.zeros(N, D, dtype=torch.float64)
@@ -416,13 +416,13 @@ def test_deepsqueeze_is_its_formula(compressor):
         assert same(found[k], x)
 
 
-def test_deepsqueeze_keeps_what_nobody_hears():
+def test_deepsqueeze_treats_rounds_without_exchange_as_local_steps():
     """Rounds without an exchange are local steps, also for the compression error."""
     algorithm = DeepSqueeze(sgd(0.05), TopK(0.25), 0.1)
     assert same(trajectory(algorithm, graphs.every(3, RING))[2::3], trajectory(algorithm, rounds=4, local_steps=3))
 
 
-def test_what_deepsqueeze_sent_and_kept_is_what_it_had():
+def test_deepsqueeze_message_plus_error_equals_uncompressed_value():
     """c_i + e_i = v_i exactly, at each worker by itself (PowerSGD issue 3)."""
     net = gossip.Network(RING)
     algorithm = DeepSqueeze(sgd(), TopK(0.25), 0.1)
@@ -444,7 +444,7 @@ def test_error_feedback_without_compression_is_overlapped_dpsgd(steps):
 
 
 @pytest.mark.parametrize("discount", [1.0, 0.5, 0.0])
-def test_error_feedback_is_its_formula(discount):
+def test_error_feedback_matches_its_formula(discount):
     W, lr, gamma, problem, compressor = RING(0).to_dense(), 0.05, 0.2, Problem.drawn(), TopK(0.25)
     hat = e = torch.zeros(N, D, dtype=torch.float64)
     found = trajectory(EFDPSGD(sgd(lr), compressor, gamma, discount))
@@ -458,7 +458,7 @@ def test_error_feedback_is_its_formula(discount):
 
 
 @pytest.mark.slow
-def test_a_coarse_unbiased_compressor_makes_dcd_diverge_and_a_contraction_with_feedback_does_not():
+def test_dcd_diverges_with_coarse_random_k_but_error_feedback_does_not():
     """DCD-PSGD with random-k (algorithms.md 6.7) against error feedback with the same coordinates, unscaled."""
     problem, ends = Problem.drawn(noise=0.0, curvature=0.8), []
     for compressor, gamma, discount in ((RandK(0.1, unbiased=True), 1.0, 0.0), (RandK(0.1), 0.02, 1.0)):
@@ -470,7 +470,7 @@ def test_a_coarse_unbiased_compressor_makes_dcd_diverge_and_a_contraction_with_f
 
 
 @pytest.mark.parametrize("cls", [Choco, DeepSqueeze, EFDPSGD])
-def test_compression_errors_leave_the_mean_of_the_models_alone(cls):
+def test_compressed_gossip_preserves_the_mean(cls):
     """The gossip step keeps the average, whatever the compressor drops."""
     x = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     net, algorithm = gossip.Network(RING), cls(sgd(), TopK(0.1), 0.05)

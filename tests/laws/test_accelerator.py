@@ -49,7 +49,7 @@ def waits_of_later_rounds(rank, size, store, kind):
 
 @pytest.mark.integration
 @emulated_only
-def test_a_round_reads_no_number_back(tmp_path):
+def test_simulated_round_has_no_host_sync(tmp_path):
     assert values(launch_on_accelerator(waits_of_later_rounds, 1, tmp_path)) == [([*range(3, 11)], 0)]
 
 
@@ -64,7 +64,7 @@ class Calls(TorchDispatchMode):
 
 
 @pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.ClippedGossip()], ids=["mix", "each neighbour"])
-def test_long_rows_take_as_many_kernels_as_short_ones(algorithm):
+def test_kernel_count_is_independent_of_model_size(algorithm):
     """A processor takes a part after the other, which stays in its cache. Here each would be a launch."""
     net, made = gossip.Network(graphs.as_schedule(graphs.ring(8))), []
     for d in (10, 10**7):
@@ -76,7 +76,7 @@ def test_long_rows_take_as_many_kernels_as_short_ones(algorithm):
     assert made[0] == made[1] > 0
 
 
-def test_a_row_that_is_not_finite_is_refused_when_its_answer_arrives():
+def test_deferred_finite_check_raises_once_result_is_ready():
     """Answers are read in the order of their rounds, and the first bad one names its row."""
     late, arrived = DeferredFiniteCheck(), []
     for finite in ([True, True], [True, False], [False, False]):
@@ -87,7 +87,7 @@ def test_a_row_that_is_not_finite_is_refused_when_its_answer_arrives():
         late.check(torch.zeros(2, 1))
 
 
-def test_whoever_reads_the_models_waits_for_the_answers_of_the_last_rounds():
+def test_settle_waits_for_pending_finite_checks():
     """Else a run whose last rounds went wrong would end without a word."""
     late, waited = DeferredFiniteCheck(), []
     late._results.append((torch.tensor([False]), SimpleNamespace(synchronize=lambda: waited.append(1))))
@@ -133,13 +133,13 @@ def reads_of_a_step(rank, size, store):
     return made
 
 
-def test_a_wrapped_step_reads_no_number_without_need(tmp_path):
+def test_wrapped_step_has_no_unnecessary_host_reads(tmp_path):
     """Each would make the host wait for a GPU, unless it lies in a message, as messages of gloo are in main memory."""
     assert values(launch(reads_of_a_step, 3, tmp_path)) == [[needed for *_, needed in NEEDED]] * 3
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU of NVIDIA")
-def test_a_round_on_a_gpu_never_waits():
+def test_cuda_round_passes_sync_debug_mode():
     """Counted by torch itself, which raises at whatever makes the host wait."""
     with torch.no_grad():
         running = rounds("cuda")
@@ -165,7 +165,7 @@ class Precisions(TorchDispatchMode):
         return function(*args, **kwargs or {})
 
 
-def test_averages_are_not_rounded_to_tf32_where_gradients_are():
+def test_mixing_uses_full_precision_when_tf32_is_enabled():
     net, x = gossip.Network(graphs.as_schedule(graphs.complete(4))), torch.empty(4, 10, device="meta")
     torch.set_float32_matmul_precision("high")
     try:

@@ -83,7 +83,7 @@ def real(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_simulation_equals_wrap(name, real):
+def test_simulate_matches_wrap_including_buffers(name, real):
     (algorithm, options), (task, mixing) = CASES[name], problem(name)
     rows, buffers, losses, bits = zip(*(worker[name] for worker in real))
     runs = [gossip.simulate(task, algorithm(optimizer=SGD), mixing, ROUNDS, **options) for _ in range(2)]

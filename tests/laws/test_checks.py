@@ -277,14 +277,14 @@ def violation(check, subject, **options):
 
 
 @pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda cls: cls.__name__)
-def test_a_mistake_in_an_algorithm_breaks_its_law_first(cls):
+def test_buggy_algorithm_fails_the_expected_law_first(cls):
     laws = list(algorithm_laws.LAWS)
     found = violation(check_algorithm, cls(), only=laws[: laws.index(ALGORITHMS[cls]) + 1])
     assert found.law == ALGORITHMS[cls], found
 
 
 @pytest.mark.parametrize("law", compressor_laws.LAWS)
-def test_a_mistake_in_a_compressor_breaks_its_law_first(law):
+def test_buggy_compressor_fails_the_expected_law_first(law):
     found = violation(check_compressor, COMPRESSING[law])
     assert found.law == law, found
 
@@ -324,7 +324,7 @@ class Saturates(Plain):
         (graphs.complete(4), 0.0, (0.5,)),
     ],
 )
-def test_the_law_of_the_rate_takes_only_the_true_one(graph, truth, wrong):
+def test_rate_law_accepts_only_the_true_rate(graph, truth, wrong):
     assert check_algorithm(Claims(claimed=truth), graph, only="rate").passed == {"rate": 1}
     for claimed in wrong:
         assert f"rate(W) is {claimed:g}" in str(
@@ -332,14 +332,14 @@ def test_the_law_of_the_rate_takes_only_the_true_one(graph, truth, wrong):
         )
 
 
-def test_a_rate_may_hold_only_near_the_consensus_and_none_is_claimed_for_rounded_messages():
+def test_rate_law_accepts_asymptotic_rate_and_skips_low_precision_messages():
     assert check_algorithm(Saturates(), graphs.ring(8), only="rate").passed == {"rate": 1}
     for rounding in (gossip.DPSGD(message_dtype="bfloat16"), gossip.SGP(message_dtype="bfloat16")):
         assert check_algorithm(rounding, only="rate").skipped == {"rate": "not claimed"}
 
 
 @pytest.mark.parametrize("cls", [gossip.QGDSGDm, gossip.NoLoCo])
-def test_a_method_that_moves_the_mean_without_rounds_has_to_say_so(cls):
+def test_asynchronous_law_detects_false_conservation_claim(cls):
     class Silent(cls):
         conserves_without_rounds = True
 
@@ -370,7 +370,7 @@ class Undirected(Plain):
         super().send(state, net)
 
 
-def test_a_refused_graph_is_reported_once_and_the_other_graphs_are_checked():
+def test_unsupported_graph_is_reported_once_and_other_graphs_are_checked():
     class AlsoWrong(Undirected, DecayInTheGradient):
         pass
 
@@ -388,7 +388,7 @@ def test_a_refused_graph_is_reported_once_and_the_other_graphs_are_checked():
 
 
 @pytest.mark.parametrize("error", [KeyError, gossip.Incompatible])
-def test_an_error_on_every_graph_is_reported_once_and_is_no_refusal_of_a_graph(error):
+def test_crash_on_every_graph_is_reported_once_and_not_blamed_on_the_graph(error):
     class Crashes(Plain):
         def direction(self, x, grad):
             raise error("typo")
@@ -399,7 +399,7 @@ def test_an_error_on_every_graph_is_reported_once_and_is_no_refusal_of_a_graph(e
     assert "requires" not in str(found)
 
 
-def test_a_class_with_its_own_send_claims_only_its_own_rate():
+def test_subclass_overriding_send_does_not_inherit_rate_claim():
     class Half(Damped):
         def send(self, state, net):
             net.send(state.x)
@@ -416,7 +416,7 @@ def test_a_class_with_its_own_send_claims_only_its_own_rate():
     assert violation(check_algorithm, Claiming(), only="rate").law == "rate"
 
 
-def test_the_case_is_the_smallest_that_fails():
+def test_violation_reports_smallest_failing_case():
     assert violation(check_algorithm, GlobalNorm(), only="rows").case.n == 2
     assert violation(check_algorithm, IgnoresWeights(), only="conservation").case.graph == "path(3)"
     assert violation(check_compressor, COMPRESSING["contraction"]).case.x.shape == (1, 2)
@@ -424,7 +424,7 @@ def test_the_case_is_the_smallest_that_fails():
 
 @pytest.mark.slow
 @pytest.mark.timeout(700)
-def test_real_processes_take_a_class_that_cannot_be_imported():
+def test_wrap_law_supports_locally_defined_classes():
     class Local(gossip.GTHSGD):
         pass
 
@@ -439,7 +439,7 @@ def test_real_processes_take_a_class_that_cannot_be_imported():
     assert "after round 1, a model differs" in str(violation(check_algorithm, Wrong(), **options))
 
 
-def test_wrong_arguments_are_no_violations():
+def test_invalid_arguments_raise_ordinary_errors():
     with pytest.raises(TypeError, match="instance"):
         check_algorithm(gossip.DPSGD)
     with pytest.raises(ValueError, match="no law 'row'"):
@@ -464,7 +464,7 @@ class Filtering(Plain):
 
 
 @pytest.mark.parametrize("law", ["consensus", "restart"])
-def test_the_hint_for_a_filter_of_neighbours_names_the_laws_to_skip(law):
+def test_violation_by_neighbour_filtering_suggests_laws_to_skip(law):
     with pytest.raises(AssertionError, match=r'filters its neighbours.*skip=\["consensus", "restart"\]'):
         check_algorithm(Filtering(), only=[law])
     assert not check_algorithm(Filtering(), only=[law], skip=["consensus", "restart"]).passed

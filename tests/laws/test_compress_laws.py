@@ -87,7 +87,7 @@ def test_contraction_with_the_stated_delta(compressor, data):
 
 @each
 @pytest.mark.parametrize("d", [1, 21])
-def test_constants_on_rows_that_broke_others(compressor, d):
+def test_delta_and_omega_hold_on_edge_case_inputs(compressor, d):
     """The mean over keys is within δ; of an unbiased compressor it is x, with a variance of at most ω ‖x‖²."""
     assert compressor.delta(d) <= 1
     for x in rows_of(d).values():
@@ -117,7 +117,7 @@ WORST = [  # a row on which the constant is reached: delta, or omega if that is 
 @pytest.mark.parametrize(
     ("compressor", "constant", "worst"), WORST, ids=lambda v: "" if isinstance(v, torch.Tensor) else repr(v)
 )
-def test_the_constant_is_the_best_one(compressor, constant, worst):
+def test_delta_and_omega_are_tight(compressor, constant, worst):
     x = worst.double()
     found = float((draws(compressor, x, 20_000) - x).square().sum(1).mean() / x.square().sum())
     stated = compressor.omega(len(x)) if constant == "omega" else 1 - compressor.delta(len(x))
@@ -125,7 +125,7 @@ def test_the_constant_is_the_best_one(compressor, constant, worst):
 
 
 @each
-def test_a_start_value_of_gamma_is_a_step_size_or_refused_by_name(compressor):
+def test_default_gamma_is_in_range_or_choco_raises(compressor):
     if hasattr(compressor, "gamma"):
         assert 0 < compressor.gamma <= 1
         assert gossip.Choco(compressor=compressor).step == compressor.gamma
@@ -150,7 +150,7 @@ def fixed_rows() -> torch.Tensor:
 
 
 @each_payload
-def test_payloads_of_fixed_rows_travel_and_are_added(compressor):
+def test_payloads_of_fixed_inputs_round_trip_and_accumulate(compressor):
     x = fixed_rows()
     assert travels(compressor, x)
     weights = torch.tensor([0.0, 0.5, -1.0, 0.3]).double().repeat(3 * len(x) // 4).view(3, -1)
@@ -160,7 +160,7 @@ def test_payloads_of_fixed_rows_travel_and_are_added(compressor):
 @each_payload_drawn
 @few
 @given(data=st.data())
-def test_payloads_travel_as_their_parts(compressor, data):
+def test_payloads_round_trip_through_their_parts(compressor, data):
     dtype = data.draw(st.sampled_from([torch.float64, torch.float32, torch.float16, torch.bfloat16]))
     assert travels(compressor, data.draw(stacks()).clamp(-1e3, 1e3).to(dtype))
 
@@ -222,7 +222,7 @@ def is_added(compressor, x: torch.Tensor, weights: torch.Tensor) -> bool:
 
 @each_payload
 @pytest.mark.parametrize("d", [100, TILE + 1])
-def test_a_message_does_not_depend_on_the_rows_beside_it(compressor, d):
+def test_message_does_not_depend_on_other_workers_rows(compressor, d):
     """To the bit, also where rows of odd length begin at other alignments, and where they are zero."""
     x = torch.randn(3, d, generator=torch.Generator().manual_seed(d))
     x[1, : d // 2] = 0
@@ -254,7 +254,7 @@ def test_a_message_does_not_depend_on_the_number_of_threads(compressor, d):
 
 
 @each
-def test_long_rows_keep_the_constant_and_are_added_as_they_are_read(compressor):
+def test_delta_and_add_into_hold_for_rows_longer_than_a_tile(compressor):
     """Rows longer than a tile."""
     d = TILE + 1001
     x = torch.randn(2, d, generator=torch.Generator().manual_seed(0))
@@ -272,7 +272,7 @@ def test_long_rows_keep_the_constant_and_are_added_as_they_are_read(compressor):
 
 
 @each_payload
-def test_no_nan_from_nothing(compressor):
+def test_zero_constant_and_empty_inputs_give_finite_output(compressor):
     """Zeros, one number, a constant, an empty row, no rows (grace 14, hivemind 202)."""
     some = (
         torch.zeros(1, 4),
@@ -291,7 +291,7 @@ def test_no_nan_from_nothing(compressor):
 
 
 @each_payload
-def test_a_private_copy_of_strided_rows_without_their_graph(compressor):
+def test_payload_is_a_detached_copy_of_strided_input(compressor):
     """The payload stays what it was when x changes: the network keeps it until it is received."""
     x = torch.arange(1.0, 17).view(8, 2).T
     payload = compressor(x.clone().requires_grad_(), keys(2))
@@ -304,14 +304,14 @@ def test_a_private_copy_of_strided_rows_without_their_graph(compressor):
 
 
 @each_payload
-def test_what_is_no_stack_of_rows_is_refused(compressor):
+def test_input_must_be_a_2d_float_tensor(compressor):
     for x in (torch.ones(8), torch.ones(2, 2, 2), torch.ones(2, 4, dtype=torch.int64)):
         with pytest.raises(ValueError, match=r"expects a floating-point tensor of shape \(m, d\), got \("):
             compress(compressor, x, keys(2), None)
 
 
 @each
-def test_every_dtype_keeps_its_own(compressor):
+def test_compression_preserves_dtype(compressor):
     for dtype in (torch.float16, torch.bfloat16, torch.float32, torch.float64):
         x = torch.randn(3, 77, generator=torch.Generator().manual_seed(0)).to(dtype)
         q, exact = compressor(x, keys(3)).dense(), compressor(x.double(), keys(3)).dense()
@@ -321,7 +321,7 @@ def test_every_dtype_keeps_its_own(compressor):
 
 
 @each
-def test_rows_of_any_magnitude(compressor):
+def test_compression_is_scale_equivariant_at_extreme_magnitudes(compressor):
     """Squares of 1e-30 and 1e30 do not exist in float32, those of 1e300 not in float64; C(2^e x) = 2^e C(x) all the same."""
     if not compressor.delta(9):
         return  # an absolute threshold
@@ -335,7 +335,7 @@ def test_rows_of_any_magnitude(compressor):
 
 @each_payload
 @pytest.mark.parametrize("d", [1, 13, TILE + 9])
-def test_a_diverged_row_is_refused_by_name_or_passed_on_but_never_garbled(compressor, d):
+def test_nonfinite_row_raises_or_stays_nonfinite(compressor, d):
     """Not a complaint about shapes from inside: the row is named, or what is not finite stays so, as with the identity."""
     for bad in (math.nan, math.inf, -math.inf):
         for place in (d // 2, slice(None)):  # one number may not be drawn
@@ -355,7 +355,7 @@ def test_a_diverged_row_is_refused_by_name_or_passed_on_but_never_garbled(compre
 
 
 @each_payload
-def test_inference_mode_leaves_nothing_behind(compressor):
+def test_compressor_works_after_use_in_inference_mode(compressor):
     """Buffers that were made inside it cannot be written outside."""
     x, into = torch.ones(1, TILE + 9), torch.zeros(1, TILE + 9)
     block = Block(torch.tensor([0]), torch.tensor([0]), torch.tensor([0.5]).double(), (1, 1))
@@ -370,7 +370,7 @@ def test_inference_mode_leaves_nothing_behind(compressor):
 
 
 @pytest.mark.parametrize("compressor", RANDOM, ids=repr)
-def test_a_key_for_every_row_decides_what_is_drawn(compressor):
+def test_random_compressor_requires_one_key_per_row_and_is_reproducible(compressor):
     x = torch.randn(3, 500, generator=torch.Generator().manual_seed(0))
     for key, found in ((None, "None"), (keys(2), r"\(2,\) keys for 3 rows")):
         with pytest.raises(ValueError, match=rf"draws at random, but got key={found}"):
@@ -381,7 +381,7 @@ def test_a_key_for_every_row_decides_what_is_drawn(compressor):
 
 
 @each
-def test_memory_is_rows_and_belongs_to_the_caller(compressor):
+def test_separate_compressor_memories_are_independent(compressor):
     """Two messages with a memory of one's own each: the same, whatever was sent with the other."""
     x = torch.randn(3, 36, generator=torch.Generator().manual_seed(0))
     one, two = memory_of(compressor, x), memory_of(compressor, x)
@@ -400,7 +400,7 @@ def test_every_compressor_is_public_frozen_and_has_a_file_in_the_config(cls):
     assert cls in {type(c) for whole in configured().values() for c in (whole, *vars(whole).values())}
 
 
-def test_a_new_compressor_is_two_files(tmp_path, monkeypatch):
+def test_new_compressor_needs_no_registration(tmp_path, monkeypatch):
     """Its own, and its YAML: the flat name, the probe, an algorithm and the tests find it without another line."""
     (tmp_path / "halved.py").write_text(
         "from dataclasses import dataclass\nfrom gossip.network.payload import Dense\n\n\n@dataclass(frozen=True)\n"
@@ -415,19 +415,19 @@ def test_a_new_compressor_is_two_files(tmp_path, monkeypatch):
     assert not gossip.gamma_is_unstable(gossip.Choco(compressor=made), graphs.ring(8), 500)
 
 
-def test_keys_of_another_type_are_refused():
+def test_non_int64_keys_raise():
     for key, found in ((7, "7"), (keys(3).int(), ".*int32")):
         with pytest.raises(ValueError, match=f"got key={found}.*one int64 key per row"):
             gossip.QSGD()(torch.ones(3, 8), key)
 
 
-def test_an_inner_compressor_without_brackets_is_refused():
+def test_inner_compressor_passed_as_class_raises():
     with pytest.raises(ValueError, match="must be an instance of a compressor.*got <class .*TopK'>"):
         gossip.Choco(compressor=gossip.Compose(gossip.TopK, gossip.Sign()))
 
 
 @pytest.mark.parametrize("cls", [c for c in CLASSES if "ratio" in {f.name for f in dataclasses.fields(c)}])
-def test_a_ratio_outside_zero_to_one_is_refused(cls):
+def test_ratio_outside_zero_to_one_raises(cls):
     for ratio in (0, 0.0, -0.1, 1.0001, 100, float("nan"), "0.1", None, True):
         with pytest.raises(ValueError, match=r"must be in \(0, 1\].*fraction of coordinates that is kept") as caught:
             cls(ratio=ratio)

@@ -80,7 +80,7 @@ def count_messages(run, links):
 
 @pytest.mark.parametrize("first", [0, 2])
 @pytest.mark.parametrize("name", NAMES)
-def test_no_data_crosses_a_cut_without_a_notice(name, first, caplog):
+def test_no_data_crosses_failed_link_without_a_notice(name, first, caplog):
     """The last worker is cut off. Its later gradients must not reach the others, nor may a message be counted."""
     algorithm = CASES[name]
     schedule = choose_schedule(algorithm)
@@ -106,7 +106,7 @@ def test_no_data_crosses_a_cut_without_a_notice(name, first, caplog):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_cut_of_an_unused_link_changes_nothing(name):
+def test_failure_of_unused_link_changes_nothing(name):
     """Unused are links that the graph lacks, those of a dead worker, and all but its own if it sends along no edge."""
     algorithm = CASES[name]
     schedule = choose_schedule(algorithm)
@@ -125,7 +125,7 @@ def test_a_cut_of_an_unused_link_changes_nothing(name):
     assert torch.equal(cut.bits, whole.bits)
 
 
-def test_a_server_is_refused_on_lines_in_pieces_and_gets_a_notice_on_other_links(caplog):
+def test_server_cut_off_from_a_worker_raises_or_logs_a_notice(caplog):
     star = graphs.star(N)
     schedule, routed = graphs.as_schedule(star), gossip.Cost(links=gossip.routed(star, 1e4, 0.01))
     with pytest.raises(gossip.Incompatible, match="2 pieces, and FedAvg sends from one to another"):
@@ -139,7 +139,7 @@ def test_a_server_is_refused_on_lines_in_pieces_and_gets_a_notice_on_other_links
 
 
 @pytest.mark.parametrize("first", [0, 2])
-def test_a_server_goes_round_a_cut_line_and_pays(first, caplog):
+def test_server_traffic_is_rerouted_around_failed_link_and_takes_longer(first, caplog):
     ring = graphs.ring(N)
     cost, algorithm = gossip.Cost(links=gossip.routed(ring, 1e4, 0.01)), gossip.FedAvg(MOMENTUM)
     whole, cut = (
@@ -152,7 +152,7 @@ def test_a_server_goes_round_a_cut_line_and_pays(first, caplog):
     assert not caplog.text
 
 
-def test_slowmo_gossips_round_a_cut_and_keeps_its_momentum():
+def test_slowmo_avoids_failed_link_and_keeps_its_momentum():
     algorithm, ring = gossip.SlowMo(sgd(), period=2), SCHEDULES["ring"]
     path = graphs.metropolis(graphs.path(N))
     cut = finish(start(algorithm, ring, Cut((0, N - 1), 2, 4)))

@@ -44,7 +44,7 @@ def same(a, b) -> bool:
 
 
 @pytest.mark.parametrize("schedule", [s for s in SCHEDULES if SCHEDULES[s].doubly_stochastic])
-def test_dpsgd_is_its_formula_in_both_orders(schedule):
+def test_dpsgd_matches_its_formula_with_and_without_overlap(schedule):
     schedule, lr = SCHEDULES[schedule], 0.05
     W = [schedule(k).to_dense() for k in range(12)]
     assert same(trajectory(gossip.DPSGD(sgd(lr)), schedule), recursion(lambda k, x, g: W[k] @ (x - lr * g)))
@@ -61,7 +61,7 @@ def test_choco_with_identity_and_gamma_one_is_dpsgd(overlap, optimizer):
 
 @pytest.mark.parametrize("compressor", [gossip.TopK(0.25), gossip.Sign(), gossip.Identity()], ids=repr)
 @pytest.mark.parametrize("overlap", [False, True])
-def test_choco_is_its_replica_form(compressor, overlap):
+def test_choco_matches_formula_with_explicit_public_copies(compressor, overlap):
     """With x̂ written out: q_i = C(x_i − x̂_i), x̂_i += q_i, x_i += γ Σ_j W_ij (x̂_j − x̂_i)."""
     W, lr, gamma = RING(0).to_dense(), 0.05, 0.3
     hat = torch.zeros(N, D, dtype=torch.float64)
@@ -89,7 +89,7 @@ def test_sgp_on_doubly_stochastic_weights_is_dpsgd(schedule, overlap):
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_sgp_is_its_formula_on_an_irregular_digraph(overlap):
+def test_sgp_matches_its_formula_on_an_irregular_digraph(overlap):
     P, lr, problem = pushed(), 0.05, Problem.drawn()
     x, w, out = torch.zeros(N, D, dtype=torch.float64), torch.ones(N, 1, dtype=torch.float64), []
     for k in range(12):
@@ -112,7 +112,7 @@ def test_push_sum_finds_the_average_where_plain_mixing_does_not():
 
 
 @pytest.mark.parametrize("lazy", [False, True])
-def test_exact_diffusion_is_its_two_term_form(lazy):
+def test_exact_diffusion_matches_two_term_recursion(lazy):
     """x^{t+1} = W̄ (2x^t − x^{t−1} − η g^t + η g^{t−1}), first W̄ (x^0 − η g^0)."""
     schedule, lr = SCHEDULES["dense"], 0.05
     W = schedule(0).to_dense()
@@ -128,7 +128,7 @@ def test_exact_diffusion_is_its_two_term_form(lazy):
 
 
 @pytest.mark.parametrize("schedule", ["ring", "directed", "one peer"])
-def test_gradient_tracking_is_its_formula(schedule):
+def test_gradient_tracking_matches_its_formula(schedule):
     """y^k = W y^{k−1} + g^k − g^{k−1}, x^{k+1} = W (x^k − η y^k)."""
     schedule, lr = SCHEDULES[schedule], 0.05
     y = past = torch.zeros(N, D, dtype=torch.float64)
@@ -152,7 +152,7 @@ def test_local_steps_at_complete_averaging_are_local_sgd():
     assert same(final(gossip.DPSGD(sgd(lr)), graphs.static(J), problem, 5, local_steps=3), x)
 
 
-def test_adapt_then_combine_and_while_combine_stop_at_the_published_points():
+def test_dpsgd_with_and_without_overlap_reaches_published_fixed_points():
     """Two workers, f_i = a_i (x − b_i)² / 2, a = (1, 3), b = (0, 4), W = 1/2, η = 0.1 (Bluefog PR 63)."""
     problem = Problem(torch.tensor([[1.0], [3.0]]).double(), torch.tensor([[0.0], [4.0]]).double())
     W = torch.full((2, 2), 0.5, dtype=torch.float64)
@@ -163,7 +163,7 @@ def test_adapt_then_combine_and_while_combine_stop_at_the_published_points():
     assert meanwhile[:, 0].tolist() == pytest.approx([2.6087, 3.1304], abs=1e-4)
 
 
-def test_exact_diffusion_is_its_correction_form_when_the_learning_rate_changes():
+def test_exact_diffusion_matches_correction_form_under_lr_schedule():
     """x^{t+1} = W̄ (x^t − η_t g + c), c ← c + x^{t+1} − (x^t − η_t g + c), and it still finds the exact optimum."""
     W = (RING(0).to_dense() + torch.eye(N, dtype=torch.float64)) / 2
     c = torch.zeros(N, D, dtype=torch.float64)
@@ -197,7 +197,7 @@ def test_exact_diffusion_is_its_correction_form_when_the_learning_rate_changes()
         ),  # Σ c = 0 balances steps, not gradients
     ],
 )
-def test_where_exactness_ends(algorithm, optimizer, local_steps, exact):
+def test_exact_convergence_depends_on_optimizer_and_local_steps(algorithm, optimizer, local_steps, exact):
     problem = Problem.drawn(noise=0.0)
     x = final(algorithm(optimizer), SCHEDULES["ring"], problem, 400, local_steps=local_steps)
     error = float((x - problem.optimum).abs().max())
@@ -222,12 +222,12 @@ def test_local_momentum_amplifies_the_bias():
     assert torch.allclose(slow, plain, rtol=0, atol=1e-10)
 
 
-def test_is_declared_by_the_algorithms_that_are_known_to_have_it():
+def test_known_algorithms_declare_mini_batch_sgd_equivalence():
     known = {gossip.DPSGD, gossip.GradientTracking, gossip.Choco, gossip.SGP, gossip.AllReduce, gossip.ExactDiffusion}
     assert {type(a) for a in VARIANTS.values() if is_mini_batch_sgd(a)} >= known & set(ALGORITHMS)
 
 
-def test_d2_refuses_an_eigenvalue_at_or_below_a_third():
+def test_d2_rejects_eigenvalue_at_or_below_minus_one_third():
     """Even rings have λ_n = −1/3 exactly; a 2×4 torus −0.384 (Bluefog issue 26). Exact diffusion stands both."""
     for topology, smallest in ((graphs.ring(8), -1 / 3), (graphs.from_edges([(0, 1), (1, 2), (2, 3), (4, 5), (5, 6),
                                (6, 7), (0, 4), (1, 5), (2, 6), (3, 7)]), None)):  # fmt: skip
@@ -269,7 +269,7 @@ def test_the_mean_of_a_tracked_gradient_is_the_mean_gradient(algorithm, optimize
             assert state.x.isfinite().all()
 
 
-def test_on_a_complete_graph_only_linear_optimizers_step_as_on_one_batch():
+def test_only_linear_optimizers_match_centralized_training_on_complete_graph():
     b, h = torch.tensor([[1.0], [5.0], [-2.0]]).double(), torch.tensor([[1.0], [10.0], [0.1]]).double()
     momentum, adam = (
         functools.partial(torch.optim.SGD, lr=0.05, momentum=0.9),

@@ -240,11 +240,11 @@ def differences(found: dict[int, dict], wanted: dict[int, dict]) -> list[str]:
     return out
 
 
-def test_law_1_placement(here, placed):
+def test_law_1_results_are_independent_of_placement(here, placed):
     assert differences(placed[1], here(placed[1])) == []
 
 
-def test_law_1_the_cases_move_mix_and_meter(here):
+def test_law_1_cases_are_nontrivial_and_cover_all_algorithms(here):
     """Guards the law against vacuity: models leave the start, differ between workers, and every case sends something."""
     found = [cases()[number] for number in quick_cases()]
     for case, run in zip(found, here(quick_cases()).values(), strict=True):
@@ -259,12 +259,12 @@ def test_law_1_the_cases_move_mix_and_meter(here):
         assert {type(cases()[number].algorithm) for number in numbers} == {*ALGORITHMS, Pairwise}
 
 
-def test_law_8_resumed_in_another_placement(here, placed):
+def test_law_8_simulation_checkpoint_resumes_in_processes(here, placed):
     """A checkpoint of 1×8, restored in real processes, gives the end of the unbroken run."""
     assert differences(placed[2], here(placed[2])) == []
 
 
-def test_law_8_resumed_here_from_real_processes(here, placed):
+def test_law_8_multiprocess_checkpoint_resumes_in_simulation(here, placed):
     """A checkpoint written by real processes, restored in 1×8."""
     ends = {}
     for number in [number for number in placed[1] if number not in placed[2]]:
@@ -280,7 +280,7 @@ def test_law_8_resumed_here_from_real_processes(here, placed):
 
 
 @pytest.mark.parametrize(("name", "optimizer"), quick(VARIANTS, *OPTIMIZERS))
-def test_law_2_compute_on_some_rows_is_those_rows_of_compute_on_all(name, optimizer):
+def test_law_2_compute_is_independent_across_workers(name, optimizer):
     algorithm = with_optimizer(VARIANTS[name], OPTIMIZERS[optimizer])
     assert obeys("rows", algorithm)
 
@@ -317,7 +317,7 @@ def spread(x: torch.Tensor) -> float:
 
 
 @each_algorithm
-def test_law_4_something_is_conserved(cls):
+def test_law_4_conserving_algorithms_declare_an_invariant(cls):
     """Guards the law against vacuity: an algorithm names nothing that is conserved only if it is known not to conserve."""
     algorithm = cls(**needed(cls))
     net = Network(schedule_for(algorithm))
@@ -352,7 +352,7 @@ CENTRAL = {k: plain(a) for k, a in VARIANTS.items() if is_mini_batch_sgd(plain(a
 
 
 @pytest.mark.parametrize(("name", "optimizer"), quick(CENTRAL, sgd(), sgd(momentum=0.9, nesterov=True)))
-def test_law_5_at_complete_averaging_it_is_mini_batch_sgd(name, optimizer):
+def test_law_5_complete_averaging_matches_mini_batch_sgd(name, optimizer):
     problem = Problem.drawn()
     x = torch.nn.Parameter(torch.zeros(1, D, dtype=torch.float64))
     central = optimizer([x])
@@ -418,7 +418,7 @@ SETTLING = [
 
 
 @pytest.mark.parametrize("order", quick(SETTLING), ids=str)
-def test_law_6_biased_algorithms_stop_at_the_closed_form(order):
+def test_law_6_biased_algorithms_reach_closed_form_fixed_point(order):
     """With consensus step size γ the mixing matrix is I − γ (I − W), whatever the compressor: q = 0 at a fixed point."""
     name, overlap = order
     if adaptive(VARIANTS[name]) or walks(VARIANTS[name]):
@@ -450,13 +450,13 @@ GREEDY = {
 
 
 @pytest.mark.parametrize(("name", "optimizer"), quick(VARIANTS, *GREEDY, *OPTIMIZERS))
-def test_law_7_gradients_are_borrowed_not_written(name, optimizer):
+def test_law_7_gradient_buffers_are_not_modified_or_retained(name, optimizer):
     algorithm = with_optimizer(VARIANTS[name], (OPTIMIZERS | GREEDY)[optimizer])
     assert obeys("ownership", algorithm)
 
 
 @each_variant
-def test_law_7_same_seed_same_bits(name):
+def test_law_7_same_seed_gives_identical_results(name):
     algorithm, problem = VARIANTS[name], Problem.drawn()
     schedule = schedule_for(algorithm)
     first, again, other = (final(algorithm, schedule, problem, 10, seed=seed) for seed in (5, 5, 6))
@@ -504,7 +504,7 @@ def descend_one_round_late(rate, rounds):
 
 
 @pytest.mark.parametrize(("order", "n"), quick(ORDERS, 1, 2))
-def test_one_and_two_workers(order, n):
+def test_algorithms_train_with_one_and_two_workers(order, n):
     """At equal curvature the mean model is gradient descent on the mean problem, and one worker is just that."""
     name, overlap = order
     algorithm, problem = plain(with_optimizer(VARIANTS[name], sgd(0.25))), Problem.drawn(n=n, noise=0.0, curvature=0.8)
@@ -539,7 +539,7 @@ VIOLATIONS = {
     ("algorithm", "name"),
     [pytest.param(a, p, id=f"{k} {p}") for k, a in VARIANTS.items() if early(a) for p in sorted(a.requires)],
 )
-def test_law_9_a_violated_property_is_named_with_offender_and_remedy(algorithm, name):
+def test_law_9_incompatible_schedule_error_names_property_and_remedy(algorithm, name):
     schedule = VIOLATIONS[name]
     assert getattr(schedule, name) is False
     with pytest.raises(Incompatible) as caught:
@@ -555,7 +555,7 @@ NEEDY = [name for name, a in VARIANTS.items() if a.requires and a.unites]
 
 
 @pytest.mark.parametrize("name", quick(NEEDY))
-def test_law_9_what_is_accepted_leads_to_the_average(name):
+def test_law_9_accepted_schedules_converge_to_the_average(name):
     """The other side of honesty: `requires` leaves out no property without which gossip stalls or misses the average."""
     algorithm, x = plain(VARIANTS[name]), start()
     compressed = algorithm.rate(RING(0)) is None
@@ -591,7 +591,7 @@ def forced(algorithm: Algorithm, schedule) -> torch.Tensor | None:
 
 
 @each_algorithm
-def test_law_9_overlap_and_local_steps_are_refused_where_undefined(cls):
+def test_law_9_unsupported_overlap_and_local_steps_raise(cls):
     algorithm = cls(**needed(cls))
     schedule = schedule_for(algorithm)
     for option, allowed in (("overlap", cls.overlaps), ("local_steps", cls.steps_locally)):
@@ -622,7 +622,7 @@ def test_law_10_exactly_one_config_per_algorithm():
 
 @each_algorithm
 @pytest.mark.filterwarnings("ignore:.*Muon gets no parameter")  # the problem is one vector
-def test_law_10_its_keys_are_the_fields_and_it_instantiates(cls):
+def test_law_10_config_keys_match_fields_and_config_instantiates(cls):
     from hydra.errors import InstantiationException
     from hydra.utils import instantiate
     from omegaconf import OmegaConf
@@ -654,7 +654,7 @@ def test_law_10_its_keys_are_the_fields_and_it_instantiates(cls):
 
 
 @pytest.mark.parametrize("cls", [*ALGORITHMS, *COMPRESSORS], ids=lambda cls: cls.__name__)
-def test_options_may_be_numbers_of_numpy(cls):
+def test_options_accept_numpy_scalars(cls):
     """As a loop over an array gives them."""
     kinds = {int: np.int64, float: np.float32}
     options = {f.name: f.default for f in dataclasses.fields(cls)} | needed(cls)

@@ -26,14 +26,14 @@ def test_a_simulation_stops_and_names_the_worker(name):
             pass
 
 
-def test_an_average_over_all_is_of_finite_gradients():
+def test_all_reduce_raises_on_infinite_gradient():
     gradient = lambda x, workers, step: torch.zeros_like(x).masked_fill(workers[:, None] == 2, torch.inf)  # noqa: E731
     with pytest.raises(NotFinite, match=r"row of worker 2"):
         next(gossip.simulate(gradient, gossip.AllReduce(), graphs.ring(8), 3, x0=start()))
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_a_worker_without_others_sends_nothing_and_is_refused_all_the_same(overlap):
+def test_single_worker_raises_on_nan(overlap):
     gradient = lambda x, workers, step: torch.full_like(x, torch.nan if step == 2 else 0.0)  # noqa: E731
     for algorithm in (gossip.DPSGD(), gossip.SGP()) if overlap else (gossip.DPSGD(), gossip.SGP(), gossip.RelaySGD()):
         run = gossip.simulate(gradient, algorithm, graphs.complete(1), 4, x0=start()[0], overlap=overlap)
@@ -41,7 +41,7 @@ def test_a_worker_without_others_sends_nothing_and_is_refused_all_the_same(overl
             list(run)
 
 
-def test_of_a_large_model_without_others_a_part_is_looked_at_after_each_round():
+def test_large_single_worker_model_is_checked_incrementally():
     x, last = torch.zeros(2 * CHECKED_PER_ROUND + 1), torch.arange(2 * CHECKED_PER_ROUND + 1) == 2 * CHECKED_PER_ROUND
     gradient = lambda x, *_: torch.zeros_like(x).masked_fill(last, torch.inf)  # noqa: E731
     run = gossip.simulate(gradient, gossip.DPSGD(), graphs.complete(1), 4, x0=x)
@@ -49,7 +49,7 @@ def test_of_a_large_model_without_others_a_part_is_looked_at_after_each_round():
         list(run)
 
 
-def test_and_all_of_it_at_the_end():
+def test_flush_checks_the_whole_model():
     net, x = gossip.Network(graphs.as_schedule(graphs.complete(1))), torch.zeros(1, 2 * CHECKED_PER_ROUND)
     rounds = Rounds(gossip.DPSGD(), net, gossip.DPSGD().init(x, net))
     rounds.step(lambda x: torch.zeros_like(x))
@@ -59,7 +59,7 @@ def test_and_all_of_it_at_the_end():
 
 
 @pytest.mark.parametrize("shape", [(), (4,), (2, 2)], ids=str)
-def test_rows_of_any_shape_are_named_and_counted(shape):
+def test_error_names_and_counts_nonfinite_rows_of_any_shape(shape):
     x = torch.ones(3, *shape)
     for row, says in ((1, "Row 1 holds NaN or an infinity. It"), (0, "Row 0 .* and so do 1 of the other 2 rows")):
         x[row] = torch.nan

@@ -202,7 +202,7 @@ def movement(history):
 
 
 @each_run
-def test_agreed_frozen_parameters_stay_and_so_do_all_after_a_restart_with_a_learning_rate_of_0(size, overlap, name):
+def test_synced_parameters_stay_fixed_when_frozen_or_restarted_with_zero_lr(size, overlap, name):
     ranks = run(freeze_and_reload, size, name, overlap)
     for moment in ("after wrap", "after an exchange", "after average_"):
         histories = torch.stack([rank[moment] for rank in ranks])
@@ -217,7 +217,7 @@ def test_agreed_frozen_parameters_stay_and_so_do_all_after_a_restart_with_a_lear
 
 @pytest.mark.parametrize("name", COMMON)
 @pytest.mark.parametrize("size", [2, slow_unless(False, 3)])
-def test_a_common_model_stays_equal(size, name):
+def test_shared_model_stays_equal_across_ranks(size, name):
     first, *others = run(disagree, size, name, kind=torch.optim.AdamW)
     assert all(torch.equal(other["common"], first["common"]) for other in others)
     if "fragments" not in name:  # else the workers never agree on all of it
@@ -228,7 +228,7 @@ def test_a_common_model_stays_equal(size, name):
 
 
 @pytest.mark.parametrize("name", COMPRESSED)
-def test_a_parameter_that_one_rank_thaws_reaches_the_others(name):
+def test_parameter_unfrozen_on_one_rank_updates_on_all(name):
     assert all(movement(history) > 1e-5 for history in run(thaw_at_one_rank, 2, name))
 
 
@@ -255,7 +255,7 @@ def test_a_state_from_just_after_a_restart_resumes_exactly(name):
 
 
 @pytest.mark.parametrize(("name", "norm"), [("BEER", 1.7422149307241432), ("Choco", 1.741771854882413)])
-def test_without_overlap_a_frozen_layer_is_held_as_in_version_0_4_0(name, norm):
+def test_frozen_layer_without_overlap_matches_version_0_4_0(name, norm):
     def freeze_and_thaw(loop):
         loop.model.first.requires_grad_(False)
         loop.train(4)

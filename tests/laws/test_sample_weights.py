@@ -52,7 +52,7 @@ def simulate(task, algorithm, rounds, **options):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_each_sample_weighs_once(name):
+def test_sample_weights_are_applied_exactly_once(name):
     """The run is that of gradients which are scaled once, by hand, and of an algorithm that knows nothing of the samples."""
     plain, algorithm = make_task(make_linear), VARIANTS[name]
     weighed = make_task(make_linear)
@@ -78,7 +78,7 @@ def test_each_sample_weighs_once(name):
         (lambda optimizer: gossip.FedAvg(optimizer, samples=[1] * N), "samples"),
     ],
 )
-def test_the_command_descends_on_the_pooled_samples(algorithm, objective):
+def test_experiments_run_matches_gradient_descent_on_pooled_data(algorithm, objective):
     task = make_task(make_linear)
     model, options = copy.deepcopy(task.oracle.model), {"objective": objective}
     result = experiments.run(task, algorithm=algorithm(sgd(0.05)), n=N, rounds=3, **options, **QUIET)
@@ -90,7 +90,7 @@ def test_the_command_descends_on_the_pooled_samples(algorithm, objective):
     torch.testing.assert_close(result.model.state_dict(), model.state_dict())
 
 
-def test_the_gradient_method_of_a_weighed_task_counts_once_too():
+def test_sample_weights_are_applied_once_when_passing_task_gradient():
     task, algorithm = make_task(make_linear), gossip.FedAvg(sgd(), samples=SIZES.tolist())
     wanted = simulate(task, algorithm, 2)[-1].model
     task.weigh_by_samples()
@@ -98,7 +98,7 @@ def test_the_gradient_method_of_a_weighed_task_counts_once_too():
     assert task.get_worker_weights() is not None
 
 
-def test_fedavg_weighs_by_worker_after_a_death():
+def test_fedavg_weights_follow_worker_ids_after_a_failure():
     b, ring = torch.tensor([[1.0], [2.0], [4.0], [9.0]]), graphs.ring(4)
     algorithm = gossip.FedAvg(sgd(1.0), samples=(5, 1, 2, 3))
     *_, last = gossip.simulate(lambda x, w, _: x - b[w], algorithm, ring, 3, x0=torch.zeros(1), faults=Kill(1, round=1))
@@ -137,7 +137,7 @@ def test_buffers_come_from_the_workers_that_make_up_the_model(name):
     torch.testing.assert_close(read_statistics(task.oracle.buffers.average()), pool(trained, by_samples))
 
 
-def test_a_walking_model_has_the_buffers_of_its_last_trainer_also_if_it_stays_there():
+def test_random_walk_uses_buffers_of_last_training_worker():
     task = make_task(make_normalised)
     asked, stays = note_workers(task), 0
     for _ in gossip.simulate(task, gossip.RandomWalk(), graphs.ring(N), 20):
@@ -152,7 +152,7 @@ def test_a_walking_model_has_the_buffers_of_its_last_trainer_also_if_it_stays_th
     ("algorithm", "objective"),
     [(gossip.FedAvg(count=2), "workers"), (gossip.RandomWalk(), "workers"), (gossip.DPSGD(), "samples")],
 )
-def test_the_evaluated_returned_and_exported_statistics_are_these(algorithm, objective, batchnorm, tmp_path):
+def test_evaluated_returned_and_exported_batchnorm_statistics_agree(algorithm, objective, batchnorm, tmp_path):
     task = make_task(make_normalised)
     asked = note_workers(task)
     options = {"objective": objective, "batchnorm": batchnorm, "checkpoint_every": 2}
@@ -195,7 +195,7 @@ def train_wrapped(rank, size, store):
     return trains, found
 
 
-def test_wrap_pools_saves_and_exports_the_statistics_of_the_trainers(tmp_path):
+def test_wrap_pools_saves_and_exports_batchnorm_statistics_of_active_workers(tmp_path):
     trains, found = zip(*values(launch(train_wrapped, 3, tmp_path)))
     wanted = pool([rank for rank in range(3) if trains[rank]], by_samples=True)
     torch.testing.assert_close(found, ([wanted] * 3,) * 3)

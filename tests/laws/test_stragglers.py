@@ -52,7 +52,7 @@ def final_mean(algorithm, local_steps=1, **options):
 
 @pytest.mark.parametrize("reweight", [False, True])
 @pytest.mark.parametrize("cls", [cls for cls in ALGORITHMS if asynchronous(made(cls))], ids=lambda cls: cls.__name__)
-def test_in_virtual_time_the_mean_ends_where_the_theory_says(cls, reweight):
+def test_asynchronous_straggler_bias_matches_theory(cls, reweight):
     algorithm = made(cls)
     mean = final_mean(algorithm, reweight=reweight)
     pushes = "column_stochastic" in algorithm.requires  # a worker that pushes rarely gathers weight in proportion
@@ -80,13 +80,13 @@ CLOCKS = {
 
 
 @pytest.mark.parametrize("name", CLOCKS)
-def test_so_it_does_under_every_variant_of_the_clock(name):
+def test_straggler_bias_matches_theory_for_every_clock_variant(name):
     assert final_mean(gossip.DPSGD(), **CLOCKS[name]) == pytest.approx(BY_SHARE, abs=0.08)
     assert final_mean(gossip.DPSGD(), reweight=True, **CLOCKS[name]) == pytest.approx(OPTIMUM, abs=0.2)
 
 
 @pytest.mark.parametrize("cls", [gossip.DPSGD, gossip.AllReduce])
-def test_gradient_number_k_has_the_rate_of_step_k_over_n(cls):
+def test_lr_schedule_follows_mean_step_count_across_workers(cls):
     """With gradients of 1, the mean moves by Σ_t η_t, whoever has computed them."""
     factory = gossip.scheduled(partial(torch.optim.SGD, lr=1.0), partial(LambdaLR, lr_lambda=lambda t: 0.9**t))
     clock, x = gossip.Asynchronous(), torch.zeros(4, 1).double()
@@ -111,7 +111,7 @@ def last_row(chosen):
     return rows[-1]
 
 
-def test_the_command_follows_the_run_and_reweights():
+def test_cli_reweight_reduces_straggler_bias():
     words = ["task=random_quadratic", "n=4", "algorithm=adpsgd", "cost=stragglers", "cost.work.factor=4", "rounds=200"]
     words += ["scheduler=cosine", "optimizer.lr=0.05", "evaluate_every=200", "track=off"]
     plain, reweighted = (
@@ -160,7 +160,7 @@ def live_runs(rank, size, store, due):
     return found
 
 
-def test_in_real_time_the_mean_ends_where_the_theory_says_or_the_loop_is_warned(tmp_path):
+def test_live_straggler_bias_matches_theory_or_warns(tmp_path):
     due = torch.tensor(SECONDS).repeat(2 * len(LIVE) + 1, 1).share_memory_()
     workers = values(launch(live_runs, 4, tmp_path, due, timeout=400))
     for cls in LIVE:
@@ -178,7 +178,7 @@ def test_in_real_time_the_mean_ends_where_the_theory_says_or_the_loop_is_warned(
 
 
 @pytest.mark.parametrize("chained", [False, True])
-def test_a_scheduler_that_follows_is_at_the_progress_however_often_it_steps(chained):
+def test_following_scheduler_tracks_progress_regardless_of_step_calls(chained):
     optimizer, progress = torch.optim.SGD([torch.zeros(1)], lr=1.0), [0]
     cosine = CosineAnnealingLR(optimizer, 4)
     scheduler = FollowingScheduler(ChainedScheduler([cosine]) if chained else cosine, lambda: progress[0], every=10)
@@ -192,7 +192,7 @@ def test_a_scheduler_that_follows_is_at_the_progress_however_often_it_steps(chai
         FollowingScheduler(ReduceLROnPlateau(optimizer), lambda: 0)
 
 
-def test_a_fast_worker_passes_over_its_loader_again_in_a_new_order():
+def test_repeat_batches_reshuffles_each_pass():
     sampler = torch.utils.data.DistributedSampler(range(20), 1, 0)
     stream = repeat_batches(torch.utils.data.DataLoader(range(20), 20, sampler=sampler))
     first, second = next(stream).tolist(), next(stream).tolist()

@@ -36,7 +36,7 @@ def breaks(former: str, present: str) -> list[str]:
     ]
 
 
-def test_additions_are_allowed_and_breaks_are_found():
+def test_signature_check_allows_additions_and_detects_breaking_changes():
     assert breaks("x, n=, *, seed=", "x, n=, more=, *, other=, seed=") == []
     assert breaks("x, n=", "x, more=, n=") == breaks("x, n=", "x, *, n=") == ["moved n"]
     assert breaks("x, *, seed=, **options", "x, net") == ["lost seed", "lost **", "requires net"]
@@ -44,7 +44,7 @@ def test_additions_are_allowed_and_breaks_are_found():
 
 
 @pytest.mark.parametrize("release", SNAPSHOTS, ids=lambda path: path.name)
-def test_the_api_is_kept(release):
+def test_released_api_is_backward_compatible(release):
     broken = []
     for name, former in json.loads((release / "api.json").read_text()).items():
         try:
@@ -60,14 +60,14 @@ def test_the_api_is_kept(release):
 
 
 @pytest.mark.parametrize("release", SNAPSHOTS, ids=lambda path: path.name)
-def test_the_config_keys_are_kept(release):
+def test_released_config_keys_still_exist(release):
     former, present = json.loads((release / "config_keys.json").read_text()), config_keys()
     assert former.keys() - present.keys() == set()
     assert [(choice, key) for choice, keys in former.items() for key in keys if key not in present[choice]] == []
 
 
 @pytest.mark.parametrize("package", [graphs, gossip, experiments], ids=lambda package: package.__name__)
-def test_former_names_lead_to_present_ones(package):
+def test_deprecated_names_resolve_to_current_ones(package):
     for homes in package.deprecated.MOVED.values():
         for home in homes:
             assert pkgutil.resolve_name(f"{home}:").__spec__.has_location, f"{home} has moved, too"
@@ -77,7 +77,7 @@ def test_former_names_lead_to_present_ones(package):
 
 
 @pytest.mark.parametrize("package", [graphs, gossip, experiments], ids=lambda package: package.__name__)
-def test_documented_modules_have_moved_without_a_warning(package, monkeypatch):
+def test_moved_documented_modules_import_without_warning(package, monkeypatch):
     for former in package.deprecated.QUIET:
         monkeypatch.delitem(sys.modules, former, raising=False)
         module, home = pkgutil.resolve_name(f"{former}:"), pkgutil.resolve_name(package.deprecated.MOVED[former][0])

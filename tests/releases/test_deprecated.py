@@ -26,7 +26,7 @@ def trained(algorithm, **options):
     return last.x
 
 
-def test_a_former_module_leaves_the_function_of_its_name_alone(monkeypatch):
+def test_importing_deprecated_module_does_not_shadow_same_named_function(monkeypatch):
     monkeypatch.delitem(sys.modules, "gossip.simulate", raising=False)
     with pytest.warns(DeprecationWarning, match=r"Use gossip\.simulation") as caught:
         from gossip.simulate import simulate
@@ -52,7 +52,7 @@ def test_pickles_and_records_find_the_private_names_of_a_moved_module():
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("package", ["graphs", "gossip", "experiments"])
-def test_a_former_module_has_a_file_in_the_project(package):
+def test_deprecated_module_has_valid_file_attribute(package):
     """Programs read it to learn which installation they have imported."""
     for former in importlib.import_module(f"{package}.deprecated").MOVED:
         file = Path(importlib.import_module(former).__file__)
@@ -60,7 +60,7 @@ def test_a_former_module_has_a_file_in_the_project(package):
         assert file.is_relative_to(Path(gossip.__file__).parents[1]), former
 
 
-def test_a_former_command_runs_the_present_one(monkeypatch, tmp_path, capsys):
+def test_deprecated_command_warns_and_runs_its_replacement(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(sys, "argv", ["sweep", str(tmp_path)])
     for name in ("experiments.sweep", "experiments.config.sweep"):
         monkeypatch.delitem(sys.modules, name, raising=False)
@@ -69,7 +69,7 @@ def test_a_former_command_runs_the_present_one(monkeypatch, tmp_path, capsys):
     assert "sweep: no runs" in capsys.readouterr().out
 
 
-def test_an_algorithm_of_the_first_readme():
+def test_algorithm_from_first_readme_warns_and_still_trains():
     with pytest.warns(DeprecationWarning, match="Use gossip.ModelState"):
         from gossip import Rows
     with pytest.warns(DeprecationWarning, match=r"Use (init\(x, net\)|mixes)") as caught:
@@ -120,7 +120,7 @@ FIRST_ALGORITHMS = "AllReduce Choco DeepSqueeze DPSGD EFDPSGD ExactDiffusion Gra
 
 
 @pytest.mark.parametrize("name", FIRST_ALGORITHMS.split())
-def test_init_and_restart_without_net(name):
+def test_init_and_restart_without_net_warn_and_still_work(name):
     algorithm = getattr(gossip, name)(**({"theta": 20.0} if name == "MoniquaSGD" else {}))
     with pytest.warns(DeprecationWarning, match=r"Use init\(x, net\)"):
         state = algorithm.init(X.clone())
@@ -129,7 +129,7 @@ def test_init_and_restart_without_net(name):
     assert torch.equal(algorithm.params(state), X[1:])
 
 
-def test_resend():
+def test_deprecated_resend_warns_and_replays_message():
     net, algorithm = gossip.Network(graphs.as_schedule(graphs.complete(4))), gossip.DPSGD()
     state = algorithm.init(torch.zeros_like(X), net)
     with pytest.warns(DeprecationWarning, match="Use net.replay"):
@@ -139,7 +139,7 @@ def test_resend():
 
 @pytest.mark.parametrize("blocks", [[range(5)], [(0, 3), (1,), (2, 4)]])
 @pytest.mark.parametrize("graph", [graphs.star(5), graphs.one_peer_exponential(5)], ids=["star", "directed"])
-def test_exchange_delivers_and_meters_each_edge(graph, blocks):
+def test_deprecated_exchange_delivers_and_meters_each_edge(graph, blocks):
     def exchange(placement, transport):
         net = gossip.Network(graphs.as_schedule(graph), placement, transport)
         assert torch.equal(net.exchange(net.plan.out_edges.T.float()), net.plan.in_edges.T.float())
@@ -151,7 +151,7 @@ def test_exchange_delivers_and_meters_each_edge(graph, blocks):
 
 
 @pytest.mark.parametrize(("gamma", "expected"), [(None, [1.0, 1.0]), (0.5, [0.5, 1.5])])
-def test_live_without_an_algorithm(gamma, expected, tmp_path):
+def test_live_without_algorithm_warns_and_still_mixes(gamma, expected, tmp_path):
     def work(rank):
         x = torch.full((1, 1), 2.0 * rank)
         worker = gossip.Live(x, graphs.path(2), rank, tmp_path / "store", gamma=gamma, life=0)

@@ -30,7 +30,7 @@ def releases(file: str = ""):
 
 
 @releases()
-def test_a_stored_config_is_what_its_command_composes_today(release):
+def test_upgraded_stored_config_matches_current_config(release):
     for command, stored in json.loads((release / "configs.json").read_text()).items():
         today = resolved(command)
         assert upgrade.upgrade_config(stored) == today == upgrade.upgrade_config(today), command
@@ -50,7 +50,7 @@ def test_a_missing_key_gets_the_default_of_the_chosen_file_only():
 
 @pytest.mark.integration
 @releases()
-def test_a_sweep_is_extended_and_its_runs_are_compared_as_repetitions(release, tmp_path):
+def test_stored_sweep_is_extended_and_grouped_with_new_seeds(release, tmp_path):
     sweep = shutil.copytree(release / "sweep", tmp_path / "sweep")
     program = "from experiments.train import cli; cli()"
     code, output = script(program, tmp_path, "-m", *SWEEP, f"hydra.sweep.dir={sweep}", "seed=0,1")
@@ -65,14 +65,14 @@ def test_a_sweep_is_extended_and_its_runs_are_compared_as_repetitions(release, t
 
 @releases()
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_targets_of_a_stored_config_are_found(release):
+def test_stored_config_targets_instantiate(release):
     config = records.read(release / "sweep" / "0").header["config"]
     assert instantiate(config["task"]).initial().shape == (9610,)
     assert instantiate(config["algorithm"]).compressor == gossip.TopK(0.01)
 
 
 @releases()
-def test_files_of_costs_and_graphs(release):
+def test_stored_cost_and_graph_files_load(release):
     cost = instantiate(options.make_config(["n=2", "cost=file", f"cost.path='{release / 'cost.yaml'}'"])["cost"])
     stored = yaml.safe_load((release / "cost.yaml").read_text())
     assert (cost.links.latency, cost.links.nic) == (stored["links"]["latency"], stored["links"]["nic"])
@@ -86,7 +86,7 @@ def test_files_of_costs_and_graphs(release):
 
 
 @releases("split.json")
-def test_a_split(release):
+def test_stored_partition_file_loads(release):
     task = instantiate(
         options.make_config(["n=4", "partition=file", f"partition.path='{release / 'split.json'}'"])["task"]
     )
@@ -94,7 +94,7 @@ def test_a_split(release):
 
 
 @releases("tokens")
-def test_token_files(release):
+def test_stored_token_files_load(release):
     expected, corpus = json.loads((release / "tokens.expected.json").read_text()), open_corpus(str(release / "tokens"))
     train, val = (file.read(numpy.array([0]), file.count)[0].tolist() for file in (*corpus.train, *corpus.val))
     assert (train + val, corpus.vocabulary) == (expected["tokens"], expected["vocabulary"])
@@ -103,7 +103,7 @@ def test_token_files(release):
 
 @pytest.mark.integration
 @releases("tuned")
-def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatch):
+def test_stored_tuning_search_resumes_and_its_recipe_loads(release, tmp_path, monkeypatch):
     (recipe,), (trials,) = (release / "tuned").glob("*.yaml"), (release / "tuned").glob("*.jsonl")
     assert options.make_config([f"recipe={recipe}"])["rounds"] == 9
     shutil.copytree(release / "tuned", tmp_path / "tuned")
@@ -116,7 +116,7 @@ def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatc
 
 
 @releases("plan")
-def test_the_recipe_and_the_candidates_of_a_plan_are_read(release):
+def test_stored_plan_recipe_and_candidates_load(release):
     config = options.make_config([f"recipe={release / 'plan' / 'planned.yaml'}"])
     assert (config["n"], config["overlap"], config["optimizer"]["lr"]) == (4, True, 0.2)
     assert isinstance(instantiate(config["algorithm"]), gossip.Choco | gossip.CorrectedChoco)
@@ -126,20 +126,20 @@ def test_the_recipe_and_the_candidates_of_a_plan_are_read(release):
 
 @pytest.mark.slow
 @releases("plan")
-def test_a_plan_is_checked(release, tmp_path, capsys):
+def test_plan_check_runs_on_stored_plan(release, tmp_path, capsys):
     folder = shutil.copytree(release / "plan", tmp_path / "plan")
     assert plan.main(["check", str(folder)]) == 0
     assert capsys.readouterr().out.count("measured") == len(json.loads((folder / "plan.json").read_text())["runs"])
 
 
-def test_a_sweep_continues_with_the_former_seed_of_its_schedule():
+def test_sweep_extension_accepts_old_default_schedule_seed():
     former = ["schedule=matchings", "seed=0,1"]
     assert extending.is_extension([*former, "schedule.seed=0"], former)
     assert not extending.is_extension([*former, "schedule.seed=1"], former)
 
 
 @releases("benchmark")
-def test_results_of_the_benchmark(release, tmp_path):
+def test_stored_benchmark_results_load(release, tmp_path):
     stored = [json.loads(line) for line in (release / "benchmark" / "images_8.jsonl").read_text().splitlines()]
     found = results.load_results("images_8", release / "benchmark")
     results.save_results(found, tmp_path / "images_8.jsonl")

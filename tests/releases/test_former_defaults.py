@@ -34,7 +34,7 @@ def assert_as_expected(folder, expected):
 @pytest.mark.integration
 @CASES
 @pytest.mark.filterwarnings("ignore:The code has changed since this sweep began")
-def test_a_sweep_is_extended_by_its_own_command_and_repeats_its_setting(name, here, tmp_path):
+def test_extended_sweep_keeps_old_defaults(name, here, tmp_path):
     expected = unpack(name, tmp_path)
     stored = {file.read_bytes() for file in tmp_path.glob(f"sweep/*/{records.METRICS}")}
     for seeds in ("1", "2,1"):
@@ -47,7 +47,7 @@ def test_a_sweep_is_extended_by_its_own_command_and_repeats_its_setting(name, he
 
 @pytest.mark.integration
 @CASES
-def test_a_run_is_resumed_by_its_own_options_and_once_more(name, here, tmp_path, capsys):
+def test_run_keeps_old_defaults_across_two_resumes(name, here, tmp_path, capsys):
     expected = unpack(name, tmp_path)
     for number, algorithm in enumerate(former_runs.CASES[name][2].split(",")):
         words = [*former_runs.options(name), f"algorithm={algorithm}", "seed=1"]
@@ -60,7 +60,7 @@ def test_a_run_is_resumed_by_its_own_options_and_once_more(name, here, tmp_path,
 
 
 @pytest.mark.integration
-def test_a_checkpoint_without_its_record_is_resumed_alike(tmp_path):
+def test_checkpoint_without_record_resumes_with_old_defaults(tmp_path):
     expected = unpack("optional_compressor", tmp_path)
     (tmp_path / "alone").mkdir()
     shutil.copy(tmp_path / "sweep" / "1" / "checkpoint.pt", tmp_path / "alone")
@@ -72,7 +72,7 @@ def test_a_checkpoint_without_its_record_is_resumed_alike(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_run_without_a_compressor_is_not_resumed_with_one(tmp_path):
+def test_resuming_uncompressed_run_with_compressor_raises(tmp_path):
     words = ["task=quadratic", "n=4", "algorithm=diloco", "track=off", "progress=false"]
     run(make_config([*words, "rounds=1", "checkpoint_every=1"]), tmp_path / "first")
     with pytest.raises(gossip.CheckpointError, match="Resume with compressor=identity"):
@@ -80,7 +80,7 @@ def test_a_run_without_a_compressor_is_not_resumed_with_one(tmp_path):
 
 
 @pytest.mark.integration
-def test_pooled_statistics_are_read_and_exported_as_such_unless_an_option_overrules_them(here, tmp_path, capsys):
+def test_legacy_run_keeps_batchnorm_pool_unless_overridden(here, tmp_path, capsys):
     unpack("batchnorm", tmp_path)
     assert records.read(tmp_path / "sweep" / "0").config["batchnorm"] == "pool"
     words = [*former_runs.options("batchnorm"), "seed=1"]
@@ -107,14 +107,14 @@ def test_pooled_statistics_are_read_and_exported_as_such_unless_an_option_overru
         ("task=python task.path=mine.py", "pool"),
     ],
 )
-def test_only_a_model_that_may_have_batchnorm_is_read_as_pooled(options, read_as):
+def test_upgrade_sets_batchnorm_pool_only_for_models_that_may_have_batchnorm(options, read_as):
     stored = make_config(options.split())
     del stored["batchnorm"]
     assert upgrade.upgrade_config(stored)["batchnorm"] == read_as
 
 
 @pytest.mark.integration
-def test_a_refused_extension_changes_nothing_and_the_option_that_an_error_asks_for_is_taken(here, tmp_path):
+def test_rejected_sweep_extension_changes_no_files_and_suggested_override_works(here, tmp_path):
     """As for a study whose file has changed since."""
 
     def sweep(*words):

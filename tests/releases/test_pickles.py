@@ -18,7 +18,7 @@ CASES = {
 }
 
 
-def test_every_stored_pickle_is_tried():
+def test_every_stored_pickle_has_a_test_case():
     assert {expression for stored in STORED.values() for expression in stored} == CASES.keys()
 
 

@@ -82,7 +82,7 @@ def test_no_dataclass_has_a_new_positional_field(release):
 
 
 @releases(4)
-def test_a_subclass_may_have_the_name_of_a_new_field(release):
+def test_subclass_fields_may_shadow_new_fields(release):
     wrong = []
     for cls, parameters in read_classes(release)[0].items():
         if dataclasses.is_dataclass(cls) and cls.__name__ not in RESULTS:
@@ -121,7 +121,7 @@ def list_new_members(methods):
 
 @pytest.mark.filterwarnings("ignore:.*has the name of a flag")
 @pytest.mark.parametrize("name", [name for name in list_new_members(False) if name != "compresses_by_default"])
-def test_an_option_may_have_the_name_of_a_new_flag(name):
+def test_subclass_option_may_shadow_new_flag(name):
     options = [(name, tuple), ("scale", float), ("optimizer", Any, gossip.sgd)]
     methods = {key: vars(Plain)[key] for key in ("init", "compute", "mixes")}
     cls = dataclasses.make_dataclass("Mine", options, bases=(gossip.Algorithm,), namespace=methods, frozen=True)
@@ -132,7 +132,7 @@ def test_an_option_may_have_the_name_of_a_new_flag(name):
 
 
 @pytest.mark.parametrize("name", list_new_members(True))
-def test_a_method_with_other_arguments_may_have_the_name_of_a_new_one(name):
+def test_subclass_method_clashing_with_new_method_warns_and_still_works(name):
     with pytest.warns(DeprecationWarning, match=f"Mine.{name} has the name of a method"):
         cls = type("Mine", (gossip.Choco,), {name: lambda self, *, step: step + 1})
     options = {"compressor": gossip.Sign(), "gamma": 0.2}
@@ -180,7 +180,7 @@ class Hot(gossip.Cost):
     throttle: float = 1.0
 
 
-def test_a_positional_value_that_changed_its_field_warns():
+def test_positional_argument_that_now_binds_to_another_field_warns():
     parts = gossip.work.Constant(0.1), gossip.Links(), "ring"
     with pytest.warns(UserWarning, match="Argument 4 of Hot sets processing.* went to throttle") as caught:
         assert Hot(*parts, 3.0) == Hot(*parts, processing=3.0)
@@ -191,7 +191,7 @@ def test_a_positional_value_that_changed_its_field_warns():
 
 
 @pytest.mark.parametrize("base", FORMER_FIELD_COUNTS, ids=lambda cls: cls.__name__)
-def test_each_class_with_a_later_positional_field_warns(base):
+def test_each_class_with_added_positional_field_warns(base):
     frozen, (count,) = base.__dataclass_params__.frozen, FORMER_FIELD_COUNTS[base]
     namespace = {"__post_init__": lambda *_: None}
     cls = dataclasses.make_dataclass("Mine", [("own", int, 0)], bases=(base,), namespace=namespace, frozen=frozen)
@@ -200,7 +200,7 @@ def test_each_class_with_a_later_positional_field_warns(base):
         cls(*[None] * (count + 1))
 
 
-def test_an_instance_reads_its_own_value_of_a_new_property():
+def test_shadowable_property_is_overridden_per_instance():
     class Mine(gossip.DiLoCo):
         pass
 
@@ -214,7 +214,7 @@ def test_an_instance_reads_its_own_value_of_a_new_property():
 
 
 @pytest.mark.parametrize("value", [0.0, 0.5, "satellite", None])
-def test_a_cost_may_have_its_own_field_relay(value):
+def test_cost_subclass_field_named_relay_warns_and_still_works(value):
     with pytest.warns(UserWarning, match="Mine.relay has the name of a field that gossip.Cost") as caught:
 
         @dataclass(frozen=True)
@@ -233,7 +233,7 @@ def test_a_cost_may_have_its_own_field_relay(value):
 
 
 @pytest.mark.parametrize("value", ["fp16", torch.float32, 8])
-def test_an_all_reduce_may_have_its_own_field_message_dtype(value):
+def test_all_reduce_subclass_field_named_message_dtype_warns_and_still_works(value):
     with pytest.warns(UserWarning, match="Mine.message_dtype has the name of a field that gossip.AllReduce"):
         cls = dataclasses.make_dataclass(
             "Mine", [("message_dtype", Any, value)], bases=(gossip.AllReduce,), frozen=True
@@ -255,7 +255,7 @@ def test_a_subclass_may_change_the_default_of_a_new_field():
     assert Mine().relay is False
 
 
-def test_an_own_momenta_leaves_the_flag_of_the_base_class():
+def test_subclass_field_named_momenta_does_not_override_base_flag():
     @dataclass(frozen=True)
     class Mine(gossip.ExactDiffusion):
         momenta: tuple = (0.0, 0.9)
@@ -272,7 +272,7 @@ def test_an_option_that_is_read_as_a_flag_warns(name, value):
         dataclasses.make_dataclass("Mine", [(name, int, value)], bases=(Plain,), frozen=True)
 
 
-def test_a_getter_warns_unless_it_is_plainly_meant_as_an_override():
+def test_accidental_getter_override_warns():
     with pytest.warns(UserWarning, match="Decaying.get_gamma overrides") as caught:
 
         class Decaying(gossip.Choco):
@@ -294,7 +294,7 @@ def test_a_getter_warns_unless_it_is_plainly_meant_as_an_override():
 
 
 @pytest.mark.filterwarnings("ignore:LocalOptimizer.heal is deprecated")
-def test_an_override_of_heal_is_called():
+def test_override_of_deprecated_heal_is_still_called():
     calls = []
     with pytest.warns(DeprecationWarning, match="Healing.heal .* reset_nonfinite"):
 
@@ -317,7 +317,7 @@ def test_an_override_of_heal_is_called():
     assert torch.equal(found, expected)
 
 
-def test_an_override_of_room_is_called():
+def test_override_of_deprecated_room_is_still_called():
     with pytest.warns(DeprecationWarning, match="Mine.room .* scratch"):
 
         class Mine(gossip.Network):
@@ -332,7 +332,7 @@ def test_an_override_that_is_no_longer_called_names_its_successor():
         type("Mine", (gossip.GossipOptimizer,), {"misfit": lambda self, state_dict: ""})
 
 
-def test_each_calls_an_override_of_each_in_parts():
+def test_oracle_each_calls_overridden_each_in_parts():
     class Mine(gossip.Oracle):
         def each_in_parts(self, *args):
             g, losses = super().each_in_parts(*args)
@@ -375,20 +375,20 @@ def largest_norm(algorithm, **options):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_the_command_clips_as_in_0_3_0(here, accumulate):
+def test_cli_keeps_per_example_clipping_for_0_3_0_private_subclass(here, accumulate):
     with pytest.warns(DeprecationWarning, match="Private gets per-example clipping"):
         assert largest_norm(Private(), accumulate=accumulate) <= 0.01
     assert largest_norm(Public(), accumulate=accumulate) > 0.1
 
 
 @pytest.mark.integration
-def test_no_entry_point_trains_it_unclipped_in_silence(here):
+def test_every_entry_point_warns_if_private_subclass_is_not_clipped(here):
     for run in (train, freeze_in_loop, partial(largest_norm, batch=16)):
         with pytest.warns(UserWarning, match="Private has batch=32 and clip=0.01, but nothing here clips"):
             run(Private())
 
 
-def test_a_subclass_of_by_role_with_its_own_kernels_is_warned_and_keeps_its_parameters():
+def test_by_role_subclass_field_named_kernels_warns_and_keeps_param_groups():
     with pytest.warns(UserWarning, match="Mine.kernels has the name of a field"):
 
         @dataclasses.dataclass(frozen=True)

@@ -18,7 +18,7 @@ def marked(row):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("row", [marked(row) for row in manual.ROWS])
-def test_a_row_is_what_the_code_gives(row, tmp_path, monkeypatch):
+def test_documented_table_row_matches_computed_result(row, tmp_path, monkeypatch):
     if row.data:
         require(row.data)
     monkeypatch.chdir(tmp_path)  # where the scripts remember their runs
@@ -26,7 +26,7 @@ def test_a_row_is_what_the_code_gives(row, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("page", sorted({file.stem for file in tables.FOLDER.glob("*.md")} - NOT_SIMULATED))
-def test_every_row_is_checked_and_every_table_by_make_test(page):
+def test_every_table_row_has_a_check_and_every_table_a_quick_one(page):
     for section, (_, *printed) in tables.tables(page).items():
         if (page, section) not in NOT_RESULTS:
             rows = [row for row in manual.ROWS if (row.page, row.section) == (page, section)]
@@ -34,7 +34,7 @@ def test_every_row_is_checked_and_every_table_by_make_test(page):
             assert rows[0].stored or {cells[0] for cells in printed} - HEADS == {row.label for row in rows}
 
 
-def test_a_stale_number_is_found():
+def test_check_detects_stale_number():
     row = next(row for row in manual.ROWS if (row.section, row.label) == ("A killed worker", "killed"))
     accuracy, tolerance = row.expected()["IID data"], {"abs": 0.5}
     assert not manual.differences(row._replace(compute=lambda: {"IID data": (accuracy + 0.4, tolerance)}))

@@ -7,12 +7,12 @@ from tests.results import small_runs
 COMMANDS, KEPT = small_runs.commands(), small_runs.load()
 
 
-def test_every_run_has_its_numbers():
+def test_every_run_has_reference_metrics():
     assert list(KEPT) == list(COMMANDS)
     assert all({"consensus/distance", "bits"} < set(numbers) for numbers in KEPT.values())
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_a_run_ends_at_its_kept_numbers(name):
+def test_final_metrics_match_reference(name):
     found = small_runs.compute(COMMANDS[name])
     assert small_runs.agree(found, KEPT[name]), f"{KEPT[name]} has become {found}"

@@ -46,7 +46,7 @@ def connects(number, size, store, kind):
 
 
 @emulated_only
-def test_a_process_takes_the_gpu_of_its_local_rank_unless_it_has_one(tmp_path):
+def test_process_defaults_to_gpu_of_its_local_rank(tmp_path):
     assert values(launch_on_accelerator(connects, len(LAUNCHES), tmp_path)) == [index for *_, index in LAUNCHES]
 
 
@@ -59,7 +59,7 @@ def shares(rank, size, store, kind):
 
 
 @emulated_only
-def test_processes_that_share_a_gpu_take_gloo(tmp_path):
+def test_processes_that_share_a_gpu_use_gloo(tmp_path):
     assert values(launch_on_accelerator(shares, 3, tmp_path, devices=2)) == ["gloo"] * 3
 
 
@@ -86,7 +86,7 @@ def sweeps(job, size, store, kind, folder):
 
 
 @emulated_only
-def test_a_job_of_a_sweep_takes_the_gpus_that_are_free(tmp_path):
+def test_sweep_jobs_use_free_gpus(tmp_path):
     assert values(launch_on_accelerator(sweeps, 3, tmp_path, tmp_path)) == [[0, 1], [2, 3], [2]]
 
 
@@ -150,7 +150,7 @@ def at_rank(folder):
     print(gossip.local_device().index, *said)
 
 
-def test_the_command_takes_nccl_under_torchrun(tmp_path):
+def test_cli_uses_nccl_under_torchrun(tmp_path):
     require(nccl_ranks=2)
     assert under_torchrun(2, tmp_path, at_rank, tmp_path) == [
         "0 backend: nccl, as each process has its own GPU\n",
@@ -174,5 +174,5 @@ def lacks(rank, size, store, kind, folder):
 
 
 @emulated_only
-def test_a_laptop_refuses_what_it_lacks_and_its_run_resumes_on_the_cpu(tmp_path):
+def test_limited_device_rejects_unsupported_options_and_run_resumes_on_cpu(tmp_path):
     values(launch_on_accelerator(lacks, 1, tmp_path, tmp_path, devices=1, float64=False))

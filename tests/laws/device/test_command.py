@@ -195,6 +195,6 @@ def failures_with(tmp_path_factory):
 @pytest.mark.parametrize(
     ("setting", "name"), [slow_unless(is_quick(s, name), s, name) for s in SETTINGS for name in CASES]
 )
-def test_the_device_equals_the_cpu(failures_with, setting, name):
+def test_cli_results_on_device_match_cpu(failures_with, setting, name):
     text = failures_with(setting, is_quick(setting, name))[name]
     assert not text, text

@@ -9,7 +9,7 @@ from tests.support.accelerator import emulated_only
 pytestmark = [pytest.mark.integration, emulated_only]
 
 
-def test_a_step_under_nccl_takes_few_kernels_and_one_read():
+def test_nccl_step_launches_few_kernels_and_syncs_once():
     for name, counts in counted("nccl", 6 * TILE).items():
         assert counts["kernels"] <= 150, name
         assert (counts["waits"], counts["transfers"]) == (1, 1), name

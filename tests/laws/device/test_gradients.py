@@ -219,7 +219,7 @@ def failures(tmp_path_factory):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", CASES)
-def test_all_workers_together_get_the_results_of_each_alone(name, failures):
+def test_batched_gradients_match_per_worker_gradients(name, failures):
     assert not failures[name], failures[name]
 
 
@@ -229,7 +229,7 @@ def test_a_failed_pass_uses_up_no_dropout_masks(keyed):
 
 
 @pytest.mark.parametrize("name", BATCHED)
-def test_the_casts_follow_the_lists_of_another_device(name):
+def test_learned_casts_under_vmap_match_autocast(name):
     model, _, inputs, _ = setting(BATCHED[name], "cpu")
     seen, casts = watch(model), Casts(torch.device("cpu"), torch.bfloat16)
     with torch.autocast("cpu", torch.bfloat16):
@@ -243,7 +243,7 @@ def test_the_casts_follow_the_lists_of_another_device(name):
     assert seen == expected
 
 
-def test_a_call_that_the_trial_pass_did_not_make_is_refused():
+def test_casts_reject_op_not_seen_in_trial_pass():
     with Casts(torch.device("cpu"), torch.bfloat16).applied(), pytest.raises(RuntimeError, match="trial pass"):
         torch.ones(2, 2) @ torch.ones(2, 2)
 
@@ -255,7 +255,7 @@ def test_a_call_that_the_trial_pass_did_not_make_is_refused():
         "GET was unable to find an engine to execute this computation",
     ],
 )
-def test_cudnn_errors_about_memory_halve_the_pass(text):
+def test_cudnn_memory_errors_halve_workers_per_pass(text):
     def compute(block):
         if block.stop - block.start > 4:
             raise RuntimeError(text)

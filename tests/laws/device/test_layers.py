@@ -125,7 +125,7 @@ def failures(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_layers_together_equal_each_alone(name, failures):
+def test_batched_layer_compression_matches_per_layer(name, failures):
     assert not failures[name], failures[name]
 
 
@@ -157,7 +157,7 @@ def count_rounds(rank, size, store, kind):
 
 
 @emulated_only
-def test_the_waits_of_a_round_grow_neither_with_the_layers_nor_with_the_workers(tmp_path):
+def test_host_syncs_per_round_do_not_grow_with_layers_or_workers(tmp_path):
     for name, (few, more, others) in values(launch_on_accelerator(count_rounds, 1, tmp_path))[0].items():
         assert few["waits"] == more["waits"] == others["waits"] == 1, name
         if "LowRank" not in name and "WarmUp" not in name:  # the memory of each layer is a tensor of its own
@@ -183,6 +183,6 @@ def count_wrapped(rank, size, store, kind):
 
 
 @emulated_only
-def test_the_waits_of_a_wrapped_step_do_not_grow_with_the_layers(tmp_path):
+def test_host_syncs_per_wrapped_step_do_not_grow_with_layers(tmp_path):
     for name, (few, more) in values(launch_on_accelerator(count_wrapped, 2, tmp_path))[0].items():
         assert few == more, name

@@ -233,7 +233,7 @@ DEVICE_CASES |= {f"bf16: {name}": (check_mixed_precision, name) for name in ("Dr
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_on_the_cpu(name):
+def test_random_masks_match_loop_or_fall_back_on_cpu(name):
     check, *arguments = CASES[name]
     check(*arguments, "cpu")
 
@@ -249,7 +249,7 @@ def failures(tmp_path_factory):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", DEVICE_CASES)
-def test_on_an_accelerator(name, failures):
+def test_random_masks_match_loop_or_fall_back_on_accelerator(name, failures):
     assert not failures[name], failures[name]
 
 

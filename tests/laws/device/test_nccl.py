@@ -47,7 +47,7 @@ def loses(rank, size, store, kind, steps, options):
     [(0, {}), (1, {}), (1, {"algorithm": gossip.AllReduce()})],
     ids=["at once", "later", "average"],
 )
-def test_a_lost_worker_is_a_peer_error(tmp_path, steps, options):
+def test_dead_worker_raises_peer_error(tmp_path, steps, options):
     survivor, _ = launch_on_accelerator(loses, 2, tmp_path, steps, options, nccl=True)
     assert "PeerError: rank 0 lost" in survivor.error
     assert "NCCL's rule" not in survivor.error
@@ -80,7 +80,7 @@ def stalls(rank, size, store, kind):
 
 
 @emulated_only
-def test_a_transfer_that_never_ends_is_a_peer_error(tmp_path):
+def test_stalled_transfer_raises_peer_error(tmp_path):
     values(launch_on_accelerator(stalls, 2, tmp_path, nccl=True))
 
 
@@ -92,7 +92,7 @@ def out_of_step(rank, size, store, kind):
 
 
 @emulated_only
-def test_messages_of_different_lengths_are_refused_before_they_are_used(tmp_path):
+def test_message_length_mismatch_raises_before_use(tmp_path):
     outcomes = launch_on_accelerator(out_of_step, 2, tmp_path, nccl=True)
     assert any(outcome.exitcode == 0 for outcome in outcomes), outcomes  # the other may notice its end first
 
@@ -135,7 +135,7 @@ def own_group(rank, size, store, kind):
     return found
 
 
-def test_the_group_and_the_device_of_the_user_are_kept(tmp_path):
+def test_user_process_group_and_device_are_kept(tmp_path):
     assert values(launch_on_accelerator(own_group, 2, tmp_path, nccl=True)) == [("nccl", True, 2.0, 1.5)] * 2
 
 
@@ -168,7 +168,7 @@ def stages(rank, size, store, kind):
 
 
 @emulated_only
-def test_what_nccl_cannot_do_goes_through_gloo_and_is_said_once(tmp_path):
+def test_unsupported_features_fall_back_to_gloo_and_log_once(tmp_path):
     found, _ = values(launch_on_accelerator(stages, 2, tmp_path, nccl=True))
     assert found.pop("") == (3, [])
     for reason, (transfers, lines) in found.items():
@@ -196,7 +196,7 @@ def brings_a_group(rank, size, store, kind):
     return result
 
 
-def test_the_transport_registers_no_group_beside_a_default_group_of_nccl(tmp_path):
+def test_transport_registers_no_extra_group_with_nccl_default_group(tmp_path):
     found = values(launch_on_accelerator(brings_a_group, 2, tmp_path, nccl=True))
     assert found == [(1.5, "gloo", [])] * 2
 
@@ -244,7 +244,7 @@ def overlaps_hops(rank, size, store, kind):
     return said, models
 
 
-def test_a_hop_that_overlap_cannot_hide_is_named_once(tmp_path):
+def test_non_overlapped_second_all_reduce_phase_is_logged_once(tmp_path):
     (said, models), _ = values(launch_on_accelerator(overlaps_hops, 2, tmp_path, nccl=True))
     (notice,) = (line for line in said if "overlap does not hide the second hop" in line)
     assert said.index("graph") < said.index(notice)

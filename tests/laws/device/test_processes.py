@@ -301,7 +301,7 @@ def results_with(tmp_path_factory):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("setting", "name"), [slow_unless(is_quick(*run), *run) for run in RUNS])
-def test_the_device_equals_the_cpu(results_with, results_on_cpu, setting, name):
+def test_multiprocess_results_on_device_match_cpu(results_with, results_on_cpu, setting, name):
     quick = is_quick(setting, name)
     on_cpu, on_device = results_on_cpu(quick), results_with(setting, quick)
     errors = [results[name] for results in on_cpu + on_device if isinstance(results[name], str)]
@@ -327,7 +327,7 @@ def trains_on_device(rank, n, folder, note, **connect):
 
 
 @pytest.mark.integration
-def test_a_newcomer_gets_the_state_onto_its_device(tmp_path):
+def test_joining_worker_receives_state_on_its_device(tmp_path):
     require()
     with Cluster(tmp_path, 3, trains_on_device) as cluster:
         cluster.found(0, 1)

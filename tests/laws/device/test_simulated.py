@@ -136,6 +136,6 @@ def failures_with(tmp_path_factory):
 @pytest.mark.parametrize(
     ("setting", "name"), [slow_unless(REAL or s == "no float64", s, name) for s in NAMES for name in NAMES[s]]
 )
-def test_the_device_equals_the_cpu(failures_with, setting, name):
+def test_simulated_results_on_device_match_cpu(failures_with, setting, name):
     text = failures_with(setting)[name]
     assert not text, text

@@ -43,7 +43,7 @@ def train_on_side_streams(rank, size, store, kind):
 
 
 @pytest.mark.integration
-def test_exchanges_follow_the_loop_from_stream_to_stream(tmp_path):
+def test_live_exchanges_use_current_stream_of_training_loop(tmp_path):
     for found in values(launch_on_accelerator(train_on_side_streams, 2, tmp_path)):
         assert len({stream for stream, _ in found}) == 3
         assert [seen for _, seen in found] == [{stream} for stream, _ in found]

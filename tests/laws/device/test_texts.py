@@ -84,5 +84,5 @@ def failures(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", selected(CASES))
-def test_padded_texts_stay_in_one_pass(name, failures):
+def test_padded_texts_are_batched_across_workers_and_match_cpu(name, failures):
     assert not failures[name], failures[name]

@@ -8,7 +8,7 @@ from tests.support.accelerator import emulated_only
 
 @pytest.mark.integration
 @emulated_only
-def test_an_exchange_reads_and_writes_few_model_sizes():
+def test_compressed_exchange_has_bounded_memory_traffic():
     sizes = counted()
     assert 7 < sizes["CHOCO, signs in blocks"] < 22
     assert 7 < sizes["DiLoCo, 2 bits"] < 44

@@ -158,24 +158,24 @@ def test_parameters_are_aligned_and_train_as_on_the_cpu_whatever_the_default_dev
             assert_equal(found, rank[name, True][0])
 
 
-def test_a_local_step_does_not_wait(ranks):
+def test_local_step_has_no_host_sync(ranks):
     assert [rank["local step"]["waits"] for rank in ranks] == [0, 0]
 
 
 @pytest.mark.parametrize("through_data", [False, True])
-def test_weights_that_are_loaded_between_local_steps_stay_and_are_equal(ranks, through_data):
+def test_weights_loaded_between_local_steps_persist_and_match_across_ranks(ranks, through_data):
     (first, loaded), (second, _) = (rank["reload", through_data] for rank in ranks)
     assert torch.equal(first, second)
     assert (first - loaded).abs().max() < 0.01
 
 
-def test_ranks_that_stay_on_the_first_gpu_are_told(ranks):
+def test_ranks_sharing_first_gpu_warn_about_idle_gpus(ranks):
     (first,), (second,) = (rank["shared"] for rank in ranks)
     assert "2 ranks share the GPU gpu:0 while others of this host are idle" in first
     assert "stays on gpu:0 and leaves its own gpu:1 idle" in second
     assert [rank["own"] for rank in ranks] == [[], []]
 
 
-def test_messages_to_all_say_once_that_they_go_through_gloo(ranks):
+def test_messages_to_all_workers_log_gloo_fallback_once(ranks):
     (notice,) = ranks[0]["to all"]
     assert "through gloo instead of NCCL: messages to all workers" in notice

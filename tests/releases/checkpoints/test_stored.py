@@ -38,7 +38,7 @@ def test_the_command_resumes(stored, tmp_path, release, name):
 
 
 @pytest.mark.integration
-def test_the_command_takes_the_file_of_a_training_loop_of_version_1(stored, tmp_path):
+def test_cli_resumes_version_1_training_loop_checkpoint(stored, tmp_path):
     (tmp_path / "checkpoint.pt").write_bytes((stored[1] / "dpsgd.pt").read_bytes())
     runs.command(tmp_path / "run", "task.d=24", "rounds=5", "evaluate_every=1", f"resume={tmp_path}")
     assert [row["round"] for row in records.read(tmp_path / "run").rows] == [runs.MIDDLE + 1, 5]
@@ -95,14 +95,14 @@ def test_the_average_model_is_exported(stored, release):
 
 
 @pytest.mark.parametrize("release", RELEASES[2:])
-def test_an_export_opens_and_is_still_that_of_its_sharded_checkpoint(stored, release):
+def test_stored_export_loads_and_matches_its_sharded_checkpoint(stored, release):
     exported = torch.load(stored[release] / "export.pt")
     runs.network().load_state_dict(exported)
     assert "parts" in torch.load(stored[release] / "sharded.pt")
     assert_close(gossip.export(stored[release] / "sharded.pt"), exported)
 
 
-def test_channels_last_moments_of_version_2_get_their_axes_back(stored, tmp_path):
+def test_version_2_channels_last_momentum_loads_in_correct_order(stored, tmp_path):
     """That release could write this file, but not resume from it."""
     transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
     try:
