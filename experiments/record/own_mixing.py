@@ -5,16 +5,22 @@ graph. It drops the graph once the algorithm has communicated without it, and ge
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from experiments.record.effective import OWN_MIXING, uses_graph
 
 if TYPE_CHECKING:
-    from experiments.record.tracking import NullTracker
-    from experiments.record.writing import Writer
     from gossip import Algorithm
 
 _WITHOUT_GRAPH = {OWN_MIXING: True, "mixing": None, "spectral_gap": None}
+
+
+class HeaderSink(Protocol):
+    """A record's writer or a tracker, which holds a copy of the header."""
+
+    def replace_header(self, header: Mapping[str, Any]) -> None:
+        """Replace that copy."""
+        ...
 
 
 class UsedLinks(NamedTuple):
@@ -67,7 +73,7 @@ class MixingHeader:
             had_own_mixing = stored_header.get(OWN_MIXING) is True
             self._used = merge_used_links([self._used, UsedLinks(graph=not had_own_mixing, own=had_own_mixing)])
 
-    def update(self, used: UsedLinks, sinks: Iterable["Writer | NullTracker"]) -> None:
+    def update(self, used: UsedLinks, sinks: Iterable[HeaderSink]) -> None:
         """Add links that the run has used. If that changes the header, replace it in the record and in the tracker."""
         was_graph_unused = self._is_graph_unused
         self._used = merge_used_links([self._used, used])
