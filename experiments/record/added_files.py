@@ -1,8 +1,8 @@
 """Remembers the files that runs have added to their data folders, such as caches, so that these do not count as data.
 
-A run with user code *watches* its data folders. It stores the names of their data files in a file that it keeps locked. Any other
-file that is seen there before the watch ends was added. This also holds for other processes, whose jobs run at the same time. The
-run keeps touching that file, so that after a kill its time tells the run's files from those that the user has added since.
+A run with user code *watches* its data folders. It lists their data files in a watch file, which it keeps locked. Any other file
+that appears in such a folder before the watch ends counts as added, also for jobs that run in other processes at the same time.
+The run touches its watch file regularly. If the run is killed, the last touch separates its files from those added by the user.
 
 An added file is remembered by a stamp of its name, inode, size and time of modification. So it stays an added file if the
 folder is renamed, and it becomes data if it is edited between runs. Nothing is written into the user's folder.
@@ -38,7 +38,7 @@ _announced: set[str] = set()
 
 @contextlib.contextmanager
 def watch(root: str, list_files: Callable[[str], Sequence[File]]) -> Iterator[None]:
-    """Take the files that appear in a folder during this block as added by the run. The folder need not exist yet."""
+    """Treat the files that appear in `root` within this context as added by the run. The folder need not exist yet."""
     root = os.path.realpath(root)
     if root in _watched.get():
         yield
@@ -48,7 +48,7 @@ def watch(root: str, list_files: Callable[[str], Sequence[File]]) -> Iterator[No
         try:
             stack.enter_context(_publish_watch(root, data))
         except OSError as error:
-            log.info("other runs cannot learn what this one adds to %s: %s", root, error)
+            log.info("cannot tell other runs which files this run adds to %s: %s", root, error)
         token = _watched.set(_watched.get() | {root})
         try:
             yield
@@ -58,7 +58,7 @@ def watch(root: str, list_files: Callable[[str], Sequence[File]]) -> Iterator[No
 
 
 def leave_out(root: str, files: Sequence[File]) -> list[File]:
-    """These files of a folder, without those that runs have added."""
+    """Return the `files` of the folder `root` without those that runs have added. Also clean up the watches of killed runs."""
     root = os.path.realpath(root)
     added: set[File] = set()
     for path in _find_store().glob(f"{_hash(root)}.*.json"):
@@ -73,23 +73,24 @@ def leave_out(root: str, files: Sequence[File]) -> list[File]:
             added.update(new)
             _remember(root, new)
             path.unlink()
-    stamps = _read_stamps()  # after the watches, each of which stores its stamps before it ends
-    if names := {stamp.partition(":")[0] for stamp in stamps}:  # these spare a look at each file of a large folder
+    stamps = _read_stamps()  # Read these last, because a watch that ends meanwhile stores its stamps first.
+    # Comparing the names first avoids a `stat` of every file in a large folder.
+    if names := {stamp.partition(":")[0] for stamp in stamps}:
         added.update(file for file in files if _hash(file[0]) in names and _make_stamp(file) in stamps)
     return [file for file in files if file not in added]
 
 
 @contextlib.contextmanager
 def _publish_watch(root: str, data: set[str]) -> Iterator[None]:
+    """Within this context, keep a locked watch file that tells other processes which files in `root` are `data`."""
     path = _find_store() / f"{_hash(root)}.{uuid4().hex}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
     try:
         with path.open("w", encoding="ascii") as handle:
             if fcntl is not None:
                 with contextlib.suppress(OSError):  # the file system has no locks
-                    fcntl.flock(
-                        handle, fcntl.LOCK_EX
-                    )  # before the list is written, without which nobody tries the lock
+                    # Lock before writing: readers test the lock only once they can parse the list.
+                    fcntl.flock(handle, fcntl.LOCK_EX)
             json.dump(sorted(data), handle)
             handle.flush()
             with _keep_touching(path):
@@ -118,7 +119,7 @@ def _keep_touching(path: Path) -> Iterator[None]:
 
 
 def _has_changed_before(file: File, moment: float) -> bool:
-    """Whether a file was last written or moved before this time. Copying can keep the time of modification, but not this one."""
+    """Return whether a file was last written or moved before `moment`. This uses ctime, because a copy can preserve mtime."""
     try:
         return os.stat(file[1]).st_ctime <= moment
     except OSError:
@@ -126,7 +127,7 @@ def _has_changed_before(file: File, moment: float) -> bool:
 
 
 def _is_locked(handle: IO[bytes]) -> bool:
-    """Whether the run of a watch is alive. Without locks, every watch passes for that of a killed run."""
+    """Return whether a watch file is locked, which means that its run is alive. Return False on systems without locks."""
     try:
         if fcntl is not None:
             fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -147,9 +148,9 @@ def _remember(root: str, files: Sequence[File]) -> None:
                 with contextlib.suppress(OSError):  # appending is not atomic on network file systems
                     fcntl.flock(handle, fcntl.LOCK_EX)
             handle.write("".join(f"\n{stamp}" for stamp in new).encode())
-        outcome = "They do not count as data in the identity of a run"
+        outcome = "They do not count as data when deciding whether two runs used the same data"
     except OSError as error:
-        outcome = f"They count as a change of the data, because they cannot be remembered ({error})"
+        outcome = f"They count as a change of the data, because the list of such files cannot be saved ({error})"
     if root not in _announced:
         _announced.add(root)
         example = os.path.normpath(next(iter(new.values())))
@@ -165,7 +166,7 @@ def _read_stamps() -> set[str]:
 
 
 def _make_stamp(file: File) -> str | None:
-    """None if the file has vanished, as a temporary one does."""
+    """Return a hash of a file's name, inode, size and mtime, or None if the file has vanished, as temporary files do."""
     name, path = file
     try:
         stat = os.stat(path)

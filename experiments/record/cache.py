@@ -1,8 +1,8 @@
 """Caches the columns of a long record beside it, so that the next comparison need not parse a thousand lines of JSON again.
 
 `.columns` holds a line of JSON (the result of `records.read` without its numbers, and the stamp of both files) and then the
-columns, eight bytes per number. The stamp has the files' inode numbers and the times of their last change, which nobody can
-choose. So a cache of a changed record, or one that came with somebody else's folder, is never used but written anew.
+columns, eight bytes per number. The stamp has the files' inode numbers and the times of their last change, which cannot be
+forged. So the cache of a changed record, or one that came with somebody else's folder, is never used but rewritten.
 """
 
 import contextlib
@@ -22,13 +22,13 @@ from experiments.record.records import Run
 from experiments.record.settings import decode, encode
 
 CACHE = ".columns"
-MIN_BYTES = 2**16  # bytes; shorter records are not cached
-MIN_PARALLEL_BYTES = 2**27  # bytes of records from which several processes save time
+MIN_BYTES = 2**16  # shorter records are not cached
+MIN_PARALLEL_BYTES = 2**27  # the total size of the records from which several processes save time
 _KINDS = {"i": "<i8", "f": "<f8"}
 
 
 def read(folder: Path) -> Run:
-    """Like `records.read`, but from the cache if it is valid; else the cache is written, if the folder allows it."""
+    """Read a record like `records.read`, but from its cache if that is valid. Otherwise try to cache it, unless it is short."""
     stamp = _read_stamp(folder)
     if stamp is not None:
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
@@ -41,18 +41,18 @@ def read(folder: Path) -> Run:
 
 
 def write_caches(roots: Sequence[str | Path]) -> None:
-    """Write the missing caches under some folders, on all cores, if that saves seconds.
+    """Write the missing caches of the records under `roots` in parallel. Do nothing if there is too little work to gain time.
 
     For commands only: the processes import the main module again, which not every script allows.
     """
-    todo = [
+    uncached = [
         f for root in roots for f in records.find(Path(root)) if not (f / CACHE).exists() and _read_stamp(f) is not None
     ]
     cores = min(load_from_graphs("resources").cores(), 8)
     if (
         cores < 2
-        or sum((f / records.METRICS).stat().st_size for f in todo) < MIN_PARALLEL_BYTES
-        or not os.access(todo[0], os.W_OK)
+        or sum((f / records.METRICS).stat().st_size for f in uncached) < MIN_PARALLEL_BYTES
+        or not os.access(uncached[0], os.W_OK)
     ):
         return
     from concurrent.futures import ProcessPoolExecutor
@@ -62,7 +62,12 @@ def write_caches(roots: Sequence[str | Path]) -> None:
 
     with ProcessPoolExecutor(cores, get_context("spawn")) as pool:
         for _ in tqdm(
-            pool.map(_write_cache, todo, chunksize=8), "reading", len(todo), unit="run", leave=False, disable=None
+            pool.map(_write_cache, uncached, chunksize=8),
+            "reading",
+            len(uncached),
+            unit="run",
+            leave=False,
+            disable=None,
         ):
             pass
 
@@ -73,7 +78,7 @@ def _write_cache(folder: Path) -> None:
 
 
 def _read_stamp(folder: Path) -> list[list[int]] | None:
-    """Identifies the present version of a record; None for a short or missing one."""
+    """Return the file metadata that identify the current version of a record, or None if it is short or missing."""
     try:
         stats = [os.lstat(folder / name) for name in (records.METRICS, records.RUN)]
     except OSError:
@@ -94,12 +99,15 @@ def _pack(run: Run, stamp: list[list[int]]) -> bytes:
 
 
 def _unpack(folder: Path, data: bytes, stamp: list[list[int]]) -> Run:
-    """The run in a cache; raises ValueError, or Python's error for a wrong type, if the data are no cache with this stamp."""
+    """Rebuild a `Run` from the bytes of its cache. Raise `ValueError`, `TypeError` or the like if they are stale or malformed."""
     line, _, _ = data.partition(b"\n")
     description: dict[str, Any] = FAST_DECODER.decode(line.decode())
     if description["stamp"] != stamp:
-        raise ValueError("of another record")
-    count, offset, values, gaps = description["count"], len(line) + 1, {}, {}
+        raise ValueError("the cache belongs to another version of the record")
+    count = description["count"]
+    offset = len(line) + 1
+    values = {}
+    gaps = {}
     for key, kind, _ in description["columns"]:
         values[key] = np.frombuffer(data, _KINDS[kind], count, offset)
         offset += 8 * count
@@ -107,5 +115,5 @@ def _unpack(folder: Path, data: bytes, stamp: list[list[int]]) -> Run:
         gaps[key] = np.frombuffer(data, np.bool_, count, offset)
         offset += count
     if offset != len(data):
-        raise ValueError("it is cut, or too long")
+        raise ValueError("the cache is truncated or too long")
     return Run(folder, decode(description["header"]), Columns(values, gaps), decode(description["status"]))

@@ -11,10 +11,10 @@ from experiments.record.settings import decode
 
 
 class Columns(Mapping[str, NDArray[Any]]):
-    """key → (r,) values of r evaluations, in the order of their rounds; 0 where an evaluation lacks the key.
+    """Maps each metric to an array (r,) of its values in r evaluations, ordered by round. A missing value is stored as 0.
 
     Attributes:
-        gaps: key → (r,) True where the evaluation has the key; only for keys that some evaluations lack.
+        gaps: for each metric that some evaluations lack, a mask (r,) that is True where the evaluation has it.
 
     >>> columns = Columns.of([{"round": 0}, {"round": 10, "loss": 0.5}])
     >>> columns["round"].tolist(), columns.last("loss"), columns.present("loss").tolist(), len(columns.to_dicts())
@@ -22,18 +22,23 @@ class Columns(Mapping[str, NDArray[Any]]):
     """
 
     def __init__(self, values: dict[str, NDArray[Any]], gaps: dict[str, NDArray[np.bool_]]) -> None:
-        self._values, self.gaps = values, gaps
+        self._values = values
+        self.gaps = gaps
 
     @classmethod
     def of(cls, evaluations: Sequence[dict[str, Any]]) -> "Columns":
-        """The columns of some evaluations, in which NaN and infinities may be strings.
+        """Build the columns from a list of evaluations, in which NaN and infinities may be encoded as strings.
 
-        Raises ValueError if a value is no number.
+        Raises:
+            ValueError: a value is not a number.
         """
         headers = dict.fromkeys(map(tuple, evaluations))  # the different tuples of keys
         if len(headers) == 1:
-            return cls(dict(zip(*headers, map(_to_array, zip(*map(dict.values, evaluations))))), {})
-        values, gaps = {}, {}
+            (keys,) = headers
+            columns = zip(*map(dict.values, evaluations))
+            return cls(dict(zip(keys, map(_to_array, columns))), {})
+        values = {}
+        gaps = {}
         for key in dict.fromkeys(key for header in headers for key in header):
             column = [metrics.get(key) for metrics in evaluations]
             if None in column:
@@ -43,7 +48,7 @@ class Columns(Mapping[str, NDArray[Any]]):
         return cls(values, gaps)
 
     def present(self, *keys: str) -> NDArray[np.bool_]:
-        """(r,) whether each evaluation has all of these keys."""
+        """Return a mask (r,) of the evaluations that have all of `keys`."""
         mask = np.full(self.count, all(key in self for key in keys))
         for key in keys:
             if key in self.gaps:
@@ -51,16 +56,16 @@ class Columns(Mapping[str, NDArray[Any]]):
         return mask
 
     def last(self, key: str) -> float | None:
-        """The value in the last evaluation, if it has one."""
+        """Return the value of `key` in the last evaluation, or None if that evaluation lacks it."""
         return self._values[key][-1].item() if self.count and self.present(key)[-1] else None
 
     @property
     def count(self) -> int:
-        """How many evaluations there are."""
+        """The number of evaluations."""
         return len(next(iter(self._values.values()), ()))
 
     def to_dicts(self) -> list[dict[str, float]]:
-        """The evaluations, each with the keys that it has; all NaN are `math.nan`, so that equal ones compare as equal."""
+        """Return one dict per evaluation, without its missing keys. Every NaN is `math.nan`, so that the dicts can be equal."""
         lists = {key: [math.nan if v != v else v for v in column.tolist()] for key, column in self._values.items()}
         gaps = {key: column.tolist() for key, column in self.gaps.items()}
         if not gaps:
@@ -86,6 +91,6 @@ def _to_array(column: Sequence[Any]) -> NDArray[Any]:
     if str in set(map(type, column)):
         column = decode(list(column))
     if others := set(map(type, column)) - {int, float}:
-        raise ValueError(f"a row holds numbers, and no {others.pop().__name__}")
+        raise ValueError(f"metric values must be numbers, got {others.pop().__name__}")
     numbers = np.array(column)
     return numbers if numbers.dtype == np.int64 else numbers.astype(np.float64, copy=False)

@@ -1,10 +1,10 @@
-"""The results that releases have corrected, so that runs from before and after a correction are never taken for repetitions.
+"""Lists the bug fixes that changed results, so that runs from before and after a fix never count as repetitions.
 
-Each release that corrects results begins a new revision. A record's header lists under `revisions` those under which its rounds
-ran: one, or several if it was resumed by a later release. A record without the key has revision 0.
+Each release that corrects results begins a new revision. `revisions` in a record's header lists the revisions under which the run
+trained: one, or several if a later release resumed it. A record without this key has revision 0.
 
-Whether a correction concerns a run is decided by its config alone, as records are read without running anything that they name.
-Where the config cannot tell, as for a user's own algorithm, the correction counts.
+The config alone decides whether a correction affects a run, because reading a record must not run any code that it names. Where
+the config cannot tell, as for a user-defined algorithm, the run counts as affected.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -21,13 +21,13 @@ REVISION = max(RELEASES)
 
 
 class Correction(NamedTuple):
-    """A change of what some runs compute.
+    """A bug fix that changes the results of some runs.
 
     Attributes:
-        revision: the first one that has it.
-        subject: what was corrected, for notes.
-        concerns: whether it may change the results of a config.
-        only_at_start: a resumed run goes on as it began, without this correction.
+        revision: the first revision that has the fix.
+        subject: what was corrected. It is shown in notes and hashed into the identity of runs, so it must not be reworded.
+        concerns: returns whether the fix may change the results of a config.
+        only_at_start: whether the fix applies only to new runs, so that a resumed run continues without it.
     """
 
     revision: int
@@ -36,12 +36,12 @@ class Correction(NamedTuple):
     only_at_start: bool = False
 
     def is_in(self, revisions: list[int]) -> bool:
-        """Whether any rounds of a run with these revisions have the correction."""
+        """Return whether a run that trained under `revisions` had this correction in any of its rounds."""
         return self.revision <= (min(revisions) if self.only_at_start else max(revisions))
 
 
 def _list_parts(node: Any) -> Iterator[Config]:
-    """The nodes at any depth that name a class or a function."""
+    """Yield every config node, at any depth, that names a class or a function."""
     if isinstance(node, Mapping):
         if class_of(node):
             yield node
@@ -52,7 +52,7 @@ def _list_parts(node: Any) -> Iterator[Config]:
 
 
 def _is_built_in(part: Config) -> bool:
-    """Whether a part is a class of the library. Those that `experiments` derives from them count like a user's."""
+    """Return whether a config node names a class of the library. Subclasses in `experiments` count as user code."""
     return not is_user_code(part) and not str(part.get("_target_", part.get("kind"))).startswith("experiments.")
 
 
@@ -62,21 +62,22 @@ def _get_part(config: Config, key: str) -> Config:
 
 
 def _is_fedavg(config: Config) -> bool:
-    """Whether the algorithm is FedAvg, or has its options, as a subclass does."""
+    """Return whether the algorithm is FedAvg, or has FedAvg's options, as a subclass does."""
     algorithm = _get_part(config, "algorithm")
     return class_of(algorithm) in SAMPLING_CLIENTS or algorithm.keys() >= {"count", "samples"}
 
 
-def _weighs_statistics_anew(config: Config) -> bool:
-    """Whether the model may have BatchNorm, and is handed on or has workers that count unequally."""
+def _may_weigh_batchnorm_unequally(config: Config) -> bool:
+    """Return whether the model may have BatchNorm, and is either passed between workers or averaged with unequal weights."""
     algorithm = _get_part(config, "algorithm")
-    may_hand_on = _is_fedavg(config) or is_walk(algorithm) or not _is_built_in(algorithm)
-    return (may_hand_on or config.get("objective") == "samples") and may_have_batchnorm(config)
+    may_pass_model = _is_fedavg(config) or is_walk(algorithm) or not _is_built_in(algorithm)
+    return (may_pass_model or config.get("objective") == "samples") and may_have_batchnorm(config)
 
 
-def _feels_cut_anew(config: Config) -> bool:
-    """Whether a link is cut that the run may not use, or over which SlowMo gossips."""
-    faults, algorithm = {class_of(part) for part in _list_parts(config.get("faults"))}, _get_part(config, "algorithm")
+def _may_handle_cut_differently(config: Config) -> bool:
+    """Return whether the config cuts a link that the run may not use, or one over which SlowMo gossips."""
+    faults = {class_of(part) for part in _list_parts(config.get("faults"))}
+    algorithm = _get_part(config, "algorithm")
     if "Cut" not in faults:
         return False
     if _is_fedavg(config) or not _is_built_in(algorithm) or "Kill" in faults:
@@ -87,26 +88,26 @@ def _feels_cut_anew(config: Config) -> bool:
     return "as_schedule" not in mixing or bool(mixing & {"fdla", "given"})  # these may leave out edges of the topology
 
 
-def _has_own_optimizer(config: Config) -> bool:
+def _has_custom_optimizer(config: Config) -> bool:
     optimizers = _list_parts([config.get("optimizer"), _get_part(config, "algorithm").get("optimizer")])
     return not all(map(_is_built_in, optimizers))
 
 
-def _steps_own_optimizer_with_idle_workers(config: Config) -> bool:
+def _has_custom_optimizer_and_idle_workers(config: Config) -> bool:
     algorithm = _get_part(config, "algorithm")
     may_idle = _is_fedavg(config) or is_walk(algorithm) or not _is_built_in(algorithm)
-    return may_idle and not config.get("count_idle") and _has_own_optimizer(config)
+    return may_idle and not config.get("count_idle") and _has_custom_optimizer(config)
 
 
-def _schedules_own_optimizer_without_rounds(config: Config) -> bool:
-    steps_apart = class_of(_get_part(config, "clock")) == "Asynchronous" or bool(config.get("interval"))
+def _schedules_custom_optimizer_per_worker(config: Config) -> bool:
+    steps_independently = class_of(_get_part(config, "clock")) == "Asynchronous" or bool(config.get("interval"))
     is_scheduled = any(map(config.get, ("scheduler", "warmup_epochs", "warmup_steps", "warmup_tokens")))
-    return steps_apart and is_scheduled and _has_own_optimizer(config)
+    return steps_independently and is_scheduled and _has_custom_optimizer(config)
 
 
-def _tracks_with_own_optimizer(config: Config) -> bool:
+def _tracks_gradients_with_custom_optimizer(config: Config) -> bool:
     algorithm = _get_part(config, "algorithm")
-    return (class_of(algorithm) in TRACKERS or not _is_built_in(algorithm)) and _has_own_optimizer(config)
+    return (class_of(algorithm) in TRACKERS or not _is_built_in(algorithm)) and _has_custom_optimizer(config)
 
 
 def _routes_over_map(config: Config) -> bool:
@@ -115,7 +116,7 @@ def _routes_over_map(config: Config) -> bool:
     return class_of(links) == "routed" and any(".gml" in path or ".graphml" in path for path in paths)
 
 
-def _leaves_average_to_cost(config: Config) -> bool:
+def _cost_chooses_all_reduce(config: Config) -> bool:
     if _get_part(config, "cost").get("average", "ring") == "ring":
         return False
     algorithm = _get_part(config, "algorithm")
@@ -124,8 +125,8 @@ def _leaves_average_to_cost(config: Config) -> bool:
     return class_of(algorithm) in AVERAGED_ALL_WITHOUT_BY or not _is_built_in(algorithm)
 
 
-def _may_train_head_anew(config: Config) -> bool:
-    """Whether LoRA may have left a new head frozen, or a pretrained head may have had its classes in another order."""
+def _may_have_wrong_head(config: Config) -> bool:
+    """Return whether LoRA may have left a new head frozen, or a pretrained head may have had its classes in another order."""
     task = _get_part(config, "task")
     model = task.get("model")
     if class_of(task) in ("Tokens", "text", "shakespeare", "wikitext2"):  # a language model gets no new head
@@ -139,35 +140,35 @@ def _may_train_head_anew(config: Config) -> bool:
 
 
 def _may_partition_by_mixed_labels(config: Config) -> bool:
-    """Whether a partition by labels may have seen the targets of a collate function such as MixUp."""
+    """Return whether a partition by label may have used targets that a collate function, such as MixUp, had mixed."""
     task = _get_part(config, "task")
     may_collate = class_of(task) == "python" or "collate_fn" in task
     return may_collate and class_of(config.get("partition")) in ("dirichlet", "by_label")
 
 
 def _may_have_joined_rows(config: Config) -> bool:
-    """Whether a task names a TSV file, whose quotes may have joined cells or rows."""
+    """Return whether the task reads a TSV file, in which stray quotes may have joined cells or rows."""
     task = _get_part(config, "task")
     return class_of(task) in ("csv", "hf") and ".tsv" in str([task.get("path"), task.get("data_files")]).lower()
 
 
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
-    Correction(1, "whose BatchNorm statistics count", _weighs_statistics_anew),
-    Correction(1, "which methods feel a cut link", _feels_cut_anew),
-    Correction(1, "optimizers that count steps, with idle workers", _steps_own_optimizer_with_idle_workers),
-    Correction(1, "optimizers that count steps, with a scheduler", _schedules_own_optimizer_without_rounds),
-    Correction(1, "optimizers that overwrite a tracked gradient", _tracks_with_own_optimizer),
+    Correction(1, "whose BatchNorm statistics count", _may_weigh_batchnorm_unequally),
+    Correction(1, "which methods feel a cut link", _may_handle_cut_differently),
+    Correction(1, "optimizers that count steps, with idle workers", _has_custom_optimizer_and_idle_workers),
+    Correction(1, "optimizers that count steps, with a scheduler", _schedules_custom_optimizer_per_worker),
+    Correction(1, "optimizers that overwrite a tracked gradient", _tracks_gradients_with_custom_optimizer),
     Correction(1, "the latencies and rates of maps", _routes_over_map),
-    Correction(1, "the bytes under cost.average", _leaves_average_to_cost),
-    Correction(2, "the heads of fine-tuned classifiers", _may_train_head_anew, only_at_start=True),
+    Correction(1, "the bytes under cost.average", _cost_chooses_all_reduce),
+    Correction(2, "the heads of fine-tuned classifiers", _may_have_wrong_head, only_at_start=True),
     Correction(2, "partitions under a collate_fn that mixes labels", _may_partition_by_mixed_labels),
     Correction(2, "stray quotes in TSV files", _may_have_joined_rows),
 )
 
 
 def find_corrections(config: Config, since: int = 0) -> list[Correction]:
-    """The corrections that concern a config, and that came after the revision `since`.
+    """Return the corrections that affect a config and are newer than the revision `since`.
 
     >>> config = {"algorithm": {"_target_": "gossip.FedAvg"}, "objective": "samples"}
     >>> describe_corrections(find_corrections(config)), find_corrections(config, since=1)
@@ -177,7 +178,7 @@ def find_corrections(config: Config, since: int = 0) -> list[Correction]:
 
 
 def describe_corrections(corrections: list[Correction]) -> str:
-    """A clause that names these corrections and their releases."""
+    """Return a phrase for messages that names the corrections and the releases that made them."""
     subjects: dict[str, list[str]] = {}
     for correction in dict.fromkeys(corrections):
         subjects.setdefault(RELEASES[correction.revision], []).append(correction.subject)

@@ -21,10 +21,10 @@ from experiments.record import added_files
 from experiments.record.effective import class_of
 from experiments.record.user_code import find_user_code, is_user_code
 
-WHOLE_BYTES = 2**28  # of one option, up to which every byte is read
-SAMPLED_BYTES = 2**25  # that are read of larger data
+WHOLE_BYTES = 2**28  # The data of one option are hashed in full up to this size.
+SAMPLED_BYTES = 2**25  # how much of larger data is hashed
 BLOCK_BYTES = 2**14
-CACHED_BYTES = 2**20  # from which a digest is kept in the cache folder
+CACHED_BYTES = 2**20  # Digests of data of at least this size are cached on disk.
 SETTLED_SECONDS = 2.0  # a file system may give two writes within this time the same timestamp
 
 # The options of built-in parts that name files. Others, such as task.target=label, may equal a file's name by chance.
@@ -33,7 +33,7 @@ _MORE_FILE_OPTIONS = {"libsvm": "test", "movielens": "test", "transformers": "na
 # Any option of a user's own part may name a file, unless its name says that the part writes there.
 _OUTPUT_OPTION = re.compile(r"(^|_)(out(put)?|logs?|save|cache|dump|checkpoints?|results?)(file|dir|path)?(_|$)")
 _FOLDER_OPTION = re.compile(r"path|root|dir|folder|data|model")
-# What a task reads of a folder that may also hold other things, such as the working directory.
+# The files that each task reads from its folder, which may hold other files too, as the working directory does.
 _READ_IN_FOLDER = {
     "Tokens": ("*.bin", "*.npy", "tokens.json", "meta.pkl"),
     "fashion": ("*-ubyte*",),
@@ -43,11 +43,11 @@ _READ_IN_FOLDER = {
     "wikitext2": ("wiki.*.tokens", "wikitext-2-*.zip"),
 }
 _ALL = ("*",)
-_OF_OUTPUT_FOLDER = {"run.json", "sweep.json", "trials.jsonl"}
+_OUTPUT_FOLDER_MARKERS = {"run.json", "sweep.json", "trials.jsonl"}
 
 
 def digest_files(config: Mapping[str, Any]) -> dict[str, str]:
-    """For each option that names an existing file or folder, by its dotted key, 16 hexadecimal digits.
+    """Hash the data that a config names. Return {dotted key: 16 hexadecimal digits} for each existing file or folder.
 
     Python files are left out, as the key `code` covers them. A folder without data has its path in place of a digest, so that
     it differs from other such folders, and from itself once it has data.
@@ -65,7 +65,7 @@ def digest_files(config: Mapping[str, Any]) -> dict[str, str]:
 
 @contextlib.contextmanager
 def watch_data_folders(config: Mapping[str, Any]) -> Iterator[None]:
-    """The files that the user's code adds to the data folders of a config during this block do not change their digests."""
+    """Keep the files that user code adds to the config's data folders within this context out of the folders' digests."""
     with contextlib.ExitStack() as stack:
         if find_user_code(config):
             for _, text, part, option in _list_data_options(config):
@@ -76,31 +76,31 @@ def watch_data_folders(config: Mapping[str, Any]) -> Iterator[None]:
 
 
 def _list_data_options(config: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, Any], str]]:
-    """Like `_list_texts`, for the options of a config that may name data."""
+    """Yield (dotted key, path, enclosing node, option name) for each option of a config that may name data."""
     for group, node in config.items():
         if not isinstance(node, Mapping | list) or group == "fitted":
             continue
-        for key, text, part, option in _list_texts(node, group, {}, group):
+        for key, text, part, option in _list_strings(node, group, {}, group):
             if path := _find_path(text, part, option):
                 yield key, path, part, option
 
 
-def _list_texts(
+def _list_strings(
     node: Any, key: str, part: Mapping[str, Any], option: str
 ) -> Iterator[tuple[str, str, Mapping[str, Any], str]]:
-    """Each text of a node with its dotted key, the part that gets it, and the name of that part's option."""
+    """Yield (dotted key, string, enclosing node with a `_target_`, option name in that node) for each string under `node`."""
     if isinstance(node, str):
         yield key, node, part, option
     elif isinstance(node, Mapping) and "_target_" in node:
         for name, value in node.items():
-            yield from _list_texts(value, f"{key}.{name}", node, str(name))
+            yield from _list_strings(value, f"{key}.{name}", node, str(name))
     elif isinstance(node, Mapping | list | tuple):
         for name, value in node.items() if isinstance(node, Mapping) else enumerate(node):
-            yield from _list_texts(value, f"{key}.{name}", part, option)
+            yield from _list_strings(value, f"{key}.{name}", part, option)
 
 
 def _find_path(text: str, part: Mapping[str, Any], option: str) -> str | None:
-    """The path that the text of an option may stand for; None if the option names no data."""
+    """Return the path that an option's value `text` may refer to, or None if the option does not name data."""
     if not part or "\0" in text or option.startswith("_") or text.endswith(".py"):
         return None
     if is_user_code(part):
@@ -129,7 +129,7 @@ def _digest_option(text: str, part: Mapping[str, Any], option: str) -> str | Non
 
 
 def _choose_patterns(folder: str, part: Mapping[str, Any], option: str) -> Sequence[str]:
-    """The patterns of the files that are data in the folder that an option names; none if it is no data folder."""
+    """Return the glob patterns of the data files in the folder that an option names, or () if it is not a data folder."""
     if not is_user_code(part):
         if option == "data":  # task.data=digits is a name, even beside a folder digits
             return ()
@@ -140,12 +140,13 @@ def _choose_patterns(folder: str, part: Mapping[str, Any], option: str) -> Seque
 
 
 def _list_folder(root: str, patterns: Sequence[str] = _ALL) -> list[tuple[str, str]]:
-    """The relative name and the path of each file that matches a pattern, without hidden ones and the records of runs."""
+    """Return (relative name, path) for each file under `root` that matches a pattern. Skip hidden files and run records."""
     wanted = re.compile("|".join(map(fnmatch.translate, patterns)), re.IGNORECASE)
-    files, visited = [], set()
+    files = []
+    visited = set()
     for folder, subfolders, names in os.walk(root, followlinks=True):
         real = os.path.realpath(folder)
-        if real in visited or (visited and _OF_OUTPUT_FOLDER.intersection(names)):
+        if real in visited or (visited and _OUTPUT_FOLDER_MARKERS.intersection(names)):
             subfolders.clear()
             continue
         visited.add(real)
@@ -160,7 +161,7 @@ def _list_folder(root: str, patterns: Sequence[str] = _ALL) -> list[tuple[str, s
 
 
 def _digest(files: Sequence[tuple[str, str]], whole: bool = False) -> str | None:
-    """The digest of files with their names; None without any. That of large files is kept until one of them changes."""
+    """Hash the names and contents of files, or return None if there are none. Large files are hashed again only if changed."""
     from gossip.cache_folder import cache_folder, keep  # here, as it imports torch, which `compare` does not need
 
     if not files:
@@ -170,14 +171,14 @@ def _digest(files: Sequence[tuple[str, str]], whole: bool = False) -> str | None
     if sum(sizes) < CACHED_BYTES:
         return _read_digest(files, sizes, whole)
     stamps = [(s.st_dev, s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for s in stats]
-    kept = cache_folder() / "digests" / hashlib.sha256(ascii((files, stamps, whole)).encode()).hexdigest()[:32]
+    cache_file = cache_folder() / "digests" / hashlib.sha256(ascii((files, stamps, whole)).encode()).hexdigest()[:32]
     with contextlib.suppress(OSError, ValueError):
-        if re.fullmatch(r"[0-9a-f]{16}", digest := kept.read_text(encoding="ascii")):
+        if re.fullmatch(r"[0-9a-f]{16}", digest := cache_file.read_text(encoding="ascii")):
             return digest
     is_settled = time.time() - max(stat.st_ctime for stat in stats) > SETTLED_SECONDS
     digest = _read_digest(files, sizes, whole)
     if is_settled:
-        keep(kept, lambda part: part.write_text(digest, encoding="ascii"))
+        keep(cache_file, lambda part: part.write_text(digest, encoding="ascii"))
     return digest
 
 

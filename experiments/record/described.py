@@ -1,9 +1,9 @@
-"""Describes objects as a config would, for the record of a run that was started with objects."""
+"""Describes Python objects as config nodes, for the record of a run that was started from objects and not from a config."""
 
 import dataclasses
 import hashlib
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from types import CodeType, FunctionType
 from typing import Any
@@ -15,7 +15,9 @@ import graphs
 
 
 def describe_object(value: Any) -> Any:
-    """An object in plain data, as in a config: its class with its options. Different objects have different descriptions.
+    """Describe an object as plain data, like a config node: its class and its options. Large contents are replaced by a hash.
+
+    Different objects get different descriptions, except that only the class is kept of an unsupported type.
 
     >>> import gossip
     >>> config = describe_object(gossip.DPSGD())
@@ -34,8 +36,9 @@ def describe_object(value: Any) -> Any:
     if isinstance(value, graphs.Topology):
         return {"kind": "graphs.Topology", "edges": value.messages, "digest": value.digest[:16]}
     if isinstance(value, torch.nn.Module):
-        layers, start = " ".join(repr(value).split())[:2000], [*value.parameters(), *value.buffers()]
-        return {"kind": _find_import_path(type(value)), "layers": layers, "digest": hash_tensors(*start)}
+        layers = " ".join(repr(value).split())[:2000]
+        tensors = [*value.parameters(), *value.buffers()]
+        return {"kind": _find_import_path(type(value)), "layers": layers, "digest": hash_tensors(*tensors)}
     if isinstance(value, torch.Tensor | np.ndarray):
         return {"kind": _find_import_path(type(value)), "shape": list(value.shape), "digest": hash_tensors(value)}
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
@@ -45,24 +48,25 @@ def describe_object(value: Any) -> Any:
         return {"_target_": _find_import_path(type(value)), **options}
     if isinstance(value, Sequence):
         items = [describe_object(v) for v in value]
-        long = len(items) > 100  # such as the edges of a schedule
-        return {"kind": "list", "length": len(items), "digest": _hash_bytes([repr(items).encode()])} if long else items
-    if isinstance(value, FunctionType) and "<" in value.__qualname__:  # one without a name that tells it from others
+        if len(items) > 100:  # such as the edges of a schedule
+            return {"kind": "list", "length": len(items), "digest": _hash_bytes([repr(items).encode()])}
+        return items
+    if isinstance(value, FunctionType) and "<" in value.__qualname__:  # a lambda or local function has no unique name
         inner = [*(value.__defaults__ or ()), *(cell.cell_contents for cell in value.__closure__ or ())]
-        made = [describe_object(v) for v in inner if not callable(v)]
+        captured = [describe_object(v) for v in inner if not callable(v)]
         return {
             "kind": _find_import_path(value),
-            "digest": _hash_bytes([bytecode_of(value.__code__), repr(made).encode()]),
+            "digest": _hash_bytes([bytecode_of(value.__code__), repr(captured).encode()]),
         }
     return {"kind": _find_import_path(value if callable(value) and hasattr(value, "__qualname__") else type(value))}
 
 
 def hash_tensors(*values: Any) -> str:
-    """A hash of tensors and arrays."""
+    """Hash the elements of tensors and arrays to one hexadecimal string."""
     return _hash_bytes(map(_to_bytes, values))
 
 
-def _hash_bytes(parts: Any) -> str:
+def _hash_bytes(parts: Iterable[bytes]) -> str:
     hashed = hashlib.blake2b(digest_size=8)
     for part in parts:  # one at a time, as they may be all weights of a large model
         hashed.update(part)
@@ -70,7 +74,7 @@ def _hash_bytes(parts: Any) -> str:
 
 
 def _to_bytes(values: Any) -> bytes:
-    """The numbers of a tensor or an array."""
+    """Return the elements of a tensor or an array as bytes."""
     if isinstance(values, torch.Tensor):
         values = values.detach().cpu()
         if values.layout != torch.strided:
@@ -81,13 +85,13 @@ def _to_bytes(values: Any) -> bytes:
 
 
 def bytecode_of(code: CodeType) -> bytes:
-    """What a function does, without the place where it is written."""
+    """Return the bytecode, names and constants of a code object as bytes to hash. Its file and line numbers are left out."""
     constants = [bytecode_of(c) if isinstance(c, CodeType) else repr(c).encode() for c in code.co_consts]
     return b"".join([code.co_code, repr(code.co_names).encode(), *constants])
 
 
 def _find_import_path(value: Any) -> str:
-    """The shortest name of a class or function: gossip.DPSGD for gossip.algorithms.dpsgd.DPSGD."""
+    """Return the shortest import path of a class or function, such as gossip.DPSGD for gossip.algorithms.dpsgd.DPSGD."""
     first, *rest = value.__module__.split(".")
     for end in range(len(rest) + 1):
         package = ".".join([first, *rest[:end]])

@@ -3,17 +3,17 @@
 import math
 from collections.abc import Mapping
 
-GROWTH = 1e6  # times the largest early value
-_EARLY = 3  # evaluations
+GROWTH = 1e6  # A value has exploded if it exceeds its largest early value by this factor.
+_BASELINE_EVALUATIONS = 3
 
 
 class Divergence:
-    """Checks the evaluations of a run, one after the other.
+    """Detects divergence from the evaluations of a run, which must be passed in order.
 
-    A value has exploded when it is `GROWTH` times the largest early one. Growth from almost zero is healthy: on a complete graph,
-    or after as many rounds as an exact schedule needs, all models are equal up to rounding, and differ by a whole step once a
-    worker is lost. So the disagreement must also exceed ‖x̄‖², the squared norm of the average model, and the loss 1000. ‖x̄‖²
-    itself must exceed 10¹². It tells if a short run has diverged, as its first evaluation has neither a loss nor disagreement.
+    A value has exploded when it exceeds `GROWTH` times its largest early value. But growth from almost zero is healthy: on a
+    complete graph, or after a period of an exact schedule, all models are equal up to rounding, and they differ by a whole step
+    once a worker fails. So the consensus distance must also exceed ‖x̄‖², the squared norm of the averaged model. The loss must
+    exceed 1000, and ‖x̄‖² itself 10¹². The norm catches short runs, whose first evaluation has no loss and no disagreement.
 
     >>> watch = Divergence()
     >>> [watch({"round": r, "consensus/distance": d, "consensus/norm": 4.0}) for r, d in ((0, 0.0), (25, 0.1), (50, 0.2))]
@@ -29,7 +29,7 @@ class Divergence:
         self._early: dict[str, list[float]] = {"consensus/distance": [], "train/loss": [], "consensus/norm": []}
 
     def __call__(self, metrics: Mapping[str, float]) -> str | None:
-        """The reason why the run has diverged, or None."""
+        """Check the next evaluation. Return the reason if the run has diverged, and None otherwise."""
         if not math.isfinite(metrics["consensus/distance"]):
             return f"{_name_nonfinite_models(metrics)} not finite at round {metrics['round']:g}"
         thresholds = {
@@ -45,7 +45,7 @@ class Divergence:
             if early and value > max(GROWTH * largest, thresholds[name]):
                 fact = f"{name} is {value:.3g} at round {metrics['round']:g}"
                 return f"{fact}, over {GROWTH:.0e} times the largest early value, {largest:.3g}"
-            if len(early) < _EARLY and value:
+            if len(early) < _BASELINE_EVALUATIONS and value:
                 early.append(value)
         return None
 
@@ -53,7 +53,8 @@ class Divergence:
 def _name_nonfinite_models(metrics: Mapping[str, float]) -> str:
     if "nonfinite/first" not in metrics:
         return "the models are"
-    count, first = int(metrics["nonfinite/workers"]), int(metrics["nonfinite/first"])
-    return (
-        f"the model of worker {first} is" if count == 1 else f"the models of {count} workers, the first is {first}, are"
-    )
+    count = int(metrics["nonfinite/workers"])
+    first = int(metrics["nonfinite/first"])
+    if count == 1:
+        return f"the model of worker {first} is"
+    return f"the models of {count} workers (the first is worker {first}) are"

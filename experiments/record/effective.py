@@ -1,4 +1,4 @@
-"""The config as it ran. Every config has a topology, weights and a compressor, even if its run uses none of them."""
+"""Reduces a config to the parts that its run uses. Every config has a topology, weights and a compressor, even if unused."""
 
 import re
 from collections.abc import Mapping
@@ -13,12 +13,12 @@ OWN_MIXING = "own_mixing"  # in a header: the algorithm chooses its own W, which
 
 
 def with_own_mixing(config: Mapping[str, Any], header: Mapping[str, Any]) -> Mapping[str, Any]:
-    """A config from which `drop_unused_parts` also drops the graph if the run's header says that it is unused."""
+    """Copy the header's `own_mixing` flag into the config if it is set, so that `drop_unused_parts` drops the graph."""
     return {**config, OWN_MIXING: True} if header.get(OWN_MIXING) is True else config
 
 
 def drop_unused_parts(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A config without the parts that its run does not use.
+    """Return a copy of a config without the graph or the compressor if its run does not use them.
 
     Topology, weights and schedule are None for a method without a graph. A schedule that has its own graphs takes the place of
     the topology, and an unused compressor becomes the identity. Keys that follow from a budget have their formulas.
@@ -34,7 +34,8 @@ def drop_unused_parts(config: Mapping[str, Any]) -> dict[str, Any]:
     used = without_refused_compressor(config)
     if used.pop(OWN_MIXING, False) and "topology" in used:
         used["topology"] = None
-    algorithm, schedule = config.get("algorithm"), config.get("schedule")
+    algorithm = config.get("algorithm")
+    schedule = config.get("schedule")
     if not isinstance(algorithm, Mapping) or not isinstance(schedule, Mapping):  # not a config of the command
         return used
     if "compressor" in config and "compressor" not in algorithm and not contains_part(algorithm, config["compressor"]):
@@ -45,7 +46,8 @@ def drop_unused_parts(config: Mapping[str, Any]) -> dict[str, Any]:
         used["weights"] = config.get("weights") if contains_part(schedule, config.get("weights")) else None
         if not contains_part(schedule, config.get("topology")):
             used["topology"] = used["weights"] or schedule
-    if config.get("faults") and used.get("topology") != config.get("topology"):  # it says who goes on after a loss
+    # With faults the topology still matters, because it decides which workers continue after a failure.
+    if config.get("faults") and used.get("topology") != config.get("topology"):
         faults = config["faults"]
         used["faults"] = {
             **(faults if isinstance(faults, Mapping) else {"events": faults}),
@@ -55,7 +57,7 @@ def drop_unused_parts(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_formulas(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """A config whose keys that follow from its budget have their formulas. Their values may differ from seed to seed.
+    """Return a config in which the values derived from its budget are replaced by their formulas, which all seeds share.
 
     >>> with_formulas({"rounds": 57, "budget": "simulated:5", "fitted": {"rounds": "by the budget"}})
     {'rounds': 'by the budget', 'budget': 'simulated:5', 'fitted': None}
@@ -69,7 +71,7 @@ def with_formulas(config: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _with_value(node: Any, key: str, value: Any) -> Any:
-    """A copy of a node in which a dotted key has this value, if the node has that key."""
+    """Return a copy of a config node with a dotted key set to `value`. A missing key is not added."""
     name, _, rest = key.partition(".")
     if not isinstance(node, Mapping) or name not in node:
         return node
@@ -77,7 +79,7 @@ def _with_value(node: Any, key: str, value: Any) -> Any:
 
 
 def without_refused_compressor(config: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy of a config that names no compressor if its algorithm has the identity in place of the named one."""
+    """Return a copy of a config whose top-level `compressor` is the identity if the algorithm's compressor is."""
     algorithm = config.get("algorithm")
     if "compressor" in config and isinstance(algorithm, Mapping) and algorithm.get("compressor") == IDENTITY:
         return {**config, "compressor": IDENTITY}
@@ -85,7 +87,7 @@ def without_refused_compressor(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def uses_graph(config: Mapping[str, Any]) -> bool:
-    """Whether a run mixes by W at all, and not only averages over all workers."""
+    """Return whether a run of this config uses the communication graph, as opposed to only all-reduces or its own W."""
     algorithm = config.get("algorithm")
     if not isinstance(algorithm, Mapping) or config.get("buffers") == "mix" or config.get("attack"):
         return True
@@ -100,24 +102,28 @@ def uses_graph(config: Mapping[str, Any]) -> bool:
 
 
 def is_derived(config: Mapping[str, Any]) -> bool:
-    """Whether the schedule of an effective config makes other graphs of its topology, as matchings do."""
+    """Return whether the schedule of an effective config derives other graphs from its topology, as random matchings do."""
     schedule = config.get("schedule")
     return isinstance(schedule, Mapping) and schedule != config.get("topology") and class_of(schedule) != "as_schedule"
 
 
 def contains_part(node: Any, part: Any) -> bool:
-    """Whether a node of a config is a copy of a part, or has one at any depth."""
+    """Return whether a config node equals `part`, or contains it at any depth."""
     if node == part:
         return part is not None
-    inner = node.values() if isinstance(node, Mapping) else node if isinstance(node, list) else ()
-    return any(contains_part(value, part) for value in inner if isinstance(value, Mapping | list))
+    if not isinstance(node, Mapping | list):
+        return False
+    children = node.values() if isinstance(node, Mapping) else node
+    return any(contains_part(value, part) for value in children if isinstance(value, Mapping | list))
 
 
 def class_of(node: Any) -> str:
-    """The name of the class or function that makes a part of a config; empty for anything else.
+    """Return the unqualified name of the class or function that a config node instantiates, or "" if there is none.
 
     >>> class_of({"_target_": "gossip.TopK"}), class_of({"_target_": "make", "_file_": "mine.py:Mine"}), class_of(None)
     ('TopK', 'Mine', '')
     """
-    name = node.get("_file_") or node.get("_target_") or node.get("kind") if isinstance(node, Mapping) else None
+    if not isinstance(node, Mapping):
+        return ""
+    name = node.get("_file_") or node.get("_target_") or node.get("kind")
     return re.split("[.:]", str(name or ""))[-1]

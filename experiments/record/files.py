@@ -1,4 +1,4 @@
-"""Reads files that may come from somebody else as plain data of bounded size, and writes our own atomically."""
+"""Reads untrusted files as plain data of bounded size, and writes files atomically."""
 
 import contextlib
 import json
@@ -10,21 +10,24 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 MAX_DEPTH = 40  # of nested objects and lists
-MAX_INTEGER = 2**63  # the largest whole number
+MAX_INTEGER = 2**63  # the largest magnitude of an integer in JSON
 
 
 def read_regular_file(path: Path, limit: int, end: bool = False, *, first_line: bool = False) -> bytes:
-    """The bytes of a regular file of at most `limit` bytes; with `end` the last `limit` bytes of a file of any size.
+    """Read a regular file of at most `limit` bytes, without following a link or waiting for a pipe.
 
-    With `first_line`, the rest of the file is not read.
+    Args:
+        end: read the last `limit` bytes of a file of any size.
+        first_line: read only the first line.
 
-    Raises FileNotFoundError if there is none, ValueError for a link, a pipe, a device, a folder, a larger or unreadable file.
+    Raises:
+        FileNotFoundError: the file does not exist.
+        ValueError: the path is a link, a pipe, a device or a folder, or the file is too large or unreadable.
     """
     kind = stat.S_IFMT(os.lstat(path).st_mode)
     if kind != stat.S_IFREG:
-        name = {stat.S_IFLNK: "symbolic link", stat.S_IFDIR: "folder", stat.S_IFIFO: "pipe"}.get(
-            kind, "device or socket"
-        )
+        kinds = {stat.S_IFLNK: "symbolic link", stat.S_IFDIR: "folder", stat.S_IFIFO: "pipe"}
+        name = kinds.get(kind, "device or socket")
         raise ValueError(f"{path.name} is a {name}. A record is read from regular files only. Copy the file itself")
     try:  # the flags refuse a link that was put there meanwhile, and do not wait for a pipe's other end
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | _SAFE_FLAGS)) as file:
@@ -32,7 +35,7 @@ def read_regular_file(path: Path, limit: int, end: bool = False, *, first_line: 
             if end:
                 file.seek(max(0, size - limit))
             elif size > limit:
-                raise ValueError(f"{path.name} has {size} bytes. At most {limit} are read. Shorten or remove it")
+                raise ValueError(f"{path.name} has {size} bytes. The limit is {limit}. Shorten or remove it")
             return file.readline(limit) if first_line else file.read(limit)
     except OSError as error:
         raise ValueError(f"{path.name} cannot be read ({error.strerror}). Make it readable or remove it") from None
@@ -42,10 +45,11 @@ _SAFE_FLAGS = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
 def parse_json_object(data: bytes) -> dict[str, Any]:
-    """The JSON object in `data`.
+    """Parse `data` as one strictly valid JSON object.
 
-    Raises ValueError for anything else: text that is no UTF-8 or no JSON, NaN, keys given twice, more than `MAX_DEPTH` levels,
-    whole numbers beyond `MAX_INTEGER`, halves of surrogate pairs.
+    Raises:
+        ValueError: it is not a JSON object in UTF-8, or has NaN, duplicate keys, more than `MAX_DEPTH` levels, integers beyond
+            `MAX_INTEGER` or unpaired surrogates.
 
     >>> parse_json_object(b'{"round": 3}')
     {'round': 3}
@@ -60,30 +64,30 @@ def parse_json_object(data: bytes) -> dict[str, Any]:
         if b"\\u" in data:
             json.dumps(value, ensure_ascii=False).encode()  # fails for half of a surrogate pair
     except RecursionError:
-        raise ValueError(f"more than {MAX_DEPTH} levels") from None
+        raise ValueError(f"JSON is nested more than {MAX_DEPTH} levels deep") from None
     except UnicodeError as error:
-        raise ValueError(f"no text in UTF-8 ({error})") from None
+        raise ValueError(f"the text is not valid UTF-8 ({error})") from None
     if not isinstance(value, dict):
-        raise ValueError(f"no object but a {type(value).__name__}")
+        raise ValueError(f"expected a JSON object, got {type(value).__name__}")
     if _measure_depth(value) > MAX_DEPTH:
-        raise ValueError(f"more than {MAX_DEPTH} levels")
+        raise ValueError(f"JSON is nested more than {MAX_DEPTH} levels deep")
     return value
 
 
 def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) < len(pairs):
-        raise ValueError("a key is given twice")
+        raise ValueError("a JSON object has a duplicate key")
     return value
 
 
 def _refuse_constant(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not allowed in JSON")
 
 
 def _parse_integer(text: str) -> int:
     if len(text) > 20 or abs(int(text)) > MAX_INTEGER:
-        raise ValueError(f"{text[:20]}… is beyond 2^63")
+        raise ValueError(f"the integer {text[:20]}… is beyond 2^63")
     return int(text)
 
 
@@ -92,8 +96,9 @@ FAST_DECODER = json.JSONDecoder(parse_constant=_refuse_constant, parse_int=_pars
 
 
 def _measure_depth(value: Any) -> int:
-    """Levels of objects and lists, without recursion."""
-    level, depth = [value], 0
+    """Return the nesting depth of objects and lists, without recursion. Counting stops once it exceeds `MAX_DEPTH`."""
+    level = [value]
+    depth = 0
     while level and depth <= MAX_DEPTH:
         inner = (v for v in level if isinstance(v, dict | list))
         level = [w for v in inner for w in (v.values() if isinstance(v, dict) else v)]
@@ -102,7 +107,7 @@ def _measure_depth(value: Any) -> int:
 
 
 def printable(text: object, limit: int = 1000) -> str:
-    """A line that is safe to print: cut at `limit`, without control characters, escape sequences and marks of text direction.
+    """Return `text` as one line that is safe to print: truncated to `limit`, with control and bidirectional marks replaced.
 
     >>> printable("\\x1b[31mred\\nline"), printable("a" * 9, limit=5)
     ('�[31mred�line', 'aaaa…')
@@ -113,7 +118,7 @@ def printable(text: object, limit: int = 1000) -> str:
 
 
 def say(text: str) -> None:
-    """Print a line immediately. If the reader has left (`… | head`), the command continues silently and writes its files."""
+    """Print and flush a line. If the pipe is closed (`… | head`), discard further output, so that the command can finish."""
     try:
         print(text, flush=True)
     except BrokenPipeError:
@@ -121,8 +126,12 @@ def say(text: str) -> None:
 
 
 def find_folders(root: Path, names: Iterable[str]) -> list[Path]:
-    """The folders at and under `root` that hold a file or folder with one of these names; links inside are not followed."""
-    wanted, matches = set(names), []
+    """Return the folders at and under `root` that contain an entry with one of `names`.
+
+    Symbolic links, hidden folders and `wandb` folders under `root` are skipped.
+    """
+    wanted = set(names)
+    matches = []
     for folder, subfolders, files in os.walk(root):
         subfolders[:] = sorted(d for d in subfolders if d != "wandb" and not d.startswith("."))
         if wanted & {*files, *subfolders}:
@@ -131,13 +140,13 @@ def find_folders(root: Path, names: Iterable[str]) -> list[Path]:
 
 
 def write_atomically(path: Path, write: Callable[[BinaryIO], object]) -> None:
-    """Write a file atomically, by way of a temporary one. A link at `path` is replaced, its target is not touched.
+    """Call `write` on a temporary file, then rename it to `path`. A link at `path` is replaced, and its target is left alone.
 
-    Raises OSError, and leaves no temporary file.
+    If this fails, as with an `OSError`, the temporary file is removed.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        temporary.unlink(missing_ok=True)  # of a killed process with the same number
+        temporary.unlink(missing_ok=True)  # left by a killed process with the same pid
         with temporary.open("xb") as file:
             write(file)
         temporary.replace(path)
@@ -148,14 +157,11 @@ def write_atomically(path: Path, write: Callable[[BinaryIO], object]) -> None:
 
 
 def resolve_latest(path: str | Path) -> Path:
-    """The path itself, or what it stands for if it leads through a `latest` that could not be a link."""
+    """Replace `latest` in a path by the folder named in `latest.txt`, on systems without links. Return other paths unchanged."""
     path = Path(path)
     for part in (path, *path.parents):
         if part.name == "latest" and not part.exists():
             with contextlib.suppress(OSError, ValueError):
-                return (
-                    part.parent
-                    / os.fsdecode(read_regular_file(part.with_suffix(".txt"), 4096))
-                    / path.relative_to(part)
-                )
+                target = os.fsdecode(read_regular_file(part.with_suffix(".txt"), 4096))
+                return part.parent / target / path.relative_to(part)
     return path

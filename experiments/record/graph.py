@@ -1,4 +1,4 @@
-"""The weights that a record keeps of its graph, and the picture and the spectral properties that follow from them.
+"""Stores a run's mixing weights in its record, and draws the graph and computes its spectral properties from them.
 
 Records are read without torch, so the functions that need it import it themselves.
 """
@@ -13,8 +13,8 @@ import numpy as np
 
 from experiments.record.effective import OWN_MIXING, uses_graph
 
-MAX_ROUNDS = 32  # rounds of which the graph is recorded
-MAX_WORKERS = 1024  # workers up to which the spectral gap is recorded: its time can grow with n³
+MAX_ROUNDS = 32  # the largest number of rounds over which the weights are averaged
+MAX_WORKERS = 1024  # The spectral gap is recorded up to this n, because the time to compute it can grow with n³
 
 
 def describe_mixing(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
@@ -29,42 +29,48 @@ def describe_mixing(config: Mapping[str, Any], algorithm: Any, schedule: Any) ->
     fields[OWN_MIXING] = False
     if not uses_graph(config):
         return fields
-    fields["mixing"] = mixing = average_weights(schedule)
+    mixing = average_weights(schedule)
+    fields["mixing"] = mixing
+    has_short_period = schedule.period is not None and schedule.period <= MAX_ROUNDS
     if mixing and "contraction" in mixing:
         fields["spectral_gap"] = 1 - mixing["contraction"]
-    elif schedule.n <= (MAX_WORKERS if schedule.period is not None and schedule.period <= MAX_ROUNDS else 128):
+    elif schedule.n <= (MAX_WORKERS if has_short_period else 128):
         with contextlib.suppress(graphs.Incompatible):  # weights that were forced may have no gap
             fields["spectral_gap"] = 1 - graphs.contraction(schedule)
     return fields
 
 
 def average_weights(schedule: Any) -> dict[str, Any] | None:
-    """The mean weights over the rounds, from which the graph is drawn later; None for a large graph.
+    """Return the schedule's mean mixing matrix in sparse form, for drawing the graph later. Return None for a large graph.
 
-    Their eigenvalues say nothing about rounds that differ, so these are recorded with their contraction.
+    The eigenvalues of the mean say nothing about a time-varying schedule, so its `contraction` is included.
     """
     import graphs
 
-    n, rounds = schedule.n, min(schedule.period or MAX_ROUNDS, MAX_ROUNDS)
+    n = schedule.n
+    rounds = min(schedule.period or MAX_ROUNDS, MAX_ROUNDS)
     if len(graphs.properties.entries(schedule(0))[2]) > 2000 or (rounds > 1 and n > 128):
         return None
     mean = sum((schedule(k).to_dense() for k in range(1, rounds)), schedule(0).to_dense()) / rounds
     rows, columns, values = graphs.properties.entries(mean)
-    found = {"n": n, "entries": list(zip(rows.tolist(), columns.tolist(), values.tolist()))}
-    return found | ({"contraction": graphs.contraction(schedule)} if rounds > 1 else {})
+    mixing: dict[str, Any] = {"n": n, "entries": list(zip(rows.tolist(), columns.tolist(), values.tolist()))}
+    if rounds > 1:
+        mixing["contraction"] = graphs.contraction(schedule)
+    return mixing
 
 
 def read_weights(mixing: dict[str, Any]) -> Any:
-    """W (n, n) from {"n", "entries": [[i, j, W_ij], …]}; ValueError if these are no weights."""
+    """Build the matrix W (n, n) from a record's {"n", "entries": [[i, j, W_ij], …]}. Raise `ValueError` if that is invalid."""
     import torch
 
     return torch.from_numpy(_read_matrix(mixing))
 
 
 def _read_matrix(mixing: dict[str, Any]) -> np.ndarray:
-    n, entries = int(mixing["n"]), mixing["entries"]
+    n = int(mixing["n"])
+    entries = mixing["entries"]
     if not 0 < n <= 1000 or not all(0 <= i < n and 0 <= j < n and math.isfinite(w) for i, j, w in entries):
-        raise ValueError("no weights of a graph")
+        raise ValueError("a recorded mixing matrix must have 1 to 1000 workers, indices in range and finite weights")
     W = np.zeros((n, n))
     for i, j, weight in entries:
         W[int(i), int(j)] = weight
@@ -72,7 +78,7 @@ def _read_matrix(mixing: dict[str, Any]) -> np.ndarray:
 
 
 def recorded_gap(mixing: Any) -> float | None:
-    """The spectral gap from recorded weights, without torch; None if there are none, or they are of more than 256 workers.
+    """Compute the spectral gap from recorded weights, without torch. Return None if they are missing or invalid, or n > 256.
 
     >>> recorded_gap({"n": 2, "entries": [[0, 0, 0.75], [0, 1, 0.25], [1, 0, 0.25], [1, 1, 0.75]]})
     0.5
@@ -89,25 +95,33 @@ def recorded_gap(mixing: Any) -> float | None:
 
 
 def spectral_summary(W: Any, contraction: float | None = None) -> dict[str, str]:
-    """Number of neighbours, spectral gap and speed of W: {name: value as text}. If W is a mean of rounds that differ, their
-    contraction takes the place of its second eigenvalue."""
+    """Return the number of neighbours, the spectral gap and the mixing speed of W, as {label: formatted value}.
+
+    If W is the mean of a time-varying schedule, pass its `contraction`, which replaces the second largest eigenvalue.
+    """
     import graphs
 
     neighbours = (W.clone().fill_diagonal_(0) != 0).sum(1).tolist()
     degree = "–".join(map(str, dict.fromkeys((min(neighbours), max(neighbours)))))
     slem = graphs.slem(W) if contraction is None else float(contraction)
-    rounds = math.log(1e-3) / math.log(slem) if 0 < slem < 1 else math.inf if slem >= 1 else 1
-    soon = "within a period" if contraction == 0 else f"{math.ceil(rounds)}" if math.isfinite(rounds) else "never"
+    if contraction == 0:
+        rounds = "within a period"
+    elif slem >= 1:
+        rounds = "never"
+    elif slem > 0:
+        rounds = str(math.ceil(math.log(1e-3) / math.log(slem)))
+    else:
+        rounds = "1"
     return {
         "neighbours": degree,
         "spectral gap": f"{1 - slem:.4g}",
         "second largest |eigenvalue|" if contraction is None else "contraction a round": f"{slem:.4g}",
-        "rounds to a thousandth of the disagreement": soon,
+        "rounds to a thousandth of the disagreement": rounds,
     }
 
 
 def draw_graph(W: Any, format: str = "svg") -> bytes:
-    """The graph as an image."""
+    """Draw the graph of the mixing matrix W, and return the bytes of the image file."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 

@@ -1,8 +1,8 @@
 """The identity of a run, by which searches, sweeps, studies and comparisons decide whether two runs are the same.
 
 It covers the resolved config, which holds the version of the user's code, and the run's `Origin`: the content of its data files,
-and the corrections of results that it has. `compute_identity` gives it as a digest. `find_changes` says in what a stored run
-differs, and lets the path stand in where a record has no digest of a file.
+and the bug fixes that were in effect. `compute_identity` returns it as a digest. `find_changes` lists how a stored run differs
+from a new one, and compares paths where the record has no digest of a file.
 """
 
 import hashlib
@@ -16,7 +16,7 @@ from experiments.record.effective import class_of
 from experiments.record.settings import dump, extract_setting, find_differences, flatten_config
 
 Config = Mapping[str, Any]
-# Keys that are newer than the first release, with their defaults. At these they do not count, so that runs keep their identities.
+# Keys added after the first release, with their defaults. A key at its default is ignored, so that old runs keep their identity.
 NEWER_KEYS: dict[str, Any] = {
     "warmup_steps": None,
     "tokens": None,
@@ -34,7 +34,7 @@ NEWER_KEYS: dict[str, Any] = {
     "init": "common",
     "task.lora": None,
 }
-# Likewise options that are newer only in these classes and functions, wherever a config has them.
+# The same for options that were added to certain classes and functions, anywhere in a config: option → (default, their names).
 NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
     "kernels": (False, {"ByRole", "ByShape"}),
     "message_dtype": (None, WITH_NEWER_MESSAGE_DTYPE),
@@ -49,11 +49,11 @@ NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
 
 
 class Origin(NamedTuple):
-    """What the results of a run depend on beside its config. A record's header has both fields.
+    """What the results of a run depend on besides its config: its data and the library's revisions. The header stores both.
 
     Attributes:
         files: the digest of each data file or folder, by the dotted key of its option.
-        revisions: those under which its rounds ran, see `experiments.record.corrections`.
+        revisions: the revisions under which the run trained, see `experiments.record.corrections`.
     """
 
     files: Mapping[str, str]
@@ -61,12 +61,12 @@ class Origin(NamedTuple):
 
 
 class Changes(NamedTuple):
-    """In what a run that began now would differ from a stored one.
+    """The differences between a stored run and one that would start now.
 
     Attributes:
-        options: dotted key → the stored and the present value. The path of a moved file is no change.
+        options: dotted key → (stored value, current value). The new path of a moved file does not count as a change.
         edited: the paths of the files whose content has changed.
-        corrections: those that the stored run lacks.
+        corrections: the bug fixes that the stored run lacks.
     """
 
     options: dict[str, tuple[Any, Any]]
@@ -75,23 +75,23 @@ class Changes(NamedTuple):
 
 
 def find_origin(config: Config) -> Origin:
-    """The origin of a run that begins now."""
+    """Return the data digests and the library revision of a run that starts now."""
     return Origin(digest_files(config), [REVISION])
 
 
 def read_origin(header: Mapping[str, Any]) -> Origin:
-    """The origin of a recorded run. Before format 5, records have no digests, and revision 0."""
+    """Return the data digests and library revisions in a record's header. Before format 5, there are none and revision 0."""
     return Origin(header.get("files", {}), header.get("revisions", [0]))
 
 
 def compute_identity(config: Config, origin: Origin | None = None, seeds: bool = True, size: int = 12) -> str:
-    """A digest that is equal for runs with the same results.
+    """Hash everything that determines a run's results, so that runs with equal digests are interchangeable.
 
     Args:
-        config: resolved.
-        origin: by default, that of a run that begins now.
-        seeds: if false, the repetitions of a setting share the digest.
-        size: of the digest in bytes.
+        config: the resolved config.
+        origin: the run's data digests and revisions. The default is that of a run that starts now.
+        seeds: if False, runs that differ only in their seed share the digest.
+        size: the length of the digest in bytes.
 
     >>> here, there = ({"task": {"path": path}, "seed": 0} for path in ("a.csv", "copy.csv"))
     >>> same, edited = (Origin({"task.path": digest}, [REVISION]) for digest in ("1f", "2e"))
@@ -119,7 +119,7 @@ def _without_newer_keys(node: Config, path: str = "") -> dict[str, Any]:
 
 
 def find_changes(stored: Config, origin: Origin, config: Config) -> Changes:
-    """In what a run of `config` would differ from the run with this stored config and origin."""
+    """Return how a new run of `config` would differ from the run with the config `stored` and this `origin`."""
     files = digest_files(config) if origin.files else {}
     options = find_differences(stored, follow_moves(stored, origin, config, files))
     if config["algorithm"].get("gamma") == "auto":  # a record has the number that was found
@@ -131,13 +131,16 @@ def find_changes(stored: Config, origin: Origin, config: Config) -> Changes:
 
 
 def follow_moves(stored: Config, origin: Origin, config: Config, files: Mapping[str, str]) -> dict[str, Any]:
-    """A config, whose data have the digests `files`, with the stored paths of those data that were only moved or copied."""
+    """Return a copy of `config` in which data that were only moved or copied have their `stored` paths again.
+
+    `files` holds the current digests of the config's data.
+    """
     unchanged = (key for key, digest in files.items() if origin.files.get(key) == digest)
     return replace_options(config, {key: get_option(stored, key) for key in unchanged})
 
 
 def get_option(config: Config, key: str) -> Any:
-    """The value of a dotted key, in which a number indexes a list; None if there is none."""
+    """Return the value of a dotted key, or None if it is missing. A number in the key indexes a list."""
     return flatten_config(_with_indexed_lists(config)).get(key)
 
 
@@ -150,7 +153,7 @@ def _with_indexed_lists(node: Any) -> Any:
 
 
 def replace_options(node: Any, values: Mapping[str, Any], prefix: str = "") -> Any:
-    """A copy of a config in which those of these dotted keys that hold a text have other values.
+    """Return a copy of a config with new `values` for some dotted keys. Only existing string options are replaced.
 
     >>> replace_options({"task": {"files": ["a", "b"]}, "topology": None}, {"task.files.1": "c", "topology.path": "d"})
     {'task': {'files': ['a', 'c']}, 'topology': None}

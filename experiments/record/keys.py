@@ -1,34 +1,36 @@
-"""The names of metrics and of x-axes; without torch, whose import takes longer than a comparison."""
+"""The names of metrics and x-axes. This module avoids torch, whose import takes longer than comparing runs."""
 
 import importlib.util
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+# The endings of metric names for which higher is better.
 GROWING = ("accuracy", "acc", "auc", "auroc", "auprc", "f1", "precision", "recall", "r2", "top1", "top5", "iou", "dice")
 GROWING += ("acc1", "acc5", "hits", "hit_rate", "bleu", "rouge", "map")
 GROWING += ("ndcg", "mrr", "psnr", "ssim", "jaccard", "kappa", "mcc")
 GROWING += ("specificity", "sensitivity", "explained_variance")
-# as in f1_score, auroc_macro, recall@10 and recall_at_10
+# Suffixes to ignore, as in f1_score, auroc_macro, recall@10 and recall_at_10
 _ENDINGS = re.compile(r"(?<=\w\w)([ _-]?(score|macro|micro|weighted|ovr|ovo)|[ _]?(@|at_?)\d+)+$")
 AXES = ("round", "epoch", "samples", "tokens", "bits", "megabytes", "seconds", "simulated")
 AVERAGED = "eval/average/"  # the metrics of the averaged model
-OWN_TEST, OWN_VALIDATION = "local_", "val_local_"  # begin the names of metrics on each worker's own samples
+OWN_TEST = "local_"  # the prefix of metrics on each worker's local test set
+OWN_VALIDATION = "val_local_"  # the prefix of metrics on each worker's local validation set
 TRACKERS = ("off", "offline", "online", "tensorboard")  # the choices of track=
 
 
 def higher_is_better(name: str) -> bool:
-    """True for accuracies and similar metrics; every other metric (loss, error, distance) shrinks as models improve.
+    """Return True for accuracies and similar metrics, and False for all others, such as losses, errors and distances.
 
     >>> [higher_is_better(name) for name in ("eval/worst/accuracy", "test_AUROC", "f1_macro", "recall@10", "loss", "rmse")]
     [True, True, True, True, False, False]
     """
-    if name.startswith("eval/std/"):  # a spread, whatever it is of
+    if name.startswith("eval/std/"):  # a smaller spread is better for every metric
         return False
     return _ENDINGS.sub("", name.rsplit("/", 1)[-1].lower()).endswith(GROWING)
 
 
 def default_metric(names: Iterable[str]) -> str:
-    """The first accuracy of the average model, else its first metric; an empty string if it has none.
+    """Return the name of the averaged model's first accuracy-like metric, else of its first metric, else "".
 
     >>> default_metric(["round", "eval/mean/accuracy", "eval/average/loss", "eval/average/accuracy"])
     'eval/average/accuracy'
@@ -38,10 +40,10 @@ def default_metric(names: Iterable[str]) -> str:
 
 
 def personal_metric(names: Collection[str], kinds: Sequence[str] = (OWN_TEST, "")) -> str:
-    """The first accuracy of the workers' own models, else their first metric; an empty string if they have none.
+    """Return the name of the first accuracy-like metric of the workers' local models, else of their first metric, else "".
 
     Args:
-        kinds: how the metric's name should begin; the first of these that any has counts.
+        kinds: prefixes of the metric's name, in order of preference. The first prefix that matches any metric is used.
 
     >>> personal_metric(["eval/average/local_accuracy", "eval/mean/accuracy", "eval/mean/local_accuracy"])
     'eval/mean/local_accuracy'
@@ -53,7 +55,7 @@ def personal_metric(names: Collection[str], kinds: Sequence[str] = (OWN_TEST, ""
 
 
 def tuning_metric(names: Collection[str], *, personalized: bool = False) -> str:
-    """The `default_metric` on the validation set; on the test set only if there is none.
+    """Return the name of the metric to tune on: the `default_metric` on the validation set, or without one on the test set.
 
     For `personalized` models it is the `personal_metric`, as no worker uses their average.
 
@@ -66,7 +68,7 @@ def tuning_metric(names: Collection[str], *, personalized: bool = False) -> str:
 
 
 def get_metric(metrics: Mapping[str, float], metric: str) -> float:
-    """A metric of an evaluation; ValueError if there is no such metric."""
+    """Return the value of `metric` in an evaluation, or raise a `ValueError` that lists the available metrics."""
     if metric not in metrics:
         measured = ", ".join(key for key in metrics if key.startswith("eval/"))
         raise ValueError(f"metric={metric} is not measured by this task. It measures {measured}. Choose one of these.")
@@ -74,7 +76,7 @@ def get_metric(metrics: Mapping[str, float], metric: str) -> float:
 
 
 def format_title(key: str) -> str:
-    """A metric or an axis in words.
+    """Return a readable title for the key of a metric or an x-axis.
 
     >>> format_title("megabytes"), format_title("eval/average/accuracy"), format_title("eval/mean/accuracy")
     ('MB sent per worker', 'accuracy of the averaged model', 'mean accuracy of the workers')
@@ -90,8 +92,9 @@ def format_title(key: str) -> str:
 
 
 def check_installed(track: str) -> None:
-    """Raise ValueError if this one of the `TRACKERS` needs a package that is not installed."""
+    """Raise `ValueError` if the tracker `track` needs a package that is not installed."""
     if track == "tensorboard" and importlib.util.find_spec("tensorboard") is None:
         raise ValueError(
-            "track=tensorboard, and TensorBoard is not installed. It is an extra. pip install '.[tensorboard]' in the clone"
+            "Cannot use track=tensorboard, because TensorBoard is not installed. In your clone of gossip-sgd, run "
+            "pip install '.[tensorboard]'"
         )

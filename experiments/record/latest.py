@@ -10,12 +10,13 @@ from experiments.record.records import SWEEP
 
 
 def link_latest(folder: Path) -> None:
-    """Let runs/latest point to this run or sweep, if its folder is runs/name or runs/date/time. A sweep's jobs leave it."""
+    """Point runs/latest at `folder`, if that is runs/NAME or runs/DATE/TIME. Do nothing for a single job of a sweep."""
     folder = folder.resolve()
     runs = next((path for path in folder.parents[:2] if path.name == "runs"), None)
     if runs is None or (folder.parent / SWEEP).exists():
         return
-    latest, note = runs / "latest", runs / "latest.txt"
+    latest = runs / "latest"
+    note = runs / "latest.txt"
     if latest.exists() and not latest.is_symlink():
         return
     temporary = runs / f".latest.{os.getpid()}"

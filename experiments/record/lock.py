@@ -1,4 +1,4 @@
-"""A lock that allows one writer per folder. It names its process, and is free when that ends, even if it is killed."""
+"""A lock that allows one writer per folder. The lock file names its process, and is released even if that process is killed."""
 
 import contextlib
 import logging
@@ -43,14 +43,15 @@ def hold(folder: Path) -> Iterator[None]:
         yield
     finally:
         _held.discard(folder)
-        with contextlib.suppress(OSError):  # removed before it is free, so that nobody locks a file that is about to go
+        # Unlink before unlocking, so that nobody locks a file that is about to vanish.
+        with contextlib.suppress(OSError):
             if _is_open_as(handle, folder / LOCK):
                 os.unlink(folder / LOCK)
         os.close(handle)
 
 
 def _acquire(path: Path) -> int:
-    """Take the lock; returns its open file."""
+    """Lock the file at `path`, write this process's id into it, and return its file descriptor."""
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     while True:
         handle = os.open(path, flags, 0o644)
@@ -60,18 +61,18 @@ def _acquire(path: Path) -> int:
             holder = printable(os.read(handle, 200).decode(errors="replace")) or "another process"
             os.close(handle)
             raise Locked(
-                f"{path.parent} is in use by {holder}. One run or sweep at a time writes into a folder. Wait until it has ended, "
-                "end it, or choose another folder (hydra.run.dir, hydra.sweep.dir)"
+                f"{path.parent} is in use by {holder}. Only one run or sweep can write to a folder at a time. Wait for that "
+                "process, stop it, or choose another folder (hydra.run.dir, hydra.sweep.dir)"
             ) from None
         except OSError as error:  # the file system has no locks
-            log.info("%s: no lock (%s)", path, error)
+            log.info("cannot lock %s, continuing without a lock (%s)", path, error)
             return handle
         if _is_open_as(handle, path):
             break
         os.close(handle)  # its holder has just removed it
-    if former := printable(os.read(handle, 200).decode(errors="replace")):
+    if previous_holder := printable(os.read(handle, 200).decode(errors="replace")):
         print(
-            f"note: {path.parent} was in use by {former}, which has ended without releasing its lock",
+            f"note: {path.parent} was in use by {previous_holder}, which has ended without releasing its lock",
             file=sys.stderr,
             flush=True,
         )
@@ -81,7 +82,7 @@ def _acquire(path: Path) -> int:
 
 
 def _is_open_as(handle: int, path: Path) -> bool:
-    """Whether an open file is still the file at this path."""
+    """Return whether the file descriptor `handle` still refers to the file at `path`."""
     with contextlib.suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(handle), os.stat(path, follow_symlinks=False))
     return False

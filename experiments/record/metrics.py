@@ -39,11 +39,11 @@ from gossip import devices
 from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import buffers_of
 
-COLUMNS = 1 << 20  # numbers of each model that are converted to float64 at a time
+COLUMNS = 1 << 20  # how many elements of each model are converted to float64 at a time
 
 
 def squared_distances(x: Tensor, center: Tensor, chunk: int = 64) -> Tensor:
-    """(m, d) rows and (d,) -> (m,) float64 ‖xᵢ − center‖²; their mean over all workers is the consensus distance.
+    """Return ‖xᵢ − center‖² (m,) in float64 for models x (m, d). Its mean over all workers is the consensus distance.
 
     >>> squared_distances(torch.tensor([[1.0, 2.0], [3.0, 0.0]]), torch.tensor([1.0, 0.0])).tolist()
     [4.0, 4.0]
@@ -56,14 +56,17 @@ def squared_distances(x: Tensor, center: Tensor, chunk: int = 64) -> Tensor:
 
 
 def measure_consensus(net: Any, x: Tensor, counted: Tensor | None = None) -> tuple[Tensor, Tensor, float]:
-    """The average x̄ (1, d) as in `average_rows`, each ‖xᵢ − x̄‖² (m,), and ‖x̄‖². Every process must call it.
+    """Return the averaged model x̄ (1, d), each local worker's ‖xᵢ − x̄‖² (m,), and ‖x̄‖². Every process must call this.
 
-    It computes in float64, because in float32 the mean of equal rows is not one of them. x̄ is returned in the dtype of x.
+    It computes in float64, because in float32 the mean of equal models can differ from them. x̄ is returned in the dtype of x.
+    For `counted`, see `average_rows`.
 
     >>> measure_consensus(LocalNetwork(), torch.tensor([[1.0], [5.0]]))
     (tensor([[3.]]), tensor([4., 4.], dtype=torch.float64), 9.0)
     """
-    average, distances, norms = x.new_empty(1, x.shape[1]), [], []
+    average = x.new_empty(1, x.shape[1])
+    distances = []
+    norms = []
     for columns, rounded in zip(x.split(COLUMNS, 1), average.split(COLUMNS, 1)):
         center = average_rows(net, devices.as_double(columns), counted)
         distances.append(squared_distances(columns, center[0]))
@@ -73,7 +76,9 @@ def measure_consensus(net: Any, x: Tensor, counted: Tensor | None = None) -> tup
 
 
 def summarize_workers(workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor]) -> dict[str, float]:
-    """Per-worker metrics {name: (n,)} and those of the averaged model {name: (1,)} -> the `eval/…` keys. NaN is the worst value.
+    """Return the `eval/…` metrics: those of the averaged model, and the mean, worst, best and std over the workers.
+
+    `workers` maps each metric to a tensor (n,), and `averaged` to a tensor (1,). NaN counts as the worst value.
 
     >>> accuracy, loss = torch.tensor([0.5, 0.75]), torch.tensor([1.0, 2.0])
     >>> metrics = summarize_workers({"accuracy": accuracy, "loss": loss}, {"accuracy": torch.tensor([0.875])})
@@ -93,13 +98,13 @@ def summarize_workers(workers: Mapping[str, Tensor], averaged: Mapping[str, Tens
 
 
 def make_axes(round: float, bits: float, seconds: float, simulated: float | None = None) -> dict[str, float]:
-    """The x-axes of one evaluation, without those of `count_work`.
+    """Return the x-axis values of one evaluation: round, traffic and time. `count_work` returns the other axes.
 
     Args:
-        round: rounds done.
-        bits: bits sent so far, mean over workers; a megabyte is 8·10⁶ of them.
-        seconds: wall time of training, without evaluation.
-        simulated: seconds by the cost model, until the last worker is done.
+        round: the number of completed rounds.
+        bits: the mean number of bits that a worker has sent so far. A megabyte is 8·10⁶ bits.
+        seconds: the wall time of training, without evaluation.
+        simulated: the seconds until the last worker is done, according to the cost model.
 
     >>> make_axes(10, bits=16e6, seconds=1.5)
     {'round': 10, 'bits': 16000000.0, 'megabytes': 2.0, 'seconds': 1.5}
@@ -109,14 +114,14 @@ def make_axes(round: float, bits: float, seconds: float, simulated: float | None
 
 
 def count_work(task: Task, steps: float, n: int) -> dict[str, float]:
-    """The axes `samples`, of a worker, and `epoch`, how often it has seen its own samples; both are means over n workers.
+    """Return the x-axes `samples` and `epoch`: the mean number of samples, and of passes over its local data, per worker.
 
-    A language model also has the axis `tokens`, of all workers together.
+    A language model also has the axis `tokens`, which is summed over all workers.
 
     Args:
-        task: its `batch_size` (of a step) and `size` (of all workers' data) give the axes, if it has them.
-        steps: local steps done, mean over workers.
-        n: workers at the start of the run.
+        task: provides `batch_size` (per step) and `size` (of all workers' data). An axis that needs a missing one is left out.
+        steps: the mean number of local steps per worker.
+        n: the number of workers at the start of the run.
 
     >>> from types import SimpleNamespace
     >>> count_work(SimpleNamespace(batch_size=32, size=1280), steps=20, n=4)
@@ -125,12 +130,16 @@ def count_work(task: Task, steps: float, n: int) -> dict[str, float]:
     batch, size = batch_and_size(task)
     if batch is None:
         return {}
-    found = {"samples": steps * batch} | ({"epoch": steps * batch * n / size} if size else {})
-    return found | ({"tokens": steps * tokens} if (tokens := tokens_per_step(task)) else {})
+    axes = {"samples": steps * batch}
+    if size:
+        axes["epoch"] = steps * batch * n / size
+    if tokens := tokens_per_step(task):
+        axes["tokens"] = steps * tokens
+    return axes
 
 
 def summarize_idle_time(idle: Tensor, seconds: float) -> dict[str, float]:
-    """(n,) seconds in which each worker has computed nothing, and all seconds -> the `idle/…` keys; none at the start.
+    """Return the mean and largest idle fraction, given each worker's idle seconds (n,). Return {} if no time has passed.
 
     >>> summarize_idle_time(torch.tensor([1.0, 3.0]), seconds=4.0)
     {'idle/mean': 0.5, 'idle/worst': 0.75}
@@ -141,7 +150,7 @@ def summarize_idle_time(idle: Tensor, seconds: float) -> dict[str, float]:
 
 
 def summarize_staleness(counts: Mapping[int, int]) -> dict[str, float]:
-    """{staleness of a gradient: how often} -> the `staleness/…` keys; none before the first gradient.
+    """Return the mean and largest gradient staleness, given a histogram {staleness: count}. Return {} if that is empty.
 
     >>> summarize_staleness({0: 1, 2: 3})
     {'staleness/mean': 1.5, 'staleness/worst': 2.0}
@@ -150,7 +159,7 @@ def summarize_staleness(counts: Mapping[int, int]) -> dict[str, float]:
         return {}
     total = sum(counts.values())
     return {
-        "staleness/mean": sum(stale * often for stale, often in counts.items()) / total,
+        "staleness/mean": sum(staleness * count for staleness, count in counts.items()) / total,
         "staleness/worst": float(max(counts)),
     }
 
@@ -158,7 +167,10 @@ def summarize_staleness(counts: Mapping[int, int]) -> dict[str, float]:
 def summarize_models(
     workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor], squared: Tensor, losses: Tensor | None = None
 ) -> dict[str, float]:
-    """`summarize_workers`, with `consensus/distance` from all workers' ‖xᵢ − x̄‖² and `train/loss` from their last losses."""
+    """Return the metrics of `summarize_workers`, plus the consensus distance and the mean training loss.
+
+    `squared` holds each worker's ‖xᵢ − x̄‖², and `losses` the loss of its last batch.
+    """
     metrics = summarize_workers(workers, averaged) | {"consensus/distance": float(squared.cpu().double().mean())}
     if losses is not None:
         metrics["train/loss"] = float(losses.cpu().double().mean())
@@ -166,14 +178,14 @@ def summarize_models(
 
 
 def count_traffic(net: Any) -> tuple[int, int]:
-    """The messages and the bits that all workers of a network have sent. Every process must call it."""
+    """Return the total number of messages and of bits that all workers have sent. Every process must call this."""
     counts = torch.stack((net.meter.messages, net.meter.bits), 1)[net.workers]
     messages, bits = net.gather(counts).sum(0).tolist()
     return messages, bits
 
 
 def compression_ratio(x: Tensor, messages: int, bits: int) -> dict[str, float]:
-    """The size of the models x (m, d) over the mean size of all messages so far -> `train/compression`; none before the first.
+    """Return `train/compression`: the size of one model in x (m, d) divided by the mean message size. {} if nothing was sent.
 
     >>> import gossip, graphs
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(4))), torch.ones(4, 1000)
@@ -186,19 +198,19 @@ def compression_ratio(x: Tensor, messages: int, bits: int) -> dict[str, float]:
 
 
 class LocalNetwork:
-    """Replaces a network if all rows are in this process."""
+    """A stand-in for `Network` with `mean` and `gather`, for models that are all in this process."""
 
     def mean(self, x: Tensor) -> Tensor:
-        """(1, d) the mean of the rows."""
+        """Return the mean (1, d) of the models x (m, d)."""
         return x.mean(0, keepdim=True)
 
     def gather(self, values: Tensor) -> Tensor:
-        """The values themselves."""
+        """Return `values` unchanged, as there are no other processes."""
         return values
 
 
 def average_rows(net: Any, x: Tensor, counted: Tensor | None = None) -> Tensor:
-    """(1, d) the mean of the rows x (m, d) of all processes, or of those that are `counted` (m,).
+    """Return the mean (1, d) of the models x (m, d) of all processes. The mask `counted` (m,) restricts it to some workers.
 
     >>> average_rows(LocalNetwork(), torch.tensor([[1.0], [3.0], [8.0]]), torch.tensor([True, True, False]))
     tensor([[2.]])
@@ -210,9 +222,9 @@ def average_rows(net: Any, x: Tensor, counted: Tensor | None = None) -> Tensor:
 
 
 def final_average(net: Any, x: Tensor, n: int, counted: Tensor | None = None) -> tuple[Tensor, float]:
-    """The rows x (m, d) after an exact average of all n workers, and the bits that each sends for it in a ring all-reduce.
+    """Return the models x (m, d) after an exact average over all n workers, and the bits per worker of that ring all-reduce.
 
-    With `counted` (m,), all get the average of these rows.
+    With the mask `counted` (m,), every worker gets the average of the selected models.
 
     >>> final_average(LocalNetwork(), torch.tensor([[1.0], [3.0]]), 2)[1]
     32.0
@@ -224,7 +236,7 @@ def final_average(net: Any, x: Tensor, n: int, counted: Tensor | None = None) ->
 
 
 def all_reduce_bits(x: Tensor, n: int) -> float:
-    """The bits that each of n workers sends in a ring all-reduce of models like the rows of x (m, d)."""
+    """Return the number of bits that each of n workers sends in a ring all-reduce of the models x (m, d)."""
     return 2 * (n - 1) / n * 8 * x.shape[1] * x.element_size()
 
 
@@ -239,42 +251,51 @@ def measure_models(
     merged: bool = False,
     counted: Tensor | None = None,
 ) -> Evaluation:
-    """The evaluation of all workers' models, of which this process hosts the rows x (m, d); every process must call it.
+    """Evaluate the averaged model and the workers' models, given the local models x (m, d). Every process must call this.
 
     Args:
-        workers: the numbers of the workers in `net`, if they are not 0 … n − 1.
-        individually: test each worker's model, and not only the average.
-        merged: the workers have made a final average, so each has the buffers of the averaged model.
-        counted: (m,) the rows that make up the model, if not all do. The metrics over workers are of these, except those on each
-            worker's own samples, for which the others use the averaged model.
+        workers: the ids of the workers in `net`, if they are not 0 … n − 1.
+        individually: whether to test each worker's model, and not only the average.
+        merged: whether the workers have made a final average, so that each has the buffers of the averaged model.
+        counted: a mask (m,) of the workers that make up the averaged model, if not all do. Statistics over workers cover only
+            these. Metrics on local samples are the exception: for them, the other workers use the averaged model.
     """
-    honest = getattr(net, "honest", None)  # under an attack only these count, unless the model is with attackers alone
+    # Under an attack only the honest workers count, unless the averaged model consists of attackers alone.
+    honest = getattr(net, "honest", None)
     if honest is not None and (counted is None or counted[honest].any()):
-        x, losses, net, workers = x[honest], losses[honest], LocalNetwork(), honest.tolist()
+        x = x[honest]
+        losses = losses[honest]
+        net = LocalNetwork()
+        workers = honest.tolist()
         counted = None if counted is None else counted[honest]
     average, squared, norm = measure_consensus(net, x, counted)
-    buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, LocalNetwork) else net.workers.tolist()
-    hosted = [workers[i] for i in rows] if workers else rows
-    own, selected = buffers.of(hosted), None if counted is None else net.gather(counted)
+    buffers = buffers_of(task)
+    rows = range(len(x)) if isinstance(net, LocalNetwork) else net.workers.tolist()
+    local_workers = [workers[i] for i in rows] if workers else rows
+    worker_buffers = buffers.of(local_workers)
+    selected = None if counted is None else net.gather(counted)
     if counted is not None and selected is not None:
-        x, squared = torch.where(counted.to(x.device)[:, None], x, average), squared.cpu().masked_fill(~counted, 0)
-        each = buffers.collect(net, own) if buffers else []
-        pooled = buffers.pool(each, buffers.weigh(workers or range(len(selected)), selected.tolist()))
-        common = average_buffers(task, average[0], hosted, net, [pooled] * len(x))
-        has_trained = buffers.trainers is None  # else the rows were handed on without their buffers
-        own = [kept if counts and has_trained else common for kept, counts in zip(own, counted.tolist())]
+        x = torch.where(counted.to(x.device)[:, None], x, average)
+        squared = squared.cpu().masked_fill(~counted, 0)
+        all_buffers = buffers.collect(net, worker_buffers) if buffers else []
+        pooled = buffers.pool(all_buffers, buffers.weigh(workers or range(len(selected)), selected.tolist()))
+        averaged_buffers = average_buffers(task, average[0], local_workers, net, [pooled] * len(x))
+        has_trained = buffers.trainers is None  # otherwise the models were passed on without their buffers
+        worker_buffers = [
+            kept if counts and has_trained else averaged_buffers
+            for kept, counts in zip(worker_buffers, counted.tolist())
+        ]
     else:
-        common = average_buffers(task, average[0], hosted, net)
-    buffers.of_average = common
+        averaged_buffers = average_buffers(task, average[0], local_workers, net)
+    buffers.of_average = averaged_buffers
     if merged:
-        own = [common] * len(x)
-    found = _test_workers(task, x, own, hosted) if individually else {}
-    per_worker = {name: net.gather(values) for name, values in found.items()}
-    local = _test_on_own_data(task, average.expand_as(x), [common] * len(x), hosted)
-    of_average = _test_on_common_data(task, average, [common]) | {
-        name: net.gather(v).mean() for name, v in local.items()
-    }
-    metrics = _assemble(
+        worker_buffers = [averaged_buffers] * len(x)
+    results = _test_workers(task, x, worker_buffers, local_workers) if individually else {}
+    per_worker = {name: net.gather(values) for name, values in results.items()}
+    on_local_data = _test_on_local_data(task, average.expand_as(x), [averaged_buffers] * len(x), local_workers)
+    of_average = _test_on_common_data(task, average, [averaged_buffers])
+    of_average |= {name: net.gather(values).mean() for name, values in on_local_data.items()}
+    metrics = _build_evaluation(
         task, per_worker, of_average, net.gather(squared), net.gather(losses), norm, workers, individually, selected
     )
     if not math.isfinite(metrics["consensus/distance"]):
@@ -292,37 +313,47 @@ def measure_in_turn(
     individually: bool = True,
     merged: bool = False,
 ) -> Evaluation:
-    """As `measure_models`, with memory for a few models whatever the number of workers. It reads each model twice.
+    """Evaluate like `measure_models`, but load the models one at a time, so that only a few are in memory. Each is read twice.
 
     Args:
-        load: a position in `workers` -> that worker's model (1, d) and its buffers, which become the task's.
-        merged: evaluate as if the workers had made a final average.
+        load: maps a position in `workers` to that worker's model (1, d) and its buffers, which are then stored in the task.
+        merged: whether to evaluate as if the workers had made a final average.
     """
-    buffers, finite, (x, _) = buffers_of(task), [], load(0)
+    buffers = buffers_of(task)
+    finite = []
+    x, _ = load(0)
     total = torch.zeros_like(devices.as_double(x))
     for position, worker in enumerate(workers):
-        x, own = load(position)
-        buffers.load([worker], [own])
+        x, worker_buffers = load(position)
+        buffers.load([worker], [worker_buffers])
         for sums, columns in zip(total.split(COLUMNS, 1), x.split(COLUMNS, 1)):
             sums += devices.as_double(columns)
         finite.append(bool(x.isfinite().all()))
     center = total.div_(len(workers))
     average = center.to(x)
     if merged:
-        center, finite = devices.as_double(average), [all(finite)] * len(workers)
-    buffers.of_average = common = average_buffers(task, average[0], workers, LocalNetwork())
-    tests, local, distances = [], [], []
+        center = devices.as_double(average)
+        finite = [all(finite)] * len(workers)
+    averaged_buffers = average_buffers(task, average[0], workers, LocalNetwork())
+    buffers.of_average = averaged_buffers
+    tests = []
+    on_local_data = []
+    distances = []
     for position, worker in enumerate(workers):
-        x, own = (average, common) if merged else (load(position)[0], buffers[worker])
+        if merged:
+            x = average
+            worker_buffers = averaged_buffers
+        else:
+            x = load(position)[0]
+            worker_buffers = buffers[worker]
         distances.append(squared_distances(x, center[0]))
         if individually:
-            tests.append(_test_workers(task, x, [own], [worker]))
-        local.append(_test_on_own_data(task, average, [common], [worker]))
-    of_average = _test_on_common_data(task, average, [common]) | {
-        name: v.mean() for name, v in _concatenate(local).items()
-    }
+            tests.append(_test_workers(task, x, [worker_buffers], [worker]))
+        on_local_data.append(_test_on_local_data(task, average, [averaged_buffers], [worker]))
+    of_average = _test_on_common_data(task, average, [averaged_buffers])
+    of_average |= {name: values.mean() for name, values in _concatenate(on_local_data).items()}
     norm = sum(float(part.square().sum()) for part in center[0].split(COLUMNS))
-    metrics = _assemble(
+    metrics = _build_evaluation(
         task, _concatenate(tests), of_average, torch.cat(distances), losses, norm, workers, individually
     )
     metrics |= _report_nonfinite(torch.tensor(finite), workers)
@@ -330,11 +361,11 @@ def measure_in_turn(
 
 
 def _concatenate(each: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:
-    """The metrics of single rows as {name: (rows,)}."""
-    return {name: torch.cat([own[name] for own in each]) for name in each[0]} if each else {}
+    """Concatenate the metrics of single models into one tensor per metric."""
+    return {name: torch.cat([metrics[name] for metrics in each]) for name in each[0]} if each else {}
 
 
-def _assemble(
+def _build_evaluation(
     task: Task,
     per_worker: Mapping[str, Tensor],
     of_average: Mapping[str, Tensor],
@@ -345,11 +376,12 @@ def _assemble(
     individually: bool,
     selected: Tensor | None = None,
 ) -> Evaluation:
+    """Build the `Evaluation` from the gathered metrics. `selected` masks the workers that make up the averaged model."""
     counted = dict(per_worker)
     for name, values in per_worker.items():
         if selected is not None and not name.startswith((OWN_TEST, OWN_VALIDATION)):
             counted[name] = values.cpu()[selected]
-    if parts := _get_own_validations(task):
+    if parts := _get_local_validation_sets(task):
         has_part = torch.tensor([parts[worker] is not None for worker in workers or range(len(squared))])
         for name, values in per_worker.items():
             if name.startswith(OWN_VALIDATION) and has_part.any():
@@ -367,7 +399,7 @@ def _assemble(
 
 
 def _report_nonfinite(finite: Tensor, workers: Sequence[int] | None) -> dict[str, float]:
-    """(n,) whether each model is finite -> the `nonfinite/…` keys; none if all are."""
+    """Return the number of non-finite models and the first such worker, given a mask (n,). Return {} if all are finite."""
     bad = (~finite).nonzero()[:, 0].tolist()
     if not bad:
         return {}
@@ -375,25 +407,25 @@ def _report_nonfinite(finite: Tensor, workers: Sequence[int] | None) -> dict[str
 
 
 def _test_workers(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
-    """All metrics of the workers' own models."""
-    found = _test_on_common_data(task, x, buffers) | _test_on_own_data(task, x, buffers, workers)
-    if not (parts := _get_own_validations(task)):
-        return found
-    # A worker without a part needs the names of the metrics, too, as all processes gather the same ones.
+    """Evaluate each worker's model on the shared test and validation sets, and on its local ones."""
+    results = _test_on_common_data(task, x, buffers) | _test_on_local_data(task, x, buffers, workers)
+    if not (parts := _get_local_validation_sets(task)):
+        return results
+    # All processes must gather the same metrics. So a worker without a validation set evaluates another's, and reports NaN.
     stand_in = next(part for part in parts if part is not None)
     samples = [stand_in if parts[worker] is None else parts[worker] for worker in workers]
     lacks_part = torch.tensor([parts[worker] is None for worker in workers])
     for name, values in _evaluate_each(task, x, buffers, samples).items():
-        found[OWN_VALIDATION + name] = values.masked_fill(lacks_part.to(values.device), math.nan)
-    return found
+        results[OWN_VALIDATION + name] = values.masked_fill(lacks_part.to(values.device), math.nan)
+    return results
 
 
-def _get_own_validations(task: Task) -> Sequence[Any]:
+def _get_local_validation_sets(task: Task) -> Sequence[Any]:
     return task.held_out.validations if supports(task, HoldsOut) and task.held_out else ()
 
 
 def _test_on_common_data(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:
-    """The metrics of rows with these buffers on the test set, and on the validation set if there is one."""
+    """Evaluate the models x, each with its buffers, on the test set and on the validation set if there is one."""
     validated: dict[str, Tensor] = {}
     with buffers_of(task).by_row(buffers):
         if supports(task, HoldsOut) and task.held_out and task.held_out.validation is not None:
@@ -401,18 +433,18 @@ def _test_on_common_data(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[
         return {**task.evaluate(x), **{f"val_{name}": values for name, values in validated.items()}}
 
 
-def _test_on_own_data(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
-    """The metrics of each row on the test set of its worker, if workers have their own."""
+def _test_on_local_data(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
+    """Evaluate each model on its worker's local test set. Return {} if there are no local test sets."""
     if not (supports(task, HoldsOut) and task.held_out and (tests := task.held_out.tests)):
         return {}
-    found = _evaluate_each(task, x, buffers, [tests[worker] for worker in workers])
-    return {OWN_TEST + name: values for name, values in found.items()}
+    results = _evaluate_each(task, x, buffers, [tests[worker] for worker in workers])
+    return {OWN_TEST + name: values for name, values in results.items()}
 
 
 def _evaluate_each(task: Any, x: Tensor, buffers: Sequence[Any], samples: Sequence[Any]) -> dict[str, Tensor]:
-    """The metrics of each row on samples of its own."""
-    found = []
-    for row, own, source in zip(x, buffers, samples):
-        with buffers_of(task).by_row([own]):
-            found.append(task.evaluate(row[None], source))
-    return _concatenate(found)
+    """Evaluate the model `x[i]` with `buffers[i]` on `samples[i]`, for each i."""
+    results = []
+    for row, worker_buffers, source in zip(x, buffers, samples):
+        with buffers_of(task).by_row([worker_buffers]):
+            results.append(task.evaluate(row[None], source))
+    return _concatenate(results)

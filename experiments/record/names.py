@@ -9,14 +9,13 @@ from experiments.record.files import printable
 from experiments.record.identity import Origin, compute_identity, find_origin, replace_options
 from experiments.record.settings import flatten_config
 
-CONFIG_KEY = (
-    "gossip_sgd"  # the key in W&B's config with a copy of ours, as an agent's parameters replace whole sections
-)
-MAX_LENGTH = 128  # letters of a name or a group in W&B
+# The key in W&B's config that holds a copy of ours, because a sweep agent's parameters replace whole sections.
+CONFIG_KEY = "gossip_sgd"
+MAX_LENGTH = 128  # W&B's limit on the length of a run's name or group
 
 
 def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
-    """The method, compressor and graph that ran, the options `varied` that tell the run from others, and the seed.
+    """Build a run's display name from its method, compressor, graph and size, the `varied` overrides, and its seed.
 
     >>> topk = {"_target_": "gossip.TopK"}
     >>> config = {"algorithm": {"_target_": "gossip.Choco", "compressor": topk}, "compressor": topk, "n": 16, "seed": 0}
@@ -25,14 +24,14 @@ def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
     'Choco TopK ring n16 optimizer.lr=0.1 seed0'
     """
     used = drop_unused_parts(config)
-    words = [*_name_parts(used), *filter(None, (_name_option(word, config, used) for word in varied))]
+    words = [*_name_parts(used), *filter(None, (_name_option(override, config, used) for override in varied))]
     return _join_words(words, f"seed{config['seed']}" if "seed" in config else "")
 
 
 def make_group_name(config: Mapping[str, Any], origin: Origin | None = None) -> str:
-    """A name that is shared only by the repetitions of one setting, so that W&B can average them.
+    """Return a group name that only runs which differ in nothing but their seed share, so that W&B can average them.
 
-    It follows from the run's identity alone, so runs of different commands meet in it. `origin` is by default that of a new run.
+    It depends only on the run's identity, so runs of different commands can share it. `origin` defaults to that of a new run.
 
     >>> make_group_name({"n": 4, "seed": 0, "task": {"seed": 0}}) == make_group_name({"n": 4, "seed": 1, "task": {"seed": 1}})
     True
@@ -40,15 +39,19 @@ def make_group_name(config: Mapping[str, Any], origin: Origin | None = None) -> 
     origin = origin or find_origin(config)
     used = drop_unused_parts(replace_options(config, origin.files))  # first, as a part may move to another key
     lr = flatten_config(used).get("optimizer.lr")
-    digits = compute_identity(used, origin, seeds=False, size=4)
-    return _join_words([*_name_parts(used), *([f"lr{lr:g}"] if isinstance(lr, int | float) else [])], digits)
+    digest = compute_identity(used, origin, seeds=False, size=4)
+    words = _name_parts(used)
+    if isinstance(lr, int | float):
+        words.append(f"lr{lr:g}")
+    return _join_words(words, digest)
 
 
 def make_tags(config: Mapping[str, Any]) -> list[str]:
-    """The classes of the parts that ran, such as ["Choco", "TopK", "ring", "digits"]."""
+    """Return the names of the method, compressor, graph and task that a run uses, such as ["Choco", "TopK", "ring", "digits"]."""
     used = drop_unused_parts(config)
     parts = [used.get("algorithm"), _get_compressor(used), used.get("topology"), used.get("task")]
-    parts += [used["schedule"]] if is_derived(used) else []
+    if is_derived(used):
+        parts.append(used["schedule"])
     return [tag[:64] for tag in dict.fromkeys(map(class_of, parts)) if tag]
 
 
@@ -68,7 +71,7 @@ def name_used_parts(used: Mapping[str, Any]) -> dict[str, str | None]:
 
 
 def graph_name(used: Mapping[str, Any]) -> str:
-    """The graph of an effective config, such as "ring", "matchings(ring)" or "one_peer_exponential"; empty without one."""
+    """Return the name of an effective config's graph, such as "ring" or "matchings(ring)", or "" if it has no graph."""
     graph = used.get("topology")
     if is_derived(used):
         return f"{class_of(used['schedule'])}({class_of(graph)})"
@@ -84,32 +87,28 @@ def _get_compressor(used: Mapping[str, Any]) -> Any:
 
 def _name_parts(used: Mapping[str, Any]) -> list[str]:
     size = f"n{used['n']}" if "n" in used else ""
-    return [
-        word
-        for word in (class_of(used.get("algorithm")), class_of(_get_compressor(used)), graph_name(used), size)
-        if word
-    ]
+    parts = (class_of(used.get("algorithm")), class_of(_get_compressor(used)), graph_name(used), size)
+    return [part for part in parts if part]
 
 
-def _name_option(word: str, config: Mapping[str, Any], used: Mapping[str, Any]) -> str:
-    """A varied option for the name; empty if the name has it already."""
-    key, _, value = word.lstrip("+").partition("=")
+def _name_option(override: str, config: Mapping[str, Any], used: Mapping[str, Any]) -> str:
+    """Format a varied override for a run's name. Return "" if the name already shows its value."""
+    key, _, value = override.lstrip("+").partition("=")
     part = key.replace("/", ".").partition(".")[0]
     if part in (*GRAPH, "compressor") and used.get(part) != config.get(part):
         return f"({key}={value} unused)"
-    is_shown = key in ("algorithm", "compressor", "topology", "schedule")
-    if (
-        key in ("n", "seed")
-        or is_shown
-        and value.replace("_", "") == class_of(config.get(key)).replace("_", "").lower()
-    ):
-        return "" if key != "compressor" or _get_compressor(used) else f"{key}={value}"
+    if key in ("n", "seed"):
+        return ""
+    is_shown = key in ("algorithm", "topology", "schedule") or (key == "compressor" and _get_compressor(used))
+    if is_shown and value.replace("_", "") == class_of(config.get(key)).replace("_", "").lower():
+        return ""
     return f"{key}={value}"
 
 
 def _join_words(words: Sequence[str], last: str) -> str:
-    """A name within W&B's limit. One that is cut gets a digest, so that it stays distinct."""
-    text, room = " ".join(words), MAX_LENGTH - len(last) - 1
+    """Join `words` and `last` within W&B's length limit. A truncated name gets a hash, so that it stays distinct."""
+    text = " ".join(words)
+    room = MAX_LENGTH - len(last) - 1
     if len(text) > room:
         text = f"{text[: room - 7]}…{hashlib.blake2b(text.encode(), digest_size=3).hexdigest()}"
     return printable(f"{text} {last}".strip())

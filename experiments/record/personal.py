@@ -1,4 +1,4 @@
-"""Whether a run's workers keep models of their own, so that the averaged model is one that nobody uses."""
+"""Decides whether a recorded run trained a personal model for each worker, so that nobody uses the averaged model."""
 
 import ast
 from collections.abc import Mapping
@@ -7,11 +7,13 @@ from typing import Any
 
 from experiments.record.effective import class_of
 
-BUILT_IN = "PrivateHeads"  # the only such algorithm of the releases whose headers do not say it
+BUILT_IN = "PrivateHeads"  # the only personalized algorithm in the releases whose headers lack `personalized`
 
 
 def is_personalized(header: Mapping[str, Any]) -> bool:
-    """The header's `personalized`. Before format 4 it follows from the algorithm's class, whose source is read but never run.
+    """Return whether the run with this header trained a personal model for each worker.
+
+    Headers before format 4 lack `personalized`. The answer then comes from the algorithm's source, which is parsed but never run.
 
     >>> source = "class Base(gossip.Algorithm):\\n    personalizes = True\\nclass Mine(Base): ..."
     >>> is_personalized({"config": {"algorithm": {"_file_": "mine.py:Mine"}}, "sources": {"mine.py": source}})
@@ -27,14 +29,16 @@ def is_personalized(header: Mapping[str, Any]) -> bool:
     declared = _find_flag(class_of(algorithm), texts)
     if declared is not None:
         return declared
-    return (
-        "private" in algorithm and "layout" in algorithm
-    )  # the fields of `PrivateHeads`, as in an object's description
+    # These are the fields of `PrivateHeads`, as `describe_object` records them.
+    return "private" in algorithm and "layout" in algorithm
 
 
 @lru_cache(256)
 def _find_flag(name: str, sources: tuple[str, ...]) -> bool | None:
-    """The value of `personalizes` in a class or its bases, or in a class that a function makes; None if it is not to be seen."""
+    """Search `sources` for `personalizes` in the class `name` and its bases. Return its value, or None if it is not found.
+
+    If `name` is a function, the classes that it instantiates are searched.
+    """
     definitions = {}
     for text in sources:
         try:

@@ -1,4 +1,4 @@
-"""The privacy that a run has spent, from the batches that it has drawn.
+"""Computes the differential privacy budget that a run has spent, from the batches that it has drawn.
 
 Two data sets are neighbours if one training example is replaced by any other. That moves a clipped gradient by at most twice the
 clipping norm. The order of examples follows from the seed and is public, so sampling amplifies nothing: each batch that holds an
@@ -24,13 +24,13 @@ DELTA = 1e-5
 
 
 def is_private(algorithm: Any) -> bool:
-    """Whether each worker adds noise of its own to clipped gradients."""
+    """Return whether each worker adds independent noise to its clipped gradients."""
     privacy = algorithm.get_privacy()
     return privacy is not None and bool(privacy.sigma)
 
 
 def count_releases(task: Task, steps: Sequence[int], start: Sequence[int] | None = None) -> int:
-    """The most batches that any example was in, from each worker's step `start` (0 by default) to its `steps`."""
+    """Return the largest number of batches that contained any one example, between each worker's `start` (or 0) and `steps`."""
     end = torch.tensor(steps)
     begin = torch.zeros_like(end) if start is None else torch.tensor(start)
     if supports(task, HasBatches) and isinstance(task.batches, Batches):
@@ -39,21 +39,25 @@ def count_releases(task: Task, steps: Sequence[int], start: Sequence[int] | None
 
 
 def compute_epsilon(sigma: float, count: int) -> float:
-    """ε at `DELTA` by Opacus's Gaussian accountant: `count` releases are μ-GDP with μ = 2 √count / σ.
+    """Return ε at δ = `DELTA` after `count` noisy gradients, using Opacus's Gaussian accountant (μ-GDP, μ = 2 √count / σ).
 
     Opacus solves for ε between 0 and 500. Outside this range, `gossip.privacy.epsilon` solves the same equation.
 
     >>> round(compute_epsilon(20.0, 300), 2)
     8.39
     """
-    gdp, mu = _import_accountant(), 2 * math.sqrt(count) / sigma
+    gdp = _import_accountant()
+    mu = 2 * math.sqrt(count) / sigma
     if gdp.delta_eps_mu(eps=500, mu=mu) < DELTA < gdp.delta_eps_mu(eps=0, mu=mu):
         return gdp.eps_from_mu(mu=mu, delta=DELTA)
     return epsilon(sigma, count, DELTA, sensitivity=2)
 
 
 def summarize_privacy(task: Task, algorithm: Any, count: float) -> dict[str, float]:
-    """(ε, δ) of an example that was in `count` batches; ε is infinite if the model's buffers learn without noise."""
+    """Return the `privacy/…` metrics (ε, δ) of an example that was in `count` batches.
+
+    ε is infinite, with a warning, if the model keeps running statistics, because these get no noise.
+    """
     spent = compute_epsilon(algorithm.sigma, int(count)) if count else 0.0
     if count and _keeps_statistics(task):
         warnings.warn(
@@ -67,7 +71,10 @@ def summarize_privacy(task: Task, algorithm: Any, count: float) -> dict[str, flo
 
 @cache
 def _import_accountant() -> ModuleType:
-    """Importing Opacus calls `logging.basicConfig`, which does nothing while the root logger has a handler."""
+    """Import Opacus's Gaussian accountant without letting Opacus configure logging.
+
+    The import calls `logging.basicConfig`, which does nothing while the root logger has a handler.
+    """
     logging.root.addHandler(placeholder := logging.NullHandler())
     try:
         from opacus.accountants.analysis import gdp

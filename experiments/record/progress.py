@@ -23,7 +23,10 @@ TAIL = 2**16  # bytes at the end of a record that are read for its last evaluati
 
 @dataclass(frozen=True)
 class Progress:
-    """The progress of one run: its status (also "killed" or "unreadable"), its last evaluation, the overrides of its command."""
+    """A snapshot of one run: its status, its last evaluation and its command-line overrides.
+
+    The status is one of `records.STATUSES`, "killed" or "unreadable".
+    """
 
     folder: Path
     status: str
@@ -31,7 +34,7 @@ class Progress:
     metrics: dict[str, float]  # of its last evaluation
     overrides: tuple[str, ...]
     begun: float
-    ended: float  # of a run that goes on: the time of its last evaluation
+    ended: float  # for an unfinished run, the time of its last evaluation
     reason: str = ""
     personalized: bool = field(default=False, kw_only=True)
 
@@ -46,22 +49,23 @@ class Progress:
 
 
 class Watcher:
-    """Follows all runs under a folder, and reads only those again whose files have changed."""
+    """Follows all runs under a folder. A run that has ended is read again only if its files have changed."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._known: dict[Path, tuple[Any, Progress]] = {}
 
     def scan(self) -> list[Progress]:
-        """The progress of every run, in the order of the jobs."""
+        """Return the current progress of every run, ordered by job number."""
         runs = {}
         for run in sorted(records.find(self.folder), key=lambda path: (len(str(path)), str(path))):
             stamp = _read_stamp(run)
-            former = self._known.get(run)
-            same = (
-                former is not None and former[0] == stamp and not former[1].running
-            )  # a running one may have been killed
-            runs[run] = former if former and same else (stamp, read(run))
+            known = self._known.get(run)
+            # A running job may have been killed without any change to its files.
+            if known is not None and known[0] == stamp and not known[1].running:
+                runs[run] = known
+            else:
+                runs[run] = (stamp, read(run))
         self._known = runs
         return [progress for _, progress in runs.values()]
 
@@ -76,22 +80,27 @@ def _read_stamp(folder: Path) -> list[tuple[int, int]]:
 
 
 def read(folder: Path) -> Progress:
-    """The progress of a run, from its run.json and the last kilobytes of its record."""
+    """Read the progress of a run from its run.json and the last kilobytes of its metrics.jsonl."""
     try:
         values = parse_json_object(read_regular_file(folder / records.RUN, records.MAX_BYTES[records.RUN]))
         values = records.validate_status(decode(values))
-        begun, ended = (float(values.get(key) or 0) for key in ("started", "ended"))
+        begun = float(values.get("started") or 0)
+        ended = float(values.get("ended") or 0)
     except FileNotFoundError:
         return Progress(folder, "running" if is_alive(folder) else "killed", None, {}, (), 0.0, 0.0)
     except (ValueError, TypeError) as error:
         return Progress(folder, "unreadable", None, {}, (), 0.0, 0.0, str(error))
-    status, metrics = values["status"], _read_last_evaluation(folder)
+    status = values["status"]
+    metrics = _read_last_evaluation(folder)
     if status == "running":
-        status = status if is_alive(folder) else "killed"
+        if not is_alive(folder):
+            status = "killed"
         with contextlib.suppress(OSError):
             ended = os.stat(folder / records.METRICS).st_mtime
-    overrides, reason = tuple(values.get("overrides", ())), records.last_line(values.get("reason"))
-    planned, personalized = values.get("planned"), _is_personalized(folder)
+    overrides = tuple(values.get("overrides", ()))
+    reason = records.last_line(values.get("reason"))
+    planned = values.get("planned")
+    personalized = _is_personalized(folder)
     return Progress(folder, status, planned, metrics, overrides, begun, ended, reason, personalized=personalized)
 
 
@@ -102,7 +111,7 @@ def _is_personalized(folder: Path) -> bool:
 
 
 def _read_last_evaluation(folder: Path) -> dict[str, float]:
-    """The last complete evaluation."""
+    """Return the last complete evaluation of a record, or {} if there is none."""
     with contextlib.suppress(OSError, ValueError):
         for line in reversed(read_regular_file(folder / records.METRICS, TAIL, end=True).split(b"\n")[:-1]):
             with contextlib.suppress(ValueError):
@@ -111,7 +120,7 @@ def _read_last_evaluation(folder: Path) -> dict[str, float]:
 
 
 def is_alive(folder: Path) -> bool:
-    """Whether the process that holds a folder's lock may still run; True for one on another host."""
+    """Return whether the process that holds a folder's lock may still be running. One on another host counts as running."""
     try:
         holder = read_regular_file(folder / lock.LOCK, 1000).decode(errors="replace")
     except (OSError, ValueError):
@@ -129,7 +138,7 @@ def is_alive(folder: Path) -> bool:
 
 
 def remaining_seconds(runs: Sequence[Progress], waiting: int, now: float | None = None) -> float | None:
-    """Estimated seconds until all runs have ended; None before any run has made progress.
+    """Estimate the seconds until all running and `waiting` jobs have ended. Return None before any run has made progress.
 
     It assumes that runs take as long as those before them, and that as many run in parallel as now.
 
@@ -156,7 +165,7 @@ def _estimate_duration(run: Progress, mean: float) -> float:
 
 
 def rank_runs(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Progress]]:
-    """The metric, or `tuning_metric` if it is empty, and the runs that have it, the best first."""
+    """Return the metric's name and the runs that have it, sorted from best to worst. The default metric is `tuning_metric`."""
     names = dict.fromkeys(key for run in runs for key in run.metrics)
     metric = metric or tuning_metric(names, personalized=any(run.personalized for run in runs))
     measured = [run for run in runs if not math.isnan(run.metrics.get(metric, math.nan))]
@@ -164,7 +173,7 @@ def rank_runs(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Pro
 
 
 def summarize_progress(runs: Sequence[Progress]) -> str:
-    """A line for a progress bar: how many runs are not done, and the best run.
+    """Return a line for a progress bar that counts the runs of each status other than "done", and names the best run.
 
     >>> runs = [Progress(Path(str(k)), "done", 9, {"eval/average/loss": k}, (f"seed={k}",), 0, 0) for k in (1, 2)]
     >>> summarize_progress([*runs, Progress(Path("3"), "failed", 9, {}, ("seed=3",), 0, 0)])
@@ -179,7 +188,7 @@ def summarize_progress(runs: Sequence[Progress]) -> str:
 
 
 def distinct_overrides(runs: Iterable[Progress]) -> list[str]:
-    """For each run the overrides that not all runs share, which tell it from the others, or else its folder's name.
+    """Return a label for each run: its overrides that not all runs share, or its folder's name if there are none.
 
     >>> distinct_overrides(Progress(Path(str(k)), "done", 9, {}, ("n=4", f"seed={k}"), 0, 0) for k in range(2))
     ['seed=0', 'seed=1']

@@ -1,4 +1,4 @@
-"""The record of the command, written by a training loop of one's own."""
+"""Records a user's training loop in the same format as `gossip-sgd train`."""
 
 import atexit
 import contextlib
@@ -55,16 +55,20 @@ class Recorder:
 
     def __init__(self, optimizer: Wrapped, folder: str | Path, *, track: str = "off", **config: Any) -> None:
         if not isinstance(optimizer, Wrapped):
-            raise TypeError(
-                f"Recorder got a {type(optimizer).__name__}. It records gossip. Pass what gossip.wrap returned."
-            )
-        self.optimizer, self.folder = optimizer, Path(folder)
+            raise TypeError(f"Recorder needs the optimizer that gossip.wrap returned, got {type(optimizer).__name__}.")
+        self.optimizer = optimizer
+        self.folder = Path(folder)
         self._open = contextlib.ExitStack()
         self._sinks: list[writing.Writer | tracking.NullTracker] = []
         self._mixing_header: MixingHeader | None = None  # only at the rank that writes
-        self._seconds, self._written = 0.0, True
-        self._bits = self._own_bits = 0.0  # at the last evaluation: per worker, and of this one
-        error = catch_error(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
+        self._seconds = 0.0
+        self._written = True
+        # The bits sent up to the last evaluation: the mean per worker, and this worker's.
+        self._bits = 0.0
+        self._own_bits = 0.0
+        error = None
+        if optimizer.transport.rank == 0:
+            _, error = catch_error(lambda: self._open_record(track, config))
         if optimizer.joined and isinstance(error, Locked):  # the run began without this worker, and another writes
             error = None
         raise_together(optimizer.transport, error, "open the record")
@@ -83,34 +87,36 @@ class Recorder:
                 and so on. `epoch` and `samples` are recorded as x-axes.
         """
         self._seconds += time.perf_counter() - self._since
-        optimizer, own, average = self.optimizer, {}, _floats({} if callable(evaluate) else evaluate or {})
+        optimizer = self.optimizer
+        local = {}
+        average = {} if callable(evaluate) else _to_floats(evaluate or {})
         measured = metrics_of(optimizer)
         if callable(evaluate):
             with torch.no_grad():
-                own = _floats(evaluate())
+                local = _to_floats(evaluate())
                 with at_average(optimizer):
-                    average = _floats(evaluate())
-        train = {"lr": optimizer.row.lr, "seconds_waited": measured["gossip/seconds_waited"]} | _floats(train)
+                    average = _to_floats(evaluate())
+        train = {"lr": optimizer.row.lr, "seconds_waited": measured["gossip/seconds_waited"]} | _to_floats(train)
         manager = get_manager(optimizer)
         if manager.find_model_weight() == 0:
-            own = {}
+            local = {}
         if not manager.was_active():
             train.pop("loss", None)
-        local_report = (own, average, train, self._get_used_links(), bool(self._sinks))
+        local_report = (local, average, train, self._get_used_links(), bool(self._sinks))
         *numbers, used_links, writers = zip(*optimizer.transport.gather(local_report, "gather a row"))
         self._update_header(merge_used_links(used_links))
-        owns, averages, trains = map(_columns, numbers)
-        alone = len(writers) < len(optimizer.members)  # a newcomer before its first step has only its own numbers
+        per_worker, averages, trains = map(_stack_ranks, numbers)
+        alone = len(writers) < len(optimizer.members)  # before its first step, a joining worker sees only itself
         if self._written and not (any(writers) or alone):
             logging.getLogger("gossip").warning(
-                "No worker writes the record in %s: it is closed, or its writer has left the run. Rows are missing from "
+                "No worker writes the record in %s: it is closed, or its writer has left the run. Metrics are missing from "
                 "step %d on, until that worker returns.",
                 self.folder,
                 optimizer.steps,
             )
         self._written = any(writers) or alone
         evaluation = metrics.make_axes(self._round, self._count_bits(), self._seconds)
-        evaluation |= metrics.summarize_workers(owns, {name: values.mean() for name, values in averages.items()})
+        evaluation |= metrics.summarize_workers(per_worker, {name: values.mean() for name, values in averages.items()})
         evaluation |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
         evaluation["consensus/distance"] = measured["gossip/consensus_distance"]
         evaluation |= {key: value for key, value in measured.items() if key.startswith(PREFIX)}
@@ -148,10 +154,13 @@ class Recorder:
             self._mixing_header.update(used, self._sinks)
 
     def _count_bits(self) -> float:
-        """Bits per worker, summed between evaluations. A mean of the workers' totals would fall when a newcomer joins."""
-        own = self.optimizer.report()["bits"]
-        totals, added = zip(*self.optimizer.transport.gather((self._bits, own - self._own_bits), "count the bits"))
-        self._bits, self._own_bits = max(totals) + sum(added) / len(added), own
+        """Return the mean bits sent per worker. It averages increments, as the mean total would drop when a worker joins."""
+        local_bits = self.optimizer.report()["bits"]
+        totals, added = zip(
+            *self.optimizer.transport.gather((self._bits, local_bits - self._own_bits), "count the bits")
+        )
+        self._bits = max(totals) + sum(added) / len(added)
+        self._own_bits = local_bits
         return self._bits
 
     def _at_exit(self) -> None:
@@ -163,8 +172,9 @@ class Recorder:
         rounds, rest = divmod(self.optimizer.steps, self.optimizer.local_steps)
         return self.optimizer.steps / self.optimizer.local_steps if rest else rounds
 
-    def _begin(self, track: str, given: Numbers) -> None:
-        run, inner = get_manager(self.optimizer).describe_run(), self.optimizer.inner
+    def _open_record(self, track: str, given: Numbers) -> None:
+        run = get_manager(self.optimizer).describe_run()
+        inner = self.optimizer.inner
         algorithm = {key: value for key, value in describe_object(run.algorithm).items() if key != "optimizer"}
         config = {
             "algorithm": algorithm,
@@ -180,11 +190,9 @@ class Recorder:
         if is_walk(algorithm):  # earlier records have evaluated the mean of all rows
             config["count_idle"] = False
         resume = self.optimizer.steps > 0 and (self.folder / records.METRICS).exists()
-        begun = (
-            [evaluation for evaluation in records.read(self.folder).rows if evaluation["round"] <= self._round]
-            if resume
-            else []
-        )
+        begun = []
+        if resume:
+            begun = [evaluation for evaluation in records.read(self.folder).rows if evaluation["round"] <= self._round]
         self._seconds = begun[-1]["seconds"] if begun else 0.0
         header = writing.make_header(config, choices={}, **describe_mixing(config, run.algorithm, run.schedule))
         self._mixing_header = MixingHeader(header)
@@ -193,9 +201,10 @@ class Recorder:
         header = self._mixing_header.current
         varied = [f"{key}={value}" for key, value in flatten_config(describe_object(given)).items()]
         with contextlib.ExitStack() as stack:
-            last = stack.enter_context(contextlib.ExitStack())  # the record never waits for the tracker's server
+            # The tracker closes last, so that the record never waits for its server.
+            tracker_stack = stack.enter_context(contextlib.ExitStack())
             writer = stack.enter_context(writing.Writer(self.folder, header, None, resume, begun))
-            tracker = last.enter_context(
+            tracker = tracker_stack.enter_context(
                 tracking.open_tracker(track, config, self.folder, header=header, varied=varied)
             )
             self._sinks = [writer, tracker]
@@ -203,14 +212,14 @@ class Recorder:
         link_latest(self.folder)
 
 
-def _floats(numbers: Numbers) -> dict[str, float]:
+def _to_floats(numbers: Numbers) -> dict[str, float]:
     if not isinstance(numbers, Mapping):
-        raise TypeError(f"The evaluation is {numbers!r}. Metrics need names. Give a dict, such as {{'accuracy': 0.9}}.")
+        raise TypeError(f"Metrics must be a dict, such as {{'accuracy': 0.9}}, got {numbers!r}.")
     return {name: float(value.detach() if torch.is_tensor(value) else value) for name, value in numbers.items()}
 
 
-def _columns(evaluations: tuple[dict[str, float], ...]) -> dict[str, torch.Tensor]:
-    """Each name with the values of the ranks that have it."""
+def _stack_ranks(evaluations: tuple[dict[str, float], ...]) -> dict[str, torch.Tensor]:
+    """Convert the ranks' metrics to one tensor per metric, with the values of the ranks that have reported it."""
     names = dict.fromkeys(name for evaluation in evaluations for name in evaluation)
     return {
         name: torch.tensor([evaluation[name] for evaluation in evaluations if name in evaluation], dtype=torch.float64)

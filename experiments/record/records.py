@@ -1,4 +1,4 @@
-"""Reads a run's record on disk: `metrics.jsonl` and `run.json` in its folder. No figure needs a tracker.
+"""Reads a run's record on disk: `metrics.jsonl` and `run.json` in its folder. Figures need only these, and no tracker.
 
 `metrics.jsonl`: the first line is the header (resolved config, the choice of each config group, git commits, versions, seeds,
 hash of the topology, γ, spectral gap). Every other line is one evaluation, flushed immediately, so that a crash loses at most
@@ -15,7 +15,7 @@ Format 6 added these fields:
 - `gradient_path` in `run.json`: how the gradients were computed, and why.
 - In the header's `choices`: the value of each helper key as text, and under `recipe` the name of a single recipe file.
 - `recipes` in a sweep's `sweep.json`: the options in each of its recipe files.
-- In `overrides` of `sweep.json`: words `CHOICE -> OVERRIDE`, the grid that only the jobs of that choice run.
+- In `overrides` of `sweep.json`: entries `CHOICE -> OVERRIDE`, the grid that only the jobs of that choice run.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """
@@ -38,22 +38,23 @@ from experiments.record.personal import is_personalized
 from experiments.record.settings import decode, dump, extract_setting
 from experiments.record.upgrade import upgrade_config
 
-METRICS, RUN, SWEEP = "metrics.jsonl", "run.json", "sweep.json"
+METRICS = "metrics.jsonl"
+RUN = "run.json"
+SWEEP = "sweep.json"
 FORMAT = 6
 SAME_FILES = "same_files"  # in the header of a compared run: the paths under which other runs have read its data
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
-RESULTS = (
-    "done",
-    "incompatible",
-    "diverged",
-)  # outcomes that follow from the config, so that a repetition has the same
-MAX_BYTES = {METRICS: 2**28, RUN: 2**22}  # bytes
-MAX_KEYS = 2000  # most metrics of an evaluation, or options of a config group
+RESULTS = ("done", "incompatible", "diverged")  # the statuses that running the same config again would reproduce
+MAX_BYTES = {METRICS: 2**28, RUN: 2**22}
+MAX_KEYS = 2000  # the largest number of metrics in an evaluation, or of options in a config group
 
 
 @dataclass(frozen=True)
 class Run:
-    """A record: the header, the evaluations in the order of their rounds, and run.json with `status`, `done` and `planned`."""
+    """The record of one run: its header, its evaluations ordered by round, and the contents of run.json as `status`.
+
+    `status` has at least the keys "status", "done" and "planned".
+    """
 
     folder: Path
     header: dict[str, Any]
@@ -67,7 +68,7 @@ class Run:
 
     @cached_property
     def setting(self) -> str:
-        """A text that is equal for runs whose configs differ only in their seeds, or in parts that they do not use."""
+        """A string that is equal for runs whose configs differ only in their seeds, or in parts that they do not use."""
         return dump(extract_setting(self.effective))
 
     @cached_property
@@ -80,7 +81,7 @@ class Run:
 
     @cached_property
     def personalized(self) -> bool:
-        """Whether the workers keep models of their own."""
+        """Whether the run trained a personal model for each worker."""
         return is_personalized(self.header)
 
     @cached_property
@@ -90,7 +91,7 @@ class Run:
 
     @cached_property
     def config(self) -> dict[str, Any]:
-        """The config in today's terms, with the defaults of newer keys; `header` has it as it was stored."""
+        """The config with current class names and with the defaults of newer keys. `header` has it as it was stored."""
         return upgrade_config(self.header.get("config", {}), self.header.get("choices"))
 
     @property
@@ -112,44 +113,52 @@ class Run:
 
 
 def fields_of(header: Mapping[str, Any]) -> dict[str, Any]:
-    """The γ that a run used, the spectral gap of its mixing and the user's commit.
+    """Return the γ that a run used, the spectral gap of its graph and the user's git commit from a header. None means unknown.
 
     Before format 3, γ is known only if the config has it as a number, and the gap follows from the recorded weights.
 
     >>> fields_of({"format": 2, "config": {"algorithm": {"gamma": 0.5}}, "mixing": {"contraction": 0.75}})
     {'gamma': 0.5, 'spectral_gap': 0.25, 'git_commit': None}
     """
-    gamma, gap, git = (header.get(key) for key in ("gamma", "spectral_gap", "user_git"))
+    gamma = header.get("gamma")
+    gap = header.get("spectral_gap")
+    git = header.get("user_git")
     if header.get("format", 1) < 3:
         config = upgrade_config(header.get("config", {}), header.get("choices"))
         gamma = config["algorithm"].get("gamma") if isinstance(config.get("algorithm"), Mapping) else None
         gap = graph.recorded_gap(header.get("mixing")) if uses_graph(config) else None
-    numbers = {"gamma": gamma, "spectral_gap": gap}
-    commit = f"{git.get('commit')}{'-dirty' if git.get('dirty') else ''}" if isinstance(git, Mapping) else None
-    return {key: value if type(value) in (int, float) else None for key, value in numbers.items()} | {
-        "git_commit": commit
+    commit = None
+    if isinstance(git, Mapping):
+        suffix = "-dirty" if git.get("dirty") else ""
+        commit = f"{git.get('commit')}{suffix}"
+    return {
+        "gamma": gamma if type(gamma) in (int, float) else None,
+        "spectral_gap": gap if type(gap) in (int, float) else None,
+        "git_commit": commit,
     }
 
 
 def last_line(reason: object) -> str:
-    """The last line of a text, or an empty string if there is none."""
+    """Return the last line of `reason`, or "" if it is empty or None."""
     return (str(reason or "").strip().splitlines() or [""])[-1]
 
 
 def find(root: Path) -> list[Path]:
-    """All folders at and under `root` that hold a record; links inside are not followed."""
+    """Return all folders at and under `root` that hold a record. Symbolic links under `root` are not followed."""
     return find_folders(root, (METRICS, RUN))
 
 
 def read(folder: str | Path) -> Run:
-    """The record in `folder`. An incomplete last line, after a crash, is left out; of two lines of a round the later counts.
+    """Read and validate the record in `folder`.
+
+    An incomplete last line, as a crash leaves it, is skipped. If a round has two lines, the later one is used.
 
     `status` always has "status", "done" and "planned"; without a run.json the status is "unknown". For a run that was
     killed, run.json still has "running", and "done" is the last recorded round.
 
     Raises:
         FileNotFoundError: there is neither file.
-        ValueError: a file is no record, or the two do not belong together; the message names file and line.
+        ValueError: a file is malformed, or the two do not belong together; the message names file and line.
     """
     folder = Path(folder)
     files = {}
@@ -159,18 +168,20 @@ def read(folder: str | Path) -> Run:
         except (FileNotFoundError, NotADirectoryError):
             continue
         except ValueError as error:
-            raise ValueError(f"{folder / name} is no part of a record: {error}.") from None
+            raise ValueError(f"{folder / name} is not a valid record file: {error}.") from None
     if not files:
-        raise FileNotFoundError(f"{folder} is no run's folder, as it has no {METRICS}. Name the folder of a run.")
+        raise FileNotFoundError(f"{folder} is not a run folder: it has no {METRICS}.")
     status: dict[str, Any] = {"status": "unknown", "planned": None, "done": 0}
-    data, values, digest = files.get(METRICS, b""), {}, None
+    data = files.get(METRICS, b"")
+    values = {}
+    digest = None
     if RUN in files:
         try:
             values = parse_json_object(files[RUN])
             digest = values.pop("digest", None)
             status |= validate_status(decode(values))
         except ValueError as error:
-            raise ValueError(f"{folder / RUN} is no JSON object ({error}). Mend it, or remove it.") from None
+            raise ValueError(f"{folder / RUN} is malformed ({error}). Fix or remove the file.") from None
     header, columns = _parse_ordinary(data) or _parse_lines(folder / METRICS, data)
     if header.get("format", 1) > FORMAT:
         raise ValueError(
@@ -179,67 +190,69 @@ def read(folder: str | Path) -> Run:
     needs_digest = "format" in header and status["status"] in STATUSES[1:]  # old records have neither
     if (digest is not None or needs_digest) and digest != digest_of(data, values):
         raise ValueError(
-            f"{folder}: {METRICS} and {RUN} were changed after the run. A record is read as the run left it. Copy both "
-            f"anew, or remove {RUN}."
+            f"{folder}: {METRICS} and {RUN} were changed after the run. Their checksum does not match. Copy both "
+            f"again from the original, or remove {RUN}."
         )
     status["done"] = max(status["done"] or 0, columns.last("round") or 0)
     return Run(folder, header, columns, status)
 
 
 def read_header(folder: Path) -> dict[str, Any]:
-    """The header alone, unchecked against the digest. Raises like `read`."""
+    """Read only the header of the record in `folder`, without checking the digest. Raise the same errors as `read`."""
     line = read_regular_file(folder / METRICS, MAX_BYTES[METRICS], first_line=True)
     return validate_header(decode(parse_json_object(line)))
 
 
 def read_sweep_definition(folder: Path) -> dict[str, Any]:
-    """The overrides of the sweep in a folder, and how many jobs they make; an empty dict if there is none.
+    """Read the `sweep.json` in `folder`, with the sweep's overrides and number of jobs. Return {} if there is no such file.
 
-    Raises ValueError if it was not written by a sweep.
+    Raises:
+        ValueError: the file is malformed.
     """
     try:
         values = parse_json_object(read_regular_file(folder / SWEEP, MAX_BYTES[RUN]))
     except FileNotFoundError:
         return {}
     except ValueError as error:
-        raise ValueError(f"{folder / SWEEP} is no definition of a sweep ({error}). Remove it.") from None
-    overrides, total = values.get("overrides"), values.get("jobs")
+        raise ValueError(f"{folder / SWEEP} is not a valid sweep definition ({error}). Remove it.") from None
+    overrides = values.get("overrides")
+    total = values.get("jobs")
     if not isinstance(overrides, list) or not all(isinstance(o, str) for o in overrides):
         raise ValueError(f"{folder / SWEEP} has no list of overrides. Remove it.")
     if total is not None and (type(total) is not int or not 0 <= total < 2**31):
-        raise ValueError(f"{folder / SWEEP} has {total!r:.40} jobs. Remove it.")
+        raise ValueError(f"{folder / SWEEP} has an invalid number of jobs, {total!r:.40}. Remove it.")
     return values
 
 
 def digest_of(metrics: bytes, status: Mapping[str, Any]) -> str:
-    """32 hexadecimal digits of the bytes of `metrics.jsonl` and of the rest of `run.json`, encoded."""
+    """Hash the bytes of `metrics.jsonl` and the encoded contents of `run.json`, without its digest, to 32 hexadecimal digits."""
     text = json.dumps({k: v for k, v in status.items() if k != "digest"}, sort_keys=True)
     return hashlib.blake2b(metrics + text.encode(), digest_size=16).hexdigest()
 
 
 def _parse_ordinary(data: bytes) -> tuple[dict[str, Any], Columns] | None:
-    """Parse an ordinary record ten times as fast as `_parse_lines`; returns None for an unusual one."""
+    """Parse a well-formed record in one pass, ten times as fast as `_parse_lines`. Return None if anything is unusual."""
     first, _, rest = data.partition(b"\n")
     if not rest.endswith(b"}\n"):
         return None
     try:
-        header, text = validate_header(decode(parse_json_object(first))), rest[:-1].decode("ascii")
+        header = validate_header(decode(parse_json_object(first)))
+        text = rest[:-1].decode("ascii")
         evaluations = FAST_DECODER.decode(f"[{text.replace(chr(10), ',')}]")
         columns = Columns.of(evaluations)
         _check_keys(columns)
         rounds = columns["round"]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
-    flat = (
-        len(evaluations) == text.count("{") == text.count("\n{") + 1
-    )  # one object on each line, and none inside another
+    # Each line must hold one object, without nested ones.
+    flat = len(evaluations) == text.count("{") == text.count("\n{") + 1
     unique = text.count('":') == sum(map(len, evaluations))  # no key is given twice
     ordered = rounds[0] >= 0 and rounds[-1] < math.inf and bool((rounds[1:] > rounds[:-1]).all())
     return (header, columns) if flat and unique and ordered and columns.present("round").all() else None
 
 
 def _parse_lines(path: Path, data: bytes) -> tuple[dict[str, Any], Columns]:
-    """Parse the header and the evaluations. An incomplete last line is left out; of two lines of a round the later counts."""
+    """Parse the header and the evaluations line by line. Skip an incomplete last line, and keep each round's latest line."""
     objects: list[dict[str, Any]] = []
     lines = data.split(b"\n")
     for number, line in enumerate(lines):
@@ -252,7 +265,7 @@ def _parse_lines(path: Path, data: bytes) -> tuple[dict[str, Any], Columns]:
             if number == len(lines) - 1:
                 break
             raise ValueError(
-                f"{path}, line {number + 1} is no JSON object: {line[:60].decode(errors='replace')!r} ({error}). Mend or remove "
+                f"{path}, line {number + 1} is malformed: {line[:60].decode(errors='replace')!r} ({error}). Fix or remove "
                 "the line."
             ) from None
     by_round = {evaluation["round"]: evaluation for evaluation in objects[1:]}
@@ -260,58 +273,58 @@ def _parse_lines(path: Path, data: bytes) -> tuple[dict[str, Any], Columns]:
 
 
 def validate_header(value: dict[str, Any]) -> dict[str, Any]:
-    """Return the header; ValueError if a part of it has a wrong type."""
+    """Return the header unchanged, or raise `ValueError` if a field has the wrong type or is too large."""
     for key, kind in {"config": dict, "choices": dict, "started": str, "format": int}.items():
         if not isinstance(value.get(key, kind()), kind):
-            raise ValueError(f"{key} is {value[key]!r:.40}")
+            raise ValueError(f"{key} must be of type {kind.__name__}, got {value[key]!r:.40}")
     if not all(isinstance(name, str) for name in value.get("choices", {}).values()):
-        raise ValueError("a choice is the name of a file")
+        raise ValueError("the values of choices must be strings")
     for key in ("files", SAME_FILES):
         files = value.get(key, {})
         if not isinstance(files, dict) or len(files) > MAX_KEYS or not all(isinstance(v, str) for v in files.values()):
-            raise ValueError(f"{key} is {files!r:.40}")
+            raise ValueError(f"{key} must be a dict of at most {MAX_KEYS} strings, got {files!r:.40}")
     revisions = value.get("revisions", [0])
     if not isinstance(revisions, list) or {*map(type, revisions)} != {int}:
-        raise ValueError(f"revisions is {revisions!r:.40}")
+        raise ValueError(f"revisions must be a non-empty list of integers, got {revisions!r:.40}")
     if len(repr(value.get("config"))) > 10**6:
-        raise ValueError("a config of more than a million letters")
+        raise ValueError("the config is longer than a million characters")
     _check_keys(value.get("config", {}))
     return value
 
 
 def _check_keys(config: Mapping[str, Any]) -> None:
-    """Refuse keys that are no names, and too many keys."""
+    """Raise `ValueError` if a mapping, at any depth, has too many keys or a key that is unprintable or too long."""
     if len(config) > MAX_KEYS:
-        raise ValueError(f"{len(config)} keys, at most {MAX_KEYS}")
+        raise ValueError(f"expected at most {MAX_KEYS} keys, got {len(config)}")
     for key, value in config.items():
         if not key.isprintable() or len(key) > 200:
-            raise ValueError(f"the key {key!r:.40}")
+            raise ValueError(f"the key {key!r:.40} must be printable and at most 200 characters long")
         if isinstance(value, Mapping):
             _check_keys(value)
 
 
 def validate_evaluation(value: dict[str, Any]) -> dict[str, Any]:
-    """Return the evaluation; ValueError if it has no round, or a value that is no number."""
+    """Return the evaluation unchanged, or raise `ValueError` if it lacks a valid round or has a non-numeric value."""
     _check_keys(value)
     for key, number in value.items():
         if isinstance(number, bool) or not isinstance(number, int | float):
-            raise ValueError(f"{key} is {number!r:.40}, and a row holds numbers")
+            raise ValueError(f"{key} must be a number, got {number!r:.40}")
     if not 0 <= value.get("round", -1) < math.inf:
-        raise ValueError(f"the round is {value.get('round')!r:.40}")
+        raise ValueError(f"round must be a finite number >= 0, got {value.get('round')!r:.40}")
     return value
 
 
 def validate_status(value: dict[str, Any]) -> dict[str, Any]:
-    """Return the contents of run.json; ValueError if a part of them has a wrong type."""
+    """Return the contents of run.json unchanged, or raise `ValueError` if a field is invalid."""
     if value.get("status") not in STATUSES:
-        raise ValueError(f"the status is {value.get('status')!r:.40}")
+        raise ValueError(f"status must be one of {', '.join(STATUSES)}, got {value.get('status')!r:.40}")
     for key in ("done", "planned"):
         number = value.get(key, 0)
         if number is not None and (type(number) not in (int, float) or not 0 <= number < math.inf):
-            raise ValueError(f"{key} is {number!r:.40}")
+            raise ValueError(f"{key} must be a finite number >= 0, got {number!r:.40}")
     if not isinstance(value.get("reason"), str | None):
-        raise ValueError(f"the reason is {value['reason']!r:.40}")
+        raise ValueError(f"reason must be a string, got {value['reason']!r:.40}")
     overrides = value.get("overrides", [])
     if not isinstance(overrides, list) or not all(isinstance(o, str) for o in overrides):
-        raise ValueError(f"the overrides are {overrides!r:.40}")
+        raise ValueError(f"overrides must be a list of strings, got {overrides!r:.40}")
     return value

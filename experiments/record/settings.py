@@ -10,11 +10,12 @@ from experiments.record.effective import without_refused_compressor
 from experiments.record.upgrade import is_walk, upgrade_config
 
 _SPECIAL = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
-_OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"}  # without influence on the results
+_OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"}  # these do not affect the results
 _OUTPUT |= {"checkpoint_sharded", "checkpoint_background", "dearest_round"}
 
-# A checkpoint can only be resumed by a run that has these in common with its own.
+# A checkpoint can only be resumed by a run with the same values of these keys.
 _IDENTITY = {"seed", "dtype", "algorithm", "compressor", "task", "partition", "count_idle"}
+# The keys that may change when a run is resumed.
 FREE_ON_RESUME = {
     "rounds",
     "epochs",
@@ -27,11 +28,11 @@ FREE_ON_RESUME = {
     "launch",
     "backend",
     "device",
-}  # may change when a run is resumed
+}
 
 
 def encode(value: Any) -> Any:
-    """`value` in types that JSON has: numbers of torch and numpy become Python's, NaN and infinities strings, other objects text.
+    """Convert `value` to JSON types. Tensors and arrays become numbers or lists; NaN, infinities and other objects strings.
 
     >>> encode({"loss": float("nan"), "bits": 3, "worst": (float("-inf"), None)})
     {'loss': 'NaN', 'bits': 3, 'worst': ['-Infinity', None]}
@@ -47,12 +48,14 @@ def encode(value: Any) -> Any:
     if isinstance(value, float):
         if math.isfinite(value):
             return value
-        return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+        if math.isnan(value):
+            return "NaN"
+        return "Infinity" if value > 0 else "-Infinity"
     return str(value)
 
 
 def decode(value: Any) -> Any:
-    """The inverse of `encode` for numbers.
+    """Convert the strings that `encode` writes for NaN and infinities back to floats, at any depth.
 
     >>> decode(["-Infinity", {"a": "NaN"}, "text"])
     [-inf, {'a': nan}, 'text']
@@ -65,12 +68,12 @@ def decode(value: Any) -> Any:
 
 
 def dump(value: Any) -> str:
-    """A JSON text that is the same for equal values."""
+    """Serialize `value` as JSON with sorted keys, so that equal values give the same string."""
     return json.dumps(encode(value), sort_keys=True)
 
 
 def find_seeds(config: Mapping[str, Any]) -> dict[str, Any]:
-    """All seeds of a nested config, by their dotted keys.
+    """Return all seeds of a nested config, by their dotted keys.
 
     >>> find_seeds({"seed": 1, "n": 4, "task": {"split_seed": 0}})
     {'seed': 1, 'task.split_seed': 0}
@@ -81,7 +84,7 @@ def find_seeds(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def extract_setting(config: Any, seeds: bool = False) -> Any:
-    """The config without its seeds (unless `seeds`), and without options that do not influence the results.
+    """Return the config without the options that do not affect the results, and without its `seed` keys unless `seeds` is set.
 
     Runs with equal settings are repetitions.
 
@@ -90,18 +93,17 @@ def extract_setting(config: Any, seeds: bool = False) -> Any:
     """
     left_out = _OUTPUT if seeds else _OUTPUT | {"seed"}
     if isinstance(config, Mapping):
-        if (
-            config.get("code", "") is None
-        ):  # a run without code of the user keeps the setting that it had before this key
+        # Drop these two newer keys where they do not apply, so that such runs keep the setting that they had before.
+        if config.get("code", "") is None:
             left_out = left_out | {"code"}
-        if "count_idle" in config and not is_walk(config.get("algorithm")):  # likewise
+        if "count_idle" in config and not is_walk(config.get("algorithm")):
             left_out = left_out | {"count_idle"}
         return {k: extract_setting(v, seeds) for k, v in config.items() if k not in left_out}
     return [extract_setting(v, seeds) for v in config] if isinstance(config, (list, tuple)) else config
 
 
 def find_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """The options in which two configs differ: {dotted key: (value in one, value in other)}.
+    """Return the options in which two configs differ, as {dotted key: (value in `one`, value in `other`)}.
 
     Copies of an option, such as n in the topology, are listed once, under the shortest key. A key that an older config lacks
     counts as its default.
@@ -121,43 +123,47 @@ def find_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[s
 
 
 def extract_identity(config: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings and seeds that a checkpoint keeps of its run."""
+    """Return the part of a config that a checkpoint stores: the seeds and all options that affect the results, in JSON types."""
     return encode(extract_setting(config, seeds=True))
 
 
 def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> None:
-    """Refuse the checkpoint of a run with another seed, task, partition, algorithm or compressor.
+    """Raise `CheckpointError` if a checkpoint was saved with another seed, dtype, task, partition, algorithm or compressor.
 
     >>> refuse_another_run({"run": {"seed": 0}}, {"seed": 1, "resume": "runs/a"})  # doctest: +ELLIPSIS
     Traceback (most recent call last):
-    gossip.checkpoint.schema.CheckpointError: The checkpoint in runs/a is of a run with seed=0, and this one has seed=1. ...
+    gossip.checkpoint.schema.CheckpointError: The checkpoint in runs/a is from a run with seed=0, and this one has seed=1. ...
     """
     from gossip.checkpoint.schema import CheckpointError  # here, as it imports torch, which --help does not need
 
     if "workers" in table and table.get("migrated_from") != 1:  # the command of that version took these files
         raise CheckpointError(
             f"The checkpoint in {config['resume']} was written by gossip.save. The command resumes only its own runs. "
-            "Continue this one by gossip.load in its training loop, or take its model by `gossip-sgd export`."
+            "Load it with gossip.load in its training loop, or extract its model with `gossip-sgd export`."
         )
-    for key, (saved, current) in find_differences(table["run"], config).items() if table.get("run") else ():
+    if not table.get("run"):
+        return
+    for key, (saved, current) in find_differences(table["run"], config).items():
         if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] not in ("n", "device"):
             raise CheckpointError(
-                f"The checkpoint in {config['resume']} is of a run with {key}={saved}, and this one has {key}={current}. "
-                f"A run goes on as it was begun. Resume with {suggest_option(key, saved)}, or start a run of its own."
+                f"The checkpoint in {config['resume']} is from a run with {key}={saved}, and this one has {key}={current}. "
+                f"This option cannot change during a run. Resume with {suggest_option(key, saved)}, or start a new run."
             )
 
 
 def suggest_option(key: str, value: Any) -> str:
-    """The option that gives a key its stored value again.
+    """Return the command-line override that sets `key` to `value`, for use in an error message.
 
     >>> suggest_option("seed", 0), suggest_option("compressor._target_", "gossip.Identity")
     ('seed=0', 'compressor=identity')
     """
-    return "compressor=identity" if (key, value) == ("compressor._target_", "gossip.Identity") else f"{key}={value}"
+    if (key, value) == ("compressor._target_", "gossip.Identity"):
+        return "compressor=identity"
+    return f"{key}={value}"
 
 
 def format_override(key: str, value: Any) -> str:
-    """An option as Hydra reads it, in quotes if needed. Raises TypeError for a value that is no plain data.
+    """Format `key=value` as a Hydra override, with quotes if needed. Raise `TypeError` if the value is not JSON serializable.
 
     >>> options = {"optimizer.lr": 0.1, "clip": None, "task.path": "my data.csv", "resume": "Müller/a"}
     >>> tuple(format_override(key, value) for key, value in options.items())
@@ -168,18 +174,21 @@ def format_override(key: str, value: Any) -> str:
         # Unlike JSON, Hydra takes a backslash for an escape only before a quote.
         escaped = re.sub(r'(\\*)("|\Z)', lambda found: 2 * found[1] + ('\\"' if found[2] else ""), value)
         return f'{key}="{escaped}"'
-    return f"{key}={value if plain else json.dumps(value, ensure_ascii=False, default=_of_numpy)}"
+    return f"{key}={value if plain else json.dumps(value, ensure_ascii=False, default=_numpy_to_python)}"
 
 
-def _of_numpy(value: Any) -> Any:
+def _numpy_to_python(value: Any) -> Any:
     if type(value).__module__ == "numpy":
         return value.tolist()
-    raise TypeError(f"{type(value).__name__} is no plain data")
+    raise TypeError(f"Cannot format an object of type {type(value).__name__} as a command-line override")
 
 
 def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """The options of a nested config: {dotted key: value}."""
+    """Flatten a nested config into {dotted key: value}."""
     options: dict[str, Any] = {}
     for key, value in config.items():
-        options |= flatten_config(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+        if isinstance(value, Mapping):
+            options |= flatten_config(value, f"{prefix}{key}.")
+        else:
+            options[f"{prefix}{key}"] = value
     return options

@@ -1,16 +1,16 @@
-"""The few numbers with which a run ends. Its record has all others."""
+"""Formats the short summary that a run prints at its end. All other metrics are in its record."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from experiments.record.keys import AVERAGED, OWN_TEST, OWN_VALIDATION, default_metric, personal_metric
 
-MOST_METRICS = 4  # of the averaged model
+MOST_METRICS = 4  # the largest number of test metrics of the averaged model that are shown
 _IF_PRESENT = ("privacy/epsilon", "privacy/delta", "idle/mean", "nonfinite/workers", "nonfinite/left_out")
 
 
 def choose_main_keys(last: Mapping[str, Any], *, personalized: bool = False) -> list[str]:
-    """The keys of an evaluation that tell how a run went.
+    """Return the keys of the metrics in the `last` evaluation that the summary of a run shows.
 
     They are the averaged model's test metrics, and the workers' mean and worst value of the main one: the loss of a language
     model, else the first accuracy, else the first metric. No worker uses the average of `personalized` models, so it is left out.
@@ -27,9 +27,9 @@ def choose_main_keys(last: Mapping[str, Any], *, personalized: bool = False) -> 
     if "tokens" in last and f"{AVERAGED}loss" in tested:
         main = f"{AVERAGED}loss"
     name = main.removeprefix(AVERAGED)
-    own = personal_metric(last, (OWN_TEST, OWN_VALIDATION, "")).removeprefix("eval/mean/")
-    if personalized and own:
-        keys = [f"eval/mean/{own}", f"eval/worst/{own}", f"eval/mean/{name}"]
+    personal = personal_metric(last, (OWN_TEST, OWN_VALIDATION, "")).removeprefix("eval/mean/")
+    if personalized and personal:
+        keys = [f"eval/mean/{personal}", f"eval/worst/{personal}", f"eval/mean/{name}"]
     else:
         keys = list(dict.fromkeys([main, *tested]))[:MOST_METRICS]
         keys += [f"{AVERAGED}val_{name}", f"eval/mean/{name}", f"eval/worst/{name}", f"eval/mean/{OWN_TEST}{name}"]
@@ -40,7 +40,7 @@ def choose_main_keys(last: Mapping[str, Any], *, personalized: bool = False) -> 
 
 
 def format_summary(last: Mapping[str, Any], *, personalized: bool = False) -> str:
-    """A line with the costs of a run, and one for each of its main numbers."""
+    """Format a run's summary: one line with its rounds, traffic and time, and one line for each main metric."""
     costs = f"round {last['round']}, {last['megabytes']:.4g} MB sent per worker, {last['seconds']:.3g} s of training"
     if "simulated" in last:
         costs += f", {last['simulated']:.4g} simulated seconds"

@@ -19,7 +19,7 @@ STEPS = ("round", "samples", "tokens", "bits")
 
 
 class Events:
-    """TensorBoard's files, with the methods of a W&B run that `Tracker` calls."""
+    """Writes TensorBoard event files. It has the methods of a W&B run that `Tracker` calls."""
 
     offline = False
 
@@ -35,17 +35,18 @@ class Events:
         self._writers["round"].add_text("config", indented)
 
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Write all numbers of an evaluation."""
+        """Write all metrics of an evaluation, once for each x-axis that it has."""
         for axis in (*STEPS, "simulated"):
             if axis not in metrics:
                 continue
             if axis not in self._writers:
                 self._writers[axis] = self._open(axis)
-            writer, simulated = self._writers[axis], axis == "simulated"
+            writer = self._writers[axis]
+            simulated = axis == "simulated"
             step = metrics["round" if simulated else axis]
-            time_ = self._begun + metrics.get("simulated" if simulated else "seconds", 0.0)
+            walltime = self._begun + metrics.get("simulated" if simulated else "seconds", 0.0)
             for key, value in metrics.items():
-                writer.add_scalar(key, value, int(step), walltime=time_)
+                writer.add_scalar(key, value, int(step), walltime=walltime)
             writer.flush()
 
     def finish(self, exit_code: int) -> None:

@@ -30,20 +30,11 @@ from experiments.record.identity import read_origin
 from experiments.record.names import CONFIG_KEY, make_group_name
 from experiments.record.settings import FREE_ON_RESUME, encode, find_differences
 
-GROUPS = (
-    "eval",
-    "consensus",
-    "train",
-    "idle",
-    "staleness",
-    "live",
-    "nonfinite",
-    "privacy",
-    "algorithm",
-)  # plotted over rounds
+# The prefixes of the metrics that are plotted over rounds.
+GROUPS = ("eval", "consensus", "train", "idle", "staleness", "live", "nonfinite", "privacy", "algorithm")
 _QUIET: dict[str, Any] = {"silent": True, "console": "off", "save_code": False, "disable_git": True}
 _QUIET |= {"x_disable_stats": True, "x_save_requirements": False}
-OFFLINE = "GOSSIP_WANDB_OFFLINE"  # set once no server has answered
+OFFLINE = "GOSSIP_WANDB_OFFLINE"  # an environment variable, which is set once W&B's server has failed to answer
 ONLINE_ID = "wandb-id.txt"  # in the folder of a run that was online, or whose W&B files are in WANDB_DIR
 FINISH_TIMEOUT = 30.0  # seconds for the last uploads, unless WANDB_FINISH_TIMEOUT is set
 log = logging.getLogger(__name__)
@@ -69,7 +60,7 @@ class NullTracker:
 
 
 class Tracker(NullTracker):
-    """A W&B run, or TensorBoard's files, bound to the process that opened them.
+    """Logs metrics to a W&B run or to TensorBoard's files, from the process that opened them.
 
     Calls from another process or after `finish` are ignored, and so are all errors of the service, each with one warning in the
     log. Leaving a `with` block finishes the run, as failed if an exception passes. Evaluations up to the round `sent` are
@@ -87,7 +78,10 @@ class Tracker(NullTracker):
     ) -> None:
         self._relabel = relabel
         self._sent = sent
-        self._run, self._folder, self._pid, self._service = run, folder, os.getpid(), service
+        self._run = run
+        self._folder = folder
+        self._pid = os.getpid()
+        self._service = service
         self._warned: set[str] = set()
         self._order: dict[str, None] = {}
         self._finished = False
@@ -116,11 +110,11 @@ class Tracker(NullTracker):
             self._safely(self._log_media)
         self._finished = True
         self._safely(lambda: self._close(failed))
-        if parts := offline_parts(self._folder) or self._shared_part():
+        if parts := offline_parts(self._folder) or self._list_sync_dir():
             log.info("to upload: wandb sync %s", " ".join(map(str, parts)))
 
     def _note_order(self, metrics: Mapping[str, Any]) -> None:
-        """Keep the order of the metrics in W&B's summary. Its history loses it, and `compare` shows the first one by default."""
+        """Store the metrics' order in W&B's summary. The history loses it, and `compare` shows the first one by default."""
         if hasattr(self._run, "summary") and not self._order.keys() >= metrics.keys():
             self._order |= dict.fromkeys(metrics)
             self._run.summary[CONFIG_KEY] = json.dumps(list(self._order))
@@ -130,8 +124,10 @@ class Tracker(NullTracker):
             self._run.finish(exit_code=int(failed))
         except TimeoutError:
             settings = self._run.settings
-            text = f"W&B's server has not taken the whole run within {settings.finish_timeout:g} s"
-            text += f". The record is complete. Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
+            text = f"The upload to W&B did not finish within {settings.finish_timeout:g} s"
+            text += (
+                f". The local record is complete. Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
+            )
             log.info("%s", text)
             print(f"warning: {text}", file=sys.stderr, flush=True)
             os.environ[OFFLINE] = "1"
@@ -143,8 +139,8 @@ class Tracker(NullTracker):
             thread.start()
             thread.join(None if getattr(self._run, "offline", True) else FINISH_TIMEOUT)
 
-    def _shared_part(self) -> list[str]:
-        """This run's folder in WANDB_DIR, which many runs share."""
+    def _list_sync_dir(self) -> list[str]:
+        """Return a list with this offline run's folder inside the shared WANDB_DIR, or [] if the run is not offline."""
         settings = getattr(self._run, "settings", None)
         return [settings.sync_dir] if settings is not None and self._run.offline else []
 
@@ -180,17 +176,17 @@ def open_tracker(
     header: Mapping[str, Any] | None = None,
     varied: Sequence[str] = (),
 ) -> NullTracker:
-    """The tracker of a run; call it once per run, in the parent process.
+    """Start the W&B or TensorBoard tracker of a run. Call this once per run, in the parent process.
 
     Args:
-        track: "off", "tensorboard" (files in `folder`/tensorboard), or for W&B "offline" (needs no account; files in
-            `folder`/wandb) or "online", as always for W&B's sweep agent; the variable WANDB_MODE goes first.
+        track: "off", "tensorboard" (files in `folder`/tensorboard), or W&B's "offline" (needs no account; files in
+            `folder`/wandb) or "online". Under W&B's sweep agent, "offline" means "online". WANDB_MODE overrides both.
         config: the resolved config.
         folder: the run's folder.
-        timeout: seconds for W&B to start.
-        swept: the run is a job of a sweep, so it ignores WANDB_RUN_ID, which names a single run.
-        header: that of the run's record, whose choices, γ, spectral gap and commit W&B gets.
-        varied: the options that tell the run from others, for its name.
+        timeout: the seconds to wait for W&B to start.
+        swept: whether the run is a job of a sweep. It then ignores WANDB_RUN_ID, which names a single run.
+        header: the header of the run's record. W&B gets its choices, γ, spectral gap and commit.
+        varied: the overrides that distinguish the run from others, for its name.
 
     If W&B cannot start (no network, no login), there is one warning. An online run is then offline, as are all further runs of
     this process and its children (variable `OFFLINE`), so that a sweep waits only once; an offline run goes on without W&B. The
@@ -199,9 +195,7 @@ def open_tracker(
     >>> open_tracker("off", {}, ".").log({"round": 1})
     """
     if track not in keys.TRACKERS:
-        raise ValueError(
-            f"track={track!r} is not one of {', '.join(keys.TRACKERS)}. It says who shows the metrics. Give one of these."
-        )
+        raise ValueError(f"track must be one of {', '.join(keys.TRACKERS)}, got {track!r}.")
     if track == "tensorboard":
         keys.check_installed(track)
         try:
@@ -216,7 +210,7 @@ def open_tracker(
 
         if not _start_service(mode, timeout):
             return NullTracker()
-        id, continued = _identify(config, Path(folder), mode == "online", swept)
+        id, continued = _choose_run_id(config, Path(folder), mode == "online", swept)
         run = wandb.init(
             project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
             entity=os.environ.get("WANDB_ENTITY") or None,
@@ -241,13 +235,13 @@ def open_tracker(
             Path(folder, ONLINE_ID).write_text(run.id, encoding="utf-8")
     except Exception as error:
         text = _describe_failed_start(mode, error)
-        log.warning("%s. Its record is in %s all the same. track=off silences this.", text, folder)
+        log.warning("%s. The run is still recorded in %s. track=off silences this.", text, folder)
         _warn_once(text)
         if mode != "online":
             return NullTracker()
         os.environ[OFFLINE] = "1"
         return open_tracker(track, config, folder, timeout, swept, header=header, varied=varied)
-    log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has none
+    log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has no URL
     return Tracker(run, Path(folder), sent=sent, relabel=partial(_relabel_run, run, config, varied))
 
 
@@ -274,7 +268,7 @@ def _relabel_run(run: Any, config: Mapping[str, Any], varied: Sequence[str], hea
 
 
 def choose_mode(track: str) -> str:
-    """W&B's mode for a value of `track`; empty if W&B is not used."""
+    """Return W&B's mode for a value of `track` and the environment variables, or "" if W&B is not used."""
     mode = os.environ.get("WANDB_MODE") or ("online" if "WANDB_SWEEP_ID" in os.environ else track)
     mode = {"dryrun": "offline", "run": "online"}.get(mode, mode)
     if track not in ("offline", "online") or mode in ("off", "disabled"):
@@ -284,7 +278,7 @@ def choose_mode(track: str) -> str:
 
 @contextlib.contextmanager
 def forget_failures() -> Iterator[None]:
-    """A failure of W&B inside this block leaves no variable behind, so later runs try the server again."""
+    """On exit, undo a fallback to offline mode that W&B failures caused in this context, so that later runs try the server."""
     was_offline = OFFLINE in os.environ
     try:
         yield
@@ -294,7 +288,7 @@ def forget_failures() -> Iterator[None]:
 
 
 def prepare_processes(track: str, timeout: float = 12.0) -> None:
-    """Probe W&B's server and log in, once for all processes that get this one's environment afterwards."""
+    """Check W&B's server and log in once, on behalf of all child processes that start later. On failure, they run offline."""
     if choose_mode(track) != "online":
         return
     try:
@@ -305,7 +299,7 @@ def prepare_processes(track: str, timeout: float = 12.0) -> None:
 
 
 def _start_service(mode: str, timeout: float) -> bool:
-    """Prepare W&B for runs in this mode; False after `wandb disabled` in this folder."""
+    """Set up W&B, and for online mode check the server and log in. Return False if `wandb disabled` was run in this folder."""
     import wandb
 
     if wandb.setup().settings.mode == "disabled":
@@ -323,10 +317,10 @@ def _describe_failed_start(mode: str, error: Exception) -> str:
 
 
 def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> dict[str, Any]:
-    """W&B's config: ours, the fields that follow from it, and under `CONFIG_KEY` what `experiments.comparison.remote` reads."""
+    """Build W&B's config from the run's config and derived fields, with an exact copy under `CONFIG_KEY` for `compare`."""
     used = drop_unused_parts(with_own_mixing(config, header))
     fields = records.fields_of({"config": config, **header}) | names.name_used_parts(used)
-    read = (
+    header_keys = (
         "format",
         "choices",
         "gamma",
@@ -337,7 +331,7 @@ def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> 
         "files",
         "revisions",
     )
-    kept = {key: header[key] for key in read if key in header}
+    kept = {key: header[key] for key in header_keys if key in header}
     exact = json.dumps(encode(kept | {"config": config}))  # as text, because W&B sorts keys and turns 1.0 into 1
     return encode({**fields, **config, CONFIG_KEY: {"config": config, "header": exact}})
 
@@ -349,15 +343,16 @@ def _make_settings(timeout: float, online: bool) -> Any:
     if online and hasattr(settings, "finish_timeout"):
         settings.finish_timeout = float(os.environ.get("WANDB_FINISH_TIMEOUT") or FINISH_TIMEOUT)
         settings.finish_timeout_raises = True
-    elif online:  # earlier versions have no limit, but give up after so many attempts
+    elif online:  # older versions of W&B have no timeout, so limit their retries
         settings.x_file_stream_retry_max = settings.x_graphql_retry_max = settings.x_file_transfer_retry_max = 4
     return settings
 
 
 def _log_in(timeout: float) -> None:
-    """In a terminal, ask for a missing API key for so many seconds. `wandb.init` would ask without a limit.
+    """In a terminal, prompt for a missing API key for at most `timeout` seconds. `wandb.init` would wait without a limit.
 
-    Raises TimeoutError if none is given.
+    Raises:
+        TimeoutError: no key was entered.
     """
     import wandb
 
@@ -365,7 +360,8 @@ def _log_in(timeout: float) -> None:
         return
     settings = wandb.setup().settings
     before = settings.mode, settings.silent  # a login that times out disables W&B for the whole process
-    settings.mode, settings.silent = "online", True
+    settings.mode = "online"
+    settings.silent = True
     try:
         if not wandb.login(timeout=math.ceil(timeout), verify=False):
             raise TimeoutError(f"no API key within {timeout:g} s; run `wandb login`")
@@ -373,8 +369,8 @@ def _log_in(timeout: float) -> None:
         settings.mode, settings.silent = before
 
 
-def _identify(config: Mapping[str, Any], folder: Path, online: bool, swept: bool) -> tuple[str | None, bool]:
-    """The run's id, or None for a new one, and whether it continues a run on the server. All parts of a run share their id."""
+def _choose_run_id(config: Mapping[str, Any], folder: Path, online: bool, swept: bool) -> tuple[str | None, bool]:
+    """Return the W&B run id (None for a new one), and whether it continues a run on the server. A resumed run keeps its id."""
     given = os.environ.get("WANDB_RUN_ID") or None
     known = _online_id(config, folder) if online else _stored_id(folder)
     if known and (swept or given in (None, known)):
@@ -393,7 +389,7 @@ def _stored_id(folder: Path) -> str | None:
 
 
 def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
-    """The id of the online run that this one continues. A resume with other settings, in another folder, is a new run."""
+    """Return the id of the online run that this one resumes, or None. Resuming elsewhere with other settings makes a new run."""
     sources = [folder]
     if config.get("resume") and not config.get("resume_average") and Path(config["resume"], records.METRICS).exists():
         changed = find_differences(records.read(config["resume"]).config, config)
@@ -408,9 +404,9 @@ def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
 
 
 def make_media(folder: Path, seconds: float) -> dict[str, Any]:
-    """Tables and images for W&B: the metrics of all workers, the graph with its spectral properties, and the partition.
+    """Return tables and images for W&B: the per-worker metrics, the graph with its spectral properties, and the data partition.
 
-    Graph and partition are drawn only for runs that took longer than the drawing.
+    Drawing takes time, so the two images are left out unless the run took more than 20 `seconds`.
     """
     items: dict[str, Any] = {}
     if (table := workers.read(folder)) is not None:
@@ -432,11 +428,12 @@ def make_media(folder: Path, seconds: float) -> dict[str, Any]:
 
 
 def _make_table(table: Mapping[str, Any]) -> Any:
-    """W&B's table of `workers.read`. It is filled by columns, whose types W&B checks eight times as fast as those of rows."""
+    """Convert the result of `workers.read` to a W&B table. It is filled by column, which W&B type-checks eight times as fast."""
     import wandb
 
     step = max(1, -(-len(table["round"]) * len(table["workers"]) // 10_000))  # W&B shows at most 10,000 lines
-    rounds, ids = table["round"][::-step], table["workers"]
+    rounds = table["round"][::-step]
+    ids = table["workers"]
     columns = {"round": [round for round in rounds for _ in ids], "worker": ids * len(rounds)}
     for key, rows in table["keys"].items():
         columns.setdefault(key, [value for row in rows[::-step] for value in row])
@@ -454,9 +451,9 @@ def _make_image(png: bytes, caption: str) -> Any:
 
 
 def _find_connection_problem(url: str, seconds: float) -> str | None:
-    """The reason why no server answers within so many seconds; W&B itself would try for a minute.
+    """Return the reason why the server at `url` does not answer within `seconds`. W&B itself would retry for a minute.
 
-    None if one answers, whatever it says, and if only W&B can tell (certificates, other kinds of proxy).
+    Return None for any answer, even an HTTP error, and for problems that only W&B can judge (certificates, some proxies).
     """
     reasons: list[str | None] = [f"no answer from {url} within {seconds:g} s"]
 
@@ -474,7 +471,7 @@ def _find_connection_problem(url: str, seconds: float) -> str | None:
             log.info("%s: %s", url, error)
         reasons[0] = None
 
-    thread = threading.Thread(target=request, daemon=True)  # as no timeout bounds the search for the host's address
+    thread = threading.Thread(target=request, daemon=True)  # the DNS lookup has no timeout
     thread.start()
     thread.join(seconds)
     return reasons[0]
@@ -482,17 +479,17 @@ def _find_connection_problem(url: str, seconds: float) -> str | None:
 
 @cache
 def _warn_once(text: str) -> None:
-    """Print a warning on the console, as nobody reads the log in time; only once in a sweep."""
+    """Print a warning to the console, where it is seen sooner than in the log. Each text is printed once per process."""
     print(f"warning: {text}. track=off silences this.", file=sys.stderr, flush=True)
 
 
 def offline_parts(folder: str | Path) -> list[Path]:
-    """The W&B folders of an offline run, several after a resume; `wandb sync` takes them all."""
+    """Return the W&B folders of an offline run, to pass to `wandb sync`. A resumed run has several."""
     return sorted(Path(folder).glob("wandb/offline-run-*"))
 
 
 def _agent_options() -> list[str]:
-    """The parameters that W&B's sweep agent has chosen for this run, as options."""
+    """Return the parameters that W&B's sweep agent has chosen for this run, as `key=value` overrides."""
     if not (path := os.environ.get("WANDB_SWEEP_PARAM_PATH")):
         return []
     import yaml

@@ -1,4 +1,4 @@
-"""Brings a stored config up to date: former `_target_`s get their present names, and newer keys their defaults.
+"""Brings a stored config up to date: renamed `_target_`s get their current names, and newer keys their defaults.
 
 The defaults are read from `experiments/conf`, so a new key needs no entry here. Its default must be the behaviour from before
 the key existed; `batchnorm`, `count_idle`, an algorithm's `compressor` and `FORMER_HF_OPTIONS` are the exceptions. Nothing that
@@ -20,7 +20,7 @@ FORMER_HF_OPTIONS = {"test_rows": "last", "unlabelled": None}  # what task=hf di
 
 
 def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """A copy of a resolved config, as the same command would compose it today.
+    """Return a copy of a stored, resolved config with current class names, and with defaults for the keys added since.
 
     `choices` names the file that was chosen in each group. Without it, files are recognised by their `_target_` or `kind`.
 
@@ -51,23 +51,23 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
 
 
 def is_hf_task(config: Mapping[str, Any]) -> bool:
-    """Whether a config has task=hf."""
+    """Return whether a config has task=hf."""
     task = config.get("task")
     return isinstance(task, Mapping) and task.get("_target_") == "experiments.data.tasks.hf.hf"
 
 
 def pooled_batchnorm(stored: Mapping[str, Any]) -> bool:
-    """Whether a stored config is of 0.2.0, which always pooled BatchNorm's statistics. Earlier releases refused them."""
+    """Return whether a stored config is from 0.2.0, which always pooled BatchNorm's statistics. Earlier ones rejected them."""
     return "buffers" in stored and "batchnorm" not in stored
 
 
 def counted_idle_workers(stored: Mapping[str, Any]) -> bool:
-    """Whether a stored run of a walk has counted the samples, seconds and models of idle workers, as all did before 0.5.0."""
+    """Return whether a stored random-walk run counted the samples, time and models of idle workers, as all did before 0.5.0."""
     return is_walk(stored.get("algorithm")) and bool(stored.get("count_idle", True))
 
 
 def is_walk(algorithm: Any) -> bool:
-    """Whether an algorithm's config is of one of the three walks, or has the options of one, as a subclass does.
+    """Return whether an algorithm's config names RandomWalk, Walkman or APIBCD, or has their options, as a subclass does.
 
     >>> is_walk({"_target_": "gossip.Walkman"}), is_walk({"_file_": "my.py:Mine", "models": 2, "jump": 0.0}), is_walk({})
     (True, True, False)
@@ -81,7 +81,7 @@ def is_walk(algorithm: Any) -> bool:
 
 
 def may_have_batchnorm(config: Mapping[str, Any]) -> bool:
-    """False if a config shows that its model has no running statistics. Of other people's models, it mostly does not.
+    """Return True unless the config shows that its model has no running statistics. For third-party models, it rarely does.
 
     >>> mlp, resnet = {"_target_": "experiments.data.models.mlp"}, {"_target_": "experiments.data.models.resnet", "norm": "batch"}
     >>> [may_have_batchnorm({"task": {"model": model}}) for model in (mlp, resnet, "mine.py:Net")]
@@ -91,16 +91,16 @@ def may_have_batchnorm(config: Mapping[str, Any]) -> bool:
     if not isinstance(task, Mapping):
         return False
     model = task.get("model")
-    if model is None:  # the task has none, or its own
+    if model is None:  # the task has no model, or builds one itself
         kind = str(_get_kind(task))
         return kind.endswith(".own.python") or not kind.startswith("experiments.data.tasks.")
     if isinstance(model, str):  # a name in place of a choice
-        return model not in _list_choices("task/model") or may_have_batchnorm(
-            {"task": {"model": _load_file("task/model", model)}}
-        )
+        if model not in _list_choices("task/model"):
+            return True
+        return may_have_batchnorm({"task": {"model": _load_file("task/model", model)}})
     if not isinstance(model, Mapping):
         return True
-    if isinstance(layers := model.get("layers"), str):  # the text of a module, which may have been cut
+    if isinstance(layers := model.get("layers"), str):  # the repr of a module, which may be truncated
         return "BatchNorm" in layers or len(layers) >= 2000
     if "norm" in model:
         return model["norm"] == "batch"
@@ -121,7 +121,7 @@ def _get_kind(node: Mapping[str, Any]) -> Any:
 
 
 def _share_copies(node: dict[str, Any], groups: Mapping[str, dict[str, Any]]) -> None:
-    """Replace each copy of a group, such as `algorithm.compressor`, by the group itself, so that both are completed."""
+    """Replace each copy of a config group, such as `algorithm.compressor`, by the group's node, so that both get the defaults."""
     for key, value in node.items():
         if isinstance(value, dict):
             _share_copies(value, groups)
@@ -136,7 +136,7 @@ def _add_defaults(
     choices: Mapping[str, str],
     added: list[tuple[dict[str, Any], str]],
 ) -> None:
-    """Add the keys and groups of a file that a node lacks; `added` collects their places."""
+    """Add the keys and groups of a config file that `node` lacks, in place. Append (node, key) to `added` for each new key."""
     for key, default in file.items():
         if key in ("defaults", "hydra") or default == "???":
             continue
@@ -156,7 +156,7 @@ def _add_defaults(
 
 
 def _find_source_file(node: Mapping[str, Any], group: str, choice: str | None) -> dict[str, Any]:
-    """The chosen file, or else the one most like the node; nothing for a user's own file."""
+    """Return the content of the group's config file `choice`, or of the one most like `node`. Return {} for a user's file."""
 
     def distance(file: Mapping[str, Any]) -> tuple[int, int, int]:
         unknown = len(node.keys() - {*file, *file["defaults"]})
@@ -174,22 +174,23 @@ def _list_choices(group: str) -> list[str]:
 
 @cache
 def _load_file(group: str, name: str) -> dict[str, Any]:
-    """A config file merged with those it extends; its "defaults" are {group inside it: default choice}."""
+    """Load a config file, merged with the files that it extends. Its "defaults" become {nested group: default choice}."""
     from omegaconf import OmegaConf  # here, as a training loop records without it
 
-    own: Any = OmegaConf.to_container(OmegaConf.load(CONF / group / f"{name}.yaml"))
-    inherited, groups = {}, {}
-    for entry in own.get("defaults", ()):
+    content: Any = OmegaConf.to_container(OmegaConf.load(CONF / group / f"{name}.yaml"))
+    inherited = {}
+    groups = {}
+    for entry in content.get("defaults", ()):
         if isinstance(entry, dict):
             groups |= {key.removeprefix("override "): default_choice(choice) for key, choice in entry.items()}
         elif entry in _list_choices(group):
             inherited |= _load_file(group, entry)
             groups |= inherited["defaults"]
-    return inherited | own | {"defaults": {key: choice for key, choice in groups.items() if key.isidentifier()}}
+    return inherited | content | {"defaults": {key: choice for key, choice in groups.items() if key.isidentifier()}}
 
 
 def default_choice(entry: str | None) -> str | None:
-    """The file that an entry of a defaults list names; of one that depends on other choices, its first argument.
+    """Return the config file that an entry of Hydra's defaults list names. For a resolver call, that is its first argument.
 
     >>> default_choice("ring"), default_choice("${gossip.clock:lockstep,${algorithm},${launch}}")
     ('ring', 'lockstep')
@@ -198,7 +199,7 @@ def default_choice(entry: str | None) -> str | None:
 
 
 def _resolve_references(value: Any, root: Mapping[str, Any]) -> Any:
-    """A default with its references, such as ${seed}, replaced by the config's values."""
+    """Return a default value with its interpolations, such as ${seed}, replaced by the values in the config `root`."""
     if isinstance(value, dict):
         return {key: _resolve_references(inner, root) for key, inner in value.items()}
     if not isinstance(value, str) or not (reference := re.fullmatch(r"\$\{([\w.]+)\}", value)):

@@ -16,7 +16,7 @@ _FILE_TASK = "experiments.data.tasks.own.python"  # which runs a file, whatever 
 
 
 def is_user_code(part: str | Mapping[str, Any]) -> bool:
-    """Whether a dotted name, a FILE.py:NAME or a node of a config names code that is neither ours nor torch's.
+    """Return whether a dotted name, a FILE.py:NAME or a config node refers to code outside this project and torch.
 
     A module in a user's folder that is named like one of our packages is the user's, see `graphs.own_folders`.
 
@@ -35,7 +35,7 @@ def is_user_code(part: str | Mapping[str, Any]) -> bool:
 
 
 def find_user_code(config: Mapping[str, Any]) -> str | None:
-    """The first name of the user's code in a config, which need not be resolved; None if all its parts are built in.
+    """Return the first reference to user code in a config, or None if everything is built in. The config may be unresolved.
 
     >>> find_user_code({"task": {"model": "timm:resnet18.a1_in1k"}, "topology": {"_target_": "graphs.ring"}})
     >>> find_user_code({"task": {"model": "nets.py:small"}})
@@ -46,7 +46,7 @@ def find_user_code(config: Mapping[str, Any]) -> str | None:
 
 
 def list_code_names(node: Any, key: str = "") -> Iterator[str]:
-    """The texts in a config that may name code."""
+    """Yield the strings in a config that may refer to code: Python files, and the values of `_target_`, `kind` and `model`."""
     if isinstance(node, Mapping):
         for inner, value in node.items():
             yield from list_code_names(value, str(inner))

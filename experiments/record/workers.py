@@ -16,14 +16,17 @@ from experiments.record.settings import decode, encode
 
 NAME = "workers.jsonl"
 MAX_WORKERS = 128
-MAX_BYTES = 2**27  # bytes
+MAX_BYTES = 2**27
 
 
 class Evaluation(dict[str, float]):
-    """Metrics, with those of each worker: `each` maps a metric to a list of numbers, and "workers" to their ids.
+    """The metrics of one evaluation as a dict, with further details as attributes.
 
-    `steps` are the local steps of a worker so far, from which the learning rate follows. `gradient_path` has the `name` and the
-    `reason` of `gossip.Oracle.gradient_path`. `used_links` tells which links a user's algorithm has used so far.
+    Attributes:
+        each: maps each metric to its values per worker, and "workers" to their ids.
+        steps: the number of local steps per worker so far, which determines the learning rate.
+        gradient_path: the `name` and the `reason` of `gossip.Oracle.gradient_path`.
+        used_links: which links a user-defined algorithm has used so far.
     """
 
     each: Mapping[str, Sequence[float]]
@@ -33,7 +36,7 @@ class Evaluation(dict[str, float]):
 
 
 def write(folder: Path, metrics: Mapping[str, float]) -> None:
-    """Append a line, if the evaluation has metrics of each worker."""
+    """Append an evaluation's per-worker metrics to `workers.jsonl`, if it has them for at most `MAX_WORKERS` workers."""
     each = getattr(metrics, "each", None)
     if each and len(each["workers"]) <= MAX_WORKERS:
         with (folder / NAME).open("a") as file:
@@ -41,25 +44,28 @@ def write(folder: Path, metrics: Mapping[str, float]) -> None:
 
 
 def keep_rounds(folder: Path, rounds: Container[float]) -> None:
-    """Keep only the lines of these rounds; an incomplete line is removed, too."""
+    """Rewrite `workers.jsonl` with only the complete lines whose round is in `rounds`."""
     with contextlib.suppress(FileNotFoundError):
         kept = []
         for line in read_regular_file(folder / NAME, MAX_BYTES).splitlines(keepends=True):
             with contextlib.suppress(ValueError, TypeError, KeyError):
-                kept += [line] if parse_json_object(line)["round"] in rounds else []
+                if parse_json_object(line)["round"] in rounds:
+                    kept.append(line)
         write_atomically(folder / NAME, lambda file: file.write(b"".join(kept)))
 
 
 def read(folder: Path) -> dict[str, Any] | None:
-    """{"round": […], "workers": […], "keys": {metric: a list for each round}}, or None if there is no valid file.
+    """Read the per-worker metrics in `folder`, or return None if the file is missing or invalid.
 
-    Rounds in which other workers took part than in the first are left out.
+    The result is {"round": […], "workers": […], "keys": {metric: one list per round}}. Rounds with other workers than the first
+    round are left out.
     """
     with contextlib.suppress(OSError, ValueError, TypeError, LookupError, ArithmeticError):
         lines = [decode(parse_json_object(line)) for line in read_regular_file(folder / NAME, MAX_BYTES).splitlines()]
         first = lines[0]["workers"]
         lines = [line for line in lines if line["workers"] == first]
-        rounds, keys = [line.pop("round") for line in lines], [k for k in lines[0] if k != "workers"]
+        rounds = [line.pop("round") for line in lines]
+        keys = [k for k in lines[0] if k != "workers"]
         values = {key: [[float(v) for v in line[key]] for line in lines] for key in keys}
         if all(len(row) == len(first) for rows in values.values() for row in rows) and all(map(math.isfinite, rounds)):
             return {"round": rounds, "workers": [int(w) for w in first], "keys": values}

@@ -26,8 +26,11 @@ _PACKAGES = ("gossip-sgd", "torch", "numpy", "torch-geometric", "hydra-core", "w
 
 
 def make_header(config: Mapping[str, Any], topology: "Topology | None" = None, **more: Any) -> dict[str, Any]:
-    """All that is needed to repeat a run: the resolved config, the commits of this code and of the working directory (and whether
-    files were changed), versions, seeds, the digests of its data files, and that of the topology if there is one."""
+    """Build a record's header, with everything that is needed to reproduce the run.
+
+    It holds the resolved config, the git state of this library and of the working directory, package versions, seeds, the digests
+    of the data files and of the topology, and the fields in `more`.
+    """
     return {
         "format": records.FORMAT,
         "config": encode(config),
@@ -42,12 +45,13 @@ def make_header(config: Mapping[str, Any], topology: "Topology | None" = None, *
     }
 
 
-@cache  # this process has loaded the code of that moment, even if more is committed while it runs
+@cache  # Later commits do not change the code that this process has loaded.
 def read_git_state(folder: Path = Path(__file__).parent) -> dict[str, Any] | None:
-    """{"commit", "dirty"} of the repository of a folder, by default of this code; None without a repository or without git."""
+    """Return {"commit", "dirty"} of the git repository at `folder`, by default this library's. None if that cannot be read."""
 
-    def run(*words: str) -> str:
-        command = ["git", "--no-optional-locks", "-C", str(folder), *words]  # a lock could make the user's own git fail
+    def run(*arguments: str) -> str:
+        # A lock could make the user's own git commands fail.
+        command = ["git", "--no-optional-locks", "-C", str(folder), *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
 
     try:
@@ -58,7 +62,7 @@ def read_git_state(folder: Path = Path(__file__).parent) -> dict[str, Any] | Non
 
 @cache
 def read_versions() -> dict[str, str]:
-    """The versions of the most important packages."""
+    """Return the installed versions of the most important packages."""
     versions = {}
     for package in _PACKAGES:
         with contextlib.suppress(metadata.PackageNotFoundError):
@@ -70,13 +74,17 @@ class Writer:
     """Writes one run's record, in one process, which holds the folder's lock.
 
     ```
-    with Writer(folder, writing.header(config), planned=500) as record:
+    with Writer(folder, writing.make_header(config), planned=500) as record:
         record.log({"round": 10, "eval/average/accuracy": 0.7})
     ```
     Leaving the block writes the status "done", or "failed" with the traceback; `finish` sets another.
-    The record of a resumed run begins with the evaluations `begun`, up to its checkpoint. With `resume` it replaces the one
-    in the folder: what was recorded after the checkpoint comes anew, perhaps with other settings. Further keywords are kept in
-    run.json.
+
+    Args:
+        planned: the number of rounds that the run is meant to take.
+        resume: whether to replace the record in the folder. The rounds after the checkpoint are recorded again, perhaps with
+            other settings.
+        begun: the evaluations of a resumed run up to its checkpoint, with which the record starts.
+        more: further fields for run.json.
 
     Raises:
         ValueError: the folder holds a run already, and `resume` is false.
@@ -103,7 +111,7 @@ class Writer:
         try:
             if not resume:
                 refuse_former(self.folder)
-            (self.folder / records.RUN).unlink(missing_ok=True)  # its digest fits no other record
+            (self.folder / records.RUN).unlink(missing_ok=True)  # its digest would not match the new record
             write_atomically(self._path, lambda file: file.write(b"".join(map(_encode_line, (header, *begun)))))
             self._inode = self._path.stat().st_ino
             workers.keep_rounds(self.folder, self._rounds if resume else ())
@@ -114,11 +122,11 @@ class Writer:
             raise
 
     def log(self, evaluation: Mapping[str, Any]) -> None:
-        """Append one evaluation and flush it. One of a recorded round is left out."""
+        """Append one evaluation and flush it. Do nothing if its round is already recorded."""
         if evaluation["round"] in self._rounds:
             return
         self._rounds.add(evaluation["round"])
-        # First the workers' file: a resume cuts off its rounds that the record lacks, and does not write the others again.
+        # Write the workers' file first. After a crash in between, a resume can drop a surplus line but not add a missing one.
         workers.write(self.folder, evaluation)
         self._write(evaluation)
         self.last = decode(encode(evaluation))
@@ -137,9 +145,9 @@ class Writer:
             self._inode = self._path.stat().st_ino
 
     def finish(self, status: str = "done", reason: str | None = None) -> None:
-        """Write the final run.json, once; `reason` is a sentence or a traceback."""
+        """Write the final status to run.json and release the lock, only once. `reason` is a message or a traceback."""
         if status not in records.STATUSES:
-            raise ValueError(f"status {status!r} is none of {', '.join(records.STATUSES)}.")
+            raise ValueError(f"status must be one of {', '.join(records.STATUSES)}, got {status!r}.")
         if self._status["status"] != "running":
             return
         running = dict(self._status)
@@ -174,7 +182,7 @@ class Writer:
             outcome = "interrupted", f"ended by sys.exit({error})"
         else:
             outcome = "failed", "".join(traceback.format_exception(kind, error, trace))
-        with contextlib.suppress(OSError):  # the first error counts
+        with contextlib.suppress(OSError):  # must not hide the run's error
             self.finish(*outcome)
 
     def _write(self, line: Mapping[str, Any]) -> None:
@@ -183,7 +191,7 @@ class Writer:
 
     @contextlib.contextmanager
     def _file(self) -> Iterator[BinaryIO]:
-        """The record, open for appending; FileNotFoundError if this run's file was moved or removed."""
+        """Open metrics.jsonl for appending. Raise `FileNotFoundError` if this run's file was moved or removed."""
         try:
             with open(
                 self._path, "ab", opener=lambda name, flags: os.open(name, flags & ~os.O_CREAT | _NOFOLLOW)
@@ -193,8 +201,8 @@ class Writer:
                 yield file
         except FileNotFoundError:
             raise FileNotFoundError(
-                f"{self._path} was moved or removed during the run. A record stays in its folder until the run has ended. "
-                "Start the run anew"
+                f"{self._path} was moved or removed during the run. It must stay in place until the run has ended. "
+                "Start the run again"
             ) from None
 
     def _save(self) -> None:
@@ -207,7 +215,7 @@ def _encode_line(values: Mapping[str, Any]) -> bytes:
 
 
 def refuse_former(folder: Path) -> None:
-    """Raise ValueError if a folder holds a run that has begun."""
+    """Raise `ValueError` if `folder` already holds the record of a run."""
     path = folder / records.METRICS
     if os.path.lexists(path) and not (path.is_file() and not path.stat().st_size):
         resume = shlex.quote(format_override("resume", str(folder)))
@@ -217,14 +225,18 @@ def refuse_former(folder: Path) -> None:
 
 
 def write_status(folder: str | Path, status: Mapping[str, Any]) -> None:
-    """Write run.json atomically; once the run has ended, with the digest of its record.
+    """Write run.json atomically. Once the run has ended, include the digest of its record.
 
-    Also for a run that never began, such as an incompatible one. On a full disk the former file is overwritten in place.
+    This also works for a run that never began, such as an incompatible one. On a full disk, a shortened status overwrites the
+    existing file in place.
     """
     path = Path(folder) / records.RUN
     path.parent.mkdir(parents=True, exist_ok=True)
-    values, metrics = encode(status), path.with_name(records.METRICS)
-    data = None if values["status"] == "running" else metrics.read_bytes() if metrics.is_file() else b""
+    values = encode(status)
+    metrics = path.with_name(records.METRICS)
+    data = None
+    if values["status"] != "running":
+        data = metrics.read_bytes() if metrics.is_file() else b""
     try:
         write_atomically(path, lambda file: file.write(_encode_status(values, data)))
     except OSError as error:
@@ -238,7 +250,7 @@ def write_status(folder: str | Path, status: Mapping[str, Any]) -> None:
 
 
 def _encode_status(status: dict[str, Any], data: bytes | None) -> bytes:
-    """The text of run.json, with its digest unless the run goes on."""
+    """Serialize run.json. Add a digest if `data`, the bytes of a finished run's metrics.jsonl, is given."""
     signed = status if data is None else status | {"digest": records.digest_of(data, status)}
     return (json.dumps(signed, indent=1, allow_nan=False) + "\n").encode()
 

@@ -59,7 +59,7 @@ def test_the_lock_is_free_for_its_process_and_gone_afterwards(tmp_path):
 def test_a_run_and_a_sweep_in_a_folder_in_use_write_nothing(holder, here, tmp_path):  # noqa: F811
     before = contents(tmp_path / "a")
     for words in (["hydra.run.dir=a"], ["resume=a", "hydra.run.dir=a"], ["-m", "hydra.sweep.dir=a", "seed=0,1"]):
-        with pytest.raises(SystemExit, match=f"a is in use by process {holder.pid} .*Wait until it has ended"):
+        with pytest.raises(SystemExit, match=f"a is in use by process {holder.pid} .*Wait for that process"):
             here(*words[:1], *SMALL, "progress=false", *words[1:])
         assert contents(tmp_path / "a") == before
     assert not (tmp_path / "runs").exists()
@@ -98,7 +98,7 @@ def test_no_files_of_hydra_where_they_are_not_wanted(here, tmp_path):  # noqa: F
 def test_a_folder_that_vanishes_ends_the_run(tmp_path):
     record = writing.Writer(tmp_path / "a", {})
     shutil.move(tmp_path / "a", tmp_path / "b")
-    with pytest.raises(FileNotFoundError, match="was moved or removed during the run.*Start the run anew"), record:
+    with pytest.raises(FileNotFoundError, match="was moved or removed during the run.*Start the run again"), record:
         record.log({"round": 1})
     assert not (tmp_path / "a").exists()
     late = writing.Writer(tmp_path / "c", {})

@@ -96,7 +96,7 @@ def test_the_first_worker_that_is_not_finite_is_named(bad):
     x[3, 1] = x[4, 0] = bad
     row = metrics.measure_models(Task(), network(5), x, torch.zeros(5)) | {"round": 10}
     assert (row["nonfinite/workers"], row["nonfinite/first"]) == (2, 3)
-    assert Divergence()(row) == "the models of 2 workers, the first is 3, are not finite at round 10"
+    assert Divergence()(row) == "the models of 2 workers (the first is worker 3) are not finite at round 10"
     row = metrics.measure_models(Task(), network(4), x[:4], torch.zeros(4), workers=[0, 2, 5, 7]) | {"round": 10}
     assert Divergence()(row) == "the model of worker 7 is not finite at round 10"
 

@@ -104,7 +104,7 @@ def test_a_run_that_never_began_is_recorded_too(tmp_path):
     with writing.Writer(tmp_path / "other", {"config": {}}) as record:
         record.finish("incompatible", "row 3 sums to 1.2")
     assert records.read(tmp_path / "other").status["status"] == "incompatible"
-    with pytest.raises(ValueError, match="'great' is none of running, done"):
+    with pytest.raises(ValueError, match="must be one of running, done.*got 'great'"):
         record.finish("great")
 
 
@@ -164,16 +164,16 @@ def test_duplicate_rounds_of_another_writer_are_read_once(tmp_path):
 
 
 def test_broken_records_name_the_file(tmp_path):
-    with pytest.raises(FileNotFoundError, match="no run's folder"):
+    with pytest.raises(FileNotFoundError, match="not a run folder"):
         records.read(tmp_path)
     (tmp_path / records.METRICS).write_text('{"config": {}}\nnonsense\n{"round": 1}\n')
-    with pytest.raises(ValueError, match=r"metrics.jsonl, line 2 is no JSON object: 'nonsense'"):
+    with pytest.raises(ValueError, match=r"metrics.jsonl, line 2 is malformed: 'nonsense'"):
         records.read(tmp_path)
     (tmp_path / records.METRICS).write_text('["config"]\n{"round": 1}\n')
-    with pytest.raises(ValueError, match=r"metrics.jsonl, line 1 is no JSON object"):
+    with pytest.raises(ValueError, match=r"metrics.jsonl, line 1 is malformed"):
         records.read(tmp_path)
     (tmp_path / records.RUN).write_text("")
-    with pytest.raises(ValueError, match=r"run.json is no JSON object"):
+    with pytest.raises(ValueError, match=r"run.json is malformed"):
         records.read(tmp_path)
 
 
@@ -249,7 +249,7 @@ def test_a_cache_of_somebody_else_is_never_believed(tmp_path, monkeypatch):
 def test_reading_at_once_refuses_what_reading_by_line_refuses(tmp_path, line):
     good = '{"config": {}}\n{"round": 1, "a": 1}\n'
     (tmp_path / records.METRICS).write_text(f"{good}{line}\n")
-    with pytest.raises(ValueError, match="line 3 is no JSON object"):
+    with pytest.raises(ValueError, match="line 3 is malformed"):
         records.read(tmp_path)
 
 

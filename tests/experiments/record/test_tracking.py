@@ -407,7 +407,7 @@ def test_other_ranks_get_the_same_face():
     with tracking.open_tracker("off", CONFIG, ".") as track:
         track.log(ROW)
         track.finish()
-    with pytest.raises(ValueError, match="track='on' is not one of off, offline, online"):
+    with pytest.raises(ValueError, match="track must be one of off, offline, online.*got 'on'"):
         tracking.open_tracker("on", CONFIG, ".")
 
 
