@@ -1,1 +1,1 @@
-"""A run as a job of the command: its folder, its record and its processes."""
+"""Runs one training job of the command: sets up its folder, its record and its processes."""

@@ -1,4 +1,4 @@
-"""The run behind an export: its stored config and task, and the evaluation with which the export is compared."""
+"""Loads a run for `export`: its checkpoint, config and task, and the recorded evaluation that the export is checked against."""
 
 import contextlib
 import math
@@ -33,12 +33,12 @@ ON_REQUEST = re.compile(r"experiments\.data\.(libraries|tasks\.(hf|named_graphs)
 
 
 class ExportedRun:
-    """The checkpoint of a run, with the options that change its stored ones.
+    """A run's checkpoint that is being exported, with its config after applying the command-line `options`.
 
     Attributes:
-        config: None for a file of `gossip.save` without options.
-        task: None if it could not be built, for the reason `no_task`.
-        notes: what the user should know of the export.
+        config: the run's config, or None for a file of `gossip.save` without options.
+        task: the run's task, or None if it could not be built. `no_task` then holds the reason.
+        notes: messages to show to the user after the export.
     """
 
     def __init__(self, files: Sequence[Path], options: Sequence[str]) -> None:
@@ -50,7 +50,7 @@ class ExportedRun:
         self.no_task = "the checkpoint does not hold its task. Add the run's task options"
         self._is_on_request = False
         self._stored = upgrade_config(self.tables[0].get("run") or {})
-        self._leave_out_recorded_losses()
+        self._exclude_failed_workers()
         if isinstance(self._stored.get("task"), Mapping):
             self.config, foreign = apply_options(self._stored, options)
             self.config["resume"] = str(self._folder) if self.tables[0].get("stages") else None
@@ -68,7 +68,7 @@ class ExportedRun:
             self._try_stored_task()
 
     def _try_stored_task(self) -> None:
-        """Build the task if its data are at hand. Most exports do without."""
+        """Build the stored task if its data are available offline and it needs no other library. Most exports work without it."""
         if any(ON_REQUEST.match(str(value)) for value in flatten_config(self.config["task"]).values()):
             self.no_task = "the run's task uses another library. To build it anyway, add device=cpu"
             self._is_on_request = True
@@ -81,14 +81,14 @@ class ExportedRun:
                 task = task_of(self.config, saved=self.tables[0])
             parameters = self.tables[0].get("layout", {}).get("parameters")
             if parameters and len(task.initial()) != sum(math.prod(entry["shape"]) for entry in parameters):
-                raise ValueError("its data give another model")
-        except Exception as error:  # each reader has its own
+                raise ValueError("its data lead to a model of another size than the checkpoint's")
+        except Exception as error:  # each data reader raises its own exception types
             self.no_task = f"the run's task cannot be built here ({error.__cause__ or error}). Add task.path=…"
         else:
             self.task = task
 
     def describe_inputs(self) -> dict[str, Any] | None:
-        """The class names and the preprocessing of a classifier; None if neither the checkpoint nor the task has them.
+        """Return a classifier's class names and preprocessing, or None if neither the checkpoint nor the task has them.
 
         Checkpoints before version 6 lack them, so their task is built even if it uses another library.
         """
@@ -104,8 +104,8 @@ class ExportedRun:
             return records.read(self._folder) if "task" in self._stored else None
         return None
 
-    def _leave_out_recorded_losses(self) -> None:
-        """The files of a live run of 0.4.0 do not say who was lost, but its record does."""
+    def _exclude_failed_workers(self) -> None:
+        """Exclude failed workers from the average of a live run of 0.4.0. Only its record names them, not its checkpoint."""
         table = self.tables[0]
         if "round" in table or "progress" in table or self._record is None:
             return
@@ -116,15 +116,17 @@ class ExportedRun:
 
     @cached_property
     def evaluation(self) -> dict[str, Any]:
-        """What the record has of the checkpoint's round; empty if that was not evaluated."""
-        table, record = self.tables[0], self._record
+        """The recorded metrics at the checkpoint's round, or {} if that round was not evaluated."""
+        table = self.tables[0]
+        record = self._record
         if record is None:
             return {}
-        round = table.get("round", self._stored["rounds"] if table.get("final", record.complete) else None)
+        is_final = table.get("final", record.complete)
+        round = table.get("round", self._stored["rounds"] if is_final else None)
         return next((row for row in record.rows if row["round"] == round), {})
 
     def build_weights(self, model: torch.nn.Module | None, worker: int | None) -> dict[str, Tensor]:
-        """The state dict of one worker, or of the average with BatchNorm's statistics as the run made them."""
+        """Return the state dict of `worker`, or for None the averaged model's, with BatchNorm statistics as in the run."""
         table = self.tables[0]
         if self.config is not None and self.config["batchnorm"] != self._stored.get("batchnorm"):
             table.pop("average_buffers", None)
@@ -132,7 +134,8 @@ class ExportedRun:
         if worker is not None:
             return weights
         if "consensus/norm" in self.evaluation:
-            norm, recorded = float(average_row(table).double().square().sum()), self.evaluation["consensus/norm"]
+            norm = float(average_row(table).double().square().sum())
+            recorded = self.evaluation["consensus/norm"]
             if not math.isclose(norm, recorded, rel_tol=1e-4, abs_tol=1e-30):
                 self.notes.append(
                     f"the export is not the model that the record evaluated: its squared norm is {norm:.6g}, and "
@@ -142,7 +145,9 @@ class ExportedRun:
         if pools or table.get("average_buffers") or not any(key.endswith("running_var") for key in weights):
             return weights
         if self.task is None:
-            self.notes.append(f"BatchNorm's statistics are pooled, and not estimated, as {self.no_task}.")
+            self.notes.append(
+                f"BatchNorm's statistics are pooled over the workers instead of estimated from data, as {self.no_task}."
+            )
             return weights
         left_out = {*table.get("attackers", ()), *table.get("stale", ())}
         counted = [each for each in list_workers(table) if each not in left_out]  # idle workers have data, too
@@ -152,12 +157,14 @@ class ExportedRun:
 
     @torch.no_grad()
     def compare_loss(self, weights: Mapping[str, Tensor]) -> str:
-        """Evaluate the average model as the run did. Returns a phrase if it has the record's loss.
+        """Check the test loss of `weights` against the record. Return a confirmation, or "" if it differs or cannot be checked.
 
         Raises:
-            ValueError: it has another loss, and the options have changed the model.
+            ValueError: the loss differs, and the options have changed the model. Otherwise a difference only adds a note.
         """
-        task, recorded, changed = self.task, self.evaluation.get("eval/average/loss"), self._list_model_changes()
+        task = self.task
+        recorded = self.evaluation.get("eval/average/loss")
+        changed = self._list_model_changes()
         if not isinstance(task, Supervised) or recorded is None or not _is_quick_to_evaluate(task):
             if changed:
                 self.notes.append(f"the model is not that of the run, which had {changed}.")
@@ -172,16 +179,16 @@ class ExportedRun:
         is_exact = self._stored["device"] == "cpu" and self._stored["precision"] == "full"
         if math.isclose(loss, recorded, rel_tol=1e-4 if is_exact else 3e-2, abs_tol=1e-7):
             return f"it has the record's test loss, {recorded:.4g}"
-        difference = f"test loss {loss:.6g}, and the record {recorded:.6g}"
+        difference = f"test loss {loss:.6g}, but the record has {recorded:.6g}"
         if changed:
             raise ValueError(
-                f"The export has the {difference}. It must be the run's model, which had {changed}. Give that."
+                f"The export has the {difference}. The model differs from the run's, which had {changed}. Use those values."
             )
         self.notes.append(f"the export has the {difference}. The data or the options are not those of the run.")
         return ""
 
     def _list_model_changes(self) -> str:
-        """The stored options of the model that given ones have changed, other than where it is."""
+        """Return the model options that the command line has changed, with their stored values. The model's path is ignored."""
         if self.task is None or "task" not in self._stored:
             return ""
         stored, given = (
@@ -199,7 +206,7 @@ def _is_quick_to_evaluate(task: Supervised) -> bool:
 
 @contextlib.contextmanager
 def _offline() -> Iterator[None]:
-    """Inside, a missing data set is not downloaded."""
+    """Within this context, do not download missing data sets."""
     before = os.environ.get("GOSSIP_OFFLINE")
     os.environ["GOSSIP_OFFLINE"] = "1"
     try:

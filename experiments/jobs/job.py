@@ -38,10 +38,10 @@ from gossip.compress.compressor import lossless
 from gossip.network.transports.connecting import report_ready
 
 log = logging.getLogger(__name__)
-DIVERGED = 3
+DIVERGED = 3  # the exit code of a run that has diverged
 
 
-@pool.start_method()  # tqdm's lock would fix the default
+@pool.start_method()  # tqdm's lock would otherwise fix multiprocessing's default start method
 def run(
     config: RunConfig,
     folder: Path,
@@ -54,14 +54,20 @@ def run(
 ) -> torch.Tensor | None:
     """Check a resolved config, run it in the processes that `launch` asks for, and record it in `folder`.
 
-    Returns the trajectory (evaluations, n, d) if `keep`; a number keeps only the last evaluations. `setup` holds the parts of the
-    config if they are built already, for launch=here. `say` gets the task's report before the run and a summary after it.
-    `objects` are some parts that exist already, see `build`.
-    `options` are the `choices`, `overrides` and `varied` of `experiments.jobs.recording.run_with_record`.
+    Args:
+        keep: True to return the models of all evaluations, or the number of last evaluations to return.
+        progress: the title of the progress bar, in a sweep.
+        say: is called with the task's report before the run, and with a summary after it.
+        setup: the parts of the config if they are built already, for launch=here.
+        objects: single parts that exist already, see `build`.
+        options: the `choices`, `overrides` and `varied` of `experiments.jobs.recording.run_with_record`.
+
+    Returns:
+        The trajectory (evaluations, n, d) if `keep` is set, and otherwise None.
 
     Raises:
-        gossip.Incompatible: the algorithm refuses the schedule.
-        ValueError: the config is wrong; the message names value, rule and remedy.
+        gossip.Incompatible: the algorithm cannot run on the schedule.
+        ValueError: the config is invalid.
         OSError: the record cannot be written.
     """
     schema.check_config(config)
@@ -128,7 +134,7 @@ def _prepare_record(
 
 
 def _announce_backend(backend: Backend, config: RunConfig, say: Callable[[str], object]) -> None:
-    """Say which backend a run on accelerators has. On CPUs there is no choice."""
+    """Log and print the communication backend, unless the run is on CPUs, where there is no choice."""
     if config["device"] != "cpu":
         log.info("%s", backend)
         say(str(backend))
@@ -142,18 +148,19 @@ def _run_under_torchrun(
     backend: Backend,
     say: Callable[[str], object],
 ) -> torch.Tensor | None:
-    """Run this process's share of a run started by torchrun; rank 0 writes the record."""
+    """Train this rank's workers in a run that torchrun has started. Rank 0 writes the record."""
     try:
         report_ready(timeout=min(60.0, config["launch"]["timeout"]))
         transport = gossip.connect(backend=backend.name, timeout=config["launch"]["timeout"], device=config["device"])
     except RuntimeError as error:  # another rank's failure, or advice on how to start the others
         raise launch.WorkerError(str(error)) from error
-    rank, failures = transport.rank, transport.store("failure", timeout=2.0)
+    rank = transport.rank
+    failures = transport.store("failure", timeout=2.0)
     if rank == 0:
         _announce_backend(backend._replace(name=transport.backend), config, say)
 
-    # When a rank has failed, torchrun sends SIGTERM to the others. It must wait while the record opens and while an error is
-    # on its way there, or the record would call the run interrupted and lack the cause.
+    # When a rank has failed, torchrun sends SIGTERM to the others. Defer it while the record opens and while an error is
+    # being recorded. Otherwise the record would call the run interrupted, and lack the cause.
     deferral = contextlib.ExitStack()
 
     def train_with_sigterm(emit: Emit) -> torch.Tensor | None:
@@ -164,11 +171,11 @@ def _run_under_torchrun(
             deferral.enter_context(preemption.deferred(True))
             raise
 
-    def train_share(emit: Emit) -> torch.Tensor | None:
-        """A rank that fails leaves its traceback in the store before it ends, where the others find it on their error."""
+    def train_and_share_failure(emit: Emit) -> torch.Tensor | None:
+        """Train, and on an error leave the traceback in the store, so that the other ranks can report the cause."""
         try:
             return train_with_sigterm(emit)
-        except gossip.PeerError as error:  # a consequence; the record names the cause as well
+        except gossip.PeerError as error:  # caused by another rank's failure, which the record should name too
             raise launch.WorkerError(f"{error}{_read_first_failure(failures)}") from None
         except KeyboardInterrupt as stop:
             if not stop.args:
@@ -178,7 +185,7 @@ def _run_under_torchrun(
             ) from None
         except Exception:
             text = f"rank {rank} failed:\n{traceback.format_exc()}"
-            with contextlib.suppress(RuntimeError):  # raising the error must need no store
+            with contextlib.suppress(RuntimeError):  # an unreachable store must not hide the error
                 failures.set("first", text)
             raise
 
@@ -186,7 +193,7 @@ def _run_under_torchrun(
         restarts.remember_folder(transport.gather(str(folder.resolve()), "share the folder of the run")[0])
         with deferral:
             deferral.enter_context(preemption.deferred(True))
-            result = write(train_share) if rank == 0 else train_share(lambda entry: None)
+            result = write(train_and_share_failure) if rank == 0 else train_and_share_failure(lambda entry: None)
     except Exception as error:  # without a disconnect, as the others wait in an exchange and not in a barrier
         text = str(error) if isinstance(error, launch.WorkerError) else traceback.format_exc()
         raise launch.WorkerError(f"rank {rank} failed:\n{text}") from error
@@ -195,7 +202,7 @@ def _run_under_torchrun(
 
 
 def _read_first_failure(failures: Any) -> str:
-    """The failure that another rank has written into the store, or an empty string."""
+    """Return the traceback that a failed rank has left in the store, or "" if there is none."""
     try:
         return f"\n{failures.get('first').decode()}" if failures.check(["first"]) else ""
     except RuntimeError:  # the process that hosts the store has ended
@@ -203,7 +210,7 @@ def _read_first_failure(failures: Any) -> str:
 
 
 def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]) -> RunConfig:
-    """The config with the γ found for "auto"; warns of a given γ if gossip alone is unstable with it."""
+    """Return the config with gamma="auto" replaced by the value found. Warn if any other γ makes compressed gossip unstable."""
     algorithm: Any = setup.algorithm
     gamma = config["algorithm"].get("gamma")
     if gamma == "auto":
@@ -211,8 +218,8 @@ def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]
         log.info("%s", text)
         say(text)
         return {**config, "algorithm": config["algorithm"] | {"gamma": algorithm.gamma}}
-    has_both = {"gamma", "compressor"} <= config["algorithm"].keys()
-    if has_both and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
+    has_gamma_and_compressor = {"gamma", "compressor"} <= config["algorithm"].keys()
+    if has_gamma_and_compressor and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
         name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # which lists every layer
         warning = (
@@ -225,20 +232,26 @@ def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]
 
 
 def _is_gamma_unstable(setup: Setup) -> bool:
-    """Whether gossip alone is unstable; False for algorithms that the probe cannot run, such as one for a fixed model size."""
+    """Return whether gossip without gradients diverges at the algorithm's γ.
+
+    Warn and return False if the trial cannot run the algorithm, for example one that needs a fixed model size.
+    """
     try:
         return gossip.gamma_is_unstable(setup.algorithm, setup.schedule, len(setup.task.initial()))
     except Exception as error:
         name = type(setup.algorithm).__name__
-        log.warning("γ of %s is not checked: the probe cannot run it. If the models drift apart, lower γ.", name)
-        log.debug("the probe: %s", format_error(error))
+        log.warning(
+            "γ of %s is not checked for stability, because a trial without gradients failed. If the models drift apart, lower γ.",
+            name,
+        )
+        log.debug("the stability trial of γ failed: %s", format_error(error))
         return False
 
 
 def main(cfg: DictConfig, conf: Path) -> float | None:
-    """Run a job of the command, whose config files are in `conf`. In a sweep it returns the `objective`.
+    """Run one job of the command, whose config files are in `conf`. In a sweep, return the job's `objective`.
 
-    The job's folder is locked first, and refused if it holds another run.
+    The job's folder is locked first. The command exits with an error if the folder holds another run.
     """
     hydra_config: Any = HydraConfig.get()
     folder = Path(hydra_config.runtime.output_dir)
@@ -285,7 +298,7 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
 
 
 def _print_error(error: Exception, rank: int, folder: Path) -> None:
-    """Under torchrun all ranks refuse wrong input alike, so only rank 0 prints such an error."""
+    """Print an error. Under torchrun all ranks reject the same invalid input, so the others print only a `WorkerError`."""
     if rank != 0 and not isinstance(error, launch.WorkerError):
         time.sleep(20.0)  # torchrun ends all ranks when one has ended, so rank 0 must print first
         return
@@ -294,10 +307,10 @@ def _print_error(error: Exception, rank: int, folder: Path) -> None:
 
 
 def objective(folder: Path) -> float | None:
-    """The value that a sweeper optimises: the last accuracy of the average model, or its first metric if it has no accuracy.
+    """Return the value that a sweeper optimises: the averaged model's last accuracy, or its first metric if it has no accuracy.
 
-    It is that on the validation set if the run has one, and that of the workers' own models if these are personalized.
-    For a run that is not complete it is infinitely bad, and None if it was never evaluated. A NaN would end Optuna's sweep.
+    The validation set is used if the run has one, and the workers' models if they are personalized. An incomplete run or a NaN
+    gives the worst possible value, ±inf, because NaN would end Optuna's sweep. A run that was never evaluated gives None.
     """
     if not (folder / records.METRICS).exists():
         return None
@@ -311,9 +324,9 @@ def objective(folder: Path) -> float | None:
 
 
 def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: int) -> int:
-    """Run the job, unless its sweep has the result already; returns the exit code."""
+    """Run the job, unless its sweep has the result already, and return the exit code."""
     hydra_config: Any = HydraConfig.get()
-    trimmed = schema.remove_foreign_options(cfg, conf) if in_sweep else []
+    removed_options = schema.remove_foreign_options(cfg, conf) if in_sweep else []
     files = hydra_config.runtime.choices.items()
     choices = {group: file for group, file in files if file is not None and not group.startswith(("hydra/", "study/"))}
     overrides = sweep.to_unresolved(hydra_config.overrides.task)
@@ -336,9 +349,9 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
     if rank == 0 and "hydra.output_subdir=null" not in hydra_config.overrides.hydra:
         sweep.write_hydra_files(cfg, hydra_config, folder)
     varied = sweep.find_varied_overrides(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
-    if trimmed:
-        log.info("%s: not used in this job, as they belong to other choices of the sweep", ", ".join(trimmed))
-        unused.warn_of_removed(trimmed, overrides, varied, choices)
+    if removed_options:
+        log.info("%s: not used in this job, as they belong to other choices of the sweep", ", ".join(removed_options))
+        unused.warn_of_removed(removed_options, overrides, varied, choices)
     output: dict[str, Any] = {"progress": " ".join(overrides)} if in_sweep else {"say": partial(print, flush=True)}
     with contextlib.ExitStack() as stack:
         if in_sweep and config.get("device", "cpu") != "cpu":
@@ -355,14 +368,15 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
 
 
 def _record_failure(folder: Path, cfg: DictConfig, overrides: list[str], error: Exception) -> None:
-    """Write run.json for a run that never began; a run that has begun writes its own, and an earlier run here keeps its."""
+    """Write a run.json with the error of a job that failed before training. Do nothing if the folder already has a record."""
     if (folder / records.METRICS).exists():
         return
-    cause, reason = command_line.find_cause(error), format_error(error)
+    cause = command_line.find_cause(error)
+    reason = format_error(error)
     if not command_line.is_user_error(error):
         reason = f"{traceback.format_exc()}\n{reason}"
     status = "incompatible" if isinstance(cause, gossip.Incompatible) else "failed"
-    with contextlib.suppress(OSError):  # the first error counts
+    with contextlib.suppress(OSError):  # must not hide the job's error
         planned = sweep.to_unresolved(cfg).get("rounds")
         if not isinstance(planned, int):  # an interpolation, which may be what has failed
             planned = None

@@ -30,12 +30,12 @@ from gossip.network.transports.reconnecting_store import ReconnectingStore
 
 
 class PreparedRecord(NamedTuple):
-    """A record that is about to be written.
+    """Everything that is needed to start writing a run's record.
 
     Attributes:
-        config: with the folder of the run that it resumes.
+        config: the resolved config, in which `resume` is the folder of the run to resume, if any.
         former_evaluations: the evaluations of that run.
-        write: calls a training with the function that records its evaluations.
+        write: runs a training function and records the evaluations that it emits.
     """
 
     config: RunConfig
@@ -61,7 +61,8 @@ def run(config: RunConfig, setup: Setup, folder: Path, threads: int, prepare: Ca
         return
     with contextlib.ExitStack() as stack:
         try:
-            record, host = prepare(), address()
+            record = prepare()
+            host = address()
             store = serve(f"[{host}]:0" if ":" in host else f"{host}:0")  # in which neighbours find each other
             coordinator = stack.enter_context(_open_coordinator(record, setup, folder, host, 1))
         except Exception as error:  # the other ranks wait for the broadcast, so they get the error in its place
@@ -75,7 +76,7 @@ def run(config: RunConfig, setup: Setup, folder: Path, threads: int, prepare: Ca
 
 
 def _connect_ranks(config: RunConfig, setup: Setup) -> gossip.Transport:
-    """Connect all ranks, and refuse to start if they differ in their options or data."""
+    """Connect all ranks, and raise `WorkerError` if they differ in their options or data."""
     timeout = config["launch"]["timeout"]
     try:
         report_ready(timeout=min(60.0, timeout))
@@ -87,7 +88,7 @@ def _connect_ranks(config: RunConfig, setup: Setup) -> gossip.Transport:
 
 
 def _broadcast_and_disconnect(transport: gossip.Transport, value: Any) -> Any:
-    """The value of rank 0. Then the process group ends, as it could not outlive the loss of a rank."""
+    """Return rank 0's `value` at every rank. Then destroy the process group, which could not survive the failure of a rank."""
     try:
         value = transport.gather(value, "share the address of the coordinator")[0]
     except gossip.PeerError as error:
@@ -102,7 +103,10 @@ def _broadcast_and_disconnect(transport: gossip.Transport, value: Any) -> Any:
 def _open_coordinator(
     record: PreparedRecord, setup: Setup, folder: Path, host: str, children: int
 ) -> Iterator[Coordinator]:
-    """A coordinator that is closed after the record: launchers kill rank 0 soon after another rank has ended with an error."""
+    """Yield a coordinator, and on exit close it with the reason for any failure.
+
+    Close the record inside this context, because launchers kill rank 0 soon after another rank has exited with an error.
+    """
     recorded = int(record.former_evaluations[-1]["round"]) if record.former_evaluations else -1
     coordinator = Coordinator(record.config, setup, folder, host, range(children), recorded)
     failure = ""
@@ -131,7 +135,8 @@ def _run_coordinator(
 ) -> None:
     """Run the coordinator, while a thread starts and supervises its children. `store_port` is None on one host."""
     children = config["n"] if store_port is None else 1
-    saves, cancelled = bool(config["checkpoint_every"]), threading.Event()
+    saves = bool(config["checkpoint_every"])
+    cancelled = threading.Event()
     devices = devices_of(config["device"], children)  # here, as each thread has its own current device
 
     def supervise() -> None:
@@ -175,7 +180,7 @@ def _run_child_worker(
     store_port: int | None,
     supervised: SupervisedWorker,
 ) -> None:
-    """A worker that the coordinator has started. Its launcher reports its errors and its death."""
+    """Train one worker in a child process of the coordinator. The launcher reports its errors and its death."""
     setup = build(config)
     with contextlib.closing(Uplink(coordinator, rank, supervised.restarts, timeout=None)) as uplink:
         if store_port is None:
@@ -186,7 +191,7 @@ def _run_child_worker(
 
 
 def _run_torchrun_worker(config: RunConfig, setup: Setup, rank: int, coordinator: Address, store_port: int) -> None:
-    """A worker that torchrun has started. It ends only when the record is closed, see `_open_coordinator`."""
+    """Train one worker in a process of torchrun. Return only once the record is closed, see `_open_coordinator`."""
     with (
         preemption.deferred(bool(config["checkpoint_every"])),
         contextlib.closing(Uplink(coordinator, rank, 0, config["launch"]["timeout"])) as uplink,

@@ -1,4 +1,4 @@
-"""Runs a training with its record, its tracker and its progress bar."""
+"""Runs a training function, and passes its evaluations to the record, the tracker and the progress bar."""
 
 import contextlib
 import logging
@@ -57,7 +57,7 @@ def run_with_record(
     """Record `run(emit)` in `folder` and return its result.
 
     Args:
-        run: the training; it passes evaluations and events, {"event": sentence, "lost": workers}, to `emit`.
+        run: the training function. It passes evaluations and events, {"event": sentence, "lost": workers}, to `emit`.
         begun: the evaluations of the run that is resumed.
         say: gets the task's report before the run and a summary after it.
         progress: the title of the progress bar, in a sweep.
@@ -67,7 +67,9 @@ def run_with_record(
     if omitted := describe_unshared_lines(config):
         say(omitted)
     report = report_of(setup.task)
-    if report := "\n".join([*(line for line in setup.read if line not in report), report]).strip():
+    input_notes = [line for line in setup.read if line not in report]
+    report = "\n".join([*input_notes, report]).strip()
+    if report:
         log.info("%s", report)
         say(report)
     partition = setup.task.partition if supports(setup.task, HasPartition) else None
@@ -82,7 +84,8 @@ def run_with_record(
     notes += unused.describe_ignored_options(config, overrides or ())
     if note := ". ".join(filter(None, notes)):  # a sweep prints it from here
         header["note"] = note
-    warmup, steps = count_warmup_steps(config, setup.task), count_steps(config)
+    warmup = count_warmup_steps(config, setup.task)
+    steps = count_steps(config)
     if 0 < steps < warmup:
         note = f"the warm-up has {warmup:.0f} steps and the run {steps}, so the learning rate never reaches its peak"
         log.warning("warning: %s", note)
@@ -91,18 +94,19 @@ def run_with_record(
     if config.get("recipe") == "fedavg":
         say(f"note: {FEDAVG_NOTE}")
         header["note"] = "; ".join(filter(None, [header.get("note"), FEDAVG_NOTE]))
-    planned, resumed = config["rounds"], config["resume"]
+    planned = config["rounds"]
+    resumed = config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
     mixing_header = MixingHeader(header)
     if resumed is not None and begun:
         mixing_header.resume(records.read_header(Path(resumed)), begun)
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars
-    # The tracker opens once the folder is ours, and closes last: the record and the summary never wait for its server.
-    with contextlib.ExitStack() as last:
+    # The tracker opens once the folder is locked, and closes last: the record and the summary never wait for its server.
+    with contextlib.ExitStack() as tracker_stack:
         with writing.Writer(
             folder, mixing_header.current, planned, in_place, begun, overrides=overrides or []
         ) as writer:
-            tracker = last.enter_context(
+            tracker = tracker_stack.enter_context(
                 tracking.open_tracker(
                     config["track"], config, folder, swept=bool(progress), header=mixing_header.current, varied=varied
                 )
@@ -112,14 +116,17 @@ def run_with_record(
                 reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(config, setup), mixing_header)
                 result = _run_and_set_status(run, reporter, begun, config)
         say(_summarize_run(writer.last, folder))
-        tracker.finish(failed=reporter.divergence is not None)  # W&B knows no other state that keeps a run out of means
+        tracker.finish(failed=reporter.divergence is not None)  # only this state keeps a run out of W&B's averages
     return result
 
 
 def _run_and_set_status(
     run: Callable[["_Reporter"], Any], reporter: "_Reporter", begun: list[dict[str, Any]], config: RunConfig
 ) -> Any:
-    """The result of the training, or None if it has diverged. The record gets that status, and the events."""
+    """Run the training, and record a divergence and any events in the run's status.
+
+    Return the training's result, or None if a divergence ended it with an exception.
+    """
     for evaluation in begun:
         reporter(evaluation)
     try:
@@ -127,18 +134,21 @@ def _run_and_set_status(
     except RuntimeError as error:
         if (reason := reporter.divergence or _find_nonfinite_reason(error)) is None:
             raise
-        result, reporter.divergence = None, reason
+        result = None
+        reporter.divergence = reason
     except gossip.NotFinite as error:
-        result, reporter.divergence = None, _find_nonfinite_reason(error)
+        result = None
+        reporter.divergence = _find_nonfinite_reason(error)
     if reporter.divergence is None and (miss := spending.describe_miss(config, reporter.writer.last)):
         log.warning("warning: %s", miss)
         reporter.events.append(f"warning: {miss}")
     events = "; ".join(reporter.events)
     if reporter.divergence is not None:
         remedy = "lower optimizer.lr" + (" or algorithm.gamma" if "gamma" in config["algorithm"] else "")
-        reporter.writer.finish(
-            "diverged", f"diverged: {reporter.divergence}; {remedy}" + (f" ({events})" if events else "")
-        )
+        reason = f"diverged: {reporter.divergence}; {remedy}"
+        if events:
+            reason += f" ({events})"
+        reporter.writer.finish("diverged", reason)
     elif events:
         reporter.writer.finish("done", events)
     return result
@@ -156,14 +166,17 @@ class _Reporter:
         mixing_header: MixingHeader,
     ):
         self.mixing_header = mixing_header
-        self.writer, self.tracker, self.bar, self.rate = writer, tracker, bar, rate
+        self.writer = writer
+        self.tracker = tracker
+        self.bar = bar
+        self.rate = rate
         self.events: list[str] = []
         self.divergence: str | None = None  # why the run has diverged
         self.diverged = Divergence()
 
     def __call__(self, evaluation: dict[str, Any]) -> None:
         if "event" in evaluation:
-            if evaluation["event"] in self.events:  # every survivor reports a loss, as any of them may die next
+            if evaluation["event"] in self.events:  # every survivor reports a failure, as any of them may die next
                 return
             self.events.append(evaluation["event"])
             log.info("%s", evaluation["event"])
@@ -184,11 +197,12 @@ class _Reporter:
 
 
 def _make_lr_lookup(config: RunConfig, setup: Setup) -> Callable[[float], float] | None:
-    """Local steps done → the learning rate of the next one; None for an algorithm without a local optimizer."""
+    """Return a function from the number of completed local steps to the next learning rate. None without a local optimizer."""
     if (factory := setup.algorithm.get_optimizer()) is None:
         return None
-    x, done = torch.zeros(1, 1), 0
-    local = gossip.LocalOptimizer(bind_layout(factory, None), x, probe=False)  # of one number instead of a model
+    x = torch.zeros(1, 1)  # a stand-in for the model
+    done = 0
+    local = gossip.LocalOptimizer(bind_layout(factory, None), x, probe=False)
     if isinstance(setup.clock, gossip.Asynchronous) or has_simulated_interval(config):  # as in their `ScheduleTable`
         local.last_tick = get_final_step(local.scheduler)
 
@@ -203,7 +217,7 @@ def _make_lr_lookup(config: RunConfig, setup: Setup) -> Callable[[float], float]
 
 
 def _find_nonfinite_reason(error: Exception) -> str | None:
-    """The sentence on a row that is not finite, if that ended the run, here or in one of its processes."""
+    """Extract the sentence about NaN or infinite values from an error of any process. Return None for other errors."""
     match = re.search(r"(?:NotFinite: |^)([^:\n]* NaN or an infinity[^:\n]*?)(?:\. |$)", str(error), re.MULTILINE)
     return match and match[1]
 
