@@ -1,4 +1,4 @@
-"""Measure what a local step and a message really take here, and write the cost file that `cost=file` reads.
+"""Measures how long a local step and a message take on this hardware, and writes the cost file that `cost=file` reads.
 
 gossip-sgd calibrate algorithm=dpsgd task=digits n=4 out=cost.yaml
 torchrun --nnodes 4 --node-rank $i --master-addr ADDRESS --nproc-per-node 1 -m experiments.calibrate n=4 out=cost.yaml
@@ -37,47 +37,50 @@ out=cost.yaml     The cost file to write.
 trace=steps.csv   Also writes the duration of every step in seconds, with one column per worker, for cost/work=trace.
 seconds=1         The approximate time limit of each measurement.
 """
+# This command's options and their defaults. All other arguments go to the run's config.
 OWN = {"out": "", "trace": "", "seconds": "1"}
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The command; returns its exit status."""
-    if {"-h", "--help"} & set(arguments) or not any(a.startswith("out=") for a in arguments):
+    """Run `gossip-sgd calibrate`, and return its exit code."""
+    wants_help = bool({"-h", "--help"} & set(arguments))
+    if wants_help or not any(argument.startswith("out=") for argument in arguments):
         print(USAGE)
-        return 0 if {"-h", "--help"} & set(arguments) else 2
+        return 0 if wants_help else 2
     try:
-        own, options = split_options(arguments, OWN)
-        return _calibrated(options, own)
+        options, overrides = split_options(arguments, OWN)
+        return _calibrate(overrides, options)
     except (ValueError, OSError, HydraException, OmegaConfBaseException, launch.WorkerError) as error:
         print(f"error: {printable(format_error(error), 4000)}", file=sys.stderr)
         return 2
 
 
-def _calibrated(options: Sequence[str], own: dict[str, str]) -> int:
-    seconds, rank = parse_number("seconds", own["seconds"], "1"), 0
-    config = config_of(["n=2", *options])
-    for path in filter(None, (own["out"], own["trace"])):  # before anything is measured
+def _calibrate(overrides: Sequence[str], options: dict[str, str]) -> int:
+    seconds = parse_number("seconds", options["seconds"], "1")
+    rank = 0
+    config = config_of(["n=2", *overrides])
+    for path in filter(None, (options["out"], options["trace"])):  # before anything is measured
         Path(path).parent.mkdir(parents=True, exist_ok=True)
     if launch.under_torchrun():
         transport = gossip.connect(backend=config["backend"], timeout=120, device=config["device"])
-        every, measured = measure(transport.rank, transport, None, config, seconds)
+        step_seconds, measured = measure(transport.rank, transport, None, config, seconds)
         rank = transport.rank
         gossip.disconnect()
     else:
         if config["n"] < 2:
-            raise ValueError("n=1 has no links to measure, and links need two workers. Give n=2 or more.")
+            raise ValueError("n=1 has no links to measure. Set n to 2 or more.")
         devices = devices_of(config["device"], config["n"])
-        every, measured = launch.run_processes(
+        step_seconds, measured = launch.run_processes(
             measure, (config, seconds), config["n"], timeout=120, devices=devices, backend=config["backend"]
         )[0]
     if rank:
         return 0
-    Path(own["out"]).write_text(format_cost_file(every, links(measured), config), encoding="utf-8")
-    if own["trace"]:
-        lines = [", ".join(f"{s:.6g}" for s in line) for line in zip(*every)]
-        Path(own["trace"]).write_text("# seconds of a local step, a column per worker\n" + "\n".join(lines) + "\n")
-    print(summarize_cost(read(own["out"]), len(every), build(config).task.initial().numel()))
-    print(f"cost file: {printable(own['out'])}")
+    Path(options["out"]).write_text(format_cost_file(step_seconds, links(measured), config), encoding="utf-8")
+    if options["trace"]:
+        lines = [", ".join(f"{s:.6g}" for s in line) for line in zip(*step_seconds)]
+        Path(options["trace"]).write_text("# seconds of a local step, a column per worker\n" + "\n".join(lines) + "\n")
+    print(summarize_cost(read(options["out"]), len(step_seconds), build(config).task.initial().numel()))
+    print(f"cost file: {printable(options['out'])}")
     return 0
 
 

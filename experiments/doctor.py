@@ -1,4 +1,4 @@
-"""`gossip-sgd doctor`: what each process runs on, and whether a few real rounds equal their simulation."""
+"""`gossip-sgd doctor`: reports each process's software and hardware, and checks a few real rounds against their simulation."""
 
 import math
 import os
@@ -34,7 +34,8 @@ processes=N    The number of processes to start without torchrun, srun or mpirun
 timeout=30     The longest wait for another process, in seconds.
 """
 DEFAULTS = {"device": "auto", "backend": "auto", "processes": "", "timeout": "30"}
-ROUNDS, PARAMETERS = 5, 20_000  # so many parameters that averages go through NCCL
+ROUNDS = 5
+PARAMETERS = 20_000  # large enough that averages go through NCCL
 SGD = partial(torch.optim.SGD, lr=0.1)
 CHECKS = {
     "D-PSGD": (gossip.DPSGD(SGD), graphs.ring),
@@ -45,7 +46,7 @@ CHECKS = {
 
 
 def versions() -> str:
-    """The software of this process."""
+    """Return one line with the versions of the main libraries, Python and the operating system."""
     parts = [f"gossip-sgd {gossip.__version__}", f"torch {torch.__version__}", f"numpy {np.__version__}"]
     parts += [f"{name} {v}" for name, v in (("CUDA", torch.version.cuda), ("ROCm", torch.version.hip)) if v]
     if backend_of(devices.accelerator() or devices.CPU) == "nccl":
@@ -54,7 +55,7 @@ def versions() -> str:
 
 
 def description(device: torch.device, transport: gossip.Transport) -> str:
-    """Host, device, backend and interface of this process, and the variables that influence them."""
+    """Return one line with this process's host, device, backend and network interface, and related environment variables."""
     name = str(device)
     if device.type != "cpu":
         module = torch.get_device_module(device)
@@ -69,33 +70,33 @@ def description(device: torch.device, transport: gossip.Transport) -> str:
 
 
 def describe_network(transport: gossip.Transport) -> list[str]:
-    """What is known about the ways between the hosts, whose ports `connect` has tried already. Collective."""
-    found = transport.gather((host_identity(), socket.gethostname(), address_of_host_name()))
-    count = len({host for host, _, _ in found})
+    """Return report lines on whether the hosts can reach each other, which `connect` has tested. Every rank must call this."""
+    hosts = transport.gather((host_identity(), socket.gethostname(), address_of_host_name()))
+    count = len({host for host, _, _ in hosts})
     if count == 1:
         lines = [
             "network: one host. To check the ports between hosts, start doctor on every host with torchrun, srun or mpirun."
         ]
     else:
         lines = [f"network: ok, {count} hosts, and another host reaches every rank at all its addresses"]
-    if names := sorted({name for _, name, address in found if is_loopback(address)}):
+    if names := sorted({name for _, name, address in hosts if is_loopback(address)}):
         lines.append(
-            f"note: other hosts cannot reach {', '.join(names)} by the address of that name, which is loopback. Set "
-            "GLOO_SOCKET_IFNAME if a framework or your script creates the process group, and use no such name for the store."
+            f"note: other hosts cannot reach {', '.join(names)} by name, because the name resolves to a loopback address. Set "
+            "GLOO_SOCKET_IFNAME if a framework or your script creates the process group, and do not use the name for the store."
         )
     return lines
 
 
 def deviation(algorithm: gossip.Algorithm, graph: Any, device: torch.device, transport: gossip.Transport) -> float:
-    """The largest difference between this worker's model and its simulation, after some rounds on f_i(x) = ‖x − b_i‖² / 2."""
+    """Train a few real rounds on f_i(x) = ‖x − b_i‖² / 2, and return this worker's largest difference from the simulation."""
     # In float32, rounding would now and then change which coordinates top-k keeps.
     b = rng.normal(rng.key(0, "doctor", torch.arange(transport.size)), PARAMETERS, devices.widest(device))
-    own = b[transport.rank].to(device)
-    x = torch.nn.Parameter(torch.zeros_like(own))
+    target = b[transport.rank].to(device)
+    x = torch.nn.Parameter(torch.zeros_like(target))
     optimizer = gossip.wrap(SGD([x]), algorithm, graph, transport=transport)
     for _ in range(ROUNDS):
         optimizer.zero_grad()
-        ((x - own).square().sum() / 2).backward()
+        ((x - target).square().sum() / 2).backward()
         optimizer.step()
     *_, last = gossip.simulate(
         lambda rows, *_: rows - b, algorithm, graph, ROUNDS, x0=torch.zeros_like(b[0]), every=ROUNDS
@@ -104,47 +105,52 @@ def deviation(algorithm: gossip.Algorithm, graph: Any, device: torch.device, tra
 
 
 def examine(rank: int, transport: gossip.Transport, say: Callable[[str], Any], device: str) -> bool:
-    """Run the checks at every rank; rank 0 says the results. Returns whether all have passed."""
-    own, passed = devices.local_device(device), True
+    """Run all checks, and return whether they passed. Every rank must call this, and rank 0 reports the results through `say`."""
+    local_device = devices.local_device(device)
+    passed = True
     say = say if rank == 0 else lambda text: None
     software = versions()
-    for other, (text, theirs) in enumerate(transport.gather((description(own, transport), software))):
+    for other, (text, theirs) in enumerate(transport.gather((description(local_device, transport), software))):
         say(f"rank {other}: {text}" + (f"\n  with other versions: {theirs}" if theirs != software else ""))
     for line in describe_network(transport):
         say(line)
     for name, (algorithm, family) in CHECKS.items():
         begun = time.perf_counter()
-        errors = transport.gather(deviation(algorithm, family(transport.size), own, transport))
-        wrong = [other for other, error in enumerate(errors) if error > 1e-5]
-        verdict = f"FAILED at ranks {wrong}" if wrong else "ok"
+        errors = transport.gather(deviation(algorithm, family(transport.size), local_device, transport))
+        failed_ranks = [other for other, error in enumerate(errors) if error > 1e-5]
+        verdict = f"FAILED at ranks {failed_ranks}" if failed_ranks else "ok"
         say(
             f"{name}: {verdict}, {max(errors):.1e} from the simulation after {ROUNDS} rounds, {time.perf_counter() - begun:.1f} s"
         )
-        passed &= not wrong
+        passed &= not failed_ranks
     say("All checks passed." if passed else "Some checks failed.")
     return passed
 
 
 def parsed(arguments: Sequence[str]) -> dict[str, str]:
-    """The options with their defaults. It needs no Hydra, which a cluster's training environment may lack."""
+    """Parse and validate `key=value` arguments, and add the defaults. This avoids Hydra, which a cluster may lack."""
     options = dict(DEFAULTS)
-    for word in arguments:
-        key, _, value = word.partition("=")
+    for argument in arguments:
+        key, _, value = argument.partition("=")
         if key not in DEFAULTS:
-            raise ValueError(f"{word} is no option of doctor. Choose from {', '.join(DEFAULTS)}, written key=value.")
+            raise ValueError(
+                f"{argument} is not an option of doctor. Choose from {', '.join(DEFAULTS)}, written key=value."
+            )
         if key == "backend" and value not in ("auto", "nccl", "gloo"):
-            raise ValueError(f"{word} is not one of auto, nccl, gloo. Give one of these.")
+            raise ValueError(f"backend must be one of auto, nccl, gloo, got {value!r}.")
         allowed = {"processes": range(2, 65), "timeout": range(1, 3601)}.get(key)
         if allowed and not (value.isdecimal() and int(value) in allowed):
-            raise ValueError(f"{word} is no whole number from {allowed[0]} to {allowed[-1]}. Give one.")
+            raise ValueError(f"{key} must be an integer from {allowed[0]} to {allowed[-1]}, got {value!r}.")
         options[key] = value
     devices.checked_device(options["device"])
     return options
 
 
 def run(options: dict[str, str]) -> bool:
-    """Examine the launcher's processes, or some new ones on this host."""
-    device, backend, timeout = options["device"], options["backend"], float(options["timeout"])
+    """Run the checks in the launcher's processes, or without a launcher in new local ones. Return whether all passed."""
+    device = options["device"]
+    backend = options["backend"]
+    timeout = float(options["timeout"])
     say = partial(print, flush=True)
     if under_torchrun():
         transport = gossip.connect(backend=backend, timeout=timeout, device=device)
@@ -160,7 +166,7 @@ def run(options: dict[str, str]) -> bool:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The command; returns its exit code."""
+    """Run `gossip-sgd doctor`, and return its exit code."""
     if {"-h", "--help"} & set(arguments):
         print(USAGE)
         return 0

@@ -39,46 +39,39 @@ DEFAULTS = {"out": "", "format": "torch", "tokenizer": "", "worker": "", "merge"
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; returns its exit status."""
+    """Run `gossip-sgd export`, and return its exit code."""
     if {"-h", "--help"} & set(arguments):
         print(USAGE)
         return 0
 
-    def act() -> None:
-        words = replace_config_dir(arguments)
-        paths = [word for word in words if "=" not in word or os.path.exists(word)]
-        if not paths:
-            raise ValueError(
-                "No checkpoint was given. Name a run or a file: gossip-sgd export runs/latest out=model.pt"
-            )
-        own, options = split_options([word for word in words if word not in paths], DEFAULTS)
-        if own["format"] not in ("torch", "transformers"):
-            raise ValueError(
-                f"format={own['format']} is unknown. Give torch for a state dict, or transformers for a folder."
-            )
-        worker = parse_count("worker", own["worker"], "0", least=0) if own["worker"] else None
-        if own["merge"].lower() not in ("true", "false"):
-            raise ValueError(f"merge={own['merge']} is neither true nor false. Give true for a whole model.")
-        merge = own["merge"].lower() == "true"
-        if own["module"] and own["format"] == "transformers":
-            raise ValueError("module=… is exported as a state dict, so it cannot be combined with format=transformers.")
-        if own["format"] == "transformers":
-            _export_folder(paths, own["out"] or "model", own["tokenizer"], options, worker, merge)
-        elif merge:
-            raise ValueError(
-                "merge=true without format=transformers. A state dict keeps the adapters apart. Add the format."
-            )
-        elif own["tokenizer"]:
-            raise ValueError(
-                "tokenizer=… without format=transformers. A state dict holds no tokenizer. Add the format."
-            )
-        else:
-            _export(paths, own["out"] or "model.pt", options, worker, own["module"])
-
-    return command_line.run_reporting_errors(act)
+    return command_line.run_reporting_errors(lambda: _parse_and_export(arguments))
 
 
-def _export(paths: list[str], out: str, options: Sequence[str], worker: int | None, module: str) -> None:
+def _parse_and_export(arguments: Sequence[str]) -> None:
+    arguments = replace_config_dir(arguments)
+    paths = [argument for argument in arguments if "=" not in argument or os.path.exists(argument)]
+    if not paths:
+        raise ValueError("No checkpoint was given. Name a run or a file: gossip-sgd export runs/latest out=model.pt")
+    options, overrides = split_options([argument for argument in arguments if argument not in paths], DEFAULTS)
+    if options["format"] not in ("torch", "transformers"):
+        raise ValueError(f"format must be torch (a state dict) or transformers (a folder), got {options['format']!r}.")
+    worker = parse_count("worker", options["worker"], "0", least=0) if options["worker"] else None
+    if options["merge"].lower() not in ("true", "false"):
+        raise ValueError(f"merge must be true or false, got {options['merge']!r}.")
+    merge = options["merge"].lower() == "true"
+    if options["module"] and options["format"] == "transformers":
+        raise ValueError("module=… is exported as a state dict, so it cannot be combined with format=transformers.")
+    if options["format"] == "transformers":
+        _export_folder(paths, options["out"] or "model", options["tokenizer"], overrides, worker, merge)
+    elif merge:
+        raise ValueError("merge=true requires format=transformers, because a state dict keeps the adapters separate.")
+    elif options["tokenizer"]:
+        raise ValueError("tokenizer=… requires format=transformers, because a state dict holds no tokenizer.")
+    else:
+        _export_state_dict(paths, options["out"] or "model.pt", overrides, worker, options["module"])
+
+
+def _export_state_dict(paths: list[str], out: str, options: Sequence[str], worker: int | None, module: str) -> None:
     from experiments.data.protocols import model_of  # here, as --help does not need torch
     from experiments.jobs.exported import ExportedRun
     from gossip.checkpoint.exporting import build_state_dict, find_files, write_state_dict
@@ -103,48 +96,50 @@ def _export_folder(
     from gossip.checkpoint.exporting import find_files
 
     if Path(out).expanduser().is_file():
-        raise ValueError(f"out={out} is a file. format=transformers writes a folder. Give another name.")
+        raise ValueError(f"out={out} is a file, but format=transformers writes a folder. Choose another path.")
     files = find_files(paths, out)
     run = ExportedRun(files, options)
-    table, node = run.tables[0], run.config["task"] if run.config else {}
-    model = pretrained.rebuild_model(table, node) if run.task is None else model_of(run.task)
+    table = run.tables[0]
+    task_config = run.config["task"] if run.config else {}
+    model = pretrained.rebuild_model(table, task_config) if run.task is None else model_of(run.task)
     if model is None:
         raise ValueError(_explain_missing_model(files[0], table, run.no_task))
     if changed := library_model.find_changed_weight(model, table.get("peft", {}).get("frozen", {})):
         raise ValueError(
-            f"The model has another {changed} than the run had. An adapter fits only the base model that it was trained on. "
-            "Give that one, and the run's task.lora."
+            f"The base model's {changed} differs from the run's. An adapter fits only the base model that it was trained on. "
+            "Pass that model, and the run's task.lora."
         )
     inner = library_model.unwrap_adapters(model)
     takes_tokens = getattr(inner, "main_input_name", "input_ids") == "input_ids"
     inputs = {}
     if export_inputs.is_classifier(inner):
-        inputs = _describe_classifier(run, inner, node)
+        inputs = _describe_classifier(run, inner, task_config)
     elif template := (table.get("inputs") or {}).get("chat_template"):
         inputs["chat_template"] = template
     weights = run.build_weights(model, worker)
     verdict = run.compare_loss(weights) if worker is None else ""
     model.load_state_dict(weights)
-    names = [table.get("tokenizer"), library_model.name_tokenizer(node)]
-    if any(word.lstrip("+").startswith(("task.tokenizer=", "task.model", "task.path=")) for word in options):
+    names = [table.get("tokenizer"), library_model.name_tokenizer(task_config)]
+    if any(override.lstrip("+").startswith(("task.tokenizer=", "task.model", "task.path=")) for override in options):
         names.reverse()
-    name = tokenizer or (names[0] or names[1] if takes_tokens else None)
+    name = tokenizer or None
+    if name is None and takes_tokens:
+        name = names[0] or names[1]
     byte_tokenizer = None
-    if name is None and takes_tokens and str(node.get("_target_")).endswith(".hf.hf"):
+    if name is None and takes_tokens and str(task_config.get("_target_")).endswith(".hf.hf"):
         byte_tokenizer = libraries.import_transformers().ByT5Tokenizer(extra_ids=0)
-    base = table.get("transformers", {}).get("base") or library_model.name_base_model(node)
+    base = table.get("transformers", {}).get("base") or library_model.name_base_model(task_config)
     written, notes = pretrained.write_folder(model, name, out, base, merge, inputs=inputs, tokenizer=byte_tokenizer)
     if name is None and byte_tokenizer is None and takes_tokens:
         run.notes.append("the folder has no tokenizer, as the run names none. Add tokenizer=NAME.")
-    _report(
-        f"{out}: {_name_model(worker)} as {written}" + (f", with the tokenizer {name}" if name else ""),
-        verdict,
-        run.notes + notes,
-    )
+    description = f"{out}: {_name_model(worker)} as {written}"
+    if name:
+        description += f", with the tokenizer {name}"
+    _report(description, verdict, run.notes + notes)
 
 
-def _describe_classifier(run: "ExportedRun", model: Any, node: Mapping[str, Any]) -> dict[str, Any]:
-    """The argument `inputs` of `write_folder`. What is not known becomes a note."""
+def _describe_classifier(run: "ExportedRun", model: Any, task_config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a classifier's class names and preprocessing, as `inputs` for `write_folder`. Add a note for any that is missing."""
     from experiments.data import library_model
 
     inputs = run.describe_inputs()
@@ -154,14 +149,16 @@ def _describe_classifier(run: "ExportedRun", model: Any, node: Mapping[str, Any]
         reason = f"the checkpoint lacks them, and {run.no_task.rstrip('.')}"
     if not inputs.get("class_names"):
         inputs.pop("class_names", None)  # a model that the user has built keeps its config
-        if library_model.name_base_model(node) or model.config.num_labels == 1:
+        if library_model.name_base_model(task_config) or model.config.num_labels == 1:
             inputs["class_names"] = []  # those of the base model belong to other data
             if model.config.num_labels > 1:
                 run.notes.append(f"the classes are called LABEL_0, LABEL_1, …, in place of their names: {reason}.")
     if model.main_input_name == "pixel_values" and "images" not in inputs:
-        run.notes.append(f"the folder has no image processor, which needs the run's size and statistics: {reason}.")
-    if str(node.get("_target_")).endswith(".hf.hf"):
-        inputs["context"] = node["context"]
+        run.notes.append(
+            f"the folder has no image processor, which needs the run's image size and normalization: {reason}."
+        )
+    if str(task_config.get("_target_")).endswith(".hf.hf"):
+        inputs["context"] = task_config["context"]
     return inputs
 
 
@@ -170,9 +167,9 @@ def _explain_missing_model(file: Path, table: Mapping[str, Any], no_task: str) -
     if "peft" not in table and not any(key.startswith("base_model.model.") for key in keys):
         return f"{file} names no built-in language model. format=transformers needs one, and {no_task}."
     base = table.get("peft", {}).get("base")
-    lack = f"{base} does not load the run's base model" if base else "does not name their base model"
+    problem = f"{base} does not load the run's base model" if base else "does not name their base model"
     return (
-        f"{file} holds adapters, and {lack}. format=transformers needs it, and {no_task}. In Python, build the peft model and "
+        f"{file} holds adapters, and {problem}. format=transformers needs it, and {no_task}. In Python, build the peft model and "
         f"call model.load_state_dict(gossip.export({str(file)!r}, model=model)), then model.save_pretrained(FOLDER)."
     )
 

@@ -96,7 +96,11 @@ def test_the_file_of_the_command_is_read_by_a_run(tmp_path, capsys):
 
 @pytest.mark.parametrize(
     ("words", "named"),
-    [(["out=x.yaml", "algoritm=dpsgd"], "algoritm"), (["out=x.yaml", "n=1"], "links need two"), ([], "out=cost.yaml")],
+    [
+        (["out=x.yaml", "algoritm=dpsgd"], "algoritm"),
+        (["out=x.yaml", "n=1"], "no links to measure"),
+        ([], "out=cost.yaml"),
+    ],
 )
 def test_wrong_words_end_with_a_sentence(words, named, capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
