@@ -103,8 +103,8 @@ class LagWatch:
             else:
                 remedy = _remedy(algorithm.compressor, gamma)
             log.warning(
-                "Compression leaves %s behind. After %d exchanges it is %.0f %% of its norm away from where an exchange without "
-                "compression would put it, so the workers drift apart and may lose accuracy. %s",
+                "Compressed gossip is not keeping the workers' copies of %s in sync, which may cost accuracy. After %d "
+                "exchanges, worker 0's copy differs by %.0f %% of its norm from what an uncompressed exchange would give. %s",
                 self.parts[worst][0],
                 self.exchanges,
                 100 * float(residual[worst] / norm[worst]),
@@ -151,7 +151,7 @@ def _matrices(layout: Layout | None) -> list[tuple[str, int, int]]:
     start = 0
     for name, shape, size in zip(layout.names, layout.shapes, layout.sizes):
         if len(shape) > 1 and size >= SMALLEST:
-            parts.append((f"{name} of shape {tuple(shape)}", start, size))
+            parts.append((f"the parameter {name} of shape {tuple(shape)}", start, size))
         start += size
     return parts
 

@@ -70,7 +70,9 @@ def test_one_notice_names_the_tensor_and_the_remedy(kind, options, caplog):
     assert not said(caplog)
     final(quarrel(4), kind(compressor=SPARSE), **options)
     (notice,) = said(caplog)
-    assert notice.startswith("Compression leaves head.weight of shape (8, 64) behind.")
+    assert notice.startswith(
+        "Compressed gossip is not keeping the workers' copies of the parameter head.weight of shape (8, 64) in sync"
+    )
     assert "gossip.Sign(bucket=256)" in notice
     assert "compressor=block_sign" in notice
 
@@ -248,7 +250,9 @@ def test_under_wrap_the_first_worker_says_it(tmp_path):
 
 
 COMMAND = f"algorithm=choco compressor=topk topology=ring n=16 rounds={ROUNDS} track=off progress=false"
-SHOWN = "warning: Compression leaves 3.weight of shape (10, 128) behind."
+SHOWN = (
+    "warning: Compressed gossip is not keeping the workers' copies of the parameter 3.weight of shape (10, 128) in sync"
+)
 
 
 @pytest.mark.integration
@@ -258,7 +262,7 @@ def test_the_command_shows_it_once_and_keeps_it_in_its_log(tmp_path):
     )
     assert code == 0, output
     assert output.count(SHOWN) == 1
-    assert "Compression leaves" in (tmp_path / "run" / "log.txt").read_text()
+    assert "Compressed gossip is not keeping" in (tmp_path / "run" / "log.txt").read_text()
 
 
 def test_the_command_names_the_learning_rate_first(caplog):
