@@ -42,7 +42,7 @@ def exchanged(model: Links, n: int, M: int) -> Measured:
 
 @pytest.mark.parametrize("n", [2, 4, 5])
 @pytest.mark.parametrize("burst", [0.0, 256e3])
-def test_the_numbers_come_back(n, burst):
+def test_calibration_recovers_the_link_parameters(n, burst):
     crowding = 0.2 if n > 2 else 0.0
     truth = Links(0.01, nic=12e6, crowding=crowding, burst=burst, per_message=2e-4, handshake=True)
     found = links(exchanged(truth, n, 4_000_000))
@@ -51,7 +51,7 @@ def test_the_numbers_come_back(n, burst):
     assert found.bandwidth == float("inf")
 
 
-def test_one_slow_link_does_not_crowd_the_cards():
+def test_one_slow_link_is_not_mistaken_for_nic_crowding():
     bandwidth = torch.full((4, 4), 12e6, dtype=torch.float64)
     bandwidth[0, 2] = bandwidth[2, 0] = 2e5
     found = links(exchanged(Links(1e-3, bandwidth, nic=12e6, handshake=True), 4, 400_000))
@@ -59,7 +59,7 @@ def test_one_slow_link_does_not_crowd_the_cards():
     assert found.message(0, 2, 2e5) == pytest.approx(1.001, rel=1e-6)
 
 
-def test_links_that_differ_are_kept_apart():
+def test_calibration_recovers_latency_and_bandwidth_per_link():
     latency = torch.tensor([[0.0, 0.01, 0.05], [0.01, 0.0, 0.03], [0.05, 0.03, 0.0]], dtype=torch.float64)
     bandwidth = torch.tensor([[1e15, 5e6, 1e6], [5e6, 1e15, 2e6], [1e6, 2e6, 1e15]], dtype=torch.float64)
     found = links(exchanged(Links(latency, bandwidth, nic=5e6, handshake=True), 3, 1_000_000))
@@ -69,7 +69,7 @@ def test_links_that_differ_are_kept_apart():
 
 
 @pytest.mark.parametrize("n", [2, 3, 4, 7, 8])
-def test_everybody_meets_everybody_once(n):
+def test_pairings_cover_every_pair_of_workers_once(n):
     rounds = measured._pairings(n)
     met = [(i, j) for partner in rounds for i, j in enumerate(partner) if i != j]
     assert sorted(met) == [(i, j) for i in range(n) for j in range(n) if i != j]
@@ -77,7 +77,7 @@ def test_everybody_meets_everybody_once(n):
 
 
 @pytest.mark.integration
-def test_the_file_of_the_command_is_read_by_a_run(tmp_path, capsys):
+def test_calibrate_writes_usable_cost_and_trace_files(tmp_path, capsys):
     out, trace = tmp_path / "cost.yaml", tmp_path / "steps.csv"
     began = time.perf_counter()
     assert not calibrate.main(["n=2", "task=quadratic", "seconds=0.1", f"out={out}", f"trace={trace}"])
@@ -102,7 +102,7 @@ def test_the_file_of_the_command_is_read_by_a_run(tmp_path, capsys):
         ([], "out=cost.yaml"),
     ],
 )
-def test_wrong_words_end_with_a_sentence(words, named, capsys, tmp_path, monkeypatch):
+def test_invalid_arguments_exit_with_2_and_a_message(words, named, capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert calibrate.main(words) == 2
     said = capsys.readouterr()

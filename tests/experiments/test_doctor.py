@@ -26,13 +26,13 @@ def test_a_healthy_cluster_passes(tmp_path):
 
 
 @pytest.mark.integration
-def test_wrong_numbers_fail_at_every_rank(tmp_path):
+def test_doctor_fails_at_every_rank_if_one_deviates_from_the_simulation(tmp_path):
     first, second = under_torchrun(2, tmp_path, examined, True)
     assert "D-PSGD: FAILED at ranks [0, 1]" in first
     assert second == "exit code 1\n"
 
 
 @pytest.mark.parametrize("word", ["gpus=2", "backend=mpi", "processes=1000", "timeout=soon", "device=nowhere"])
-def test_a_wrong_option_is_named(word, capsys):
+def test_doctor_error_names_the_invalid_value(word, capsys):
     assert doctor.main([word]) == 1
     assert word.partition("=")[2] in capsys.readouterr().err

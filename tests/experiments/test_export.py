@@ -129,7 +129,7 @@ def test_an_export_has_the_loss_of_the_record(tmp_path, capsys, words):
         {"path": "${oc.env:HOME}"},
     ],
 )
-def test_stored_code_is_foreign_unless_an_option_names_it(task):
+def test_stored_user_code_is_untrusted_unless_an_option_names_it(task):
     stored = {"n": 2, "task": {"_target_": "experiments.data.tasks.digits.digits"} | task}
     assert apply_options(stored, []).foreign
     assert apply_options(stored, ["n=3"]).foreign

@@ -113,7 +113,7 @@ def assert_metrics(pipeline, inputs, labels, recorded, tolerance=1e-4):
         ),
     ],
 )
-def test_text_classifier(tmp_path, monkeypatch, capsys, data, words):
+def test_exported_text_classifier_reproduces_the_recorded_metrics(tmp_path, monkeypatch, capsys, data, words):
     rows = MOODS if data == "moods" else TOPICS
     recorded = fine_tune(tmp_path / "run", f"task=hf task.path={data}-data {words}")
     monkeypatch.chdir(tmp_path)  # the export needs no data
@@ -139,7 +139,7 @@ def test_pretrained_head_is_matched_to_the_classes_by_name(tmp_path, capsys):
     assert_metrics(with_base_config, [*MOODS], [name.upper() for name in MOODS.values()], recorded)
 
 
-def test_earlier_checkpoint_with_a_frozen_random_pooler(tmp_path, monkeypatch, capsys):
+def test_export_of_an_old_checkpoint_keeps_its_frozen_random_pooler(tmp_path, monkeypatch, capsys):
     with monkeypatch.context() as patch:
         patch.setattr(lora, "_complete_head", lambda *_: [])  # as in 0.6.0
         recorded = fine_tune(
@@ -159,7 +159,7 @@ def test_regression_has_no_sigmoid(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("launch", ["here", pytest.param("workers", marks=pytest.mark.slow)])
-def test_instructions_for_a_tokenizer_without_a_chat_template(tmp_path, capsys, launch):
+def test_instruction_model_without_a_chat_template_reproduces_the_recorded_loss(tmp_path, capsys, launch):
     pairs = {"good film": "good", "bad bad film": "bad film", "film": "good good film", "bad": "bad"}
     part = datasets.Dataset.from_dict({"instruction": list(pairs), "output": list(pairs.values())})
     datasets.DatasetDict({"train": part, "test": part}).save_to_disk(tmp_path / "data")
@@ -189,14 +189,14 @@ def list_pictures(files):
         "task.model=transformers:resnet task.lora=2 task.standardise=true",
     ],
 )
-def test_image_classifier(files, tmp_path, capsys, words):
+def test_exported_image_classifier_reproduces_the_recorded_metrics(files, tmp_path, capsys, words):
     recorded = fine_tune(tmp_path / "run", f"task=images task.path=pictures task.size=12 {words}")
     for merge in ("false", "true") if "lora" in words else ("false",):
         pipeline = load_export(tmp_path / "run", tmp_path / merge, capsys, f"merge={merge}")
         assert_metrics(pipeline, *list_pictures(files), recorded, 1e-3)
 
 
-def test_grey_images_that_are_resized_in_each_batch(tmp_path, capsys):
+def test_export_reproduces_the_metrics_of_resized_grey_images(tmp_path, capsys):
     words = "task=digits task.size=12 task.model=transformers:dino task.standardise=pretrained"
     recorded = fine_tune(tmp_path / "run", words)
     pixels, labels = task_of(make_config(["task=digits", "n=2"])).tested(0, 1000)

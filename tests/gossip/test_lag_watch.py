@@ -65,7 +65,7 @@ def final(task, algorithm, n=4, **options) -> gossip.Record:
         (gossip.CompressedPushSum, {}),
     ],
 )
-def test_one_notice_names_the_tensor_and_the_remedy(kind, options, caplog):
+def test_lag_warning_names_the_parameter_and_the_remedy_once(kind, options, caplog):
     final(quarrel(4), kind(compressor=BLOCKS), **options)
     assert not said(caplog)
     final(quarrel(4), kind(compressor=SPARSE), **options)
@@ -95,7 +95,7 @@ def test_every_run_of_one_algorithm_warns_and_watching_changes_nothing(caplog, m
     assert plain.bits == watched[0].bits
 
 
-def test_without_a_layout_the_columns_are_named(caplog):
+def test_lag_warning_names_an_index_range_without_a_layout(caplog):
     task = quarrel(4)
     final(task.gradient, gossip.Choco(compressor=SPARSE), x0=task.initial())
     (notice,) = said(caplog)
@@ -109,7 +109,7 @@ def test_a_small_gamma_is_blamed_only_with_compression(caplog):
     assert "Raise gamma from 0.02" in said(caplog)[0]
 
 
-def test_an_unstable_gamma_is_to_be_lowered(caplog):
+def test_lag_warning_advises_lowering_an_unstable_gamma(caplog):
     final(quarrel(4), gossip.Choco(compressor=SPARSE, gamma=0.8))
     (notice,) = said(caplog)
     assert "Lower gamma from 0.8 to" in notice
@@ -133,7 +133,7 @@ def sgd(lr: float):
         (gossip.BEER, 1.0),
     ],
 )
-def test_the_advice_on_a_growing_distance_ends_it(kind, lr, caplog):
+def test_following_the_advice_stops_a_growing_lag(kind, lr, caplog):
     def run(lr, gamma):
         caplog.clear()
         last = final(quarrel(4), kind(optimizer=sgd(lr), compressor=BLOCKS, gamma=gamma))
@@ -148,7 +148,7 @@ def test_the_advice_on_a_growing_distance_ends_it(kind, lr, caplog):
     assert run(0.1, read_gamma(advice)) == ("", pytest.approx(2, abs=1))
 
 
-def test_a_gamma_is_raised_if_smaller_ones_are_unstable(caplog):
+def test_lag_warning_advises_raising_gamma_if_smaller_values_are_unstable(caplog):
     """With signs, corrected CHOCO has a correction only at a small γ, and that is unstable here."""
     x0 = torch.randn(4, 512, generator=torch.Generator().manual_seed(0))
     final(lambda x, *_: 0 * x, gossip.CorrectedChoco(compressor=BLOCKS, gamma=0.2), x0=x0)
@@ -199,7 +199,7 @@ def test_the_probe_leaves_a_run_with_a_users_compressor_as_it_is(only, advice, c
     assert torch.equal(run(), warned)
 
 
-def test_a_single_worker_and_averaging_alone_say_nothing(caplog):
+def test_no_lag_warning_for_one_worker_or_pure_averaging(caplog):
     gossip.consensus(torch.randn(4, 2000), graphs.ring(4), ROUNDS, compressor=SPARSE)
     task = quarrel(1)
     list(gossip.simulate(task, gossip.Choco(compressor=gossip.RandK(0.001)), torch.ones(1, 1), ROUNDS, every=ROUNDS))
@@ -209,7 +209,7 @@ def test_a_single_worker_and_averaging_alone_say_nothing(caplog):
 @pytest.mark.parametrize(
     ("compressor", "notices"), [(gossip.Sign(), 1), (BLOCKS, 0), (gossip.NearestRounding(), 0)], ids=str
 )
-def test_one_scale_for_a_network_leaves_its_last_layer_behind(compressor, notices, caplog):
+def test_single_scale_for_the_whole_model_warns_about_the_last_layer(compressor, notices, caplog):
     task = digits(16, partition=lambda labels, n, seed: dirichlet(labels, n, 0.1, seed), model=models.mlp)
     final(task, gossip.Choco(compressor=compressor), 16)
     assert ["3.weight of shape (10, 128)" in notice for notice in said(caplog)] == [True] * notices
@@ -239,7 +239,7 @@ def _wrapped(rank, size, store):
 
 
 @pytest.mark.integration
-def test_under_wrap_the_first_worker_says_it(tmp_path):
+def test_only_worker_0_logs_the_lag_warning_under_wrap(tmp_path):
     first, second = values(launch(_wrapped, 2, tmp_path))
     assert not any(second.values())
     assert not first["lockstep", BLOCKS, 0.1]
@@ -256,7 +256,7 @@ SHOWN = (
 
 
 @pytest.mark.integration
-def test_the_command_shows_it_once_and_keeps_it_in_its_log(tmp_path):
+def test_command_prints_the_lag_warning_once_and_logs_it(tmp_path):
     code, output = script(
         "from experiments.train import cli; cli()", tmp_path, *COMMAND.split(), f"hydra.run.dir={tmp_path}/run"
     )
@@ -275,7 +275,7 @@ def test_the_command_names_the_learning_rate_first(caplog):
 
 
 @pytest.mark.slow
-def test_several_processes_show_it_once(tmp_path):
+def test_lag_warning_is_printed_once_with_several_processes(tmp_path):
     words = [
         sys.executable,
         "-m",

@@ -51,7 +51,7 @@ def add(name, text="cached"):
         Path("data", name).write_text(text)
 
 
-def test_added_and_rewritten_files_do_not_count_also_after_a_move(capsys):
+def test_files_added_by_runs_keep_the_digest_even_after_a_move(capsys):
     before = digest_files(CONFIG)
     add("cache/a")
     add("cache/a", "longer than before")
@@ -64,7 +64,7 @@ def test_added_and_rewritten_files_do_not_count_also_after_a_move(capsys):
 
 @pytest.mark.parametrize("has_raw", [True, False])
 @pytest.mark.parametrize("name", ["raw", "new", "added"])
-def test_a_file_that_the_user_writes_between_runs_counts(name, has_raw):
+def test_file_written_between_runs_counts_as_a_data_change(name, has_raw):
     if not has_raw:
         Path("data/raw").unlink()
     add("added")
@@ -74,13 +74,13 @@ def test_a_file_that_the_user_writes_between_runs_counts(name, has_raw):
     assert find_changes(CONFIG, origin, CONFIG).edited == ["data"]
 
 
-def test_an_edit_of_the_data_during_a_run_counts():
+def test_editing_data_during_a_run_changes_the_digest():
     before = digest_files(CONFIG)
     add("raw")
     assert digest_files(CONFIG) != before
 
 
-def test_a_folder_that_a_run_makes_has_the_identity_of_a_record_without_its_digest():
+def test_data_folder_created_by_a_run_keeps_its_identity():
     Path("data/raw").unlink()
     Path("data").rmdir()
     before = compute_identity(CONFIG)
@@ -88,7 +88,7 @@ def test_a_folder_that_a_run_makes_has_the_identity_of_a_record_without_its_dige
     assert compute_identity(CONFIG) == before == compute_identity(CONFIG, Origin({}, find_origin(CONFIG).revisions))
 
 
-def test_runs_of_built_in_parts_add_nothing():
+def test_file_added_during_a_run_without_user_code_changes_the_digest():
     config = {"task": {"_target_": "experiments.data.tasks.images.images", "path": "data"}}
     before = digest_files(config)
     with watch_data_folders(config):
@@ -96,7 +96,7 @@ def test_runs_of_built_in_parts_add_nothing():
     assert digest_files(config) != before
 
 
-def test_runs_that_overlap_leave_out_the_files_of_each_other():
+def test_concurrent_runs_ignore_each_others_added_files():
     before = digest_files(CONFIG)
     other, watch = contextvars.Context(), watch_data_folders(CONFIG)
     other.run(watch.__enter__)
@@ -124,7 +124,7 @@ def test_the_watch_of_a_killed_run_ends_with_the_next_digest():
 
 
 @pytest.mark.parametrize(("seconds_after_kill", "counts"), [(-60, False), (60, True)])
-def test_a_file_that_appears_after_a_run_was_killed_counts(seconds_after_kill, counts):
+def test_file_added_after_a_run_was_killed_changes_the_digest(seconds_after_kill, counts):
     before = digest_files(CONFIG)
     with watch_data_folders(CONFIG):
         (watch,) = Path(".cache").rglob("*.json")
@@ -138,7 +138,7 @@ def test_a_file_that_appears_after_a_run_was_killed_counts(seconds_after_kill, c
     assert (digest_files(CONFIG) != before) == counts  # now that the watch is gone
 
 
-def test_a_run_keeps_the_time_of_its_watch_current(monkeypatch):
+def test_heartbeat_touches_the_watch_file(monkeypatch):
     monkeypatch.setattr(added_files, "HEARTBEAT_SECONDS", 0.01)
     with watch_data_folders(CONFIG):
         (watch,) = Path(".cache").rglob("*.json")

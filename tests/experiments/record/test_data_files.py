@@ -41,7 +41,7 @@ def write(name, data=b"1,2\n"):
         ("cost=links cost.links.path={}/l.csv", "l.csv", "cost.links.path"),
     ],
 )
-def test_a_copy_has_the_same_digest_and_an_edit_another(words, file, key):
+def test_digest_survives_a_copy_and_changes_with_an_edit(words, file, key):
     write(f"a/{file}", b"0,1\n")
     shutil.copytree("a", "b")
     first = digests(words.format("a"))[key]
@@ -50,19 +50,19 @@ def test_a_copy_has_the_same_digest_and_an_edit_another(words, file, key):
     assert digests(words.format("a"))[key] != first
 
 
-def test_an_own_part_may_name_data_in_any_option_except_where_it_writes():
+def test_all_file_options_of_custom_code_are_hashed_except_outputs():
     write("w.txt")
     part = {"_target_": "mine.Mine", "weights": "w.txt", "more": ["none", "w.txt"], "log_file": "w.txt"}
     assert digest_files({"algorithm": part}).keys() == {"algorithm.weights", "algorithm.more.1"}
 
 
-def test_a_name_that_equals_a_file_by_chance_is_no_data():
+def test_option_that_matches_a_file_name_by_chance_is_not_hashed():
     write("label")
     write("digits/notes.txt")
     assert digests("task=csv task.path=none task.target=label") == digests("task=logistic") == {}
 
 
-def test_records_and_hidden_files_in_a_folder_of_data_do_not_count():
+def test_digest_ignores_run_records_and_hidden_files():
     write("data/cats/1.png")
     before = digests("task=images task.path=data")
     for name in ("data/.DS_Store", "data/runs/0/run.json", "data/runs/0/log.txt"):

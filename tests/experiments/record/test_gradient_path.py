@@ -17,7 +17,7 @@ CASES = [
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("options", "name", "reason"), CASES)
-def test_the_record_has_the_path_and_the_reason(tmp_path, options, name, reason):
+def test_record_stores_the_gradient_path_and_its_reason(tmp_path, options, name, reason):
     common = "task=digits partition=iid topology=complete n=2 rounds=2 track=off progress=false"
     train.run(config(*common.split(), *options.split()), tmp_path, 1)
     path = records.read(tmp_path).status["gradient_path"]
@@ -26,7 +26,7 @@ def test_the_record_has_the_path_and_the_reason(tmp_path, options, name, reason)
 
 
 @pytest.mark.integration
-def test_a_graph_network_records_its_loop(tmp_path):
+def test_gnn_run_records_the_loop_gradient_path(tmp_path):
     pytest.importorskip("torch_geometric")
     train.run(config("task=karate", "n=4", "rounds=1", "track=off", "progress=false"), tmp_path, 1)
     path = records.read(tmp_path).status["gradient_path"]

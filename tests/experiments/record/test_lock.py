@@ -38,7 +38,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.integration
-def test_the_holder_is_named_and_a_broken_lock_is_taken_over(holder, tmp_path, capsys):
+def test_lock_error_names_the_holder_and_a_stale_lock_is_taken_over(holder, tmp_path, capsys):
     with pytest.raises(lock.Locked, match=f"is in use by process {holder.pid} on {socket.gethostname()}"):
         writing.Writer(tmp_path / "a", {})
     assert set(contents(tmp_path / "a")) == {lock.LOCK}
@@ -49,14 +49,14 @@ def test_the_holder_is_named_and_a_broken_lock_is_taken_over(holder, tmp_path, c
     assert set(contents(tmp_path / "a")) == {records.METRICS, records.RUN}
 
 
-def test_the_lock_is_free_for_its_process_and_gone_afterwards(tmp_path):
+def test_lock_is_reentrant_and_removed_on_exit(tmp_path):
     with lock.hold(tmp_path), lock.hold(tmp_path):
         assert (tmp_path / lock.LOCK).read_text() == f"process {os.getpid()} on {socket.gethostname()}"
     assert not (tmp_path / lock.LOCK).exists()
 
 
 @pytest.mark.integration
-def test_a_run_and_a_sweep_in_a_folder_in_use_write_nothing(holder, here, tmp_path):  # noqa: F811
+def test_run_and_sweep_write_nothing_to_a_locked_folder(holder, here, tmp_path):  # noqa: F811
     before = contents(tmp_path / "a")
     for words in (["hydra.run.dir=a"], ["resume=a", "hydra.run.dir=a"], ["-m", "hydra.sweep.dir=a", "seed=0,1"]):
         with pytest.raises(SystemExit, match=f"a is in use by process {holder.pid} .*Wait for that process"):
@@ -66,7 +66,7 @@ def test_a_run_and_a_sweep_in_a_folder_in_use_write_nothing(holder, here, tmp_pa
 
 
 @pytest.mark.integration
-def test_a_refused_run_leaves_everything_of_a_finished_one(here, tmp_path):  # noqa: F811
+def test_rejected_run_leaves_an_existing_record_unchanged(here, tmp_path):  # noqa: F811
     here(*SMALL, "progress=false", "seed=1", "hydra.run.dir=runs/day/same")
     (tmp_path / "runs" / "latest").unlink()
     before = contents(tmp_path / "runs")
@@ -87,7 +87,7 @@ def test_a_refused_run_leaves_everything_of_a_finished_one(here, tmp_path):  # n
 
 
 @pytest.mark.integration
-def test_no_files_of_hydra_where_they_are_not_wanted(here, tmp_path):  # noqa: F811
+def test_output_subdir_null_writes_no_hydra_files(here, tmp_path):  # noqa: F811
     here("-m", *SMALL, "progress=false", "hydra.output_subdir=null", "hydra.sweep.dir=s", "seed=0,1")
     assert not list(tmp_path.rglob(".hydra"))
     with pytest.raises(SystemExit, match="s holds a sweep. A folder holds one run or one sweep"):
@@ -95,7 +95,7 @@ def test_no_files_of_hydra_where_they_are_not_wanted(here, tmp_path):  # noqa: F
     assert records.read(tmp_path / "s" / "1").status["overrides"][-1] == "seed=1"
 
 
-def test_a_folder_that_vanishes_ends_the_run(tmp_path):
+def test_writer_raises_if_its_folder_was_moved(tmp_path):
     record = writing.Writer(tmp_path / "a", {})
     shutil.move(tmp_path / "a", tmp_path / "b")
     with pytest.raises(FileNotFoundError, match="was moved or removed during the run.*Start the run again"), record:
@@ -116,7 +116,7 @@ def test_a_folder_that_vanishes_ends_the_run(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_run_whose_folder_vanishes_is_one_line(here, tmp_path, monkeypatch, capsys):  # noqa: F811
+def test_deleted_run_folder_gives_a_one_line_error(here, tmp_path, monkeypatch, capsys):  # noqa: F811
     def vanishes(config, setup, emit, **options):
         emit({"round": 0, "consensus/distance": 0.0})
         shutil.rmtree(tmp_path / "a")
@@ -133,7 +133,7 @@ def test_a_run_whose_folder_vanishes_is_one_line(here, tmp_path, monkeypatch, ca
 
 
 @pytest.mark.integration
-def test_a_full_disk_is_one_line_and_on_record(here, tmp_path, monkeypatch, capsys):  # noqa: F811
+def test_full_disk_gives_a_one_line_error_and_a_failed_status(here, tmp_path, monkeypatch, capsys):  # noqa: F811
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -154,7 +154,7 @@ def test_a_full_disk_is_one_line_and_on_record(here, tmp_path, monkeypatch, caps
 
 
 @pytest.mark.parametrize("words", [["hydra.run.dir=runs/a"], ["-m", "hydra.sweep.dir=runs/a", "seed=0,1"]])
-def test_a_place_that_cannot_be_written_is_one_line(here, tmp_path, words):  # noqa: F811
+def test_unwritable_output_folder_gives_a_one_line_error(here, tmp_path, words):  # noqa: F811
     (tmp_path / "runs").write_text("no folder")
     with pytest.raises(SystemExit, match=r"^error: \[Errno 20\] Not a directory: 'runs/a'$"):
         here(*SMALL, *words)

@@ -13,7 +13,7 @@ from experiments.record import keys, metrics
 from experiments.record.divergence import Divergence
 
 
-def test_five_numbers_for_one_metric():
+def test_summarize_workers_reports_average_mean_worst_best_and_std():
     workers = {"accuracy": torch.tensor([0.2, 0.9, 0.4]), "loss": torch.tensor([3.0, 0.1, 2.0])}
     row = metrics.summarize_workers(workers, {"accuracy": torch.tensor([0.95]), "loss": torch.tensor([0.05])})
     assert {k: round(v, 6) for k, v in row.items()} == {
@@ -30,7 +30,7 @@ def test_five_numbers_for_one_metric():
     }
 
 
-def test_the_worst_of_what_grows_is_the_lowest():
+def test_worst_value_is_the_lowest_if_higher_is_better():
     row = metrics.summarize_workers({"AUC": torch.tensor([0.6, 0.9]), "macro_f1": torch.tensor([0.1, 0.4])}, {})
     assert (row["eval/worst/AUC"], row["eval/best/macro_f1"]) == (pytest.approx(0.6), pytest.approx(0.4))
 
@@ -44,7 +44,7 @@ def test_a_worker_that_diverged_is_the_worst():
     assert math.isnan(metrics.summarize_workers({"loss": torch.tensor([math.nan])}, {})["eval/best/loss"])
 
 
-def test_consensus_distance_is_a_mean_over_workers_wherever_their_rows_are():
+def test_consensus_distance_does_not_depend_on_worker_placement():
     x = torch.randn(150, 7, generator=torch.Generator().manual_seed(0))
     center = x.mean(0, dtype=torch.float64)
     here = metrics.squared_distances(x, center)
@@ -62,7 +62,7 @@ def test_small_disagreement_on_large_parameters_is_not_lost():
     assert math.isclose(gossip.consensus_distance(x), 1000 * float(x[0, 0] - 1e4) ** 2 * 3 / 16, rel_tol=1e-6)
 
 
-def test_every_axis_is_in_every_row():
+def test_make_axes_and_count_work_cover_all_x_axes():
     task = SimpleNamespace(batch_size=32, size=1437, n=16, tokens_per_sample=8)
     row = metrics.make_axes(100, bits=8e6, seconds=2.0, simulated=2.5) | metrics.count_work(task, steps=200, n=16)
     assert {*row} == set(keys.AXES)
@@ -84,7 +84,7 @@ class Task:
         return {"loss": x.square().sum(1)}
 
 
-def test_the_norm_of_the_average_says_whether_a_distance_is_much():
+def test_measure_models_reports_consensus_norm_and_distance():
     x = torch.tensor([[3.0, 0.0], [3.0, 8.0], [3.0, 4.0]])
     row = metrics.measure_models(Task(), network(3), x, torch.zeros(3))
     assert (row["consensus/norm"], row["consensus/distance"]) == (25.0, pytest.approx(32 / 3))
@@ -119,12 +119,12 @@ def rows(*distances, norm=50.0):
         ([0.0, 0.1, math.inf], True),
     ],
 )
-def test_disagreement_has_exploded_only_beyond_the_models_themselves(distances, diverges):
+def test_consensus_distance_counts_as_divergence_only_above_the_model_norm(distances, diverges):
     watch = Divergence()
     assert any(watch(row) for row in rows(*distances)) == diverges
 
 
-def test_a_loss_that_explodes():
+def test_exploding_loss_counts_as_divergence():
     watch = Divergence()
     losses = [2.3, 2.2, 2.1, 2.0, 3e6]
     said = [watch(row | {"train/loss": loss}) for row, loss in zip(rows(0.1, 0.1, 0.1, 0.1, 0.1), losses)]

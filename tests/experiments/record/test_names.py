@@ -54,7 +54,7 @@ def labels(folder, **more):
         ("algorithm=slowmo algorithm.period=4", "SlowMo ring n4 algorithm.period=4 seed0"),
     ],
 )
-def test_a_name_says_what_ran_and_what_varies(words, name):
+def test_run_name_shows_the_used_components_and_varied_overrides(words, name):
     assert names.run_name(config(*words.split()), words.split()) == name
 
 
@@ -87,7 +87,7 @@ def test_the_varied_options_are_those_with_several_values(tmp_path):
     assert sweep.find_varied_overrides(tmp_path, own) == ["optimizer.lr=0.8", "++compressor.ratio=0.3"]
 
 
-def test_a_method_is_said_to_use_no_graph_exactly_if_the_graph_changes_nothing():
+def test_uses_graph_is_true_exactly_if_the_graph_affects_the_result():
     classes = [c for name in gossip.algorithms.__all__ if dataclasses.is_dataclass(c := getattr(gossip, name))]
     methods = [cls() for cls in classes if cls.averages_all] + [gossip.DPSGD()]
     b = torch.linspace(0, 1, 4 * 64).view(4, 64).sin()

@@ -40,14 +40,14 @@ def server(monkeypatch, tmp_path):
         os.environ.pop(tracking.OFFLINE, None)
 
 
-def test_the_tests_have_no_monitor_and_no_error_reports(server):
+def test_wandb_system_monitor_and_error_reports_are_off_in_tests(server):
     settings = wandb.setup().settings
     assert (settings.x_disable_stats, settings.x_disable_meta, settings.x_disable_machine_info) == (True,) * 3
     assert (settings.base_url, wandb.env.error_reporting_enabled()) == (server.url, False)
 
 
 @pytest.mark.filterwarnings("ignore:Exception ignored in.*chosen.yaml")  # W&B leaves the file open
-def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(server, tmp_path, monkeypatch):
+def test_sweep_agent_runs_compare_equally_from_the_server_and_from_disk(server, tmp_path, monkeypatch):
     (tmp_path / "chosen.yaml").write_text("wandb_version: 1\nalgorithm: {value: choco}\noptimizer.lr: {value: 0.05}\n")
     monkeypatch.setenv("WANDB_SWEEP_ID", "abc")
     monkeypatch.setenv("WANDB_SWEEP_PARAM_PATH", str(tmp_path / "chosen.yaml"))
@@ -95,7 +95,7 @@ def test_a_run_that_is_deleted_after_the_listing_is_left_out(server, tmp_path):
     assert any(gone in note and "left out" in note for note in result.notes)
 
 
-def test_a_resumed_run_goes_on_under_its_id(server, tmp_path):
+def test_resumed_online_run_keeps_its_wandb_id(server, tmp_path):
     job.run(options.make_config([*SMALL, "checkpoint_every=2"]), tmp_path / "run")
     job.run(
         options.make_config([*SMALL, "checkpoint_every=2", "rounds=8"], resume=str(tmp_path / "run")), tmp_path / "run"
@@ -164,7 +164,7 @@ def test_a_server_that_fails_in_mid_run_delays_neither_record_nor_result(
     assert tracking.OFFLINE in os.environ  # the next job of a sweep does not wait again
 
 
-def test_a_login_that_nobody_answers_ends_offline(server, tmp_path):
+def test_unanswered_login_prompt_falls_back_to_offline(server, tmp_path):
     pty = pytest.importorskip("pty")
     code = "from experiments.record import tracking as t; t._find_connection_problem = lambda *_: None; s = t._make_settings\n"
     code += "t._make_settings = lambda _, online: s(120, online)\n"  # only the login is short

@@ -36,7 +36,7 @@ def task_with(first, size, reshuffle=False, as_list=False):
 
 @pytest.mark.parametrize("options", [{}, {"reshuffle": True}, {"as_list": True}])
 @pytest.mark.parametrize("size", [1, 3, 9])
-def test_one_example_moves_a_gradient_by_at_most_its_share(size, options):
+def test_clipped_gradient_sensitivity_is_twice_the_clip_over_the_batch_size(size, options):
     a, b = (task_with(first, size, **options).with_clipped_examples(1.0, 8) for first in (1e3, -1e3))
     x, workers = torch.zeros(2, 1), torch.arange(2)
     moved = [float((a.gradient(x, workers, t)[0] - b.gradient(x, workers, t)[0]).abs().max()) for t in range(20)]
@@ -44,7 +44,7 @@ def test_one_example_moves_a_gradient_by_at_most_its_share(size, options):
 
 
 @pytest.mark.parametrize("batch", [1, 8])
-def test_simulate_clips_what_the_noise_is_scaled_for(batch):
+def test_simulate_clips_to_the_sensitivity_that_the_noise_assumes(batch):
     algorithm = gossip.PrivateSGD(partial(torch.optim.SGD, lr=1.0), clip=1.0, sigma=4.0, batch=batch)
     tasks = task_with(1e3, 2), task_with(-1e3, 2)
     a, b = (float(next(gossip.simulate(task, algorithm, graphs.complete(2), 1)).x.sum()) for task in tasks)
@@ -54,7 +54,7 @@ def test_simulate_clips_what_the_noise_is_scaled_for(batch):
 
 @pytest.mark.parametrize("kind", [Batches, Reshuffled])
 @pytest.mark.parametrize("ranges", [((0, 2), (2, 30)), ((0, 11), (11, 30)), ((0, 20), (10, 30))])
-def test_the_counted_uses_bound_those_that_are_drawn(kind, ranges):
+def test_most_uses_bounds_how_often_an_example_is_drawn(kind, ranges):
     batches = kind([torch.arange(*r) for r in ranges], 4, seed=0)
     for begin, end in [((0, 0), (1, 1)), ((0, 0), (25, 25)), ((3, 2), (9, 30))]:
         drawn = [batches(torch.tensor([w]), t).unique() for w in range(2) for t in range(begin[w], end[w])]
@@ -119,7 +119,7 @@ def test_an_algorithm_that_adds_noise_has_its_secret_masked_whatever_its_name(tm
 
 
 @pytest.mark.integration
-def test_running_statistics_have_no_privacy():
+def test_batchnorm_makes_epsilon_infinite_and_warns():
     data = torch.rand(16, 2), torch.arange(16) % 2
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2))
     with pytest.warns(UserWarning, match="running statistics"):

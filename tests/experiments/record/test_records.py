@@ -20,7 +20,7 @@ def rows_of(folder: Path) -> list[int]:
 
 
 @pytest.mark.integration
-def test_header_rows_and_status_come_back(tmp_path):
+def test_header_evaluations_and_status_round_trip(tmp_path):
     config = {"n": 4, "seed": 3, "task": {"split_seed": 0}, "clip": math.inf, "gamma": None}
     with writing.Writer(tmp_path, writing.make_header(config, graphs.ring(4), note="x"), planned=20) as record:
         record.log({"round": 0, "eval/average/accuracy": torch.tensor(0.25), "loss": float("nan")})
@@ -42,7 +42,7 @@ def test_header_rows_and_status_come_back(tmp_path):
 
 
 @pytest.mark.integration
-def test_the_commit_and_its_changes_are_named(tmp_path):
+def test_git_state_reports_the_commit_and_the_dirty_flag(tmp_path):
     def git(*words):
         identity = ["-c", "user.name=a", "-c", "user.email=a@b"]
         subprocess.run(["git", "-C", str(tmp_path), *identity, *words], check=True, capture_output=True)
@@ -74,7 +74,7 @@ def test_a_failure_leaves_its_traceback(tmp_path):
     assert "worker 3 has no heart" in status["reason"]
 
 
-def test_a_signal_does_not_cut_off_the_record_of_a_failure(tmp_path, monkeypatch):
+def test_failure_is_recorded_despite_a_signal_during_the_write(tmp_path, monkeypatch):
     """As torchrun sends SIGTERM to a rank that has just lost another."""
     save, signals = writing.write_status, [KeyboardInterrupt("ended by SIGTERM")]
 
@@ -90,7 +90,7 @@ def test_a_signal_does_not_cut_off_the_record_of_a_failure(tmp_path, monkeypatch
     assert records.read(tmp_path).status["status"] == "failed"
 
 
-def test_a_job_that_slurm_will_start_again_is_no_failure(tmp_path):
+def test_system_exit_is_recorded_as_interrupted(tmp_path):
     with pytest.raises(SystemExit), writing.Writer(tmp_path, {}, planned=50):
         raise SystemExit(-1)  # as submitit does
     status = records.read(tmp_path).status
@@ -124,7 +124,7 @@ def test_a_crash_loses_at_most_one_evaluation(tmp_path):
 
 
 @pytest.mark.parametrize("torn", ['{"round": 3, "eval/aver', '{"round": 3}', '{"name": "é'.encode()[:-1]])
-def test_a_record_goes_on_from_its_checkpoint_without_what_came_later(tmp_path, torn):
+def test_resumed_record_drops_evaluations_after_the_checkpoint(tmp_path, torn):
     record = writing.Writer(tmp_path, {"config": {"n": 1}})
     for k in range(3):
         record.log({"round": k})
@@ -140,7 +140,7 @@ def test_a_record_goes_on_from_its_checkpoint_without_what_came_later(tmp_path, 
     assert records.read(tmp_path).header["config"] == {"n": 2}  # the settings of what came last
 
 
-def test_a_command_goes_on_where_nobody_reads_what_it_says(monkeypatch):
+def test_say_discards_output_after_a_broken_pipe(monkeypatch):
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "w") as closed:
@@ -156,14 +156,14 @@ def test_a_record_is_never_overwritten(tmp_path):
         writing.Writer(tmp_path, {})
 
 
-def test_duplicate_rounds_of_another_writer_are_read_once(tmp_path):
+def test_read_keeps_the_last_line_of_a_duplicate_round(tmp_path):
     lines = [{"config": {}}, {"round": 0, "a": 1}, {"round": 10, "a": 1}, {"round": 10, "a": 2}, {"round": 5, "a": 3}]
     (tmp_path / records.METRICS).write_text("".join(json.dumps(line) + "\n" for line in lines))
     assert [(r["round"], r["a"]) for r in records.read(tmp_path).rows] == [(0, 1), (5, 3), (10, 2)]
     assert records.read(tmp_path).status["status"] == "unknown"
 
 
-def test_broken_records_name_the_file(tmp_path):
+def test_error_for_a_malformed_record_names_the_file(tmp_path):
     with pytest.raises(FileNotFoundError, match="not a run folder"):
         records.read(tmp_path)
     (tmp_path / records.METRICS).write_text('{"config": {}}\nnonsense\n{"round": 1}\n')
@@ -177,7 +177,7 @@ def test_broken_records_name_the_file(tmp_path):
         records.read(tmp_path)
 
 
-def test_run_json_is_replaced_whole(tmp_path, monkeypatch):
+def test_run_json_is_replaced_atomically(tmp_path, monkeypatch):
     writing.write_status(tmp_path, {"status": "running"})
 
     def refuse(*_):
@@ -216,7 +216,7 @@ def test_a_long_record_is_read_from_its_cache_until_it_changes(tmp_path, monkeyp
 
 
 @pytest.mark.integration
-def test_a_cache_of_somebody_else_is_never_believed(tmp_path, monkeypatch):
+def test_copied_or_corrupt_cache_is_ignored(tmp_path, monkeypatch):
     """Copied with all its times, it belongs to other files; cut or changed, it is no cache."""
     monkeypatch.setattr(cache, "MIN_BYTES", 100)
     long_record(tmp_path / "a", 20)
@@ -246,14 +246,14 @@ def test_a_cache_of_somebody_else_is_never_believed(tmp_path, monkeypatch):
     ]
     + ['{"round": 7, "a": NaN}', '{"round": 7, "a": "x"}', '{"round": -1}', '{"round": 7, "a": 99999999999999999999}'],
 )
-def test_reading_at_once_refuses_what_reading_by_line_refuses(tmp_path, line):
+def test_fast_parser_rejects_the_same_lines_as_the_line_parser(tmp_path, line):
     good = '{"config": {}}\n{"round": 1, "a": 1}\n'
     (tmp_path / records.METRICS).write_text(f"{good}{line}\n")
     with pytest.raises(ValueError, match="line 3 is malformed"):
         records.read(tmp_path)
 
 
-def test_rows_that_are_read_twice_are_equal(tmp_path):
+def test_evaluations_with_nan_compare_equal_when_read_twice(tmp_path):
     with writing.Writer(tmp_path, {"config": {}}) as record:
         record.log({"round": 0, "loss": math.nan})
     assert records.read(tmp_path).rows == records.read(tmp_path).rows

@@ -28,7 +28,7 @@ ACCURACY = "eval/average/accuracy eval/average/loss eval/mean/accuracy eval/wors
         ),
     ],
 )
-def test_the_last_lines_of_a_run(command, keys, tmp_path):
+def test_final_summary_shows_the_metrics_that_suit_the_run(command, keys, tmp_path):
     said = []
     train.run(
         make_config([*command.split(), "n=4", "rounds=2", "track=off", "progress=false"]), tmp_path, say=said.append
@@ -39,11 +39,11 @@ def test_the_last_lines_of_a_run(command, keys, tmp_path):
     assert record == f"record: {tmp_path}"
 
 
-def test_a_language_model_is_judged_by_its_loss():
+def test_summary_of_a_language_model_leads_with_its_loss():
     last = {f"eval/{of}/{name}": 1.0 for of in ("average", "mean") for name in ("accuracy", "loss")}
     assert choose_main_keys(last | {"tokens": 9}) == ["eval/average/loss", "eval/average/accuracy", "eval/mean/loss"]
 
 
-def test_a_task_without_metrics_shows_its_training_loss_and_broken_workers_are_never_hidden():
+def test_summary_without_test_metrics_shows_training_loss_and_nonfinite_workers():
     last = {"train/loss": 1.0, "train/lr": 0.1, "nonfinite/workers": 1, "nonfinite/first": 3}
     assert choose_main_keys(last) == ["train/loss", "nonfinite/workers"]

@@ -106,7 +106,7 @@ def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog, modes
 
 
 @pytest.mark.integration
-def test_the_workers_own_metrics_are_a_table_and_the_graph_a_picture(tmp_path):
+def test_media_include_the_worker_table_and_graph_and_partition_images(tmp_path):
     mixing = {"n": 2, "entries": [[0, 0, 0.5], [0, 1, 0.5], [1, 0, 0.5], [1, 1, 0.5]]}
     split = {"classes": [0, 1], "counts": [[3, 0], [1, 2]]}
     with writing.Writer(tmp_path, writing.make_header(CONFIG, mixing=mixing, split=split)) as record:
@@ -200,7 +200,7 @@ def test_a_workspace_needs_a_project_and_its_package(monkeypatch):
 
 
 @pytest.mark.integration
-def test_a_second_part_is_listed_beside_the_first(tmp_path):
+def test_resumed_offline_run_adds_a_folder_with_the_same_id(tmp_path):
     tracking.open_tracker("offline", CONFIG, tmp_path).finish()
     (part,) = tracking.offline_parts(tmp_path)
     part.rename(part.with_name(f"offline-run-20260101_000000-{part.name.split('-')[-1]}"))  # of a while ago
@@ -210,7 +210,7 @@ def test_a_second_part_is_listed_beside_the_first(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_job_of_a_sweep_has_a_run_of_its_own(tmp_path, monkeypatch, capsys):
+def test_sweep_jobs_ignore_wandb_run_id(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("WANDB_RUN_ID", "mine")
     for name, swept in (("single", False), ("a", True), ("b", True)):
         tracking.open_tracker("offline", CONFIG, tmp_path / name, swept=swept).finish()
@@ -221,7 +221,7 @@ def test_a_job_of_a_sweep_has_a_run_of_its_own(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.integration
-def test_the_environment_is_honoured(tmp_path, monkeypatch, caplog):
+def test_wandb_environment_variables_are_honoured(tmp_path, monkeypatch, caplog):
     import wandb
 
     monkeypatch.setenv("WANDB_PROJECT", "mine")
@@ -303,9 +303,7 @@ def test_errors_of_the_tracker_never_end_training(tmp_path, caplog):
 
 
 @pytest.mark.integration
-def test_a_tracker_that_cannot_start_is_one_warning_and_offline_where_it_was_online(
-    tmp_path, monkeypatch, caplog, capsys
-):
+def test_failed_wandb_start_warns_once_and_falls_back_to_offline(tmp_path, monkeypatch, caplog, capsys):
     import wandb
 
     tried, start = [], wandb.init
@@ -335,7 +333,7 @@ def test_a_tracker_that_cannot_start_is_one_warning_and_offline_where_it_was_onl
 
 
 @pytest.mark.integration
-def test_a_server_that_is_not_there_or_says_nothing_is_noticed_in_time(tmp_path, monkeypatch, caplog, modes):
+def test_unreachable_or_silent_server_is_detected_within_the_timeout(tmp_path, monkeypatch, caplog, modes):
     monkeypatch.setenv("WANDB_MODE", "online")  # to be restored
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
@@ -350,7 +348,7 @@ def test_a_server_that_is_not_there_or_says_nothing_is_noticed_in_time(tmp_path,
     assert len(tracking.offline_parts(tmp_path)) == 1
 
 
-def test_a_server_that_refuses_the_question_is_there():
+def test_http_error_counts_as_a_reachable_server():
     class Refuses(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_error(404)
@@ -374,7 +372,7 @@ class Counting:
         self.codes.append(exit_code)
 
 
-def test_the_handle_is_bound_to_its_process_and_ends_with_finish(tmp_path, monkeypatch, caplog):
+def test_tracker_ignores_calls_from_other_processes_and_after_finish(tmp_path, monkeypatch, caplog):
     run = Counting()
     track = tracking.Tracker(run, tmp_path)
     track.log(ROW)
@@ -401,7 +399,7 @@ def test_an_exception_marks_the_run_as_failed(tmp_path):
     assert run.codes == [1]
 
 
-def test_other_ranks_get_the_same_face():
+def test_null_tracker_has_the_interface_of_tracker():
     names = {n for n in dir(tracking.Tracker) if not n.startswith("_")}
     assert names == {n for n in dir(tracking.NullTracker) if not n.startswith("_")}
     with tracking.open_tracker("off", CONFIG, ".") as track:
@@ -433,7 +431,7 @@ def test_tensorboard_gets_the_same_metrics_over_each_axis(tmp_path):
     assert second.wall_time - first.wall_time == pytest.approx(0.5)
 
 
-def test_a_run_goes_on_where_tensorboard_cannot_start(tmp_path, capsys, monkeypatch):
+def test_failed_tensorboard_start_only_warns(tmp_path, capsys, monkeypatch):
     def broken(*_):
         raise ImportError("protobuf is too old")
 
@@ -444,7 +442,7 @@ def test_a_run_goes_on_where_tensorboard_cannot_start(tmp_path, capsys, monkeypa
     assert "TensorBoard did not start, the run goes on without it (ImportError: protobuf is too old)" in said
 
 
-def test_without_tensorboard_the_extra_is_named(tmp_path, monkeypatch):
+def test_missing_tensorboard_error_names_the_extra_to_install(tmp_path, monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with pytest.raises(ValueError, match=r"TensorBoard is not installed. .* pip install '\.\[tensorboard\]'"):
         tracking.open_tracker("tensorboard", CONFIG, tmp_path)
