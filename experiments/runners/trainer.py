@@ -93,7 +93,7 @@ def read_checkpoint(config: RunConfig, algorithm: gossip.Algorithm, schedule: Sc
         raise ValueError(
             f"interval={config.get('interval')}, but the checkpoint in {config['resume']} is from a run "
             f"{'with' if saved_with_interval else 'without'} an interval. An interval makes each worker's optimizer count its "
-            "steps separately, so it cannot be added or removed on resume."
+            "steps separately, so it cannot be added or removed. Resume with the same interval."
         )
     if config["resume_average"]:
         # All workers start again, including those that had failed.
