@@ -153,6 +153,38 @@ def test_the_better_start_is_tuned_further(small, tmp_path, monkeypatch):
     assert (uses_muon(tuned), trials, validation) == (True, 4, 0.9)
 
 
+@pytest.mark.parametrize(
+    ("name", "key", "trials", "timed"),
+    [("ring_32_retuned", "demuon", 5, True), ("ring_32_retuned", "diloco", 2, True), ("ring_32", "demuon", 5, False)],
+)
+def test_retuning_scores_the_workers_models_and_counts_prior_trials(
+    small, tmp_path, monkeypatch, name, key, trials, timed
+):
+    def measured(options, rounds, seeds, metric, share):
+        if metric == "eval/average/val_accuracy":
+            return 0.8 if "final_average=timed" in options else 0.85
+        assert share == 1, "the workers' models are evaluated only at the end of a run"
+        return 0.8 if "final_average=timed" in options else 0.7
+
+    monkeypatch.setattr(halving, "measured", measured)
+    scenario = SCENARIOS[name]._replace(trials=5, seeds=1)
+    (parent,) = (result for result in load_results(scenario.parent) if result.key == key)
+    result = running.run_entry(scenario, key, scenario.entries[key], parent.options, (), tmp_path)
+    assert result.trials == trials
+    assert ("final_average=timed" in result.options) == timed
+    assert result.validation == (0.8 if timed else 0.85)
+
+
+@pytest.mark.parametrize("key", ["demuon", "diloco", "ceiling"])
+def test_conv_net_scenario_sets_kernels_for_muon_only(key):
+    scenario = SCENARIOS["ring_16_cnn"]
+    starts = running.plan_starts(scenario, key, scenario.entries[key], None)
+    assert any(uses_muon(options) for options, _ in starts)
+    for options, space in starts:
+        assert any(option.endswith(".kernels=true") for option in options) == uses_muon(options)
+        assert space.get("final_average") == (None if key == "ceiling" else [False, "timed"])
+
+
 @pytest.mark.parametrize("name", ["ring_16", "calibrated", "straggler"])
 def test_the_ceiling_takes_a_step_every_10_ms_on_any_network(name):
     options = running.list_shared_options(SCENARIOS[name], "ceiling", DIGITS.split())
@@ -210,7 +242,7 @@ def test_stored_results_are_shown_only_under_their_protocol(option, tmp_path, ca
         (["only=spice"], "only=spice is not part of the benchmark"),
         (["over={optimizer.lr: [1]}"], "without algorithm"),
         (["algorithm=dpsgd", "only=choco"], "Your method is run alone"),
-        (["trials=0"], "trials=0 is no whole number"),
+        (["trials=0"], "trials must be an integer >= 1, got '0'"),
     ],
 )
 def test_invalid_options_raise_before_anything_runs(small, words, said, tmp_path):
@@ -225,7 +257,7 @@ def test_stored_results_have_every_entry_and_seed_within_the_budget(name):
     budget = {"short_step": 3, "long_step": 18.75}.get(name, 7.5)
     assert {result.key for result in results} == scenario.entries.keys()
     for result in results:
-        assert result.trials <= scenario.trials
+        assert result.trials + scenario.prior_trials.get(result.key, 0) <= scenario.trials
         assert "survived" in result.stress[-1]
         assert result.commits
         assert all(re.fullmatch("[0-9a-f]{8}", commit) for commit in result.commits)
