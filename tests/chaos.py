@@ -199,7 +199,7 @@ def tried(schedule: Schedule) -> list[str]:
     except Exception:
         text = traceback.format_exc()
         if (
-            "topology=star" in schedule.options and "Nobody is left to go on" in text
+            "topology=star" in schedule.options and "No worker can continue" in text
         ):  # the hub and its successor have died
             shutil.rmtree(home)
             return _left(before)

@@ -34,4 +34,4 @@ def test_study_exits_early_on_help_or_unused_option(name, word, code, monkeypatc
         runpy.run_module(f"experiments.studies.{name}", run_name="__main__", alter_sys=True)
     assert ended.value.code == code
     said = capsys.readouterr()
-    assert (f"python -m experiments.studies.{name}" if code == 0 else "n=8 has no effect") in said.out + said.err
+    assert (f"python -m experiments.studies.{name}" if code == 0 else "no options, got n=8") in said.out + said.err

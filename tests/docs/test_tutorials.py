@@ -68,7 +68,7 @@ def test_custom_model_with_compression_matches_dpsgd_accuracy(tmp_path, monkeypa
     exact, compressed = ran("\n".join(lines))[0]["runs"]
     for key in ("eval/average/accuracy", "eval/mean/accuracy"):
         assert compressed[key] > max(0.85, exact[key] - 0.02)
-    assert "Compression leaves" not in caplog.text
+    assert "Compressed gossip is not keeping" not in caplog.text
 
 
 class Pretrained(nn.Module):

@@ -219,9 +219,9 @@ def test_label_smoothing_affects_training_but_not_evaluation(name):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ("accumulate=0", "accumulate=0 is below 1"),
+        ("accumulate=0", "accumulate must be >= 1, got 0"),
         ("label_smoothing=2", "must be a number between 0 and 1"),
-        ("label_smoothing=0.1 task=least_squares", "Only classes can be smoothed"),
+        ("label_smoothing=0.1 task=least_squares", "needs class labels"),
         ("label_smoothing=0.1 task=quadratic", "Only classes can be smoothed"),
     ],
 )

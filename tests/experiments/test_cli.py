@@ -201,10 +201,10 @@ def test_sweep_continues_after_failed_jobs_and_exits_with_1(here, tmp_path, caps
     jobs = {int(p.name): records.read(p).status for p in folder.iterdir() if p.is_dir()}
     assert [jobs[i]["status"] for i in range(4)] == ["done", "failed", "failed", "failed"]
     assert jobs[2]["reason"].startswith("n is 7, which is not a product")
-    assert jobs[1]["reason"] == "optimizer.lr=bad is text, and torch.optim.SGD takes a number there"
+    assert jobs[1]["reason"] == "optimizer.lr must be a number for torch.optim.SGD, got 'bad'"
     for i in (1, 2, 3):
         assert "Traceback" in (folder / str(i) / "log.txt").read_text()
-    assert re.search(r"failed .*n=4 optimizer.lr=bad topology=torus: optimizer.lr=bad is text", said.out)
+    assert re.search(r"failed .*n=4 optimizer.lr=bad topology=torus: optimizer.lr must be a number", said.out)
     assert "sweep: 1 done, 3 failed" in said.out
 
 
@@ -220,9 +220,7 @@ def test_sweep_folder_resumes_the_same_sweep_and_rejects_a_different_one(here, t
     (tmp_path / "s" / "1" / trainer.CHECKPOINT).unlink()
     run(config("seed=2", "rounds=2", "checkpoint_every=2"), tmp_path / "half")
     (tmp_path / "half" / trainer.CHECKPOINT).replace(tmp_path / "s" / "2" / trainer.CHECKPOINT)
-    with pytest.raises(
-        SystemExit, match="error: s holds another sweep, .*seed=0,1,2. .*Give this one a folder of its own"
-    ):
+    with pytest.raises(SystemExit, match="error: s holds another sweep, .*seed=0,1,2. .*Use a new folder"):
         here(*swept[:-1], "seed=3,4,5")
     monkeypatch.setattr(writing, "read_git_state", lambda *_: {"commit": "another", "dirty": False})
     with pytest.warns(UserWarning, match="The code has changed since this sweep began"):
@@ -408,7 +406,7 @@ def test_sweep_prints_its_launcher_and_warns_if_study_requests_another(here, tmp
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
     monkeypatch.setattr(job, "run", lambda config, folder, **options: writing.write_status(folder, {"status": "done"}))
-    with pytest.warns(UserWarning, match="study=mine asks for hydra/launcher=mine, and this sweep has basic"):
+    with pytest.warns(UserWarning, match="study=mine asks for hydra/launcher=mine, but this sweep uses basic"):
         here("-m", "--config-dir", "conf", *SMALL, "progress=false", "study=mine,other")
     assert "sweep: 2 jobs, hydra/launcher=basic\n" in capsys.readouterr().out
 
@@ -426,7 +424,7 @@ def test_sweep_summary_finds_nested_job_folders(tmp_path):
 
 def test_sweep_over_interval_is_rejected(here):
     with pytest.raises(
-        SystemExit, match=r"error: optimizer.lr=interval\(0.1,1\) is an interval. There is nothing to count through"
+        SystemExit, match=r"error: optimizer.lr=interval\(0.1,1\) is an interval, which a grid sweep cannot enumerate"
     ):
         here("-m", *SMALL, "optimizer.lr=interval(0.1,1)")
 
@@ -483,16 +481,16 @@ def test_config_error_is_printed_without_traceback_and_recorded(here, tmp_path, 
         ("algoritm=choco", "there is no key algoritm in the config. Did you mean algorithm?"),
         ("gamma=0.3", "there is no key gamma in the config. Did you mean algorithm.gamma?"),
         ("+lr=0.3", "there is no key lr in the config. Did you mean optimizer.lr?"),
-        ("partition=null", "A group takes the name of one of its files"),
+        ("partition=null", "A config group takes the name of one of its files"),
         ("task/model=mpl", "there is no such choice. Did you mean mlp?"),
-        ("n=08", "has a zero in front of a whole number"),
-        ("--seeds=3", "is no flag"),
+        ("n=08", "has an integer with a leading zero"),
+        ("--seeds=3", "is not a known flag"),
         ("algorithm=choko", "there is no such choice. Did you mean choco?"),  # the others are composed first
         ("algorithm=DPSGD", "there is no such choice. Did you mean dpsgd?"),
-        ("clip=off", "clip is a number or null"),
+        ("clip=off", "clip must be a number or null"),
         ("task.hiden=[4]", "there is no such option. Did you mean task.model.hidden?"),
-        ("n=yes", "n is a whole number"),
-        ("seed=0,1", "A single run takes one. Add -m for a sweep over them"),
+        ("n=yes", "n must be an integer"),
+        ("seed=0,1", "a single run takes one. Add -m to sweep over them"),
     ],
 )
 def test_misspelt_keys_get_a_suggestion(monkeypatch, argument, says):
@@ -509,7 +507,7 @@ def test_conflicting_hydra_modes_exit_with_short_error(here):
 
 
 def test_model_override_is_rejected_for_quadratic_and_applied_to_python_task(here):
-    with pytest.raises(SystemExit, match="error: task/model=… has no effect on what is chosen here"):
+    with pytest.raises(SystemExit, match="error: Cannot set task/model=…, because none of the selected configs uses"):
         here("task=quadratic", "task.model=cnn")
     task = configs.config("task=python", "task.path=a.py", "task/model=mlp", "task.model.hidden=[8]")["task"]
     assert task["model"] == {"_target_": "experiments.data.models.mlp", "_partial_": True, "hidden": [8]}
@@ -536,7 +534,7 @@ def test_srun_tasks_share_one_run_only_with_multiprocess_launch(monkeypatch):
     monkeypatch.setenv("SLURM_PROCID", "1")
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
     assert command_line.translate_arguments(["seed=1"], CONF) == ["seed=1"]
-    assert any("launch=workers makes it one run" in note for note in unused.make_notes(configs.config(), []))
+    assert any("launch=workers for one joint run" in note for note in unused.make_notes(configs.config(), []))
     assert command_line.translate_arguments(["launch=workers"], CONF) == [
         "launch=workers",
         *command_line.OTHER_RANK_OVERRIDES,
@@ -565,7 +563,7 @@ def test_hydra_job_num_resolves_in_sweep_and_fails_in_single_run(here, tmp_path,
     assert json.loads((tmp_path / "s" / "sweep.json").read_text())["jobs"] == 2
     with pytest.raises(SystemExit):
         here(*SMALL, "progress=false", "hydra.run.dir=a", "seed=${hydra:job.num}")
-    assert capsys.readouterr().err.startswith("error: hydra.job.num is the number of a job of a sweep")
+    assert capsys.readouterr().err.startswith("error: hydra.job.num is only defined in a sweep")
     assert records.read(tmp_path / "a").status["status"] == "failed"
 
 
@@ -586,7 +584,10 @@ def test_multirun_under_torchrun_is_rejected(monkeypatch, flag):
     monkeypatch.setattr(sys, "argv", ["train", flag, "seed=0,1"])
     with pytest.raises(SystemExit) as caught:
         train.cli()
-    assert re.match("error: --multirun under torchrun. Every process would sweep.*launch=workers", str(caught.value))
+    assert re.match(
+        "error: Cannot use --multirun under torchrun, because every process would run.*launch=workers",
+        str(caught.value),
+    )
 
 
 # -- a user's own parts -------------------------------------------------------------------------------------------
@@ -728,8 +729,8 @@ def test_torchrun_fails_fast_on_worker_error_and_prints_config_errors_once(own):
     assert "Another rank has failed, or the job was cancelled" in status["reason"]
     done = torchrun(2, *OWN, "launch=here", cwd=own)
     assert done.returncode == 1
-    assert done.stderr.count("error: launch=here under torchrun, which started 2 processes. They") == 1
+    assert done.stderr.count("error: launch=here under torchrun would repeat the same run in all 2 processes. Use") == 1
     done = torchrun(2, *OWN, "launch=blocks", "-m", "seed=0,1", cwd=own)
     assert done.returncode == 1
-    assert "error: --multirun under torchrun" in done.stderr
+    assert "error: Cannot use --multirun under torchrun" in done.stderr
     assert {p.name for p in own.iterdir()} == {"mine", "runs"}

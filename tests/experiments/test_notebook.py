@@ -38,7 +38,7 @@ def test_result_repr_and_html_summarize_the_run(result):
     page = result._repr_html_()
     assert page.count("<tr>") == 3
     assert "<svg" in page
-    with pytest.raises(KeyError, match="accuracy is no metric of this run. It has eval/average/accuracy"):
+    with pytest.raises(KeyError, match="has no metric accuracy. Available metrics: eval/average/accuracy"):
         result["accuracy"]
 
 
@@ -204,18 +204,18 @@ def test_diverged_run_reports_status_and_suggests_lower_lr():
     [
         ({"algorithm": "chocco"}, "algorithm=chocco.*mean choco"),
         ({"compresor": "topk"}, "compresor.*mean compressor"),
-        ({"compressor": gossip.TopK(0.1)}, "is an object.*belongs to its algorithm"),
-        ({"launch": "workers"}, "other processes do not have. Use the command"),
+        ({"compressor": gossip.TopK(0.1)}, "must be a name or a number.*Pass a compressor object to its algorithm"),
+        ({"launch": "workers"}, "other processes cannot access .* Use gossip-sgd train"),
         ({"graph": graphs.ring(5), "n": 4}, "n=4.*the schedule connects 5"),
         ({"graph": graphs.ring(4), "weights": "fdla"}, "weights=… would have no effect.*in the graph"),
         ({"algorithm": gossip.Choco(), "algorithm.gamma": 0.1}, "algorithm.gamma=… would have no effect"),
         ({"algorithm": gossip.DPSGD(), "optimizer.lr": 0.1}, "optimizer.lr=… would have no effect.*or lr=0.1"),
         ({"task.model.hidden": [8]}, "task.model.hidden=… would have no effect.*partial"),
         ({"algorithm": gossip.DPSGD(), "recipe": "dsgdm"}, "recipe=… would have no effect"),
-        ({"graph": graphs.ring(4), "recipe": "epidemic"}, "The recipe has a schedule of its own"),
-        ({"partition": [[0], [1]]}, r"partition=list is neither.*function of \(labels, n, seed\)"),
-        ({"algorithm": gossip.Choco}, r"neither a name nor an algorithm.*gossip.Choco\(\)"),
-        ({"optimizer": torch.optim.SGD([X])}, r"optimizer=SGD\(…\) is neither.*partial"),  # which was left aside
+        ({"graph": graphs.ring(4), "recipe": "epidemic"}, "The recipe sets its own schedule"),
+        ({"partition": [[0], [1]]}, r"partition must be a name or a function, got list.*takes \(labels, n, seed\)"),
+        ({"algorithm": gossip.Choco}, r"algorithm must be a name.*gossip.Choco\(\)"),
+        ({"optimizer": torch.optim.SGD([X])}, r"optimizer must be .* of SGD.*partial"),  # which was left aside
     ],
 )
 def test_invalid_options_raise_value_error(options, words):

@@ -62,41 +62,44 @@ BAD = {
     "a device": (instead(lambda p: p.symlink_to("/dev/zero")), "metrics.jsonl is a symbolic link"),
     "a loop": (instead(lambda p: p.symlink_to(p)), "metrics.jsonl is a symbolic link"),
     "a folder": (instead(lambda p: p.mkdir()), "metrics.jsonl is a folder"),
-    "huge": (lambda run: os.truncate(run / records.METRICS, 2**42), "bytes. At most"),
-    "binary": (in_file(records.METRICS, lambda data: b"\x80\x02" + data), "line 1 is no JSON object"),
-    "a mark of bytes": (in_file(records.METRICS, lambda data: b"\xef\xbb\xbf" + data), "line 1 is no JSON object"),
+    "huge": (lambda run: os.truncate(run / records.METRICS, 2**42), "bytes. The limit is"),
+    "binary": (in_file(records.METRICS, lambda data: b"\x80\x02" + data), "line 1 is malformed"),
+    "a mark of bytes": (in_file(records.METRICS, lambda data: b"\xef\xbb\xbf" + data), "line 1 is malformed"),
     "half": (lambda run: os.truncate(run / records.METRICS, 900), "were changed after the run"),
     "another digit": (
         lambda run: line(b'"bits": 10000000.0', b'"bits": 20000000.0') and _digit(run),
         "were changed after",
     ),
-    "round null": (line(b'"round": 10', b'"round": null'), "round is None"),
-    "round a list": (line(b'"round": 10', b'"round": [1]'), "round is [1]"),
-    "round negative": (line(b'"round": 10', b'"round": -10'), "the round is -10"),
-    "round missing": (line(b'"round": 10', b'"sound": 10'), "the round is None"),
-    "round infinite": (line(b'"round": 10', b'"round": "Infinity"'), "the round is inf"),
+    "round null": (line(b'"round": 10', b'"round": null'), "round must be a number, got None"),
+    "round a list": (line(b'"round": 10', b'"round": [1]'), "round must be a number, got [1]"),
+    "round negative": (line(b'"round": 10', b'"round": -10'), "round must be a finite number >= 0, got -10"),
+    "round missing": (line(b'"round": 10', b'"sound": 10'), "round must be a finite number >= 0, got None"),
+    "round infinite": (line(b'"round": 10', b'"round": "Infinity"'), "round must be a finite number >= 0, got inf"),
     "round huge": (line(b'"round": 10', b'"round": ' + b"9" * 400), "beyond 2^63"),
-    "NaN of Python": (line(b'"round": 10', b'"round": NaN'), "NaN is no JSON"),
-    "text for a number": (line(b'"bits": 10000000.0', b'"bits": "=cmd()"'), "a row holds numbers"),
-    "a key twice": (line(b'"round": 10', b'"round": 10, "round": 20'), "a key is given twice"),
+    "NaN of Python": (line(b'"round": 10', b'"round": NaN'), "NaN is not allowed in JSON"),
+    "text for a number": (line(b'"bits": 10000000.0', b'"bits": "=cmd()"'), "bits must be a number"),
+    "a key twice": (line(b'"round": 10', b'"round": 10, "round": 20'), "has a duplicate key"),
     "a key that clears the screen": (line(b'"bits"', b'"\\u001b[2J"'), "the key '\\x1b[2J'"),
-    "half of a pair": (line(b'"DPSGD"', b'"\\ud800"') and line(b"gossip.DPSGD", b"\\ud800"), "no text in UTF-8"),
-    "config a list": (line(b'"config": {', b'"config": [], "c": {'), "config is []"),
+    "half of a pair": (line(b'"DPSGD"', b'"\\ud800"') and line(b"gossip.DPSGD", b"\\ud800"), "not valid UTF-8"),
+    "config a list": (line(b'"config": {', b'"config": [], "c": {'), "config must be of type dict, got []"),
     "deep": (line(b'"clock": null', b'"clock": ' + b"[" * 1000 + b"]" * 1000), "more than 40 levels"),
     "deeper": (line(b'"clock": null', b'"clock": ' + b'{"a":' * 50000 + b"1" + b"}" * 50000), "more than 40 levels"),
-    "status a list": (in_file(records.RUN, lambda data: b"[" + data + b"]"), "run.json is no JSON object"),
+    "status a list": (in_file(records.RUN, lambda data: b"[" + data + b"]"), "run.json is malformed"),
     "another status": (
         in_file(records.RUN, lambda data: data.replace(b'"done",', b'"great",')),
-        "the status is 'great'",
+        "status must be one of running, done, failed, incompatible, diverged, interrupted, got 'great'",
     ),
-    "done text": (in_file(records.RUN, lambda data: data.replace(b'"done": 20', b'"done": "20"')), "done is '20'"),
+    "done text": (
+        in_file(records.RUN, lambda data: data.replace(b'"done": 20', b'"done": "20"')),
+        "done must be a finite number >= 0, got '20'",
+    ),
     "planned negative": (
         in_file(records.RUN, lambda data: data.replace(b'"planned": 20', b'"planned": -1')),
-        "planned is -1",
+        "planned must be a finite number >= 0, got -1",
     ),
     "a reason of numbers": (
         in_file(records.RUN, lambda data: data.replace(b'"reason": null', b'"reason": 3')),
-        "reason is 3",
+        "reason must be a string, got 3",
     ),
 }
 
@@ -211,17 +214,17 @@ def test_sweep_summary_does_not_resolve_interpolations_or_read_pipes(runs, tmp_p
         ("{{_target_: gossip.Cost, work: {{_target_: os.system, command: touch {ran}}}, links: {{}}}}", "os.system"),
         ("!!python/object/apply:os.system ['touch {ran}']", "could not determine a constructor"),
         (fuzzed.BOMB, "anchors"),
-        ("[" * 1500, "no cost file"),
+        ("[" * 1500, "not a valid cost file"),
         ("{{_target_: gossip.Cost, work: {{_target_: gossip.work.Constant, seconds: '${{oc.env:HOME}}'}}, "
-         "links: {{_target_: gossip.Links, latency: 1}}}}", "seconds is no number"),
+         "links: {{_target_: gossip.Links, latency: 1}}}}", "seconds is not a number"),
         ("{{_target_: gossip.Cost, work: {{_target_: gossip.work.Constant, seconds: 1}}, "
-         "links: {{_target_: gossip.Links, latency: .nan}}}}", "latency is no number"),
+         "links: {{_target_: gossip.Links, latency: .nan}}}}", "latency is not a number"),
     ],
 )  # fmt: skip
 def test_unsafe_cost_file_is_rejected_without_executing_it(tmp_path, text, reason):
     path = tmp_path / "cost.yaml"
     path.write_text(text if text == fuzzed.BOMB else text.format(ran=tmp_path / "ran"))
-    with pytest.raises(ValueError, match="is no cost file") as caught:
+    with pytest.raises(ValueError, match="is not a valid cost file") as caught:
         calibrate.read(str(path))
     assert reason in str(caught.value)
     assert not (tmp_path / "ran").exists()

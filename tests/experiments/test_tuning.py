@@ -140,7 +140,7 @@ def test_tune_writes_a_runnable_recipe_for_each_method(tmp_path, capsys):
         (["over={optimizer.lr: [1]}", "sampler=random"], "sampler must be even, optuna or local, got 'random'"),
         (["over={optimizer.lr: [1]}", "seed=3"], "seed=… has no effect in tune"),
         (["over={rounds: [10, 20]}"], "over={rounds: …} has no effect"),
-        (["over={optimizer.lr: [1]}", "clock=live", "launch=workers"], "clock=live in a simulation"),
+        (["over={optimizer.lr: [1]}", "clock=live", "launch=workers"], "clock=live cannot be simulated"),
     ],
 )
 def test_invalid_arguments_fail_before_any_trial_runs(words, said, capsys, tmp_path):

@@ -107,12 +107,12 @@ def test_scan_reads_only_the_tail_and_does_not_reread_finished_runs(tmp_path, mo
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["{}/none"], "is no folder"),
-        (["{}", "every=0"], "every=0 is not from 0.1 to 3600"),
-        (["{}", "every=soon"], "every=soon is no number"),
-        (["{}", "once=1"], "once=1 is neither true nor false"),
-        (["{}", "metric=speed"], "metric=speed: no run has it. The runs have round, eval/average/accuracy"),
-        (["{}", "seed=1"], "a view is of one folder"),
+        (["{}/none"], "is not a folder"),
+        (["{}", "every=0"], "every must be between 0.1 and 3600 seconds, got 0"),
+        (["{}", "every=soon"], "every must be a finite number, got 'soon'"),
+        (["{}", "once=1"], "once must be true or false, got '1'"),
+        (["{}", "metric=speed"], "No run has metric=speed. Available metrics: round, eval/average/accuracy"),
+        (["{}", "seed=1"], "watch takes one folder"),
         (["{}", "metric="], "metric= has no value"),
     ],
 )

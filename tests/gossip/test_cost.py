@@ -89,16 +89,16 @@ def test_the_slowest_of_n_exponential_steps_is_the_harmonic_number():
         (lambda: work.LogNormal(1.0, sigma=-0.1), "sigma must be .*got -0.1"),
         (lambda: work.Slow(factor=0.0), "factor must be .*got 0.0"),
         (lambda: work.Slow(workers=(-1,)), r"workers must be .*got \[-1\]"),
-        (lambda: work.Slow(workers=(False, True)), "a worker is False"),
+        (lambda: work.Slow(workers=(False, True)), "a worker must be an integer, got False"),
         (lambda: work.Trace("nowhere.csv"), "nowhere.csv"),
         (lambda: work.Constant((1.0, 2.0))(torch.tensor([2]), torch.tensor([0])), "worker 2"),
-        (lambda: Links(latency=-1.0), "latency holds -1"),
-        (lambda: Links(bandwidth=0.0), "bandwidth holds 0"),
-        (lambda: Links(latency=[[0.0, 1.0]]), "latency has shape"),
+        (lambda: Links(latency=-1.0), "latency must be >= 0 seconds, got -1"),
+        (lambda: Links(bandwidth=0.0), "bandwidth must be > 0 bytes per second, got 0"),
+        (lambda: Links(latency=[[0.0, 1.0]]), "latency must be .*got shape"),
         (lambda: Links(nic=0.0), "nic=0"),
         (lambda: Links(burst=-1.0), "burst=-1"),
-        (lambda: Links(hosts=(-1, 0)), "a host is -1"),
-        (lambda: Links(hosts=("a", "b")), "a host is 'a'"),
+        (lambda: Links(hosts=(-1, 0)), "a host must be an integer >= 0, got -1"),
+        (lambda: Links(hosts=("a", "b")), "a host must be an integer >= 0, got 'a'"),
         (lambda: Cost(0.1), "got work=0.1"),
         (lambda: Cost(average="tree"), "average must be .*got 'tree'"),
         (lambda: gossip.fibre(graphs.ring(4)), "no lengths"),
@@ -345,7 +345,9 @@ def test_missing_links_are_detected_before_the_run(tmp_path):
     started = partial(gossip.Asynchronous().start, gradient=gradient, cost=Cost(links=links))
     ring, complete = (graphs.as_schedule(graphs.metropolis(g)) for g in (graphs.ring(4), graphs.complete(4)))
     for algorithm, schedule in ((gossip.AllReduce(), ring), (gossip.DPSGD(), complete)):
-        with pytest.raises(ValueError, match="sends to ., to which there is no link.*Choose a graph along the links"):
+        with pytest.raises(
+            ValueError, match="sends to ., to which there is no link.*Choose a graph that uses only existing"
+        ):
             started(algorithm, schedule=schedule, x=x.clone())
     run = started(gossip.DPSGD(), schedule=ring, x=x.clone())
     run.advance(updates=8)
@@ -506,7 +508,7 @@ def test_where_gossip_wins_study_builds_figure_and_table(tmp_path, monkeypatch):
     assert len(where_gossip_wins.figure(needs, n).axes) == 5  # four maps and their scale
     assert "WAN" in where_gossip_wins.table(needs, n)
     monkeypatch.setattr(where_gossip_wins, "TARGET", 1.1)
-    with pytest.raises(ValueError, match="Give it more rounds"):
+    with pytest.raises(ValueError, match="did not reach .* Increase rounds"):
         where_gossip_wins.read_needs(tmp_path)
 
 

@@ -192,7 +192,7 @@ def test_cli_clips_per_example_when_algorithm_batch_is_set(tmp_path):
     task = build(config(*options, "algorithm.batch=${batch}")).task
     g, _ = task.gradient(task.initial().expand(4, -1), torch.arange(4), 0)
     assert g.norm(dim=1).max() <= 0.3
-    with pytest.raises(ValueError, match="algorithm.batch=5 with task=Supervised and batches of 4"):
+    with pytest.raises(ValueError, match="algorithm.batch=5 must equal the batch size .* batches of 4"):
         build(config(*options, "algorithm.batch=5"))
 
 

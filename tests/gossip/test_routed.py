@@ -176,10 +176,10 @@ def test_link_file_converts_km_and_mbps_to_latency_and_bandwidth(tmp_path):
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: gossip.routed(graphs.from_edges([(0, 1), (2, 3)]), RATE), "2 pieces"),
-        (lambda: gossip.routed(graphs.ring(4)), "no rate"),
+        (lambda: gossip.routed(graphs.from_edges([(0, 1), (2, 3)]), RATE), "2 components"),
+        (lambda: gossip.routed(graphs.ring(4)), "bandwidth of the network's links is unknown"),
         (lambda: gossip.routed(graphs.path(3), {(0, 1): RATE}), "site 1 to 2 has no bandwidth"),
-        (lambda: gossip.routed(graphs.path(3), {(0, 2): RATE}), "no line of the network"),
+        (lambda: gossip.routed(graphs.path(3), {(0, 2): RATE}), "not a link of the network"),
         (lambda: gossip.routed(graphs.path(3), RATE, -1), "latency of -1"),
         (lambda: gossip.Timeline(instant(gossip.routed(graphs.ring(8), RATE)), 4), "8 sites"),
     ],

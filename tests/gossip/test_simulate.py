@@ -344,10 +344,10 @@ def test_simulate_rejects_invalid_arguments():
     with pytest.raises(ValueError, match=r"x0 must have .* of 6 workers, got \(4, 3\)"):
         start(function, gossip.DPSGD(), graphs.ring(6), 1, x0=torch.zeros(4, 3))
     for options, told in [
-        ({"rounds": -1}, "rounds is -1"),
-        ({"rounds": 1.5}, "rounds is 1.5"),
-        ({"every": 1.5}, "every is 1.5"),
-        ({"every": 0}, "every is 0. It must be an integer of at least 1"),
+        ({"rounds": -1}, "rounds must be an integer >= 0, got -1"),
+        ({"rounds": 1.5}, "rounds must be an integer >= 0, got 1.5"),
+        ({"every": 1.5}, "every must be an integer >= 1, got 1.5"),
+        ({"every": 0}, "every must be an integer >= 1, got 0"),
         ({"x0": torch.zeros(6, 2, 2)}, r"x0 must have .* got \(6, 2, 2\)"),
     ]:
         with pytest.raises(ValueError, match=told):
@@ -369,7 +369,7 @@ def test_simulate_rejects_invalid_arguments():
         start(function, gossip.DPSGD, graphs.ring(6), 1, x0=torch.zeros(3))
     with pytest.raises(TypeError, match="must be one of gossip.attacks.* got attack='sign_flip'"):
         start(function, gossip.DPSGD(), graphs.ring(6), 1, x0=torch.zeros(3), attack="sign_flip")
-    with pytest.raises(ValueError, match=r"seed is 1\.0"):  # which drew other numbers than 1
+    with pytest.raises(ValueError, match=r"seed must be an integer, got 1\.0"):  # which drew other numbers than 1
         start(function, gossip.Choco(compressor=gossip.RandK(0.5)), graphs.ring(6), 1, x0=torch.zeros(3), seed=1.0)
     assert start(function, gossip.DPSGD(), graphs.ring(6), 1, x0=[0.0, 1.0]).x.shape == (6, 2)
     assert gossip.consensus(torch.arange(6.0).numpy(), graphs.complete(6), 1)[0] == 2.5

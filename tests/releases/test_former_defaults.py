@@ -90,7 +90,7 @@ def test_legacy_run_keeps_batchnorm_pool_unless_overridden(here, tmp_path, capsy
     torch.testing.assert_close(pooled, gossip.export(tmp_path / "sweep" / "0"))
     assert not all(torch.equal(pooled[key], estimated[key]) for key in pooled)
     here(*words, "rounds=3", "resume=sweep/0", "batchnorm=estimate", "hydra.run.dir=resumed")
-    assert "batchnorm=pool there and estimate here" in capsys.readouterr().out
+    assert "batchnorm=pool before and estimate now" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_rejected_sweep_extension_changes_no_files_and_suggested_override_works(
     sweep("seed=1")
     before = {file: file.read_bytes() for file in (tmp_path / "s").rglob("*.json*")}
     recipe.write_text("# @package _global_\nrounds: 1\n")
-    with pytest.raises(SystemExit, match="To continue that run, give rounds=2"):
+    with pytest.raises(SystemExit, match="To continue that run, pass rounds=2"):
         sweep("seed=0,1")
     assert {file: file.read_bytes() for file in (tmp_path / "s").rglob("*.json*")} == before
     for seeds in ("0,1", "2,1,0"):

@@ -244,7 +244,7 @@ def test_a_broken_record_does_not_hide_the_others(tmp_path):
     broken.write_text(broken.read_text().replace('"round": 20', '"round" 20'))
     result = compare(tmp_path, figure=False)
     assert result.rows[0]["runs"] == 1
-    assert "line 4 is no JSON object" in result.notes[0]
+    assert "line 4 is malformed" in result.notes[0]
 
 
 def test_unknown_keys_and_missing_runs_raise_with_suggestions(sweep):

@@ -96,7 +96,7 @@ def test_histograms_work_with_notebook_data_and_an_iid_partition():
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ("topology=mine.py:star task=quadratic", "mine.py:star takes label histograms, and the task"),
+        ("topology=mine.py:star task=quadratic", "mine.py:star needs label histograms, but the task"),
         ("partition=mine.py:star", r"must take \(labels, n\) as its first arguments"),
         ("partition=mine.py:shards partition.shif=1", "Did you mean partition.shift"),
         ("weights=mine.py:lazy weights.keep=much", "must be a number"),

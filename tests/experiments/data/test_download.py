@@ -196,5 +196,5 @@ def test_fashion_loader_reports_unknown_labels_and_rejects_mnist_files(server, t
     name = "train-labels-idx1-ubyte.gz"
     labels = gzip.decompress(files[name])[:8] + bytes([5, 0, 4, 1, 9, 2, 1, 3, 1, 4] * 2)
     datasets.put({name: gzip.compress(labels)}, tmp_path)
-    with pytest.raises(FileNotFoundError, match="Fashion-MNIST is in none of"):
+    with pytest.raises(FileNotFoundError, match="Fashion-MNIST was not found in"):
         fashion.folder()

@@ -271,7 +271,7 @@ def test_export_writes_nothing_on_output_mismatch_or_invalid_options(tmp_path, m
         (out, ["merge=true"], "outputs differ"),
         (out, ["task.model=transformers:other"], "fits only the base model"),
         (out, ["task.lora={r:2,lora_alpha:64}"], "which had task.lora=2"),
-        (out, ["merge=yes"], "neither true nor false"),
+        (out, ["merge=yes"], "merge must be true or false"),
         ("base", [], "holds the base model"),
     ]:
         assert exported(run, folder, *words) == 2

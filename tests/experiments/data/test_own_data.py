@@ -118,7 +118,7 @@ def test_parquet_reads_decimals_rejects_lists_and_drops_rows_without_a_target(tm
         ("a,b\n1,1\n1,2\n1,1\n1,2\n", {}, "no column is left to learn from.*a .one value."),
         ("a,b\n1,1\n2,2\n1,1\n2,2\n", {"test": "a", "drop": ["c"]}, "has no column c"),
         ("a,b\n7,1\n7,2\n7,1\n7,2\n", {"test": "a"}, "marks 0 of 4 rows .*first value is 7"),
-        ("a,b\n1,1\n2,2\n3,1\n4,2\n", {"test": 1.5}, "task.test=1.5 is no share"),
+        ("a,b\n1,1\n2,2\n3,1\n4,2\n", {"test": 1.5}, "task.test must be a fraction.*got 1.5"),
         ("a,b\ninf,1\n2,2\n3,1\n4,2\n", {}, "column a holds an infinity"),
         ("", {}, "cannot be read as a table"),
         ("a,b\n", {}, "has no rows with a value in the target column b"),
@@ -158,7 +158,7 @@ def test_npz_keeps_its_split_scales_uint8_and_rejects_invalid_arrays(tmp_path):
         ({"x": np.array([{}]), "y": [1]}, "needs an .npz file of numeric arrays"),
         ({"x": 3, "y": [1]}, "x is a single number"),
         ({"x": X, "y": Y, "x_test": X, "y_test": Y}, "has no x_train, y_train"),  # its test samples were left aside
-        ({"x_train": x, "y_train": Y[:4], "x_test": x / 255, "y_test": Y[:4]}, "uint8, those for tests float64.*scale"),
+        ({"x_train": x, "y_train": Y[:4], "x_test": x / 255, "y_test": Y[:4]}, "got uint8 and float64.*scale"),
     ]:
         np.savez(path, **held)
         with pytest.raises(ValueError, match=words):

@@ -368,8 +368,8 @@ def test_quadratic_has_the_stated_optimum_and_noise_and_validates_its_options():
     with pytest.raises(ValueError, match="curvature must be"):
         quadratic(4, curvature=(1, 2, 3))
     for options, words in [
-        ({"n": 0}, "n is 0"),
-        ({"n": 2, "d": 1.5}, "d is 1.5"),
+        ({"n": 0}, "n must be an integer >= 1, got 0"),
+        ({"n": 2, "d": 1.5}, "d must be an integer >= 1, got 1.5"),
         ({"n": 2, "sigma": -1.0}, "sigma must be .*got -1"),
     ]:
         with pytest.raises(ValueError, match=words):
@@ -521,7 +521,7 @@ def test_every_task_and_partition_config_builds_and_gives_finite_gradients(task,
 
 def test_by_column_partition_rejects_a_task_without_columns():
     config = composed("task=digits", "partition=by_column", "partition.column=role", "n=12")
-    with pytest.raises(InstantiationException, match="column=role is no column of this task. It has none"):
+    with pytest.raises(InstantiationException, match="column=role is not a column of this task. It has none"):
         instantiate(config.task)
 
 
@@ -612,13 +612,13 @@ def test_model_factory_gets_the_arguments_it_declares_and_invalid_factories_rais
         assert features is None or (made.in_features, made.out_features) == features
     for name, words in [
         (f"{tmp_path}/mine.py:modell", "has no modell. It defines model, wrong, greedy"),
-        (f"{tmp_path}/mine.py:greedy", "asks for depth.*Give the others defaults"),
+        (f"{tmp_path}/mine.py:greedy", "requires the arguments depth.*Add default values"),
         ("mlpp", "there is no model mlpp.*one of logreg, mlp, cnn, .*resnet, .*a dotted name"),
         ("torch.nn.Lineer", "there is no model torch.nn.Lineer"),
     ]:
         with pytest.raises(ValueError, match=words):
             maker(name, (4,), 3)
-    with pytest.raises(ValueError, match="returned int. A model is a torch.nn.Module"):
+    with pytest.raises(ValueError, match="must return a torch.nn.Module, but returned int"):
         maker(f"{tmp_path}/mine.py:wrong", (4,), 3)()
     with pytest.raises(FileNotFoundError, match="there is no file other.py in .*where the command is started"):
         maker("other.py:model", (4,), 3)

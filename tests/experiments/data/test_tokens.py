@@ -227,7 +227,7 @@ def test_token_counts_convert_to_rounds_and_warmup_steps(small):
     ):
         local = gossip.LocalOptimizer(build(make_config([*small, *words])).algorithm.optimizer, torch.zeros(1, 1))
         assert [local.catch_up(step) or local.lr for step in (0, 2, 3)] == pytest.approx([0.0075, 0.0225, 0.03])
-    for word, message in (("tokens=1e6", "does not predict a fixed number"), ("tokens=-1", "tokens of all workers")):
+    for word, message in (("tokens=1e6", "does not predict a fixed number"), ("tokens=-1", "tokens must be .* > 0")):
         with pytest.raises(ValueError, match=message):
             make_config([word])
 

@@ -256,15 +256,15 @@ def _links(**changed):
 @pytest.mark.parametrize(
     ("changed", "said"),
     [
-        ({"bandwidth": 0.0}, r"bandwidth holds 0.0. It must be bytes per second above 0"),
+        ({"bandwidth": 0.0}, r"bandwidth must be > 0 bytes per second, got 0.0"),
         (
             {"bandwidth": [[float((i, j) != (0, 1)) for j in range(4)] for i in range(4)]},
-            "bandwidth holds 0.0 from worker 0 to 1",
+            "bandwidth must be > 0 bytes per second, got 0.0 from worker 0 to 1",
         ),
-        ({"latency": math.nan}, "latency is no number"),
+        ({"latency": math.nan}, "latency is not a number"),
         (
             {"latency": [[0.01 if i // 2 == j // 2 else math.inf for j in range(4)] for i in range(4)]},
-            "The links leave 2 groups of hosts apart: host 0 cannot both reach and hear 2, 3",
+            "The links split the hosts into 2 components: host 0 has no two-way connection to 2, 3",
         ),
     ],
     ids=["0", "0 for one", "NaN", "disconnected"],
@@ -282,7 +282,7 @@ def test_the_cost_file_keeps_the_processor_time_of_exchanges(tmp_path):
     assert calibrate.read(str(path)).links.nic == 1e7
     assert exchange_seconds(str(path)) == {"D-PSGD": 0.002}
     path.write_text(_links() + yaml.safe_dump({"exchange": {"D-PSGD": "long"}}))
-    with pytest.raises(ValueError, match="D-PSGD is no number"):
+    with pytest.raises(ValueError, match="D-PSGD is not a number"):
         calibrate.read(str(path))
 
 
@@ -342,7 +342,7 @@ def test_check_explains_a_run_slower_than_predicted(waits, said, monkeypatch, tm
         (["target=0.9"], "links=… is missing"),
         (["links=wan"], "target=… is missing"),
         (["links=moon", "target=0.9"], "links=moon is unknown"),
-        (["links=wan", "target=high"], "target=high is no number"),
+        (["links=wan", "target=high"], "target must be a finite number, got 'high'"),
         (
             ["links=wan", "target=0", "metric=eval/average/distance", "cost.work.seconds=1", "rounds=3", *QUADRATIC],
             "not reached",
@@ -350,7 +350,7 @@ def test_check_explains_a_run_slower_than_predicted(waits, said, monkeypatch, tm
         (["links=wan", "target=0.9", "cost.work.seconds=1", "rounds=3", *QUADRATIC], "is not measured by this task"),
         (["check", "nowhere"], "Cannot read a plan"),
         (["links=wan", "target"], "target has no value"),
-        (["links=wan", "target=0.9", "steps=1,0"], "steps=0 is no whole number of at least 1"),
+        (["links=wan", "target=0.9", "steps=1,0"], "steps must be an integer >= 1, got '0'"),
         (["links=wan", "target=0.9", "cost.work.seconds=1", "algorithm=chocco"], "Did you mean choco?"),
         (["links=wan", "target=0.9", "cost.work.seconds=1", "n=1"], "n=1 has no links"),
         (

@@ -90,7 +90,7 @@ def test_rejected_run_leaves_an_existing_record_unchanged(here, tmp_path):  # no
 def test_output_subdir_null_writes_no_hydra_files(here, tmp_path):  # noqa: F811
     here("-m", *SMALL, "progress=false", "hydra.output_subdir=null", "hydra.sweep.dir=s", "seed=0,1")
     assert not list(tmp_path.rglob(".hydra"))
-    with pytest.raises(SystemExit, match="s holds a sweep. A folder holds one run or one sweep"):
+    with pytest.raises(SystemExit, match="s holds a sweep, so a single run cannot use it"):
         here(*SMALL, "progress=false", "hydra.run.dir=s")
     assert records.read(tmp_path / "s" / "1").status["overrides"][-1] == "seed=1"
 

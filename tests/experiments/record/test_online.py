@@ -126,7 +126,7 @@ def test_compare_reads_the_present_history_of_a_resumed_run(server, tmp_path):
 @pytest.mark.parametrize(("failure", "needs_login"), [(401, True), (400, False)])
 def test_only_a_refused_key_gets_the_advice_to_log_in(failure, needs_login, server):
     server.failing, server.failure = "graphql", failure
-    with pytest.raises(ValueError, match="W&B gives no runs") as refusal:
+    with pytest.raises(ValueError, match="Cannot read the runs of .* from W&B") as refusal:
         compare(f"wandb:{ENTITY}/{PROJECT}", figure=False)
     assert ("Run `wandb login`." in str(refusal.value)) == needs_login
 

@@ -166,9 +166,9 @@ def test_runs_of_a_server_are_compared_with_those_on_disk(tmp_path, monkeypatch)
     broken, crashed, _ = result.notes  # the last is on the few seeds
     assert broken.startswith("wandb:us/gossip/r2: left out: the key 'x")
     assert crashed == "DPSGD: wandb:us/gossip/r1 is interrupted, round 20/20, left out"
-    with pytest.raises(ValueError, match="W&B gives no runs of us/other \\(404: no such project\\)"):
+    with pytest.raises(ValueError, match="Cannot read the runs of us/other from W&B \\(404: no such project\\)"):
         compare("wandb:us/other")
-    with pytest.raises(ValueError, match="wandb:us names no project. It has an owner and a name"):
+    with pytest.raises(ValueError, match="must have the form wandb:ENTITY/PROJECT.*, got 'wandb:us'"):
         compare("wandb:us")
 
 
@@ -187,12 +187,12 @@ def test_a_workspace_has_a_panel_for_each_pair_of_the_comparison(monkeypatch):
         raise ConnectionError("403: read only\nmore")
 
     monkeypatch.setattr(type(made), "save", refused)
-    with pytest.raises(ValueError, match=r"^W&B does not take the workspace \(403: read only\). .* `wandb login`.$"):
+    with pytest.raises(ValueError, match=r"^Cannot save the workspace to W&B \(403: read only\). .* `wandb login`.$"):
         workspace.save(made)
 
 
 def test_a_workspace_needs_a_project_and_its_package(monkeypatch):
-    with pytest.raises(ValueError, match=r"with runs/latest: a workspace is of a project of W&B"):
+    with pytest.raises(ValueError, match=r"needs a W&B project of the form .*, got 'runs/latest'"):
         workspace.build("runs/latest", "Curves", ())
     monkeypatch.setitem(sys.modules, "wandb_workspaces", None)
     with pytest.raises(ValueError, match=r"pip install wandb-workspaces"):

@@ -163,5 +163,5 @@ def test_task_pickles_with_any_model_factory_but_independent_init_needs_picklabl
     copy = pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(task))))
     assert torch.equal(make_initial_rows(copy, INDEPENDENT, [0, 1]), make_initial_rows(task, INDEPENDENT, [0, 1]))
     copy = pickle.loads(pickle.dumps(Supervised(partial(locked, threading.Lock()), DATA, DATA, iid, n=2)))
-    with pytest.raises(ValueError, match="a function that cannot be pickled"):
+    with pytest.raises(ValueError, match="model function cannot be pickled"):
         make_initial_rows(copy, INDEPENDENT, [0])

@@ -141,9 +141,9 @@ def test_resume_reports_changed_settings(tmp_path):
     said = []
     resume = f"resume={tmp_path / 'run' / trainer.CHECKPOINT}"  # the file is as good as its folder
     run(config(resume, "batch=3", "evaluate_every=4"), tmp_path / "on", say=said.append)
-    assert "other settings than it had: batch=32 there and 3 here" in said[0]
+    assert "other settings than it had: batch=32 before and 3 now" in said[0]
     run(config("rounds=2", "checkpoint_every=2", "scheduler=cosine"), tmp_path / "cosine")
-    with pytest.raises(ValueError, match="scheduler.T_max=2 there and 8 here"):  # the one of the checkpoint would go on
+    with pytest.raises(ValueError, match="scheduler.T_max=2 before and 8 now"):  # the one of the checkpoint would go on
         run(config("scheduler=cosine", f"resume={tmp_path / 'cosine'}"), tmp_path / "longer")
     run(config(resume, "launch=blocks", "launch.kind=here"), tmp_path / "same", say=said.append)
     assert not any("other settings" in text for text in said[2:])
@@ -182,7 +182,7 @@ def test_resume_average_allows_different_worker_count(tmp_path):
     assert str(after[:3]) == str(before)  # the first loss is NaN
     bits = [row["bits"] for row in after]
     assert bits == sorted(set(bits))
-    with pytest.raises(ValueError, match="Its record would hold two runs. Leave out hydra.run.dir"):
+    with pytest.raises(ValueError, match="its record would hold two runs. Omit hydra.run.dir"):
         run(config(*CHOCO, *fewer), tmp_path / "four")
     with pytest.warns(UserWarning, match="n=2"):  # every process says so, in its own log
         again = run(config(*CHOCO, *fewer, "launch=workers"), tmp_path / "processes", keep=True)
@@ -224,26 +224,26 @@ def refused(overrides, tmp_path, monkeypatch):
     ("overrides", "says"),
     [
         (["n=7", "topology=torus"], r"n is 7, which is not a product.*Choose another n.*config key: topology"),
-        (["n=6", "topology=hypercube"], r"n is 6. A hypercube needs a power of two"),
+        (["n=6", "topology=hypercube"], r"n must be a power of two for a hypercube.*got 6"),
         (["topology=erdos_renyi", "topology.p=0.0"], r"p=0.0.*disconnected.*Raise p above"),
         (
             ["topology=erdos_renyi", "topology.p=0.01", "+topology.allow_disconnected=true"],
             r"requires.*contractive.*Add edges",
         ),
-        (["topology=random_regular", "topology.degree=5"], r"degree is 5 and n is 4.*Try degree=3"),
+        (["topology=random_regular", "topology.degree=5"], r"got degree=5 and n=4.*Try degree=3"),
         (["algorithm=choco", "compressor=topk", "compressor.ratio=0"], r"ratio must be in \(0, 1\], got 0.*fraction"),
         (["algorithm=choco", "compressor=topk", "compressor.ratio=2"], r"ratio must be in \(0, 1\], got 2.*write 0.5"),
         (
             ["algorithm=choco", "compressor=topk", "compressor.ratio=x"],
-            r"compressor.ratio=x is text.*TopK takes a number",
+            r"compressor.ratio must be a number for .*TopK, got 'x'",
         ),
         (
             ["algorithm=choco", "algorithm.gamma=None"],
-            r"gamma=None is text here. For no value write algorithm.gamma=null",
+            r"gamma=None is read as a string. For no value, write algorithm.gamma=null",
         ),
-        (["compressor=topk", "compressor.ratio=null"], r"compressor.ratio=null, and gossip.TopK needs a number"),
+        (["compressor=topk", "compressor.ratio=null"], r"compressor.ratio must be a number for gossip.TopK, got null"),
         (["algorithm=choco", "algorithm.gamma=0"], r"gamma must be in \(0, 2\], got 0\b.*consensus step size"),
-        (["optimizer.lr=bad"], r"optimizer.lr=bad is text, and torch.optim.SGD takes a number"),
+        (["optimizer.lr=bad"], r"optimizer.lr must be a number for torch.optim.SGD, got 'bad'"),
         (["optimizer.lr=-1"], r"SGD rejects an option. Invalid learning rate: -1"),
         (
             ["objective=samples"],
@@ -260,28 +260,34 @@ def refused(overrides, tmp_path, monkeypatch):
             ],
             r"samples cannot be combined with per-example clipping.*Use objective=workers",
         ),
-        (["clip=0"], r"clip=0 is not above 0.*Give null for no limit"),
-        (["compressor=block_topk", "compressor.block=1.5"], r"block=1.5, and gossip.BlockTopK takes a whole number"),
-        (["compressor=qsgd", "compressor.levels=7.0"], r"levels=7.0, and gossip.QSGD takes a whole number"),
-        (["compressor=qsgd", "compressor.rescaled=maybe"], r"rescaled=maybe, and gossip.QSGD takes true or false"),
-        (["algorithm=choco", "algorithm.gamma=true"], r"gamma=true, and gossip.Choco takes a number"),
-        (["cost=stragglers", "cost.work.workers=3"], r"work.workers=3, and .* takes Sequence\[int\] there"),
-        (["clock=asynchronous", "clock.groups=[0,1]"], r"groups=\[0, 1\], and .* takes int \| Sequence\[Sequence"),
-        (["clock=asynchronous", "clock.waiting=[a,b]"], r"waiting=\['a', 'b'\], and .* takes Sequence\[float\]"),
+        (["clip=0"], r"clip must be positive, or null for no gradient clipping, got 0"),
+        (["compressor=block_topk", "compressor.block=1.5"], r"block must be an integer for gossip.BlockTopK, got 1.5"),
+        (["compressor=qsgd", "compressor.levels=7.0"], r"levels must be an integer for gossip.QSGD, got 7.0"),
+        (
+            ["compressor=qsgd", "compressor.rescaled=maybe"],
+            r"rescaled must be true or false for gossip.QSGD, got 'maybe'",
+        ),
+        (["algorithm=choco", "algorithm.gamma=true"], r"gamma must be a number for gossip.Choco, got true"),
+        (["cost=stragglers", "cost.work.workers=3"], r"work.workers must be Sequence\[int\] for .*, got 3"),
+        (["clock=asynchronous", "clock.groups=[0,1]"], r"groups must be int \| Sequence\[Sequence.*, got \[0, 1\]"),
+        (["clock=asynchronous", "clock.waiting=[a,b]"], r"waiting must be Sequence\[float\].*, got \['a', 'b'\]"),
         (["scheduler=step", "scheduler.step_size=0"], r"cannot start.*Check the options optimizer.\* and scheduler.\*"),
-        (["+optimizer.momentun=0.9"], r"optimizer.momentun is no option of torch.optim.SGD. Did you mean momentum\?"),
-        (["optimizer._partial_=5"], r"optimizer._partial_=5 is neither true nor false"),
-        (["dtype=float32", "task.sigma=1e300"], r"sigma = 1e\+300 is no standard deviation. It is from 0 to 3.4e\+38"),
-        (["+topology.foo=1"], r"topology.foo is no option of graphs.ring. Choose from n, directed"),
-        (["+compresor.ratio=1"], r"compresor is no key of the config. Did you mean compressor\?"),
-        (["+foo=1"], r"foo is no key of the config. Choose from n, rounds, seed"),
+        (
+            ["+optimizer.momentun=0.9"],
+            r"optimizer.momentun is not an option of torch.optim.SGD. Did you mean momentum\?",
+        ),
+        (["optimizer._partial_=5"], r"optimizer._partial_ must be true or false, got 5"),
+        (["dtype=float32", "task.sigma=1e300"], r"sigma must be .* from 0 to 3.4e\+38, got 1e\+300"),
+        (["+topology.foo=1"], r"topology.foo is not an option of graphs.ring. Choose from n, directed"),
+        (["+compresor.ratio=1"], r"compresor is not a config key. Did you mean compressor\?"),
+        (["+foo=1"], r"foo is not a config key. Choose from n, rounds, seed"),
         (["+launch.foo=1"], r"Unknown option launch.foo"),
         (["launch.processes=5"], r"5 processes for n=4 workers.*Use 1 to 4"),
-        (["n=0"], r"n=0 is below 1"),
-        (["seed=-1"], r"seed=-1 is below 0"),
-        (["local_steps=0"], r"local_steps=0 is below 1"),
-        (["evaluate_every=0"], r"evaluate_every=0 is below 1"),
-        (["batch=0"], r"batch=0 is below 1.*null for all"),
+        (["n=0"], r"n must be >= 1, got 0"),
+        (["seed=-1"], r"seed must be >= 0, got -1"),
+        (["local_steps=0"], r"local_steps must be >= 1, got 0"),
+        (["evaluate_every=0"], r"evaluate_every must be >= 1, got 0"),
+        (["batch=0"], r"batch must be >= 1, or null for full batches, got 0"),
         (["track=yes"], r"track='yes' is not one of off, offline, online"),
         (["dtype=float16"], r"dtype='float16' is not one of float32, float64"),
         (["device=nowhere"], r"device='nowhere' cannot be used here.*Set device=cpu"),
@@ -294,7 +300,7 @@ def refused(overrides, tmp_path, monkeypatch):
         ),
         (["task=digits", "partition.min_size=1000"], r"min_size = 1000.*Use min_size ≤ 359"),
         (["task=digits", "partition=by_label", "partition.classes_per_worker=1"], r"classes_per_worker ≥ 3"),
-        (["task=digits", "partition.alpha=0"], r"alpha = 0.*partition=iid"),
+        (["task=digits", "partition.alpha=0"], r"alpha must be .*got 0.*partition=iid"),
         (
             ["algorithm=choco", "schedule=one_peer_exponential"],
             r"Choco requires.*static.*W\(1\) differs from W\(0\). Use",
@@ -303,7 +309,7 @@ def refused(overrides, tmp_path, monkeypatch):
         (["topology=exponential", "weights=metropolis"], r"metropolis needs an undirected graph"),
         (["algorithm=allreduce", "local_steps=2"], r"local_steps=2, but AllReduce averages every gradient"),
         (["algorithm=gradient_tracking", "overlap=true"], r"overlap=True, but GradientTracking has no overlapped form"),
-        (["~rounds"], r"The config has no rounds. A key can be given another value, but not be removed"),
+        (["~rounds"], r"The config has no rounds. Required keys cannot be removed"),
         (["~task"], r"The config has no task"),
         (["resume=/nowhere"], r"no checkpoint at /nowhere/checkpoint.pt"),
     ],
@@ -327,7 +333,7 @@ def test_resume_rejects_mismatched_finished_or_corrupt_checkpoint(tmp_path, monk
     )
     assert "run with task.d=10, and this one has task.d=11" in refused(["task.d=11", resume], tmp_path, monkeypatch)
     text = refused(["optimizer.lr=0.01", resume], tmp_path, monkeypatch)  # the checkpoint's would be taken
-    assert re.search(r"with optimizer.lr=0.1 there and 0.01 here. The optimizer goes on as it was saved", text)
+    assert re.search(r"with optimizer.lr=0.1 before and 0.01 now. The optimizer's options cannot change", text)
     (tmp_path / "run" / trainer.CHECKPOINT).write_bytes(b"torn")
     assert "checkpoint.pt cannot be read as a checkpoint" in refused([resume], tmp_path, monkeypatch)
 
@@ -470,7 +476,7 @@ def test_unused_compressor_prints_note(tmp_path):
     run(config(*options), tmp_path / "a", say=said.append)
     assert "note: DPSGD takes no compressor, so gossip.TopK is not used" in said
     run(config(*options, "algorithm=allreduce"), tmp_path / "c", say=said.append)
-    assert any(text.endswith("give algorithm=compressed_allreduce") for text in said)
+    assert any(text.endswith("pass algorithm=compressed_allreduce") for text in said)
     run(config(*options, "algorithm=choco"), tmp_path / "b", say=(other := []).append)
     assert not any(text.startswith("note") for text in other)
 
@@ -502,5 +508,5 @@ def test_the_checkpoint_of_another_run_is_refused_by_the_key_that_differs(tmp_pa
         (tmp_path / "moved" / trainer.CHECKPOINT).replace(tmp_path / "run" / trainer.CHECKPOINT)
     former = [gossip.checkpoint.read(tmp_path / "run" / f"checkpoint{k}.pt")["round"] for k in ("", ".1")]
     assert former == [2, 1]
-    with pytest.raises(ValueError, match="is a former checkpoint.*Copy the former one"):
+    with pytest.raises(ValueError, match="is an older checkpoint.*Copy the older checkpoint"):
         run(config("algorithm=choco", f"resume={tmp_path / 'run' / 'checkpoint.1.pt'}"), tmp_path / "on")

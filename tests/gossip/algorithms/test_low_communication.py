@@ -197,7 +197,7 @@ def test_fragments_shrink_messages_and_invalid_options_raise():
     with pytest.raises(graphs.Incompatible, match="fragments=6 has a common divisor .* period 3"):
         trajectory(NoLoCo(fragments=6), schedule)
     for cls in (DiLoCo, NoLoCo):
-        with pytest.raises(ValueError, match="fragments is 0"):
+        with pytest.raises(ValueError, match="fragments must be an integer >= 1, got 0"):
             cls(fragments=0)
     for cls, options in (
         (DiLoCo, {"alpha": 1.0}),
@@ -317,7 +317,7 @@ def test_callable_local_steps_sets_steps_per_round():
         x = W @ x
         assert (r.x - x).abs().max() < 1e-13
         assert r.seconds == t
-    with pytest.raises(ValueError, match="local_steps is 0"):
+    with pytest.raises(ValueError, match="local_steps must be an integer >= 1, got 0"):
         trajectory(DPSGD(), local_steps=lambda k, x: 0)
     with pytest.raises(graphs.Incompatible, match="no local steps"):
         trajectory(gossip.AllReduce(), local_steps=lambda k, x: 1)

@@ -201,7 +201,7 @@ def test_state_gossip_matches_reference_formula_and_validates_buffers():
         final(gossip.StateGossip(adam.optimizer, buffers=["momentum"]), RING, problem, 1)
     for buffers, told in (
         ("exp_avg_sq", "must be a list of names"),
-        ({"exp_avg": 0}, "is 0. It must be an integer of at least 1"),
+        ({"exp_avg": 0}, "must be an integer >= 1, got 0"),
     ):
         with pytest.raises(ValueError, match=told):
             gossip.StateGossip(buffers=buffers)

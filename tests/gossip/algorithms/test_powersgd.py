@@ -107,7 +107,7 @@ def test_low_rank_gradient_is_applied_exactly(scale):
 
 @pytest.mark.parametrize("rank", [0, 1.5, "2"])
 def test_rank_must_be_a_positive_integer(rank):
-    with pytest.raises(ValueError, match="rank is"):
+    with pytest.raises(ValueError, match="rank must be an integer >= 1"):
         PowerSGD(rank=rank)
 
 

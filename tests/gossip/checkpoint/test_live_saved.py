@@ -132,7 +132,7 @@ def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     assert {path.name for path in before.glob("*.pt")} >= {
         f"live-{w}{k}.pt" for w in range(3) for k in ("", ".1", ".2")
     }
-    with pytest.raises(ValueError, match=r"former checkpoint. A run goes on from its live-0.pt"):
+    with pytest.raises(ValueError, match=r"older checkpoint, but a run resumes from live-0.pt"):
         resuming.find_source_folder({"resume": before / "live-0.1.pt"})
     train.run(configured(*LIVE, "rounds=40", "evaluate_every=5", f"resume={before}"), tmp_path)
     record = records.read(tmp_path)
@@ -153,7 +153,7 @@ def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     ("change", "lacks", "told"),
     [
         ((), "live-", r"no checkpoint at .*live-0\.pt"),
-        (("n=4",), None, "holds n=3 workers, and this run has n=4"),
+        (("n=4",), None, "holds n=3 workers, but this run has n=4"),
         (("algorithm=choco",), None, "run with algorithm._target_=gossip.DPSGD"),
         (("optimizer=adam",), None, "has SGD for opt, and this run has Adam"),
         (("rounds=20",), None, r"at round 2\d already"),

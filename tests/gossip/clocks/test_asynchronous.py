@@ -777,8 +777,8 @@ def test_clock_presets_converge_with_local_steps(tmp_path):
         (["topology=exponential", "weights=uniform"], r"DPSGD .*has no way back.*SGP, which pushes"),
         (["algorithm=exact_diffusion"], r"ExactDiffusion requires a schedule that is static"),
         (["clock.groups=5"], r"groups must be between 1 and n=4.*got 5"),
-        (["clock.bound=x"], r"clock.bound=x is text"),
-        (["+clock.bounds=1"], r"clock.bounds is no option of gossip.Asynchronous. Did you mean bound\?"),
+        (["clock.bound=x"], r"clock.bound must be a number .*, got 'x'"),
+        (["+clock.bounds=1"], r"clock.bounds is not an option of gossip.Asynchronous. Did you mean bound\?"),
         (["resume=/nowhere"], r"no checkpoint at /nowhere"),
     ],
 )

@@ -129,7 +129,7 @@ def test_ranks_on_the_master_take_the_interface_that_leads_to_the_others(hosts, 
     assert status == 0, output
     assert output.count("interface eth1") == 3
     assert "network: ok, 2 hosts" in output
-    assert "other hosts cannot reach localhost by the address of that name" in output
+    assert "other hosts cannot reach localhost by name" in output
 
 
 @pytest.mark.integration

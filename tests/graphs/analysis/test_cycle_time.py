@@ -222,7 +222,7 @@ def test_fibre_has_no_links_between_disconnected_components(shared):
 
 
 def test_links_require_a_nic_bandwidth_for_every_host():
-    with pytest.raises(ValueError, match="nic has 1 cards, and hosts name host 1"):
+    with pytest.raises(ValueError, match="nic has 1 entries, but hosts refers to host 1"):
         Links(hosts=[0, 0, 1], nic=[1e6])
 
 

@@ -159,11 +159,11 @@ def test_graphs_command_prints_json(capsys):
     ("words", "message"),
     [
         (["torus", "n=7"], "n is 7"),
-        (["ring", "m=7"], "It has no 'm'"),
+        (["ring", "m=7"], "has no argument 'm'"),
         (["ring"], "missing"),
         (["Atlantis"], "unknown"),
-        (["metropolis", "n=4"], "needs a graph"),
-        (["n=4"], "One graph"),
+        (["metropolis", "n=4"], "takes another graph as input"),
+        (["n=4"], "Expected one graph"),
         (["ring", "star", "n=4"], "after `compare`"),
         (["slem"], "slem"),
     ],
@@ -215,15 +215,15 @@ def test_from_file_reads_supported_formats_and_rejects_malformed_files(tmp_path)
     assert from_file(tmp_path / "few.edges", n=4).isolated == (2, 3)
     for name, text, message in [
         ("b.txt", "0 1 2 3\n", "line 1"),
-        ("c.txt", "0 1 far\n", "is no number"),
+        ("c.txt", "0 1 far\n", "is not a number"),
         ("d.txt", "0 1 2\n1 2\n", "1 of 2 lines"),
-        ("e.doc", "0 1\n", "ends in '.doc'"),
+        ("e.doc", "0 1\n", "unsupported suffix '.doc'"),
         ("g.graphml", "0 1\n", "g.graphml cannot be read by networkx"),
     ]:
         (tmp_path / name).write_text(text)
         with pytest.raises(ValueError, match=message):
             from_file(tmp_path / name)
-    with pytest.raises(ValueError, match="is no file"):
+    with pytest.raises(ValueError, match="is not a file"):
         from_file(tmp_path / "none.txt")
     for n in (2, 3):
         np.savetxt(tmp_path / "matrix.txt", np.ones((n, n)))

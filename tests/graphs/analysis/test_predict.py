@@ -156,8 +156,8 @@ def test_effective_neighbours_of_any_matrix_against_the_series(n, gamma, seed):
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: predict_consensus(metropolis(ring(4)), torch.ones(4), -1), "rounds is -1"),
-        (lambda: consensus_bound(metropolis(ring(4)), torch.ones(4), 1.5), "rounds is 1.5"),
+        (lambda: predict_consensus(metropolis(ring(4)), torch.ones(4), -1), "rounds must be an integer >= 0, got -1"),
+        (lambda: consensus_bound(metropolis(ring(4)), torch.ones(4), 1.5), "rounds must be an integer >= 0, got 1.5"),
         (lambda: consensus_bound(uniform(star(5)), torch.ones(5), 3), "column 0 of W sums to 2.2"),
         (lambda: consensus_bound(DE_BRUIJN, torch.arange(4.0), 3), "W Wᵀ is not Wᵀ W"),
         (lambda: return_times(metropolis(from_edges([(0, 1), (2, 3)]))), "from nobody outside"),  # 2 each, not 4

@@ -127,4 +127,4 @@ def test_the_command_analyses_the_weights_of_a_file(tmp_path, capsys, monkeypatc
     assert main(["W.npy", "--no-figure"]) == 0
     assert "topology=file topology.path=W.npy weights=given" in capsys.readouterr().out
     assert main(["net.txt"]) == 2
-    assert "'net.txt' is no file" in capsys.readouterr().out
+    assert "'net.txt' is not a file" in capsys.readouterr().out

@@ -79,7 +79,7 @@ def test_periodic_schedule_returns_same_tensor_in_every_period():
     for k in range(7):
         assert s(k) is s(k + 3)
     assert s(0) is not s(1)
-    with pytest.raises(ValueError, match="round k is -1"):
+    with pytest.raises(ValueError, match="round k must be an integer >= 0, got -1"):
         s(-1)
 
 
@@ -128,7 +128,7 @@ def test_offence_names_the_round_and_the_value():
     assert s.offence("symmetric") == "W(1)[0, 1] is 0.7 and W(1)[1, 0] is 0.5"
     assert s.offence("static") == "W(1) differs from W(0)"
     assert s.offence("nonnegative") is None
-    with pytest.raises(ValueError, match="no property"):
+    with pytest.raises(ValueError, match="Unknown matrix property"):
         s.offence("nice")
 
 
@@ -275,7 +275,7 @@ def test_as_schedule_accepts_tensors_arrays_lists_and_sparse_matrices(kind):
         (torch.tensor([[0.5, math.nan], [0.5, 0.5]]), r"W\[0, 1\] is nan"),
         (torch.tensor([[0.5, 0.5], [math.inf, 0.5]]).to_sparse(), r"W\[1, 0\] is inf"),
         (torch.empty(0, 0), "must be square"),
-        ([[0.5, 0.5], [1.0]], "is not a mixing matrix. Give rows of equally many numbers"),
+        ([[0.5, 0.5], [1.0]], "is not a mixing matrix. Pass numeric rows of equal length"),
         ("ring", "'ring' is not a mixing matrix"),
     ],
 )
@@ -296,9 +296,9 @@ def test_custom_schedule_validates_matrices_and_period():
     assert Schedule(2, lambda k: np.full((2, 2), 0.5)).doubly_stochastic
     with pytest.raises(ValueError, match=r"make\(0\) must return .* n=4, got \(3, 3\)"):
         Schedule(4, lambda k: torch.eye(3))(0)
-    with pytest.raises(ValueError, match="is no mixing matrix.*graphs.metropolis"):
+    with pytest.raises(ValueError, match="Expected an .n, n. mixing matrix.*graphs.metropolis"):
         Schedule(4, lambda k: ring(4))(0)
-    with pytest.raises(ValueError, match="period is 0"):
+    with pytest.raises(ValueError, match="period must be an integer >= 1, got 0"):
         Schedule(4, lambda k: torch.eye(4), 0)
 
 

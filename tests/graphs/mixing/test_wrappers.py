@@ -50,7 +50,7 @@ def test_every_mixes_in_the_last_of_tau_rounds():
     assert every(1, metropolis(ring(8))).static
     assert not every(2, metropolis(ring(8))).static
     assert every(2, matchings(ring(8))).contractive
-    with pytest.raises(ValueError, match="rounds is 0"):
+    with pytest.raises(ValueError, match="rounds must be an integer >= 1, got 0"):
         every(0, inner)
 
 
@@ -115,7 +115,7 @@ def test_drop_removes_fraction_p_of_messages_reproducibly():
     assert not torch.equal(s(7).to_dense(), drop(0.25, W, seed=2)(7).to_dense())
     with pytest.raises(ValueError, match="p must lie in .*got 1"):
         drop(1.0, W)
-    with pytest.raises(ValueError, match="p is tensor.* must be a number"):
+    with pytest.raises(ValueError, match="p must be a number, got tensor"):
         drop(W, 0.1)
 
 

@@ -116,9 +116,9 @@ def launches(rank, size, store, kind, folder):
             (
                 f"n={count + 1}",
                 "launch=workers",
-                "gloo, through main memory, as not every process has a GPU of its own",
+                "gloo, through CPU memory, because not every process has a GPU of its own",
             ),
-            ("algorithm=choco compressor=threshold", "launch=blocks", "gloo, through main memory, as the length"),
+            ("algorithm=choco compressor=threshold", "launch=blocks", "gloo, through CPU memory, because the length"),
         ]
     ):
         models, (line,) = command(folder / f"{number}", f"{run} {placement} device={kind}")
@@ -128,7 +128,7 @@ def launches(rank, size, store, kind, folder):
     models, (line,) = command(folder / "kill", f"n=3 faults=kill launch=workers device={kind}")
     assert (line[:13], models[0].isfinite().all(1).tolist()) == ("backend: gloo", [True, False, True])
     _, (line,) = command(folder / "live", f"n=2 clock=live launch=workers device={kind}")
-    assert "NCCL cannot go on without a lost worker" in line
+    assert "NCCL cannot continue after a worker fails" in line
     assert records.read(folder / "live").complete
     with contextlib.redirect_stdout(io.StringIO()) as output:
         assert doctor.main(["timeout=120"]) == 0
