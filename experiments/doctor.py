@@ -78,7 +78,7 @@ def describe_network(transport: gossip.Transport) -> list[str]:
             "network: one host. To check the ports between hosts, start doctor on every host with torchrun, srun or mpirun."
         ]
     else:
-        lines = [f"network: ok, {count} hosts, and another host reaches every rank at all its addresses"]
+        lines = [f"network: ok, {count} hosts, and all addresses of every rank are reachable from another host"]
     if names := sorted({name for _, name, address in hosts if is_loopback(address)}):
         lines.append(
             f"note: other hosts cannot reach {', '.join(names)} by name, because the name resolves to a loopback address. Set "
@@ -110,18 +110,21 @@ def examine(rank: int, transport: gossip.Transport, say: Callable[[str], Any], d
     passed = True
     say = say if rank == 0 else lambda text: None
     software = versions()
-    for other, (text, theirs) in enumerate(transport.gather((description(local_device, transport), software))):
-        say(f"rank {other}: {text}" + (f"\n  with other versions: {theirs}" if theirs != software else ""))
+    reports = transport.gather((description(local_device, transport), software))
+    for other, (text, other_software) in enumerate(reports):
+        line = f"rank {other}: {text}"
+        if other_software != software:
+            line += f"\n  with other versions: {other_software}"
+        say(line)
     for line in describe_network(transport):
         say(line)
     for name, (algorithm, family) in CHECKS.items():
-        begun = time.perf_counter()
+        start_time = time.perf_counter()
         errors = transport.gather(deviation(algorithm, family(transport.size), local_device, transport))
         failed_ranks = [other for other, error in enumerate(errors) if error > 1e-5]
         verdict = f"FAILED at ranks {failed_ranks}" if failed_ranks else "ok"
-        say(
-            f"{name}: {verdict}, {max(errors):.1e} from the simulation after {ROUNDS} rounds, {time.perf_counter() - begun:.1f} s"
-        )
+        seconds = time.perf_counter() - start_time
+        say(f"{name}: {verdict}, {max(errors):.1e} from the simulation after {ROUNDS} rounds, {seconds:.1f} s")
         passed &= not failed_ranks
     say("All checks passed." if passed else "Some checks failed.")
     return passed
@@ -160,9 +163,17 @@ def run(options: dict[str, str]) -> bool:
     from experiments.runners import launch
     from experiments.runners.devices import devices_of
 
-    count = int(options["processes"] or max(2, 0 if device == "cpu" else torch.accelerator.device_count()))
-    places = devices_of(device, count)
-    return launch.run_processes(examine, (device,), count, say, timeout=timeout, devices=places, backend=backend)[0]
+    if options["processes"]:
+        count = int(options["processes"])
+    elif device == "cpu":
+        count = 2
+    else:
+        count = max(2, torch.accelerator.device_count())
+    rank_devices = devices_of(device, count)
+    results = launch.run_processes(
+        examine, (device,), count, say, timeout=timeout, devices=rank_devices, backend=backend
+    )
+    return results[0]
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -21,7 +21,7 @@ USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [format=transformers] 
 The command writes the average of the workers' models, which model.load_state_dict(torch.load("model.pt")) loads.
 It then reads the export back. If the run was evaluated at the checkpoint's round, it checks the export against that evaluation.
 
-CHECKPOINT    The folder of a run with checkpoint_every, or a file of gossip.save. Under FSDP2, give the file of each group.
+CHECKPOINT    The folder of a run with checkpoint_every, or a file of gossip.save. Under FSDP2, pass the file of each group.
 out=model.pt  The file to write.
 worker=3      Writes this worker's own model instead of the average, for example after personalized training.
 module=ema    Writes a module of register_state instead of the model. module=1 writes the model of the second saved optimizer.
@@ -121,7 +121,7 @@ def _export_folder(
     model.load_state_dict(weights)
     names = [table.get("tokenizer"), library_model.name_tokenizer(task_config)]
     if any(override.lstrip("+").startswith(("task.tokenizer=", "task.model", "task.path=")) for override in options):
-        names.reverse()
+        names.reverse()  # the overrides take precedence over the checkpoint
     name = tokenizer or None
     if name is None and takes_tokens:
         name = names[0] or names[1]
@@ -131,7 +131,7 @@ def _export_folder(
     base = table.get("transformers", {}).get("base") or library_model.name_base_model(task_config)
     written, notes = pretrained.write_folder(model, name, out, base, merge, inputs=inputs, tokenizer=byte_tokenizer)
     if name is None and byte_tokenizer is None and takes_tokens:
-        run.notes.append("the folder has no tokenizer, as the run names none. Add tokenizer=NAME.")
+        run.notes.append("the folder has no tokenizer, because the run does not specify one. Add tokenizer=NAME.")
     description = f"{out}: {_name_model(worker)} as {written}"
     if name:
         description += f", with the tokenizer {name}"
@@ -152,7 +152,7 @@ def _describe_classifier(run: "ExportedRun", model: Any, task_config: Mapping[st
         if library_model.name_base_model(task_config) or model.config.num_labels == 1:
             inputs["class_names"] = []  # those of the base model belong to other data
             if model.config.num_labels > 1:
-                run.notes.append(f"the classes are called LABEL_0, LABEL_1, …, in place of their names: {reason}.")
+                run.notes.append(f"the classes are called LABEL_0, LABEL_1, …, as their names are unknown: {reason}.")
     if model.main_input_name == "pixel_values" and "images" not in inputs:
         run.notes.append(
             f"the folder has no image processor, which needs the run's image size and normalization: {reason}."
@@ -165,12 +165,13 @@ def _describe_classifier(run: "ExportedRun", model: Any, task_config: Mapping[st
 def _explain_missing_model(file: Path, table: Mapping[str, Any], no_task: str) -> str:
     keys = (table.get("workers", [table])[0].get("layout") or {}).get("keys", ())
     if "peft" not in table and not any(key.startswith("base_model.model.") for key in keys):
-        return f"{file} names no built-in language model. format=transformers needs one, and {no_task}."
+        return f"{file} does not describe a built-in language model. format=transformers needs one, and {no_task}."
     base = table.get("peft", {}).get("base")
     problem = f"{base} does not load the run's base model" if base else "does not name their base model"
     return (
-        f"{file} holds adapters, and {problem}. format=transformers needs it, and {no_task}. In Python, build the peft model and "
-        f"call model.load_state_dict(gossip.export({str(file)!r}, model=model)), then model.save_pretrained(FOLDER)."
+        f"{file} holds adapters, but {problem}. format=transformers needs the base model, and {no_task}. In Python, build the "
+        f"peft model and call model.load_state_dict(gossip.export({str(file)!r}, model=model)), then "
+        "model.save_pretrained(FOLDER)."
     )
 
 

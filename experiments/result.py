@@ -95,7 +95,7 @@ class Result(os.PathLike):
 
     @cached_property
     def model(self) -> nn.Module:
-        """The averaged model that `eval/average/*` measures, in eval mode. It takes the same inputs as training, even uint8.
+        """The averaged model that `eval/average/*` measures, in eval mode. It takes raw inputs, such as uint8 pixels.
 
         It averages the surviving honest workers, or the workers that the algorithm selects. Its BatchNorm statistics are
         estimated on the training batches of all workers. With `batchnorm="pool"`, they are instead pooled from the running
@@ -170,10 +170,10 @@ class Result(os.PathLike):
 
     def _repr_html_(self) -> str:
         head = "".join(f"<th>{title}</th>" for title in ("", "averaged model", "mean of workers", "worst worker"))
-        body = "".join(
-            f"<tr><th>{html.escape(name)}</th>{''.join(f'<td>{v}</td>' for v in values)}</tr>"
-            for name, values in self._format_final_metrics()
-        )
+        body = ""
+        for name, values in self._format_final_metrics():
+            cells = "".join(f"<td>{value}</td>" for value in values)
+            body += f"<tr><th>{html.escape(name)}</th>{cells}</tr>"
         picture = io.StringIO()
         self.plot().savefig(picture, format="svg")
         svg = picture.getvalue()

@@ -118,7 +118,8 @@ class Warmup(LRScheduler):
         self.last_epoch += 1
         groups = self.optimizer.param_groups
         t = self.last_epoch
-        if self.inner is not None and t > self.steps * self.delay:
+        inner_start = self.steps * self.delay
+        if self.inner is not None and t > inner_start:
             for group, rate in zip(groups, self.rates):  # torch's schedulers compute each rate from the last
                 group["lr"] = rate
             self.inner.step()

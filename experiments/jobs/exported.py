@@ -28,7 +28,8 @@ from gossip.oracle.buffers import buffers_of
 from gossip.oracle.replica import copied
 
 MAX_CHECKED = 2e10  # parameters × test samples or tokens; a larger evaluation would take minutes on a CPU
-# These are built only if options ask for it: they may wait for the network, or hand files to other libraries.
+# Tasks that match are built only if the user passes options, because they may wait for the network, or hand files to other
+# libraries.
 ON_REQUEST = re.compile(r"experiments\.data\.(libraries|tasks\.(hf|named_graphs))\.|(torchvision|timm|transformers):")
 
 
@@ -151,7 +152,7 @@ class ExportedRun:
             return weights
         left_out = {*table.get("attackers", ()), *table.get("stale", ())}
         counted = [each for each in list_workers(table) if each not in left_out]  # idle workers have data, too
-        if self._stored.get("n") != self.task.n:  # the data are divided otherwise than in the run
+        if self._stored.get("n") != self.task.n:  # the data are split differently than in the run
             return with_estimated_statistics(self.task, weights, range(self.task.n))
         return with_estimated_statistics(self.task, weights, counted, table.get("sample_weights"))
 
@@ -167,7 +168,7 @@ class ExportedRun:
         changed = self._list_model_changes()
         if not isinstance(task, Supervised) or recorded is None or not _is_quick_to_evaluate(task):
             if changed:
-                self.notes.append(f"the model is not that of the run, which had {changed}.")
+                self.notes.append(f"the exported model differs from the run's, which had {changed}.")
             return ""
         model = copied(task.oracle.model, shared=())
         model.load_state_dict(weights)
@@ -184,19 +185,19 @@ class ExportedRun:
             raise ValueError(
                 f"The export has the {difference}. The model differs from the run's, which had {changed}. Use those values."
             )
-        self.notes.append(f"the export has the {difference}. The data or the options are not those of the run.")
+        self.notes.append(f"the export has the {difference}. The data or the options differ from the run's.")
         return ""
 
     def _list_model_changes(self) -> str:
         """Return the model options that the command line has changed, with their stored values. The model's path is ignored."""
         if self.task is None or "task" not in self._stored:
             return ""
-        stored, given = (
+        stored, current = (
             flatten_config({f"task.{key}": config["task"].get(key) for key in ("model", "lora")})
             for config in (self._stored, self.config)
         )
-        keys = sorted((stored.keys() | given.keys()) - {"task.model", "task.model.name"})
-        return " ".join(f"{key}={stored.get(key)}" for key in keys if stored.get(key) != given.get(key))
+        keys = sorted((stored.keys() | current.keys()) - {"task.model", "task.model.name"})
+        return " ".join(f"{key}={stored.get(key)}" for key in keys if stored.get(key) != current.get(key))
 
 
 def _is_quick_to_evaluate(task: Supervised) -> bool:

@@ -1,4 +1,4 @@
-"""One job of the command: checked, run in the processes that `launch` asks for, and recorded in its folder."""
+"""Runs one job of `gossip-sgd train`: validates its config, trains as `launch` specifies, and records the results."""
 
 import contextlib
 import logging
@@ -58,8 +58,8 @@ def run(
         keep: True to return the models of all evaluations, or the number of last evaluations to return.
         progress: the title of the progress bar, in a sweep.
         say: is called with the task's report before the run, and with a summary after it.
-        setup: the parts of the config if they are built already, for launch=here.
-        objects: single parts that exist already, see `build`.
+        setup: the config's components if they are already built, for launch=here.
+        objects: individual components that are already built. See `build`.
         options: the `choices`, `overrides` and `varied` of `experiments.jobs.recording.run_with_record`.
 
     Returns:
@@ -194,7 +194,7 @@ def _run_under_torchrun(
         with deferral:
             deferral.enter_context(preemption.deferred(True))
             result = write(train_and_share_failure) if rank == 0 else train_and_share_failure(lambda entry: None)
-    except Exception as error:  # without a disconnect, as the others wait in an exchange and not in a barrier
+    except Exception as error:  # do not disconnect: the other ranks wait in an exchange, not in a barrier
         text = str(error) if isinstance(error, launch.WorkerError) else traceback.format_exc()
         raise launch.WorkerError(f"rank {rank} failed:\n{text}") from error
     gossip.disconnect()
@@ -214,17 +214,17 @@ def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]
     algorithm: Any = setup.algorithm
     gamma = config["algorithm"].get("gamma")
     if gamma == "auto":
-        text = f"algorithm.gamma={algorithm.gamma:g}, found by the probe, a trial of gossip without gradients"
+        text = f"algorithm.gamma={algorithm.gamma:g}, found by a trial of gossip without gradients"
         log.info("%s", text)
         say(text)
         return {**config, "algorithm": config["algorithm"] | {"gamma": algorithm.gamma}}
     has_gamma_and_compressor = {"gamma", "compressor"} <= config["algorithm"].keys()
     if has_gamma_and_compressor and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
-        name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # which lists every layer
+        name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # the layout lists every layer
         warning = (
-            f"warning: algorithm.gamma={value} is beyond the stability limit of gossip alone with {name} "
-            "on this graph. The models may drift apart. Lower it, or let algorithm.gamma=auto find one."
+            f"warning: algorithm.gamma={value} is beyond the stability limit of {name} on this graph, even without "
+            "gradients. The models may drift apart. Lower it, or let algorithm.gamma=auto find one."
         )
         log.warning("%s", warning)
         say(warning)
@@ -281,7 +281,7 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
             elif not isinstance(error, launch.WorkerError):  # tell rank 0, which records it and may wait for this rank
                 with contextlib.suppress(RuntimeError):
                     report_ready(f"rank {rank} failed:\n{traceback.format_exc()}", 5.0)
-            if in_sweep:  # the sweep goes on, and reports failures at its end
+            if in_sweep:  # the sweep continues, and reports failures at its end
                 return None
             if not command_line.is_config_error(error):
                 raise
@@ -362,7 +362,7 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
                 )
             )
         run(config, folder, objects=objects, **output, choices=choices, overrides=overrides, varied=varied)
-    if rank != 0 or in_sweep or "WANDB_SWEEP_ID" in os.environ:  # an agent of W&B gives up after some exit codes
+    if rank != 0 or in_sweep or "WANDB_SWEEP_ID" in os.environ:  # W&B agents stop after repeated failures
         return 0
     return DIVERGED if records.read(folder).diverged else 0
 

@@ -63,7 +63,7 @@ def run(config: RunConfig, setup: Setup, folder: Path, threads: int, prepare: Ca
         try:
             record = prepare()
             host = address()
-            store = serve(f"[{host}]:0" if ":" in host else f"{host}:0")  # in which neighbours find each other
+            store = serve(f"[{host}]:0" if ":" in host else f"{host}:0")  # the rendezvous store of the workers
             coordinator = stack.enter_context(_open_coordinator(record, setup, folder, host, 1))
         except Exception as error:  # the other ranks wait for the broadcast, so they get the error in its place
             _broadcast_and_disconnect(transport, (f"rank 0 failed: {format_error(error)}", None, None))
@@ -202,7 +202,7 @@ def _run_torchrun_worker(config: RunConfig, setup: Setup, rank: int, coordinator
         except RunEnded:
             return
         except preemption.Preempted:
-            with contextlib.suppress(WorkerError):  # which says that rank 0 was interrupted
+            with contextlib.suppress(WorkerError):  # it would only report that rank 0 was interrupted
                 uplink.await_end()
             raise
         except Exception:

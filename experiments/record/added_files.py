@@ -2,7 +2,7 @@
 
 A run with user code *watches* its data folders. It lists their data files in a watch file, which it keeps locked. Any other file
 that appears in such a folder before the watch ends counts as added, also for jobs that run in other processes at the same time.
-The run touches its watch file regularly. If the run is killed, the last touch separates its files from those added by the user.
+The run touches its watch file regularly. If it is killed, the last touch separates its files from those the user adds later.
 
 An added file is remembered by a stamp of its name, inode, size and time of modification. So it stays an added file if the
 folder is renamed, and it becomes data if it is edited between runs. Nothing is written into the user's folder.
@@ -30,7 +30,7 @@ except ImportError:
 
 File = tuple[str, str]  # the name relative to the data folder, and the path
 STAMPS = "stamps"  # a file with a line for each added file
-HEARTBEAT_SECONDS = 1.0  # between two touches of a watch's file
+HEARTBEAT_SECONDS = 1.0  # the time between two touches of a watch file
 log = logging.getLogger(__name__)
 _watched: ContextVar[frozenset[str]] = ContextVar("watched", default=frozenset())
 _announced: set[str] = set()

@@ -73,11 +73,10 @@ def _advise_group(
     prefix = group.replace("/", ".")
     if not old or not isinstance(old, Mapping):
         if old != new or named:
-            yield (
-                f"{group}={_EMPTY_CHOICES[group]}"
-                if not old and group in _EMPTY_CHOICES
-                else format_override(prefix, old)
-            )
+            if not old and group in _EMPTY_CHOICES:
+                yield f"{group}={_EMPTY_CHOICES[group]}"
+            else:
+                yield format_override(prefix, old)
         return
     new = new if isinstance(new, Mapping) else {}
     name, file = _find_choice(group, old, choices.get(group))
@@ -88,34 +87,35 @@ def _advise_group(
     if sets_choice:
         yield f"{group}={name}"
         defaults = _find_choice(group, new, None)[1]
-        given = (
+        overridden = (
             key for key in new if key in defaults and new[key] != defaults[key] and not _is_interpolation(defaults[key])
         )
-        dropped += [f"{prefix}.{key}" for key in given if key not in old and not isinstance(new[key], Mapping)]
+        dropped += [f"{prefix}.{key}" for key in overridden if key not in old and not isinstance(new[key], Mapping)]
     inner = file.get("defaults", {})
     for key in inner.keys() & old.keys():
         if old[key] is not None:
             is_default = (
                 isinstance(old[key], Mapping) and _find_choice(f"{group}/{key}", old[key], None)[0] == inner[key]
             )
-            former = _load_file(f"{group}/{key}", inner[key]) if sets_choice and is_default else new.get(key)
-            if isinstance(former, Mapping):
-                former = {k: v for k, v in former.items() if k != "defaults"}
+            inner_node = _load_file(f"{group}/{key}", inner[key]) if sets_choice and is_default else new.get(key)
+            if isinstance(inner_node, Mapping):
+                inner_node = {k: v for k, v in inner_node.items() if k != "defaults"}
             yield from _advise_group(
-                f"{group}/{key}", old[key], former, root, choices, dropped, sets_choice and not is_default
+                f"{group}/{key}", old[key], inner_node, root, choices, dropped, sets_choice and not is_default
             )
+    # Copies of another group, such as algorithm.compressor, follow the overrides of that group.
     copies = [key for key in old if key in GROUPS and (_is_interpolation(file.get(key)) or old[key] == root.get(key))]
     copies += [key for key, value in file.items() if _is_interpolation(value) and value[2:-1] in GROUPS]
     left_out = {*inner, *copies, "defaults", "device", "secret", "_file_", "_digest_"}
-    wanted, present, defaults = (
+    wanted, current, defaults = (
         flatten_config({key: value for key, value in node.items() if key not in left_out}) for node in (old, new, file)
     )
-    base = defaults if sets_choice else present
+    base = defaults if sets_choice else current
     for key, value in wanted.items():
         default: Any = defaults.get(key)
         follows_root = _is_interpolation(default) and default[2:-1] in root and root[default[2:-1]] == value
         is_changed = (
-            key not in base or base[key] != value or (key in present and not is_other_choice and present[key] != value)
+            key not in base or base[key] != value or (key in current and not is_other_choice and current[key] != value)
         )
         if is_changed and not follows_root and not (sets_choice and "_file_" in old and key.startswith("_")):
             force_add = "" if key in base or "_file_" in old else "++"

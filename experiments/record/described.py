@@ -17,7 +17,7 @@ import graphs
 def describe_object(value: Any) -> Any:
     """Describe an object as plain data, like a config node: its class and its options. Large contents are replaced by a hash.
 
-    Different objects get different descriptions, except that only the class is kept of an unsupported type.
+    Different objects get different descriptions, except that an object of an unsupported type is described only by its class.
 
     >>> import gossip
     >>> config = describe_object(gossip.DPSGD())
@@ -29,8 +29,9 @@ def describe_object(value: Any) -> Any:
     if value is None or isinstance(value, str | bool | int | float):
         return value
     if isinstance(value, partial):
-        given = {"_args_": describe_object(value.args)} if value.args else {}
-        return {"_target_": _find_import_path(value.func), "_partial_": True} | given | describe_object(value.keywords)
+        positional = {"_args_": describe_object(value.args)} if value.args else {}
+        node = {"_target_": _find_import_path(value.func), "_partial_": True}
+        return node | positional | describe_object(value.keywords)
     if isinstance(value, Mapping):
         return {str(k): describe_object(v) for k, v in value.items()}
     if isinstance(value, graphs.Topology):

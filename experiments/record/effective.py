@@ -9,7 +9,7 @@ from experiments.record.user_code import is_user_code
 
 IDENTITY = {"_target_": "gossip.Identity"}
 GRAPH = ("topology", "weights", "schedule")
-OWN_MIXING = "own_mixing"  # in a header: the algorithm chooses its own W, which its config does not tell
+OWN_MIXING = "own_mixing"  # a header flag: the algorithm does not use the graph, which its config cannot show
 
 
 def with_own_mixing(config: Mapping[str, Any], header: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -21,7 +21,7 @@ def drop_unused_parts(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a config without the graph or the compressor if its run does not use them.
 
     Topology, weights and schedule are None for a method without a graph. A schedule that has its own graphs takes the place of
-    the topology, and an unused compressor becomes the identity. Keys that follow from a budget have their formulas.
+    the topology, and an unused compressor becomes the identity. Values derived from a budget are replaced by their formulas.
 
     >>> ring, one_peer = {"_target_": "graphs.ring"}, {"_target_": "graphs.one_peer_exponential"}
     >>> config = {"algorithm": {"_target_": "gossip.DPSGD"}, "topology": ring, "weights": ring, "schedule": one_peer}
@@ -96,7 +96,7 @@ def uses_graph(config: Mapping[str, Any]) -> bool:
     gossips_too = algorithm.get("by") in ("neighbours", "graph") or algorithm.get("period", 1) != 1
     if isinstance(cost := config.get("cost"), Mapping) and cost.get("average") == "graph":
         return True
-    # The config must tell, as records are read without importing torch.
+    # This is decided from the config alone, because records are read without importing torch.
     reaches_all = "by" in algorithm or class_of(algorithm) in AVERAGED_ALL_WITHOUT_BY
     return is_user_code(algorithm) or not reaches_all or gossips_too
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, BinaryIO
 
-MAX_DEPTH = 40  # of nested objects and lists
+MAX_DEPTH = 40  # the deepest allowed nesting of objects and lists
 MAX_INTEGER = 2**63  # the largest magnitude of an integer in JSON
 
 

@@ -80,7 +80,7 @@ def find_origin(config: Config) -> Origin:
 
 
 def read_origin(header: Mapping[str, Any]) -> Origin:
-    """Return the data digests and library revisions in a record's header. Before format 5, there are none and revision 0."""
+    """Return the data digests and revisions in a record's header. Headers before format 5 have no digests, and revision 0."""
     return Origin(header.get("files", {}), header.get("revisions", [0]))
 
 
@@ -102,7 +102,7 @@ def compute_identity(config: Config, origin: Origin | None = None, seeds: bool =
     counted = _without_newer_keys(extract_setting(replace_options(config, origin.files), seeds))
     clock = counted.get("clock")
     if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
-        del clock["reweight"]  # a newer key, too, except under the live clock
+        del clock["reweight"]  # added later, like `NEWER_KEYS`, except under the live clock
     for correction in find_corrections(config):
         if correction.is_in(origin.revisions):
             counted[correction.subject] = "corrected" if correction.revision <= min(origin.revisions) else "in part"
@@ -110,6 +110,7 @@ def compute_identity(config: Config, origin: Origin | None = None, seeds: bool =
 
 
 def _without_newer_keys(node: Config, path: str = "") -> dict[str, Any]:
+    """Return a copy of a config without the `NEWER_KEYS` and `NEWER_OPTIONS` that have their default values."""
     newer = [(key, default) for key, (default, classes) in NEWER_OPTIONS.items() if class_of(node) in classes]
     return {
         key: _without_newer_keys(value, f"{path}{key}.") if isinstance(value, Mapping) else value

@@ -49,8 +49,8 @@ def personal_metric(names: Collection[str], kinds: Sequence[str] = (OWN_TEST, ""
     'eval/mean/local_accuracy'
     """
     for kind in kinds:
-        if found := [name for name in names if name.startswith(f"eval/mean/{kind}")]:
-            return next(filter(higher_is_better, found), found[0])
+        if matches := [name for name in names if name.startswith(f"eval/mean/{kind}")]:
+            return next(filter(higher_is_better, matches), matches[0])
     return ""
 
 
@@ -83,11 +83,11 @@ def format_title(key: str) -> str:
     """
     units = {"bits": "bits sent per worker", "megabytes": "MB sent per worker"}
     units |= {"seconds": "seconds of training", "simulated": "simulated seconds", "tokens": "tokens of all workers"}
-    if found := re.fullmatch(r"eval/(average|mean|worst|best|std)/(.+)", key):
-        name = re.sub("^val_", "validation ", found[2]).replace("/", " ")
+    if match := re.fullmatch(r"eval/(average|mean|worst|best|std)/(.+)", key):
+        name = re.sub("^val_", "validation ", match[2]).replace("/", " ")
         forms = {"average": f"{name} of the averaged model", "mean": f"mean {name} of the workers"}
         forms["std"] = f"standard deviation of {name} over the workers"
-        return forms.get(found[1], f"{name} of the {found[1]} worker")
+        return forms.get(match[1], f"{name} of the {match[1]} worker")
     return units.get(key, key.removeprefix("eval/").replace("/", " "))
 
 

@@ -1,4 +1,4 @@
-"""A lock that allows one writer per folder. The lock file names its process, and is released even if that process is killed."""
+"""A lock that allows one writer per folder. It names the process that holds it, and is released even if that is killed."""
 
 import contextlib
 import logging

@@ -282,8 +282,8 @@ def measure_models(
         averaged_buffers = average_buffers(task, average[0], local_workers, net, [pooled] * len(x))
         has_trained = buffers.trainers is None  # otherwise the models were passed on without their buffers
         worker_buffers = [
-            kept if counts and has_trained else averaged_buffers
-            for kept, counts in zip(worker_buffers, counted.tolist())
+            local_buffers if is_counted and has_trained else averaged_buffers
+            for local_buffers, is_counted in zip(worker_buffers, counted.tolist())
         ]
     else:
         averaged_buffers = average_buffers(task, average[0], local_workers, net)
@@ -391,9 +391,9 @@ def _build_evaluation(
     )
     if individually and len(squared) <= MAX_WORKERS:
         each: dict[str, Sequence[float]] = {"workers": list(workers or range(len(squared)))}
-        metrics.each = (
-            each | {name: values.tolist() for name, values in per_worker.items()} | {"distance": squared.tolist()}
-        )
+        each |= {name: values.tolist() for name, values in per_worker.items()}
+        each["distance"] = squared.tolist()
+        metrics.each = each
     metrics["consensus/norm"] = norm
     return metrics
 

@@ -29,7 +29,7 @@ def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
 
 
 def make_group_name(config: Mapping[str, Any], origin: Origin | None = None) -> str:
-    """Return a group name that only runs which differ in nothing but their seed share, so that W&B can average them.
+    """Return the name of a run's W&B group. Runs share it only if they differ just in their seed, so W&B can average them.
 
     It depends only on the run's identity, so runs of different commands can share it. `origin` defaults to that of a new run.
 

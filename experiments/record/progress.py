@@ -31,9 +31,9 @@ class Progress:
     folder: Path
     status: str
     planned: int | None
-    metrics: dict[str, float]  # of its last evaluation
+    metrics: dict[str, float]  # the last evaluation
     overrides: tuple[str, ...]
-    begun: float
+    begun: float  # the start time, in seconds since the epoch
     ended: float  # for an unfinished run, the time of its last evaluation
     reason: str = ""
     personalized: bool = field(default=False, kw_only=True)

@@ -32,7 +32,9 @@ FREE_ON_RESUME = {
 
 
 def encode(value: Any) -> Any:
-    """Convert `value` to JSON types. Tensors and arrays become numbers or lists; NaN, infinities and other objects strings.
+    """Convert `value` to JSON types.
+
+    Tensors and arrays become numbers or lists. NaN, infinities and all other objects become strings.
 
     >>> encode({"loss": float("nan"), "bits": 3, "worst": (float("-inf"), None)})
     {'loss': 'NaN', 'bits': 3, 'worst': ['-Infinity', None]}
@@ -136,7 +138,7 @@ def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> N
     """
     from gossip.checkpoint.schema import CheckpointError  # here, as it imports torch, which --help does not need
 
-    if "workers" in table and table.get("migrated_from") != 1:  # the command of that version took these files
+    if "workers" in table and table.get("migrated_from") != 1:  # the command accepted such files at version 1
         raise CheckpointError(
             f"The checkpoint in {config['resume']} was written by gossip.save. The command resumes only its own runs. "
             "Load it with gossip.load in its training loop, or extract its model with `gossip-sgd export`."
@@ -172,7 +174,7 @@ def format_override(key: str, value: Any) -> str:
     plain = isinstance(value, str) and re.fullmatch(r"[\w./-]+", value, re.ASCII)
     if isinstance(value, str) and not plain:
         # Unlike JSON, Hydra takes a backslash for an escape only before a quote.
-        escaped = re.sub(r'(\\*)("|\Z)', lambda found: 2 * found[1] + ('\\"' if found[2] else ""), value)
+        escaped = re.sub(r'(\\*)("|\Z)', lambda match: 2 * match[1] + ('\\"' if match[2] else ""), value)
         return f'{key}="{escaped}"'
     return f"{key}={value if plain else json.dumps(value, ensure_ascii=False, default=_numpy_to_python)}"
 

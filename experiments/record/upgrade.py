@@ -35,7 +35,7 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
     if not {"algorithm", "task", "launch"} <= root.keys():  # not a config of `experiments.train`
         return root
     if isinstance(root["algorithm"], dict) and root["algorithm"].get("secret"):
-        root["algorithm"]["secret"] = True  # the number itself was once recorded
+        root["algorithm"]["secret"] = True  # older records stored the secret itself
     if pooled_batchnorm(root) and may_have_batchnorm(root):
         root["batchnorm"] = "pool"
     if is_hf_task(root):
@@ -45,7 +45,7 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
     _add_defaults(root, _load_file("", "train"), "", choices or {}, added)
     for node, key in added:
         node[key] = _resolve_references(node[key], root)
-        if node is root["algorithm"] and key == "compressor":  # it used none before it had this option
+        if node is root["algorithm"] and key == "compressor":  # older runs did not compress
             node[key] = dict(IDENTITY)
     return _rename_targets(root)  # a copy in which no two keys share a node
 
@@ -81,7 +81,7 @@ def is_walk(algorithm: Any) -> bool:
 
 
 def may_have_batchnorm(config: Mapping[str, Any]) -> bool:
-    """Return True unless the config shows that its model has no running statistics. For third-party models, it rarely does.
+    """Return whether the config's model may have BatchNorm statistics. Most third-party models cannot be ruled out.
 
     >>> mlp, resnet = {"_target_": "experiments.data.models.mlp"}, {"_target_": "experiments.data.models.resnet", "norm": "batch"}
     >>> [may_have_batchnorm({"task": {"model": model}}) for model in (mlp, resnet, "mine.py:Net")]

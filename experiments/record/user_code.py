@@ -12,7 +12,7 @@ from experiments.deprecated import ROOT
 LIBRARIES = ("graphs", "gossip", "experiments", "torch")
 PYTHON_FILE = re.compile(r"(.+\.py)(:\w+)?")
 _NO_CODE = re.compile(r"\w*|(torchvision|timm|transformers):.+")  # such as kind=auto and task.model=timm:resnet18
-_FILE_TASK = "experiments.data.tasks.own.python"  # which runs a file, whatever its path looks like
+_FILE_TASK = "experiments.data.tasks.own.python"  # this task runs a file, even one without .py
 
 
 def is_user_code(part: str | Mapping[str, Any]) -> bool:

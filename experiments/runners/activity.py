@@ -31,7 +31,7 @@ class Pace:
     differ only in their seeds.
 
     Args:
-        algorithm: None if all workers step.
+        algorithm: the algorithm of the dry run, or None if no worker is ever idle.
 
     >>> import graphs
     >>> from types import SimpleNamespace

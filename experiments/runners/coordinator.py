@@ -57,7 +57,7 @@ from gossip.faults import remaining_subgraph
 from gossip.network.transports.addresses import listen_at
 
 log = logging.getLogger(__name__)
-SPOOL = "snapshots.tmp"  # in the run's folder
+SPOOL = "snapshots.tmp"  # the subfolder of the run in which snapshots wait
 POLL_SECONDS = 0.05  # the time between two checks for SIGTERM
 EVALUATE_AFTER_STOP = 10.0  # seconds for which evaluations continue after SIGTERM or a failure; torchrun allows 30
 RECEIVE_AFTER_FAILURE = 1.0  # seconds to wait for snapshots in flight

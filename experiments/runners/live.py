@@ -146,9 +146,8 @@ def train_worker(
         restarts=restarts,
         returning=frozenset(kill.worker for kill in faults.kills if kill.back is not None),
         timeout=config["launch"]["timeout"],
-        answers=bool(
-            restarts
-        ),  # a worker that was not restarted first loads its checkpoint or reports its initial model
+        # Unless it was restarted, a worker loads its checkpoint or reports its initial model before it answers neighbours.
+        answers=bool(restarts),
         common_start=not is_independent(config),
         incidents=partial(uplink.incidents, config["n"]) if supervised is None else supervised.incidents,
         nonfinite=config["nonfinite"],

@@ -109,7 +109,7 @@ class MemberRun(FaultyRun):
 
     def change_members(self, dying: list[int], returning: list[int]) -> bool:
         # Nobody dies or disconnects before all have arrived here, or a worker that is behind would lose an exchange. The barrier
-        # itself may fail, as the first to pass it do just that.
+        # itself may fail, because the first workers to pass it die or disconnect at once.
         with contextlib.suppress(gossip.PeerError):
             self.retire(dying)
             _ = self.simulated  # reads the meters of all workers

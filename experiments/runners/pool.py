@@ -165,7 +165,7 @@ class Pool:
         self._pending: deque[int] = deque()
         self._alone: set[int] = set()
         self._errors: dict[int, BaseException] = {}
-        self._warned: dict[str, int] = {}  # a warning → the slot that has given it first
+        self._warned: dict[str, int] = {}  # a warning → the slot that printed it first
         self._start_worker()
 
     def __enter__(self) -> "Pool":
@@ -315,6 +315,7 @@ class Pool:
             yield job, Death(worker.process.exitcode)
 
     def _watch_memory(self) -> None:
+        """Record the jobs' memory use. If memory is short, stop the idle processes, or else requeue the newest job."""
         sizes = {worker: worker.measure_memory() for worker in self._workers}
         for job, worker in self._list_busy():
             self._admission.observe(self._loads[job], sizes[worker])
@@ -327,7 +328,7 @@ class Pool:
             job, youngest = busy[-1]
             youngest.process.kill()
             self._end_workers([youngest])
-            self._requeue_alone(job, "was ended, as memory ran short")
+            self._requeue_alone(job, "was killed because memory ran short")
 
     def _requeue_alone(self, job: int, reason: str) -> None:
         say(f"note: a job {reason}. It will run again, alone")

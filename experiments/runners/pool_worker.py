@@ -2,7 +2,7 @@
 
 | kind | item |
 |---|---|
-| stage | how far the job has come |
+| stage | the `Stage` that the job has reached |
 | text | complete lines for the standard error stream |
 | result, error | the job's value; its exception |
 
@@ -105,7 +105,7 @@ def serve(
 
 
 def _run_interpreter_shutdown() -> None:
-    """Join threads, run exit handlers and flush files, which multiprocessing skips by exiting through `os._exit`."""
+    """Join threads, run exit handlers, and flush or close files. multiprocessing skips this by calling `os._exit`."""
     for module, name in ((threading, "_shutdown"), (atexit, "_run_exitfuncs")):  # Python has no public way
         if step := getattr(module, name, None):
             step()

@@ -76,7 +76,7 @@ def _build_scheduler(config: RunConfig, task: Task, pace: Pace) -> Callable[...,
     if not (warmup := count_warmup_steps(config, task, pace.stretch)):
         return scheduler
     steps = round_up_steps(warmup)
-    if is_cosine:  # it starts at its peak after the warm-up, and still ends with the run
+    if is_cosine:  # the cosine starts at its peak after the warm-up, and still ends with the run
         scheduler = partial(scheduler, T_max=max(1, scheduler.keywords["T_max"] - steps))
     return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=is_cosine)
 

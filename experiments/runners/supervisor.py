@@ -1,4 +1,4 @@
-"""Fault injection in real processes: the worker's side (`SupervisedWorker`) and the launcher's side (`Supervisor`).
+"""Injects faults and detects dead processes, in the worker (`SupervisedWorker`) and in the launcher (`Supervisor`).
 
 A worker writes to the launcher through its pipe. The launcher answers through files in a shared folder, which any thread of
 any worker can poll without blocking, and which a restarted worker finds too: `incidents.json` lists who has died or was
@@ -78,7 +78,7 @@ class Supervisor:
 
     Args:
         faults: the run's faults. Those scheduled in seconds are injected here.
-        folder: shared with the workers.
+        folder: a folder that is shared with the workers.
         start: starts a process for (worker, restarts).
         on_loss: called with each worker that has died.
         timeout: the seconds after which a process that was stopped from outside is killed.

@@ -115,8 +115,8 @@ def train(
     """Run all rounds of a config.
 
     Args:
-        emit: receives the metrics and axes of each evaluation, at rank 0 only. In a run with faults, it also receives {"event":
-            text} for each failed worker.
+        emit: receives the metrics and axes of each evaluation, at rank 0 only. In a run with faults, it also receives
+            {"event": text} for each failed worker.
         placement, transport: the local workers, and the connection to the other processes. None if all workers are local.
         folder: where checkpoints are written.
         keep: if True, rank 0 returns the trajectory (evaluations, n, d) of all models. An integer k keeps the last k evaluations.

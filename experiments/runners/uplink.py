@@ -69,7 +69,7 @@ class Uplink:
         self._connection.start()
 
     def await_checkpoint(self) -> tuple[dict[str, Any], list[int]] | None:
-        """Wait for the coordinator's welcome. Return this worker's checkpoint and all saved step counts, or None if none came."""
+        """Wait for the coordinator's welcome. In a resumed run, return this worker's checkpoint and all saved step counts."""
         self._wait_until(lambda: self._welcome is not None)
         assert self._welcome is not None
         if self._checkpoint is None:
@@ -98,7 +98,10 @@ class Uplink:
         self._connection.send({"kind": "return", "round": round, "first_snapshot": first_snapshot})
 
     def send_snapshot(self, rounds: list[int], x: Tensor, buffers: Any, stats: WorkerStats) -> None:
-        """Queue a model for the evaluations at `rounds`. If the send queue is full, ask the coordinator to skip them instead."""
+        """Queue a model for the evaluations at `rounds`. If the send queue is full, ask the coordinator to skip them instead.
+
+        The final snapshot is never skipped.
+        """
         queued = self._connection.queued_bytes
         is_final = stats.report is not None
         if queued and queued + x.nbytes > MAX_QUEUED_BYTES and not is_final:
