@@ -194,9 +194,8 @@ def _find_previous_fit(
     if previous.get("budget") != str(budget):
         return None, None
     config = scalable.resolve(previous["rounds"])
-    changed = {key for key in find_differences(previous, config) if FREE_ON_RESUME.isdisjoint(key.split("."))} - {
-        "code"
-    }
+    changed = {key for key in find_differences(previous, config) if FREE_ON_RESUME.isdisjoint(key.split("."))}
+    changed.discard("code")
     if config["algorithm"].get("gamma") == "auto":
         changed.discard("algorithm.gamma")
     if changed:

@@ -30,7 +30,7 @@ from experiments.record.settings import flatten_config
 from experiments.runners import signals
 from experiments.runners.outcome import WorkerError, under_torchrun
 
-# Under torchrun, for all ranks but 0: no folder and no log from Hydra.
+# Under torchrun, these stop Hydra from creating a folder and a log on every rank except 0.
 OTHER_RANK_OVERRIDES = [
     "hydra.output_subdir=null",
     "hydra/job_logging=none",
@@ -312,8 +312,11 @@ def explain_hydra_error(error: Exception) -> str:
         names = {path.rpartition(".")[2]: path for path in options if "._" not in f".{path}"}
         similar = difflib.get_close_matches(str(cause.key), names, 1)
         group = str(cause.full_key).removesuffix(str(cause.key))
-        remedy = f"Did you mean {group}{names[similar[0]]}?" if similar else f"Choose from {', '.join(names.values())}."
-        if not names:
+        if similar:
+            remedy = f"Did you mean {group}{names[similar[0]]}?"
+        elif names:
+            remedy = f"Choose from {', '.join(names.values())}."
+        else:
             remedy = (
                 f"The config file of this {group.rstrip('.')} lists no options. "
                 f"If its class has this field, write ++{override}."

@@ -21,7 +21,7 @@ from experiments.record.data_files import digest_files
 from experiments.record.files import parse_json_object, read_regular_file
 from experiments.record.identity import get_option, read_origin, replace_options
 
-MOVED = "moved."  # prefix of folders between their old and their new number
+MOVED = "moved."  # the prefix of a job folder's temporary name during renumbering
 # Versions 0.2.0 and 0.3.0 asked for these to continue an earlier sweep, which now continues with or without them.
 FORMER_DEFAULTS = {"schedule.seed=0", "compressor=identity"}
 
@@ -82,11 +82,10 @@ def _cartesian_product(overrides: Sequence[str], loader: ConfigLoader | None) ->
     alternatives: dict[str, list[str]] = {}
     try:
         for override in OverridesParser.create(loader).parse_overrides(list(overrides)):
-            values = (
-                override.sweep_string_iterator()
-                if override.is_sweep_override()
-                else [override.get_value_element_as_str()]
-            )
+            if override.is_sweep_override():
+                values = override.sweep_string_iterator()
+            else:
+                values = [override.get_value_element_as_str()]
             alternatives[override.get_key_element()] = [f"{override.get_key_element()}={value}" for value in values]
     except HydraException:
         return []
@@ -113,13 +112,10 @@ def find_moved_files(folder: Path, overrides: Sequence[str], loader: ConfigLoade
             header = records.read_header(job)
             for old in sorted((_read_overrides(job) or frozenset()) - checked):
                 checked.add(old)
-                new = (
-                    override
-                    for override in current_overrides
-                    if _get_key(override) == _get_key(old) and _names_same_data(override, header)
-                )
-                if (override := next(new, None)) is not None:
-                    moved[old] = override
+                for override in current_overrides:
+                    if _get_key(override) == _get_key(old) and _names_same_data(override, header):
+                        moved[old] = override
+                        break
     return moved
 
 
@@ -187,7 +183,7 @@ def find_jobs(folder: Path, overrides: Sequence[str], loader: ConfigLoader | Non
         return numbers
 
     exact = {job_overrides: number for number, job_overrides in enumerate(all_jobs)}
-    found = {}
+    job_numbers = {}
     moved = find_moved_files(folder, overrides, loader)
     for path in folder.iterdir():
         if not path.name.removeprefix(MOVED).isdecimal() or path.is_symlink():
@@ -200,8 +196,8 @@ def find_jobs(folder: Path, overrides: Sequence[str], loader: ConfigLoader | Non
         if number is None:
             number = numbers_by(frozenset(map(_get_key, job_overrides))).get(job_overrides)
         if number is not None:
-            found[path] = number
-    return found
+            job_numbers[path] = number
+    return job_numbers
 
 
 def renumber_jobs(folder: Path, overrides: Sequence[str], loader: ConfigLoader | None = None) -> None:
@@ -224,7 +220,7 @@ def renumber_jobs(folder: Path, overrides: Sequence[str], loader: ConfigLoader |
 
 
 def _read_overrides(job: Path) -> frozenset[str] | None:
-    """Read a job's overrides from run.json, or from Hydra's files, which are written earlier. Return None if neither exists."""
+    """Read a job's overrides from run.json, or from Hydra's files, which are written earlier. Return None if both fail."""
     limit = records.MAX_BYTES[records.RUN]
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
         return _identify_job(parse_json_object(read_regular_file(job / records.RUN, limit))["overrides"])

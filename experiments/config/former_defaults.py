@@ -23,8 +23,8 @@ from experiments.record.upgrade import (
 from experiments.run_config import RunConfig
 
 StoredConfig = Mapping[str, Any]
-DEFAULT_ROUNDS = 300  # of train.yaml
-HF_DEFAULTS = {"test_rows": "spread", "unlabelled": "auto"}  # of the function `hf`
+DEFAULT_ROUNDS = 300  # as in train.yaml
+HF_DEFAULTS = {"test_rows": "spread", "unlabelled": "auto"}  # the current defaults of the function `hf`
 STRETCHED = "stretched_schedule"  # a budget stretched the warm-up and the stages, even if no length was given
 
 
@@ -156,9 +156,9 @@ def keep_idle_counts(
 
     Call this before resolving the config, because the run's length depends on it.
     """
-    if "count_idle" not in config or any(
-        override.lstrip("+").partition("=")[0] == "count_idle" for override in overrides
-    ):
+    if "count_idle" not in config:
+        return
+    if any(override.lstrip("+").partition("=")[0] == "count_idle" for override in overrides):
         return
     if any(map(counted_idle_workers, read_stored())):
         with flag_override(config, "readonly", False):
@@ -187,9 +187,9 @@ def restore_defaults(config: RunConfig, names: Iterable[str], overrides: Iterabl
     >>> [restore_defaults(config, ["schedule_seed_0"], words)["schedule"]["seed"] for words in ([], ["schedule.seed=3"])]
     [0, 3]
     """
-    given = {override.lstrip("+~").partition("=")[0] for override in overrides}
-    given |= {key.partition(".")[0] for key in given}
+    overridden = {override.lstrip("+~").partition("=")[0] for override in overrides}
+    overridden |= {key.partition(".")[0] for key in overridden}
     for name in names:
-        if given.isdisjoint(FORMER_DEFAULTS[name].options):
+        if overridden.isdisjoint(FORMER_DEFAULTS[name].options):
             config = FORMER_DEFAULTS[name].restore(config)
     return config.copy()

@@ -16,28 +16,28 @@ def find_grids(config: DictConfig, overrides: Sequence[str], loader: Any) -> lis
 
     Keys that the command line sets are omitted. `loader` is a `Composer`.
     """
-    given = _list_overrides(config)
-    given_keys = {_get_key(override) for override in given}
+    command_overrides = _list_overrides(config)
+    command_keys = {_get_key(override) for override in command_overrides}
     shared = _read_params(config)
     pending = list(overrides)
-    seen = set(given)  # Hydra has applied the single choices of the command line
-    found = []
+    seen = set(command_overrides)  # Hydra has applied the single choices of the command line
+    entries = []
     while pending:
         for (choice,) in extending.overrides_of_jobs([pending.pop(0)], loader):
             if choice in seen:
                 continue
             seen.add(choice)
             for key, values in loader.read_grid(config, choice).items():
-                if _get_key(key) not in given_keys and shared.get(key) != values:
-                    found.append(f"{choice} -> {key}={values}")
+                if _get_key(key) not in command_keys and shared.get(key) != values:
+                    entries.append(f"{choice} -> {key}={values}")
                     pending.append(f"{key}={values}")
-    return found
+    return entries
 
 
 def describe_unused_grid(config: DictConfig, ignored: Sequence[str] = ()) -> str:
     """Format a config's grid as overrides, without the keys that the command line sets or that are in `ignored`."""
-    given = {_get_key(override) for override in (*_list_overrides(config), *ignored)}
-    return " ".join(f"{key}={values}" for key, values in _read_params(config).items() if _get_key(key) not in given)
+    omitted = {_get_key(override) for override in (*_list_overrides(config), *ignored)}
+    return " ".join(f"{key}={values}" for key, values in _read_params(config).items() if _get_key(key) not in omitted)
 
 
 def _read_params(config: DictConfig) -> dict[str, Any]:

@@ -31,7 +31,7 @@ from experiments.runners import pool
 from experiments.runners.admission import Load
 
 _BASIC = f"{BasicLauncher.__module__}.{BasicLauncher.__name__}"
-# What the first job of each process would import, without and with W&B. One that is not installed is skipped.
+# Modules that the first job of each process would otherwise have to import. Those that are not installed are skipped.
 _PRELOADED = ["experiments.jobs.job", "torch._dynamo", "scipy.sparse.csgraph"]
 _PRELOADED_FOR_WANDB = ["wandb", "requests", "pandas"]
 # The keys that decide how much memory a job takes.
@@ -75,8 +75,11 @@ def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack
         return False
     if _is_pool_requested(config) or not _find_code_of_job(config):
         uses_wandb = tracking.choose_mode(OmegaConf.select(config, "track", throw_on_resolution_failure=False))
+        modules = list(_PRELOADED)
+        if uses_wandb:
+            modules += _PRELOADED_FOR_WANDB
         with contextlib.suppress(OSError):  # the pool tries again, and reports it
-            pool.start_context([*_PRELOADED, *(_PRELOADED_FOR_WANDB if uses_wandb else [])])  # imports meanwhile
+            pool.start_context(modules)  # started early, so that the imports run in the background
     processes.callback(pool.end_fork_server)
     classes = Plugins.instance().class_name_to_class
     processes.callback(classes.update, {_BASIC: BasicLauncher})
@@ -96,7 +99,7 @@ class PoolLauncher(BasicLauncher):
     hydra_context: Any
     task_function: Any
     workers: pool.Pool | None = None
-    is_serial = False  # for the rest of the sweep
+    is_serial = False  # once set, the remaining jobs run sequentially
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
         """Run a batch of jobs, and return their results in job order."""

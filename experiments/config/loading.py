@@ -29,7 +29,8 @@ class Loader(ConfigLoaderImpl):
             config_search_path.prepend("gossip", f"file://{CONF}", SearchPathQuery(provider="schema"))
         super().__init__(config_search_path)
         self.repository: Any = own_configs.Repository(config_search_path)
-        self._own_files: dict[str, Any] = {}  # of the latest composition: name → content, at its place in the config
+        # The user's files in the latest composition: name → content, nested as in the composed config.
+        self._own_files: dict[str, Any] = {}
         self._latest_file = ""
 
     def load_configuration(
@@ -95,7 +96,9 @@ class Loader(ConfigLoaderImpl):
                 "refers. To apply them at the top level, begin the file with the line '# @package _global_'."
             )
         matching = [override for override in overrides if override.lstrip("+").startswith((f"{name}=", f"{name}."))]
-        place = f"In {files[-1]}" if files else " ".join(matching) or name
+        place = " ".join(matching) or name
+        if files:
+            place = f"In {files[-1]}"
         remedy = (
             schema.suggest_key(name, CONF) or f"A custom key must be referenced by another key, as in n=${{{name}}}."
         )

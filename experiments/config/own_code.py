@@ -59,14 +59,14 @@ def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
     The files that these import are omitted, because they may contain passwords.
     """
     named = {module.file for name in list_code_names(config) for module in _named_modules(name)}
-    kept = {}
+    sources = {}
     remaining = LONGEST_RECORDED
     for file, text in _collect_sources(config).items():
         if file in named and len(text) <= remaining:
             path = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
-            kept[str(path)] = text
+            sources[str(path)] = text
             remaining -= len(text)
-    return kept
+    return sources
 
 
 def _collect_sources(config: Mapping[str, Any]) -> dict[Path, str]:
@@ -98,7 +98,9 @@ def _named_modules(name: str) -> list[_Module]:
         return []
     if spec is None:
         return []
-    places = spec.submodule_search_locations or [spec.origin] * spec.has_location
+    places = spec.submodule_search_locations or []
+    if not places and spec.has_location:  # a single module, not a package
+        places = [spec.origin]
     roots = [Path(place).parent.resolve() for place in places if place]
     return [module for root in roots if not _is_installed(root) for module in _find_modules(parts, root)]
 
@@ -123,12 +125,15 @@ def _imported_modules(module: _Module, text: str) -> list[_Module]:
     if module.file.stem != "__init__":
         package.pop()
     roots = [root for root in dict.fromkeys((module.root, Path.cwd())) if not _is_installed(root)]
-    found = []
+    imported = []
     for level, name in _parse_imports(text):
         parent = package[: len(package) - level + 1] if level else []
         parts = [*parent, *name.split(".")]
-        found += next(filter(None, (_find_modules(parts, root) for root in roots)), [])
-    return found
+        for root in roots:
+            if modules := _find_modules(parts, root):
+                imported += modules
+                break
+    return imported
 
 
 @lru_cache(1024)
@@ -138,13 +143,13 @@ def _parse_imports(text: str) -> list[tuple[int, str]]:
         nodes = list(ast.walk(ast.parse(text)))
     except (SyntaxError, ValueError):  # reported when the file is run
         return []
-    found = []
+    imports = []
     for node in nodes:
         if isinstance(node, ast.Import):
-            found += [(0, alias.name) for alias in node.names]
+            imports += [(0, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            found += [(node.level, f"{node.module or ''}.{alias.name}".lstrip(".")) for alias in node.names]
-    return found
+            imports += [(node.level, f"{node.module or ''}.{alias.name}".lstrip(".")) for alias in node.names]
+    return imports
 
 
 def _read_source(module: _Module) -> str:

@@ -102,7 +102,10 @@ def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def list_options(group: str) -> set[str]:
-    """Return the option names of a group's registered FILE.py:NAME choices. Launchers pass these on to their processes."""
+    """Return the option names of a group's registered FILE.py:NAME choices.
+
+    They are read from Hydra's config store, because launchers pass the store on to their processes.
+    """
 
     def keys(entry: Any) -> set[str]:
         if isinstance(entry, dict):

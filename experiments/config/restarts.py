@@ -59,7 +59,6 @@ def _find_note_file(arguments: Sequence[str]) -> Path | None:
     error_file = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", ""))
     if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") == "0" or len(error_file.parents) < 4:
         return None
-    command = hashlib.blake2b(
-        repr([argument for argument in arguments if not argument.startswith("hydra")]).encode(), digest_size=8
-    ).hexdigest()
-    return error_file.parents[2] / f"gossip-{command}-{error_file.parent.name}"
+    command = [argument for argument in arguments if not argument.startswith("hydra")]
+    digest = hashlib.blake2b(repr(command).encode(), digest_size=8).hexdigest()
+    return error_file.parents[2] / f"gossip-{digest}-{error_file.parent.name}"

@@ -26,6 +26,7 @@ from gossip import CheckpointError
 from gossip.checkpoint import read as read_checkpoint
 
 log = logging.getLogger(__name__)
+# These cannot change on resuming, because the checkpoint stores them with the optimizer's state.
 OPTIMIZER_KEYS = {
     "optimizer",
     "scheduler",
@@ -37,7 +38,7 @@ OPTIMIZER_KEYS = {
     "decay_norms",
     "decay_biases",
     "decay_also",
-}  # must not change
+}
 
 
 def find_source_folder(config: RunConfig) -> Path | None:
@@ -127,7 +128,11 @@ def read_former_evaluations(
 
 @contextlib.contextmanager
 def _suggest_overrides_on_error(config: RunConfig, folder: Path, record: records.Run | None) -> Iterator[None]:
-    """Rewrite errors that ask for the resumed run's options, so that they list the overrides to pass."""
+    """Rewrite errors that ask for the resumed run's options, so that they list the overrides to pass.
+
+    Such errors are recognized by their text: the remedy begins with "Resume with", "Resume it" or "Give the same". They come from
+    this module, `gossip.checkpoint`, `gossip.clocks`, `experiments.runners` and `experiments.record.settings`.
+    """
     try:
         yield
     except (ValueError, FileNotFoundError) as error:
@@ -190,7 +195,8 @@ def list_revisions(config: RunConfig) -> list[int]:
 def continue_job(config: RunConfig, folder: Path, overrides: Iterable[str] = ()) -> RunConfig | None:
     """Return the config that continues or restarts a job of a repeated sweep, or None if the job has finished.
 
-    Raises SystemExit if the folder holds a run with another config. That ends the sweep, which would leave jobs without a record.
+    Raises SystemExit if the folder holds a run with another config. This ends the whole sweep, since jobs would otherwise be
+    left without a record.
     """
     record = records.read(folder)
     if not record.header:  # killed before its first line was complete
@@ -200,7 +206,7 @@ def continue_job(config: RunConfig, folder: Path, overrides: Iterable[str] = ())
     if record.status["status"] in records.RESULTS:
         return None
     if (folder / CHECKPOINT).exists() or (any(folder.glob("live-*.pt")) and record.status["done"] < config["rounds"]):
-        return {**config, "resume": str(folder), "resume_average": False}  # it began at the average
+        return {**config, "resume": str(folder), "resume_average": False}  # averaging applied only at the start
     os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
     return config
 
@@ -228,8 +234,12 @@ def match_job(config: RunConfig, record: records.Run, overrides: Iterable[str]) 
         wanted["algorithm"]["gamma"] = stored.get("algorithm", {}).get("gamma")
     key = next((key for key in changed if key != "code"), "code")  # another custom choice changes `code` too
     former, current = changed[key]
-    cause = "Your code has changed since. " if key == "code" else ""
-    options = advise_options(stored, wanted, record.header.get("choices", {})) if key != "code" else ""
+    if key == "code":
+        cause = "Your code has changed since. "
+        options = ""
+    else:
+        cause = ""
+        options = advise_options(stored, wanted, record.header.get("choices", {}))
     raise SystemExit(
         printable(f"error: {record.folder} holds a run with {key}={former}, and this job has {key}={current}. ")
         + f"{cause}Use a new folder for the sweep (hydra.sweep.dir), and a separate subfolder for each job "

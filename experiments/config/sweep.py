@@ -35,7 +35,7 @@ from experiments.run_config import RunConfig
 class Sweep(Callback):
     """Hydra's hooks around the jobs of `--multirun`, and before a single run."""
 
-    folder: ClassVar[Path | None] = None  # of the sweep that runs
+    folder: ClassVar[Path | None] = None  # the folder of the running sweep
     processes: ClassVar[contextlib.ExitStack | None] = None  # ends the pool with the command; None forbids a pool
 
     def __init__(self) -> None:
@@ -86,9 +86,9 @@ class Sweep(Callback):
         if not (folder / SWEEP).exists():
             writing.refuse_former(folder)
         previous_definition = read_sweep_definition(folder)
-        previous = previous_definition.get("overrides") and [
-            secret.mask_option(entry) for entry in previous_definition["overrides"]
-        ]
+        previous = previous_definition.get("overrides")
+        if previous:
+            previous = [secret.mask_option(entry) for entry in previous]
         order = [f"{k}={v}" for k, v in params.items()] + task  # the order in which the sweeper numbers jobs
         swept_grids = _find_swept_grids(config, loader, overrides, is_grid, previous_definition)
         overrides += swept_grids
@@ -169,17 +169,17 @@ def _find_swept_grids(
 
     `previous_definition` is the content of sweep.json if the sweep is being continued.
     """
-    found = grids.find_grids(config, overrides, loader) if hasattr(loader, "read_grid") else []
-    if not found:
+    entries = grids.find_grids(config, overrides, loader) if hasattr(loader, "read_grid") else []
+    if not entries:
         return []
     if not is_grid:
         reason = "only Hydra's basic sweeper can run a separate grid for each choice"
     elif previous_definition.get("overrides") == overrides:  # as before 0.7.0
         reason = "this sweep began without them. To run them, give it a new folder (hydra.sweep.dir)"
     else:
-        own_files.register_choices([entry for grid in extending.split_grids(found)[1].values() for entry in grid])
-        return found
-    warnings.warn(f"The grids {'; '.join(found)} are not run, because {reason}.", stacklevel=2)
+        own_files.register_choices([entry for grid in extending.split_grids(entries)[1].values() for entry in grid])
+        return entries
+    warnings.warn(f"The grids {'; '.join(entries)} are not run, because {reason}.", stacklevel=2)
     return []
 
 
@@ -253,7 +253,7 @@ def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
     """Raise SystemExit if a recorded job would now get another config. Return the number of distinct configs compared."""
     from experiments.config import resuming  # here, as it imports torch, which a summary does not need
 
-    each_job = extending.overrides_of_jobs(overrides, loader)
+    job_overrides = extending.overrides_of_jobs(overrides, loader)
     checked = set()
     for path, number in extending.find_jobs(Path(config.hydra.sweep.dir), overrides, loader).items():
         record = _read_job(path)
@@ -261,17 +261,17 @@ def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
         if not record.header or identity in checked:
             continue
         try:
-            job = loader.load_sweep_config(config, list(each_job[number]))
+            job = loader.load_sweep_config(config, list(job_overrides[number]))
             with flag_override(job, ["struct", "readonly"], [False, False]):
                 del job["hydra"]
             schema.remove_foreign_options(job, schema.CONF)
-            resolved = resolve_job(job, Path(config.hydra.sweep.dir), path, each_job[number])
+            resolved = resolve_job(job, Path(config.hydra.sweep.dir), path, job_overrides[number])
         except Exception:  # such as a reference to Hydra's settings, which only the job has; it reports its own errors
             continue
         for group in ("recipe", "study"):
             if resolved.get(group) is None:
                 resolved[group] = record.config.get(group)
-        resuming.match_job(resolved, record, each_job[number])
+        resuming.match_job(resolved, record, job_overrides[number])
         checked.add(identity)
     return len(checked)
 

@@ -57,11 +57,11 @@ def _may_be_missing(override: str, choices: dict[str, list[str]]) -> bool:
 def _mark_option(override: str, choices: dict[str, list[str]], sources: Sequence[str]) -> str:
     key = override.partition("=")[0]
     fixed = [*sources, *(f"{group}={names[0]}" for group, names in choices.items() if len(names) == 1)]
-    swept = [
-        [f"{group}={name}" for name in names]
-        for group, names in choices.items()
-        if len(names) > 1 and (group[0] == "+" or group.partition("/")[0] in (key.partition(".")[0], "recipe", "study"))
-    ]
+    swept = []
+    for group, names in choices.items():
+        may_define_key = group[0] == "+" or group.partition("/")[0] in (key.partition(".")[0], "recipe", "study")
+        if len(names) > 1 and may_define_key:
+            swept.append([f"{group}={name}" for name in names])
     try:
         if not swept or has_option(key, fixed):
             return override

@@ -40,10 +40,10 @@ def describe_undeclared(config: Mapping[str, Any]) -> Iterator[str]:
 
 def describe_unused_optimizer(config: Mapping[str, Any], keys: list[str]) -> str:
     """Return a note if `keys` include optimizer options that never reach the algorithm, or else an empty string."""
-    given = [key for key in keys if key.partition(".")[0] == "optimizer"]
-    if not given or _gets_optimizer(config):
+    optimizer_keys = [key for key in keys if key.partition(".")[0] == "optimizer"]
+    if not optimizer_keys or _gets_optimizer(config):
         return ""
-    return f"{given[0]}=… has no effect, as {class_of(config['algorithm'])} takes no argument named optimizer"
+    return f"{optimizer_keys[0]}=… has no effect, as {class_of(config['algorithm'])} takes no argument named optimizer"
 
 
 def _gets_optimizer(config: Mapping[str, Any]) -> bool:

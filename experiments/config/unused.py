@@ -44,13 +44,13 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
         yield "resume_average=true has no effect without resume=FOLDER"
     if config.get("cosine_floor") and not (config["scheduler"] or {}).get("_target_", "").endswith("CosineAnnealingLR"):
         yield "cosine_floor=… has no effect without scheduler=cosine"
-    given = {re.split("[./=]", override.lstrip("+"))[0] for override in overrides}
+    overridden = {re.split("[./=]", override.lstrip("+"))[0] for override in overrides}
     if config.get("budget") is None and any(re.match(r"\+*budget=(?!null)", override) for override in overrides):
         yield "budget=… has no effect, as rounds, epochs or tokens is given after it, and the last of them sets the length"
     options: Mapping[str, Any] = config
     for name, part in USERS.items():
         node = options[part]
-        if name in given and name not in node and options[name] not in _list_values(node):
+        if name in overridden and name not in node and options[name] not in _list_values(node):
             yield f"{name}=… has no effect, as {node.get('_target_', part)} does not use it"
 
 
@@ -68,13 +68,13 @@ def warn_of_removed(
 
     Removed options that come from `overrides` are reported in the sweep's summary instead.
     """
-    given = {override.lstrip("+").partition("=")[0] for override in overrides}
+    overridden = {override.lstrip("+").partition("=")[0] for override in overrides}
     swept = {override.lstrip("+").partition("=")[0] for override in varied} & choices.keys()
-    if "recipe" in given or swept - {"topology", "weights", "schedule", "partition", "cost", "faults", "attack"}:
+    if "recipe" in overridden or swept - {"topology", "weights", "schedule", "partition", "cost", "faults", "attack"}:
         return  # another job may have another choice
     for key in removed:
         group = key.partition(".")[0]
-        if key not in given and group not in swept:
+        if key not in overridden and group not in swept:
             warnings.warn(
                 f"{key} is set in a config file, but is not used, because no job has this option.", stacklevel=1
             )

@@ -20,17 +20,13 @@ def find_varied(definition: Mapping[str, Any], overrides: Sequence[str]) -> list
     """
     parser = OverridesParser.create()
     shared, grids = extending.split_grids(definition.get("overrides", ()))
-    sweep_overrides = _index_by_key(
-        [*shared, *(override for choice in grids if choice in overrides for override in grids[choice])]
-    )
+    from_grids = [override for choice in grids if choice in overrides for override in grids[choice]]
+    sweep_overrides = _index_by_key([*shared, *from_grids])
     job_overrides = _index_by_key(overrides)
     varied = []
     for position, (key, override) in enumerate(job_overrides.items()):
-        if (
-            key not in sweep_overrides
-            or override == sweep_overrides[key]
-            or not _is_sweep(parser, sweep_overrides[key])
-        ):
+        sweep_override = sweep_overrides.get(key)
+        if sweep_override is None or override == sweep_override or not _is_sweep(parser, sweep_override):
             continue
         if key == "recipe":
             file = str(parser.parse_override(override).value())
@@ -48,11 +44,9 @@ def _find_varied_in_recipe(file: str, recipes: Any, overridden: Sequence[str]) -
     all_options = [_index_by_key(overrides) for overrides in recipes.values()]
     varied = []
     for key, override in _index_by_key(recipes[file]).items():
-        if (
-            key not in overridden
-            and not key.startswith("hydra")
-            and any(each.get(key) != override for each in all_options)
-        ):
+        if key in overridden or key.startswith("hydra"):
+            continue
+        if any(options.get(key) != override for options in all_options):
             varied.append(override)
     return varied
 
