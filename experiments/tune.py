@@ -272,8 +272,8 @@ def _write_recipe(folder: Path, name: str, best: Trial) -> str:
     file = re.sub(r"[^\w.-]+", "-", name)
     text = yaml.safe_dump([*options, *words(best.point)], allow_unicode=True)
     (folder / f"{file}.yaml").write_text(text, encoding="utf-8")
-    place = f"recipe={folder}/{file}.yaml", format_override("hydra.sweep.dir", f"{folder}/runs/{file}")
-    return shlex.join(["gossip-sgd", "train", "-m", *place, "seed=0,1,2,3,4"])
+    overrides = f"recipe={folder}/{file}.yaml", format_override("hydra.sweep.dir", f"{folder}/runs/{file}")
+    return shlex.join(["gossip-sgd", "train", "-m", *overrides, "seed=0,1,2,3,4"])
 
 
 def _make_relative(option: str) -> str:
@@ -292,35 +292,31 @@ def _make_relative(option: str) -> str:
 
 def _spaces_by_method(over: dict[str, Any], method_options: dict[str, list[str]]) -> dict[str, dict[str, Any]]:
     """Restrict the search space to the options that each method has. An option that none has is kept, to raise an error."""
-    methods_with = {
-        key: [
-            name
-            for name, options in method_options.items()
-            if re.fullmatch(r"\w+\.[\w.]+", key) and has_option(key, options)
-        ]
-        for key in over
-    }
-    return {
-        name: {key: over[key] for key in over if name in (methods_with[key] or method_options)}
-        for name in method_options
-    }
+    spaces: dict[str, dict[str, Any]] = {name: {} for name in method_options}
+    for key, values in over.items():
+        methods_with_key = []
+        if re.fullmatch(r"\w+\.[\w.]+", key):
+            methods_with_key = [name for name, options in method_options.items() if has_option(key, options)]
+        for name in methods_with_key or method_options:
+            spaces[name][key] = values
+    return spaces
 
 
 def _personalizes(options: Sequence[str], space: Mapping[str, ranges.Values], first: RunConfig) -> bool:
     """Return whether a method trains personalized models, in its first trial or with any algorithm in the search space."""
-    found = [check_parts(first).algorithm.personalizes]
+    flags = [check_parts(first).algorithm.personalizes]
     for key in space.keys() & {"algorithm", "recipe"}:
         for choice in space[key]:
             with contextlib.suppress(*BAD_OPTIONS):  # the trial reports it
-                found.append(instantiate(make_config([*options, *words({key: choice})])["algorithm"]).personalizes)
-    return any(found)
+                flags.append(instantiate(make_config([*options, *words({key: choice})])["algorithm"]).personalizes)
+    return any(flags)
 
 
 def _list_metrics(task: Task, of_workers: bool) -> dict[str, float]:
     """Evaluate the task's initial model to find out which metrics exist. `of_workers` includes the per-worker metrics."""
     x = task.initial()[None]
-    found = metrics.measure_models(task, metrics.LocalNetwork(), x, torch.zeros(1), individually=of_workers)
-    return dict(found)
+    evaluation = metrics.measure_models(task, metrics.LocalNetwork(), x, torch.zeros(1), individually=of_workers)
+    return dict(evaluation)
 
 
 def _metric(asked: str, measured: Mapping[str, float], personalized: bool) -> str:

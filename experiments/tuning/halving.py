@@ -25,7 +25,7 @@ from experiments.runners.interval import count_steps
 from experiments.runners.trainer import train
 from experiments.tuning.trials import TrialKey, Trials, make_key
 
-THIRD = 3
+THIRD = 3  # each rung divides the number of points by this, and multiplies their rounds by it
 LEAST = 5  # rounds of the shortest trial
 NEVER = 10**9  # rounds between evaluations, so that only the end of a trial is evaluated
 Point = Mapping[str, Any]  # the values of the tuned options
@@ -77,7 +77,7 @@ def measured(
             last = _train_to_end(config, setup) if share >= 1 else _train_beginning(config, setup, share)
         except gossip.NotFinite:
             return math.nan
-        except (ValueError, InstantiationException) as error:  # only the text can be sent between processes
+        except (ValueError, InstantiationException) as error:  # as text, so that it can cross processes
             raise RefusedOptions(f"{' '.join(options)}: {format_error(error)}") from None
         if last is None:
             return math.nan
@@ -135,7 +135,7 @@ def _train_beginning(config: RunConfig, setup: Setup, share: float) -> dict[str,
 def run_trial(
     options: Sequence[str], rounds: int | None, seeds: Iterable[int], metric: str, share: float = 1.0
 ) -> float | str:
-    """Return the result of `measured`, or the error message for invalid options, so that one bad point ends no search."""
+    """Return the result of `measured`, or the error message for invalid options, so that the search can continue."""
     try:
         return measured(options, rounds, seeds, metric, share)
     except RefusedOptions as error:
@@ -208,7 +208,7 @@ class Tuner:
     def run_trials(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[Trial]:
         """Run each point for `rounds` rounds, and return the trials, best first. Invalid points are omitted."""
         outcomes = zip(points, self._run_missing(method, points, rounds))
-        trials = [Trial(tuple(method), point, rounds, found) for point, found in outcomes if found is not None]
+        trials = [Trial(tuple(method), point, rounds, value) for point, value in outcomes if value is not None]
         return sorted(trials, key=lambda trial: self.rank(trial.value))
 
     def rank(self, value: float) -> float:
@@ -223,7 +223,7 @@ class Tuner:
 
     def values(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[float]:
         """Return each point's metric after `rounds` rounds, or NaN if it diverged or is invalid."""
-        return [math.nan if found is None else found for found in self._run_missing(method, points, rounds)]
+        return [math.nan if value is None else value for value in self._run_missing(method, points, rounds)]
 
     def run_beginnings(
         self, method: Sequence[str], point: Point, rounds: int, seeds: Sequence[int], share: float

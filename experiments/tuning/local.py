@@ -2,8 +2,8 @@
 
 With few trials and many options, it makes better use of a sensible start than points that are spread over all ranges.
 
-When the momentum μ changes, η changes too, so that η / (1 − μ) is constant. The chosen η stays a factor of 1.25 below any that
-broke down.
+When the momentum μ changes, η changes too, so that η / (1 − μ) is constant. If possible, the chosen η stays a factor of 1.25
+below any that broke down (see `broke_down`).
 """
 
 import math
@@ -89,7 +89,7 @@ def find_breakdown_limit(best: float, higher_is_better: bool) -> float:
 
 
 class _Search:
-    """The best point so far, and what has been tried."""
+    """The state of a compass search: the best point so far, and the points that have been tried."""
 
     def __init__(
         self,

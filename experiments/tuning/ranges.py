@@ -21,32 +21,32 @@ def read(text: str) -> dict[str, Values]:
     {'optimizer.lr': (0.001, 1.0, True), 'batch': [16, 32]}
     """
     # Without quotes, YAML would split a range at its comma.
-    quoted = RANGE.sub(lambda found: f"'{found[0]}'", text)
+    quoted = RANGE.sub(lambda match: f"'{match[0]}'", text)
     try:
-        given = yaml.safe_load(quoted)
+        parsed = yaml.safe_load(quoted)
     except yaml.YAMLError as error:
         raise ValueError(f"over={text} cannot be read ({' '.join(str(error).split())}). {REMEDY}") from None
-    if not isinstance(given, dict) or not given:
+    if not isinstance(parsed, dict) or not parsed:
         raise ValueError(f"over={text} must map options to their values. {REMEDY}")
-    found: dict[str, Values] = {}
-    if fixed := {"seed", "rounds", "budget", "evaluate_every"} & given.keys():
+    space: dict[str, Values] = {}
+    if fixed := {"seed", "rounds", "budget", "evaluate_every"} & parsed.keys():
         raise ValueError(
             f"over={{{min(fixed)}: …}} has no effect. The tuner sets each trial's seeds, and trains it for a fraction of "
             "rounds=… or budget=…. Remove this option from over."
         )
-    for key, values in given.items():
+    for key, values in parsed.items():
         match = RANGE.fullmatch(values) if isinstance(values, str) else None
         if match:
             low, high = _parse_bound(key, match[2]), _parse_bound(key, match[3])
             if not -math.inf < low < high < math.inf or (match[1] and low <= 0):
                 rule = "0 < low < high" if match[1] else "low < high"
                 raise ValueError(f"{key}: {values} is not a valid range. Its bounds must be finite, with {rule}.")
-            found[str(key)] = low, high, bool(match[1])
+            space[str(key)] = low, high, bool(match[1])
         elif isinstance(values, list) and values:
-            found[str(key)] = [_float_if_numeric(value) for value in values]
+            space[str(key)] = [_float_if_numeric(value) for value in values]
         else:
             raise ValueError(f"{key}: {values} must be a non-empty list or a range. {REMEDY}")
-    return found
+    return space
 
 
 REMEDY = "Write over='{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}'."

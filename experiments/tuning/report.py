@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 NEAR = 0.1  # the fraction of a range that counts as its end
-COLUMNS = 3  # of panels
+COLUMNS = 3  # panels per row of the figure
 
 
 def edges(trials: Sequence[Trial]) -> list[str]:
@@ -22,12 +22,12 @@ def edges(trials: Sequence[Trial]) -> list[str]:
     >>> [*map(edges, ([Trial((), {"lr": lr}, 9, 0.5) for lr in order] for order in ((1, 2, 3), (2, 1, 3))))]
     [['lr'], []]
     """
-    found = []
+    keys = []
     for key, best in trials[0].point.items():
         values = sorted({t.point[key] for t in trials if is_number(t.point.get(key))})
         if len(values) > 2 and best in (values[0], values[-1]):
-            found.append(key)
-    return found
+            keys.append(key)
+    return keys
 
 
 def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:

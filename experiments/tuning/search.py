@@ -47,18 +47,18 @@ def search(
     rounds = count_rounds(tuple(method))
     normalise = partial(normalise_point, method, space)
     if sampler == "local":
-        found: list[Trial] = []
+        results: list[Trial] = []
 
         def cost(point: Point) -> float | None:
             ran = tuner.run_trials(method, [point], rounds)
-            found.extend(ran)
+            results.extend(ran)
             return tuner.rank(ran[0].value) if ran else None
 
         search_locally(space, find_start(method, space), trials, cost, normalise)
-        found.sort(key=lambda trial: tuner.rank(trial.value))
-        if found:
-            chosen = choose_with_margin(found, space, higher_is_better(tuner.metric))
-            found.sort(key=lambda trial: trial is not chosen)
+        results.sort(key=lambda trial: tuner.rank(trial.value))
+        if results:
+            chosen = choose_with_margin(results, space, higher_is_better(tuner.metric))
+            results.sort(key=lambda trial: trial is not chosen)
     else:
         former = has_former_points(tuner, method, space, trials)
         if sampler == "optuna" and space:
@@ -70,12 +70,12 @@ def search(
             points = ranges.points(space, trials, former=former)
         distinct = list({repr(point): point for point in map(normalise, points)}.values())
         if halving:
-            found = tuner(method, distinct, rounds, trials if sampler == "optuna" else 0)
+            results = tuner(method, distinct, rounds, trials if sampler == "optuna" else 0)
         else:
-            found = tuner.run_trials(method, distinct, rounds)
-    if not found:
+            results = tuner.run_trials(method, distinct, rounds)
+    if not results:
         raise ValueError(list(tuner.refusals.values())[-1])
-    return found
+    return results
 
 
 def has_former_points(tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int) -> bool:
@@ -138,17 +138,17 @@ def find_start(method: Sequence[str], space: Mapping[str, Values]) -> dict[str, 
     start: dict[str, object] = {}
     for key, values in space.items():
         if _is_group(key):
-            given = chosen.get(key)
+            current = chosen.get(key)
         else:
-            given = OmegaConf.select(compose_cached(tuple(method)), key, default=None)
+            current = OmegaConf.select(compose_cached(tuple(method)), key, default=None)
         if isinstance(values, list):
-            if is_number(given) and all(map(is_number, values)):
-                distances = [abs(value - given) for value in values]
+            if is_number(current) and all(map(is_number, values)):
+                distances = [abs(value - current) for value in values]
                 start[key] = values[distances.index(min(distances))]
             else:
-                start[key] = next((value for value in values if value == given), values[0])
-        elif is_number(given):
-            start[key] = min(max(float(given), values[0]), values[1])
+                start[key] = next((value for value in values if value == current), values[0])
+        elif is_number(current):
+            start[key] = min(max(float(current), values[0]), values[1])
         else:
             start[key] = ranges.value_at(values, 0.5)
     return start

@@ -123,8 +123,8 @@ def _has_broken_down(tuner: Tuner, trial: Trial, lowered: Point, seed: int, valu
     maximize = higher_is_better(tuner.metric)
 
     def run_short(point: Point, seed: int) -> float:
-        (found,) = tuner.run_beginnings(trial.method, point, trial.rounds, [seed], SHARE)
-        return math.nan if found is None else found
+        (result,) = tuner.run_beginnings(trial.method, point, trial.rounds, [seed], SHARE)
+        return math.nan if result is None else result
 
     def is_much_worse_than(reference: float) -> bool:
         if maximize and reference - value < NOISE:
