@@ -130,7 +130,7 @@ def find_place(parent: Path, name: str, config: Mapping[str, Any]) -> Path:
 
 def run_once(folder: Path, run: Callable[[], object]) -> None:
     """Call `run`, which writes its record into `folder`, unless the folder already holds a finished run."""
-    if not any(records.read(found).status["status"] in records.RESULTS for found in records.find(folder)):
+    if not any(records.read(path).status["status"] in records.RESULTS for path in records.find(folder)):
         shutil.rmtree(folder, ignore_errors=True)  # an interrupted run may have left files
         run()
 

@@ -29,7 +29,9 @@ from gossip.robust import RULES
 MEMORY = Path("runs/attacks/ends.jsonl")
 SEEDS = (0,)
 ROUNDS = 100
-TOLERANCE = 3.0  # a rule has failed if its accuracy is more than 3 points below that of gossip without attackers
+TOLERANCE = (
+    3.0  # a rule has failed if its accuracy is more than this many points below that of gossip without attackers
+)
 SGD = partial(torch.optim.SGD, lr=0.4)
 ATTACKS = {  # each is called with the ids of the attackers
     "nobody": None,
@@ -43,9 +45,9 @@ ATTACKS = {  # each is called with the ids of the attackers
     "mimic": attacks.Mimic,
 }
 RING = graphs.ring(12)
-FEW = (0, 6)
+FEW = (0, 6)  # the attackers on the ring
 REGULAR = graphs.random_regular(20, 8)
-MANY = (0, 5, 10, 15)
+MANY = (0, 5, 10, 15)  # the attackers on the regular graph
 
 
 def most(topology: graphs.Topology, attackers: Sequence[int]) -> int:

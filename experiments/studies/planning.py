@@ -65,7 +65,10 @@ def networks() -> dict[str, Callable[[], tuple[int, gossip.Cost]]]:
 
 
 class Memory:
-    """A file cache of the planner's trial runs. Networks can share it, as synchronous rounds do not depend on the costs."""
+    """A file cache of the planner's trial runs.
+
+    Networks can share it, because the number of synchronous rounds to the target does not depend on the cost model.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path

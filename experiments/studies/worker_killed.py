@@ -86,9 +86,9 @@ def main(overrides: list[str]) -> None:
     """Run all scenarios, print the table, and save the figure."""
     torch.set_num_threads(1)
     folder = Path("runs/worker_killed") / time.strftime("%Y-%m-%d_%H-%M-%S")
-    found = sweep(folder, overrides)
-    print(table(found))
-    draw(found, folder / "worker_killed.png")
+    curves = sweep(folder, overrides)
+    print(table(curves))
+    draw(curves, folder / "worker_killed.png")
     print(f"figure: {folder / 'worker_killed.png'}")
 
 

@@ -116,8 +116,10 @@ def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[s
     ]
     if abs(custom["rounds"] * custom["local_steps"] - protocol["rounds"]) >= custom["local_steps"]:
         changed.append("rounds")
-    given = [option.partition("=")[0] for option in entry.options]
-    changed.sort(key=lambda key: key not in given)  # `rounds=48` also changes `epochs`, which the user has not named
+    overridden = [option.partition("=")[0] for option in entry.options]
+    changed.sort(
+        key=lambda key: key not in overridden
+    )  # `rounds=48` also changes `epochs`, which the user has not named
     if changed:
         print(f"note: {changed[0]} differs from the protocol, so the stored results of the other methods are left out.")
         return []
