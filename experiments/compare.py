@@ -41,16 +41,16 @@ __all__ = ["Comparison", "Stat", "compare", "find", "main"]
 USAGE = """gossip-sgd compare RUNS… [option=value …] [key=value …]
 
 The command prints a table and saves a figure. It averages runs that differ only in their seed.
-RUNS are folders, which are searched at any depth, such as runs/latest. wandb:ENTITY/PROJECT reads a project of W&B.
+RUNS are folders, which are searched at any depth, such as runs/latest. wandb:ENTITY/PROJECT reads a W&B project.
 
 Choose what to compare
-  x=megabytes,round        The axes of the figure: round (the default), epoch, samples, tokens, bits, megabytes, seconds,
+  x=megabytes,round        The figure's x-axes: round (the default), epoch, samples, tokens, bits, megabytes, seconds,
                            simulated, or any metric. With a config key, as in x=n, or with x=spectral_gap, the figure shows
-                           the final metric against it. With target=, it shows the rounds to the target, or with
-                           x=n,megabytes the megabytes.
+                           the final metric against it. With target=, it shows the rounds needed to reach the target instead.
+                           Add an axis, as in x=n,megabytes, to show that cost rather than the rounds.
   y=eval/mean/accuracy     The metrics. The default is the accuracy of the averaged model, or that of the workers' own models
                            if a method is personalized. Config keys, as in y=optimizer.lr, give a table of their values.
-  by=algorithm,topology    The config keys that tell the rows apart. The default is every key that differs, except the seed.
+  by=algorithm,topology    The config keys that group runs into rows. The default is every key that differs, except the seed.
   columns=partition.alpha  Each value of these config keys gets a column in the table and a panel in the figure. Bold type,
                            the baseline and the notes then apply within each column.
   topology=ring seed=0,1   Any other config key selects the runs that have one of these values.
@@ -60,7 +60,7 @@ Choose what to measure
   target=0.9               Adds the cost to reach this value of the first metric. (2/3) means that two of three runs reached it.
   at=megabytes:10          Reads every run as if it had ended at this budget. Training with budget=… is fairer,
                            because it also fits the learning rate schedule to the budget.
-  baseline=dpsgd           Adds the difference from this row, paired by seed. With a target, it also adds the speed-up.
+  baseline=dpsgd           Adds each row's difference from this one, paired by seed. With target=, also adds the speed-up.
   interval=t               se is the standard error (the default), std the standard deviation, t and bootstrap are 95 %
                            confidence intervals, and median is the median with its 95 % confidence interval.
   last=5                   Takes the mean of each run's last 5 evaluations as its final value.
@@ -75,7 +75,7 @@ Choose the output
   plot=pareto              Draws the Pareto front. plot=METRIC,… draws these metrics instead of those in y.
   xscale=log yscale=log    The scales of the axes: auto (the default), linear or log.
   html=page.html           Also writes an interactive page, which works offline.
-  workspace=NAME           Saves these panels as a view of the W&B project (pip install wandb-workspaces).
+  workspace=NAME           Saves the figure's panels as a view of the W&B project (pip install wandb-workspaces).
 
 Separate several keys by commas. Two examples:
     gossip-sgd compare runs/latest x=megabytes,round by=algorithm,topology target=0.9
@@ -111,15 +111,15 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
     if len(rest) < len(arguments):
         say(listing(find(folders)[0]))
         return
-    form = options.pop("format", None) or "text"
+    table_format = options.pop("format", None) or "text"
     out = options.pop("out", None)
     page = options.pop("html", None)
     view = options.pop("workspace", None)
-    home = Path() if folders[0].startswith(PREFIX) else Path(folders[0])
-    drawn = out != "null"
-    path = Path(out) if out and drawn else home / "compare.png"
-    if form not in FORMATS:
-        raise ValueError(f"format={form} is not one of {', '.join(FORMATS)}")
+    default_folder = Path() if folders[0].startswith(PREFIX) else Path(folders[0])
+    draw_figure = out != "null"
+    path = Path(out) if out and draw_figure else default_folder / "compare.png"
+    if table_format not in FORMATS:
+        raise ValueError(f"format={table_format} is not one of {', '.join(FORMATS)}")
     if path.suffix not in (".png", ".svg", ".pdf"):
         raise ValueError(f"out must end in .png, .svg or .pdf, got {out!r}")
     if view is not None:
@@ -132,27 +132,27 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
     for key in ("columns", "names", "percent", "last"):  # a custom training loop may record these as config keys
         if key in options and _is_selection(key, options[key], runs):
             where[key] = options.pop(key)
-    result = compare_runs(runs, unusable, Options(**_convert_options(options), where=where, figure=drawn))
+    result = compare_runs(runs, unusable, Options(**_convert_options(options), where=where, figure=draw_figure))
 
     def comment(text: str) -> None:
         text = printable(text)
-        if form == "csv":
+        if table_format == "csv":
             print(text, file=sys.stderr)  # so that the table alone can be redirected
-        elif form == "markdown":
+        elif table_format == "markdown":
             say(markdown(text))
-        elif form == "latex":
+        elif table_format == "latex":
             say(f"% {text}")
         else:
             say(text)
 
-    if form == "parquet":
+    if table_format == "parquet":
         from experiments.comparison.frame import parquet
 
         table = path.with_suffix(".parquet")
         _write_output(table, "table", lambda: parquet(list_values(result), table))
         comment(f"table: {table}")
     else:
-        say(result.table(form))
+        say(result.table(table_format))
     for note in result.notes:
         comment(f"note: {note}")
     if (figure := result.figure) is not None:

@@ -30,8 +30,7 @@ def add_columns(
     judged: bool = True,
     title: str = "",
 ) -> list[str]:
-    """Add each row's difference from the baseline and its speed-ups in place, and return notes with their meaning and
-    verdicts.
+    """Add each row's difference from the baseline and its speed-ups in place, and return notes that interpret them.
 
     Args:
         column: the column with the values of the metric.

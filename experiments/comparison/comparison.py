@@ -44,7 +44,7 @@ class Comparison:
         look: the colours, dashes, scales and names of the figure.
         interval: the kind of uncertainty that the rows and the curves have.
         pareto: cost axis → the labels that no other row beats significantly in both that cost and the first metric. An asterisk
-            in the table asks for more: the row must be significantly better than every cheaper row.
+            in the table is stricter: the row must be significantly better than every cheaper row.
     """
 
     rows: list[dict[str, Any]]

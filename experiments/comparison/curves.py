@@ -103,7 +103,7 @@ def describe_cut(members: Mapping[str, Sequence[Run]], budget: tuple[str, float]
         remedy = "a budget, such as budget=simulated:7.5"
     return [
         f"at= cuts off {join_labels(cut)} in mid-schedule, before any decay of the learning rate has ended. "
-        f"To give every method a whole schedule at equal cost, train with {remedy}"
+        f"To give every method its full learning rate schedule at equal cost, train with {remedy}"
     ]
 
 
@@ -214,12 +214,12 @@ def describe_resolution(
         return []
     gaps, rounds = zip(*coarse.values())
     by_time = any(labels.get(run.config, "clock.every_seconds") for label in coarse for run in members[label])
-    timed = ", or a smaller clock.every_seconds" if by_time else ""
+    clock_hint = ", or a smaller clock.every_seconds" if by_time else ""
     rows = "every row" if len(coarse) == len(members) else join_labels(list(coarse))
     return [
         f"the cost to reach {target:g} is imprecise for {rows}: it is interpolated between evaluations "
         f"up to {max(gaps):.0f} rounds apart, and the intervals do not include this error. "
-        f"Train with evaluate_every={max(1, int(min(rounds) / 20))}{timed}"
+        f"Train with evaluate_every={max(1, int(min(rounds) / 20))}{clock_hint}"
     ]
 
 
@@ -269,10 +269,10 @@ def trace_front(
     for label, runs in members.items():
         xs, ys = stack_evaluations(runs, x, y)
         step = max(1, -(-xs.shape[1] // _MAX_FRONT_POINTS))
-        kept = np.arange(xs.shape[1])[::-step][::-1]  # counted from the end, to keep the last evaluation
+        indices = np.arange(xs.shape[1])[::-step][::-1]  # counted from the end, to keep the last evaluation
         with np.errstate(all="ignore"):
-            means[label] = Curve(xs[:, kept].mean(0).tolist(), spread(ys[:, kept])[0].tolist(), [], [])
-        values[label] = dict(zip(zip(means[label].x, means[label].y), ys[:, kept].T.tolist()))
+            means[label] = Curve(xs[:, indices].mean(0).tolist(), spread(ys[:, indices])[0].tolist(), [], [])
+        values[label] = dict(zip(zip(means[label].x, means[label].y), ys[:, indices].T.tolist()))
         group_fronts[label] = [point[:2] for point in front({label: means[label]}, grows)]
 
     @cache

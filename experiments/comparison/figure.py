@@ -33,11 +33,11 @@ class Look(NamedTuple):
     """The style of a figure.
 
     Attributes:
-        target: the height of a dotted line.
+        target: the target value of the first metric, which is drawn as a dotted line.
         xscale, yscale: auto, linear or log.
         style_keys: label → what its colour and its dash stand for, such as an algorithm and a topology.
-        width: in inches.
-        pareto: draw the Pareto front.
+        width: the figure's width in inches.
+        pareto: whether to draw the Pareto front.
         scale: a numeric key that colours the curves, with the value of each label.
         fronts: (x, y) → the Pareto front to draw.
         failures: label → the suffix of its legend entry, if some of its runs diverged or failed.
@@ -184,9 +184,7 @@ def few(curves: Mapping[str, Mapping[tuple[str, str], Curve]], x: str, y: str) -
     last = {label: c[x, y].y[-1] for label, c in curves.items() if c[x, y].y and math.isfinite(c[x, y].y[-1])}
     order = sorted(last, key=lambda label: last[label], reverse=higher_is_better(y))
     worst = order[-_WORST:] if len(order) > _BEST + _WORST else []
-    note = (
-        f"the figure names the best {_BEST} and the worst {_WORST} of {len(curves)} curves by {y}, the others are grey"
-    )
+    note = f"the figure labels only the best {_BEST} and the worst {_WORST} of {len(curves)} curves by {y}, the others are grey"
     return [*order[:_BEST], *worst], [note]
 
 
@@ -273,7 +271,7 @@ def plot_curves(
                 panel.xaxis.set_minor_formatter("{x:g}")
                 panel.xaxis.set_major_formatter("{x:g}")
         if min(all_x) < x_floor:
-            remarks.append("without 0")
+            remarks.append("x = 0 omitted")
     return remarks + finish_y_axis(list(panels), all_y, y_floor, target)
 
 

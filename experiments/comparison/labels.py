@@ -50,7 +50,7 @@ def joined(words: Sequence[str]) -> str:
 def describe(
     values: Sequence[Any], key: str = "", chosen: Choices | None = None, without: Sequence[str] = ()
 ) -> list[str]:
-    """Return a short name for each config value, extended by the options that differ where names would collide.
+    """Return a short name for each config value, extended by the differing options if two names would be equal.
 
     The names come from `name_of`. Differences in the keys `without`, which may be dotted, are ignored.
 
@@ -63,20 +63,20 @@ def describe(
     names = [name_of(key, v, chosen) for v in values]
     compared = [_drop_keys(v, without) for v in values]
     for name in set(names):
-        same = [i for i, n in enumerate(names) if n == name and isinstance(values[i], Mapping)]
-        kinds = len({dump(compared[i]) for i in same})
-        inner = dict.fromkeys(k for i in same for k in compared[i])
-        differ = {
-            k: _describe_option(k, [values[i].get(k) for i in same], chosen, _keys_under(k, without))
-            for k in inner
-            if len({dump(compared[i].get(k)) for i in same}) > 1
+        same_name = [i for i, n in enumerate(names) if n == name and isinstance(values[i], Mapping)]
+        distinct_count = len({dump(compared[i]) for i in same_name})
+        option_keys = dict.fromkeys(k for i in same_name for k in compared[i])
+        pieces_by_key = {
+            k: _describe_option(k, [values[i].get(k) for i in same_name], chosen, _keys_under(k, without))
+            for k in option_keys
+            if len({dump(compared[i].get(k)) for i in same_name}) > 1
         }
         # Prefer a single key that tells all values apart, and among such keys a component to a plain option.
-        sufficient = [pieces for pieces in differ.values() if len(set(pieces)) == kinds]
+        sufficient = [pieces for pieces in pieces_by_key.values() if len(set(pieces)) == distinct_count]
         components = [pieces for pieces in sufficient if not any("=" in piece for piece in pieces)]
-        suffixes = (components or sufficient)[:1] or differ.values()
+        suffixes = (components or sufficient)[:1] or pieces_by_key.values()
         for pieces in suffixes:
-            for i, piece in zip(same, pieces):
+            for i, piece in zip(same_name, pieces):
                 if piece:
                     names[i] += f" {piece}"
     return names

@@ -13,7 +13,7 @@ from experiments.record.effective import GRAPH, IDENTITY
 from experiments.record.records import Run
 from experiments.record.settings import dump, extract_setting, flatten_config
 
-Words = tuple[str, ...]  # the name of a row or of a column, with a word for each of its config keys
+Words = tuple[str, ...]  # the name of a row or of a column, as one label (word) for each of its config keys
 MOST_COLUMNS = 100
 _SETTING_KEYS = ("n", "topology", "partition", "task")
 
@@ -25,7 +25,7 @@ class Layout(NamedTuple):
         by: the config keys that tell the rows apart.
         rows: the names of the rows, in the order of their first runs.
         cells: column → row → its runs. A cell without runs is left out.
-        values: for each config key of the columns, word → the value that it stands for, in the order of the columns.
+        values: for each config key of the columns, column label → config value, in the order of the columns.
         notes: sentences on rows whose runs appear in several columns, or whose options change from column to column.
     """
 
@@ -147,31 +147,31 @@ def _name_values(
     Returns each run's label, or None if the key does not apply to the run, and a mapping from label to value. The labels omit
     options that repeat another of the `shown` keys, such as the n of a topology.
     """
-    concerned = [run for run in runs if not _ignores_key(run, key, by)] or runs
-    with_key = [run for run in concerned if labels.has(run.effective, key)] or concerned
+    applicable = [run for run in runs if not _ignores_key(run, key, by)] or runs
+    with_key = [run for run in applicable if labels.has(run.effective, key)] or applicable
     copies = _find_copies(with_key, [key], [other for other in shown if other != key])
     values = [extract_setting(labels.get(run.effective, key)) for run in with_key]
     distinct = {dump(value): value for value in values}
     without = [path.removeprefix(f"{key}.") for path in copies]
     texts = dict(zip(distinct, labels.describe(list(distinct.values()), key, chosen, without)))
-    word_of = {}
+    label_of = {}
     value_of = {}
     for run, value in zip(with_key, values):
-        word = texts[dump(value)]
+        label = texts[dump(value)]
         if not isinstance(value, Mapping):
-            if isinstance(value, float) and value_of.get(f"{key}={word}", value) != value:
-                word = repr(value)  # it differs from another value only after the sixth digit
-            if not isinstance(value, str) and word != "lockstep":
-                word = f"{key}={word}"
-        word_of[id(run)] = word
-        value_of[word] = value
-    for run in concerned:
-        if id(run) not in word_of:  # partition=iid has no alpha, and gets a column with its own name
+            if isinstance(value, float) and value_of.get(f"{key}={label}", value) != value:
+                label = repr(value)  # it differs from another value only after the sixth digit
+            if not isinstance(value, str) and label != "lockstep":
+                label = f"{key}={label}"
+        label_of[id(run)] = label
+        value_of[label] = value
+    for run in applicable:
+        if id(run) not in label_of:  # partition=iid has no alpha, and gets a column with its own name
             part = key.partition(".")[0]
-            word_of[id(run)] = labels.name_of(part, extract_setting(run.effective.get(part)), chosen)
-            value_of.setdefault(word_of[id(run)], None)
-    words = [word_of.get(id(run)) for run in runs]
-    return words, {word: value_of[word] for word in words if word is not None}
+            label_of[id(run)] = labels.name_of(part, extract_setting(run.effective.get(part)), chosen)
+            value_of.setdefault(label_of[id(run)], None)
+    run_labels = [label_of.get(id(run)) for run in runs]
+    return run_labels, {label: value_of[label] for label in run_labels if label is not None}
 
 
 def is_number(value: Any) -> bool:
@@ -249,8 +249,12 @@ def _find_varying_options(
     options = {setting: _flatten_parts(run, by) for setting, run in settings.items()}
     paths = list(dict.fromkeys(path for values in options.values() for path in values))
     paths = [path for path in paths if not any(f"{path}.".startswith(f"{copy}.") for copy in copies)]
-    kept = [path for path in paths if path.rpartition(".")[2] in ("_target_", "_file_", "kind")]
-    free = [path for path in paths if path not in kept and len({values.get(path) for values in options.values()}) > 1]
+    distinguishing = [path for path in paths if path.rpartition(".")[2] in ("_target_", "_file_", "kind")]
+    omitted = [
+        path
+        for path in paths
+        if path not in distinguishing and len({values.get(path) for values in options.values()}) > 1
+    ]
     choices = {
         setting: [labels.name_of(key, extract_setting(labels.get(run.effective, key)), chosen) for key in by]
         for setting, run in settings.items()
@@ -259,16 +263,19 @@ def _find_varying_options(
 
     def count(more: Sequence[str]) -> tuple[int, int]:
         """Count the filled cells and the rows that the table would have if the options `more` also distinguished rows."""
-        rows = {setting: (*choices[setting], *map(values.get, [*kept, *more])) for setting, values in options.items()}
+        rows = {
+            setting: (*choices[setting], *map(values.get, [*distinguishing, *more]))
+            for setting, values in options.items()
+        }
         return sum(len({rows[setting] for setting in column}) for column in in_columns), len(set(rows.values()))
 
-    needed, _ = count(free)
-    while count([])[0] < needed:
-        counts = {path: count([path]) for path in free}
-        best = max(free, key=lambda path: (counts[path][0], -counts[path][1]))
-        kept.append(best)
-        free.remove(best)
-    return dict.fromkeys(free, False) | dict.fromkeys(copies, True)
+    needed_cells, _ = count(omitted)
+    while count([])[0] < needed_cells:
+        counts = {path: count([path]) for path in omitted}
+        best = max(omitted, key=lambda path: (counts[path][0], -counts[path][1]))
+        distinguishing.append(best)
+        omitted.remove(best)
+    return dict.fromkeys(omitted, False) | dict.fromkeys(copies, True)
 
 
 def _name_rows(

@@ -72,8 +72,9 @@ def find_leading(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
 
 
 def find_undominated(costs: Mapping[Name, Stat], qualities: Mapping[Name, Stat], grows: bool) -> list[Name]:
-    """Return the Pareto front: the names for which no rival is, with 95 % confidence, as good in both cost and quality and
-    better in one.
+    """Return the names on the Pareto front of cost and quality.
+
+    A name is excluded if a rival is, with 95 % confidence, at least as good in both and better in one.
     """
     rivals = _rank_testable(qualities, grows)
 
@@ -140,7 +141,8 @@ def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
         )
     if few := [label for label in seeds if 1 < len(seeds[label]) < ENOUGH_SEEDS]:
         notes.append(
-            f"fewer than {ENOUGH_SEEDS} seeds in {name_rows(few)}: a difference may be chance, and a real one may be missed"
+            f"fewer than {ENOUGH_SEEDS} seeds in {name_rows(few)}: "
+            "a difference may be due to chance, and a real one may be missed"
         )
     all_seeds = frozenset().union(*seeds.values())
     if lacking := [label for label in seeds if seeds[label] != all_seeds]:

@@ -63,8 +63,8 @@ class Names:
         parts = []
         while words:
             for count in range(len(words), 0, -1):  # the longest match wins
-                if found := self._find(" ".join(words[:count])):
-                    parts.append(found)
+                if renamed := self._find(" ".join(words[:count])):
+                    parts.append(renamed)
                     break
             else:
                 count = 1
@@ -76,7 +76,9 @@ class Names:
         key, equals, value = word.partition("=")
         if not equals:
             return None, word
-        dotted = [given for given in self.given if given.endswith(f".{key}")]  # a label may have just "alpha=0.1"
+        dotted = [
+            old_name for old_name in self.given if old_name.endswith(f".{key}")
+        ]  # a label may have just "alpha=0.1"
         named_key = self._find(key, *dotted)
         named_value = self._find(value)
         rank, value = named_value or (None, value)
@@ -117,8 +119,8 @@ class Names:
         ranks = {}
         for heading in headings:
             parts = _parse_heading(heading)
-            if "/" in parts["key"] and not parts["prefix"] and (found := self._find_key(parts["key"])):
-                ranks[heading] = found[0]
+            if "/" in parts["key"] and not parts["prefix"] and (renamed := self._find_key(parts["key"])):
+                ranks[heading] = renamed[0]
         named = iter(sorted(ranks, key=ranks.__getitem__))
         return [next(named) if heading in ranks else heading for heading in headings]
 
@@ -126,14 +128,14 @@ class Names:
         """Return the heading of the label column: the display names of the comma-separated config keys in `by`."""
         if not self:
             return by
-        if found := self._find(by):
-            return found[1]
+        if renamed := self._find(by):
+            return renamed[1]
         return ", ".join(self.key(key) for key in by.split(","))
 
     def key(self, key: str) -> str:
         """Return the user's name for a config key, or the key itself if it has none."""
-        found = self._find(key)
-        return found[1] if found else key
+        renamed = self._find(key)
+        return renamed[1] if renamed else key
 
     def title(self, key: str) -> str:
         """Return the axis label for a metric or a cost: the user's name, or else a readable form of its key."""
@@ -147,8 +149,8 @@ class Names:
         >>> Names({"megabytes": "MB"}, ["eval/mean/accuracy"]).heading("eval/mean/accuracy at 10 megabytes")
         'mean accuracy of the workers (%) at 10 MB'
         """
-        if found := self._find_key(heading):
-            return self._add_unit(found[1], heading in self.percent or _parse_heading(heading)["key"] in self.percent)
+        if renamed := self._find_key(heading):
+            return self._add_unit(renamed[1], heading in self.percent or _parse_heading(heading)["key"] in self.percent)
         parts = _parse_heading(heading)
         key = parts["key"]
         axis = parts["axis"]
@@ -189,13 +191,15 @@ class Names:
         unused = [printable(key, _MAX_NAME_LENGTH) for key in self.given if key not in self.used]
         if not unused:
             return []
-        return [f"names= lists {', '.join(unused)}, which the table does not have. It has {', '.join(labels[:20])}"]
+        return [
+            f"names= lists {', '.join(unused)}, which the table does not have. You can rename: {', '.join(labels[:20])}"
+        ]
 
 
 def _parse_heading(heading: str) -> dict[str, Any]:
-    found = _HEADING.fullmatch(heading)
-    assert found is not None  # the pattern matches every text
-    return found.groupdict()
+    match = _HEADING.fullmatch(heading)
+    assert match is not None  # the pattern matches every text
+    return match.groupdict()
 
 
 def _normalize(text: str) -> str:

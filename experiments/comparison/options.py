@@ -164,7 +164,8 @@ def split_x(options: Options, runs: Sequence[Run]) -> tuple[list[str], str | Non
         raise ValueError(
             f"plot=pareto needs a cost on the x-axis, but x={keys[0]} is a config key. Use x=megabytes columns={keys[0]}."
         )
-    return xs or ["round"], keys[0] if keys else None
+    config_key = keys[0] if keys else None
+    return xs or ["round"], config_key
 
 
 def _choose_ys(y: Keys | None, local: str, finished: list[Run]) -> list[str]:
@@ -185,9 +186,11 @@ def _choose_ys(y: Keys | None, local: str, finished: list[Run]) -> list[str]:
 def _choose_default_metric(runs: list[Run]) -> str:
     """Return the default y: the first accuracy of the averaged model, else its first metric, else any metric."""
     keys = available(runs)
-    average = [k for k in keys if k.startswith("eval/average/")]
-    best = [k for k in average if higher_is_better(k)] or average
-    return (best or [k for k in keys if "/" in k] or [k for k in keys if k not in AXES] or ["round"])[0]
+    averaged = [key for key in keys if key.startswith("eval/average/")]
+    accuracies = [key for key in averaged if higher_is_better(key)]
+    prefixed = [key for key in keys if "/" in key]
+    metrics = [key for key in keys if key not in AXES]
+    return (accuracies or averaged or prefixed or metrics or ["round"])[0]
 
 
 def keys_of(keys: Keys) -> list[str]:

@@ -53,9 +53,8 @@ def page(result: Comparison, command: str = "") -> str:
         _render_settings(result),
         _render_runs(result),
     ]
-    data = json.dumps(_collect_plot_data(result, worker_curves), allow_nan=False, separators=(",", ":")).replace(
-        "<", "\\u003c"
-    )
+    plot_data = _collect_plot_data(result, worker_curves)
+    data = json.dumps(plot_data, allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
     scripts = [get_plotlyjs(), (ASSETS / "page.js").read_text("utf-8")]
     style = (ASSETS / "page.css").read_text("utf-8")
     allowed = " ".join(f"'sha256-{_digest(script)}'" for script in scripts)
@@ -157,7 +156,7 @@ def _render_curves() -> str:
     )
     return f"""<h2>Curves</h2><div class="controls"><label>x <select id="x"></select></label>
 <label>y <select id="y"></select></label>{boxes}</div><div id="curves"></div>
-<p class="soft hint">Drag to zoom, double-click to see all again. The boxes in the table choose the curves.</p>"""
+<p class="soft hint">Drag to zoom, double-click to reset. The checkboxes in the table show or hide curves.</p>"""
 
 
 def _render_workers() -> str:
@@ -299,7 +298,7 @@ def _render_partitions(runs: Sequence[Run]) -> str:
             continue
         image = f'<img alt="{escape(name)}" src="data:image/png;base64,{image}">'
         parts.append(f'<figure class="split"><figcaption>{escape(name)}</figcaption>{image}</figure>')
-    return f'<h2>Who holds what</h2><div class="graphs">{"".join(parts)}</div>' if parts else ""
+    return f'<h2>Data partitions</h2><div class="graphs">{"".join(parts)}</div>' if parts else ""
 
 
 def _render_settings(result: Comparison) -> str:
@@ -319,7 +318,7 @@ def _render_settings(result: Comparison) -> str:
         columns.setdefault(tuple(cell(members, key) for members in runs.values()), key.removesuffix("._target_"))
     rows = [[label, *cells] for label, *cells in zip(runs, *columns)]
     shared = "\n".join(f"{key}={labels.text_of(configs[0].get(key))}" for key, v in values.items() if len(v) == 1)
-    common = f"<details><summary>What all have in common</summary><pre><code>{escape(shared)}</code></pre></details>"
+    common = f"<details><summary>Options shared by all runs</summary><pre><code>{escape(shared)}</code></pre></details>"
     header = [result.look.names.keys(result.by), *columns.values()]
     return f"<h2>Settings</h2>{_text_table(header, rows) if columns else ''}{common}"
 

@@ -8,8 +8,9 @@ Name = TypeVar("Name")
 
 
 def undominated(points: Mapping[Name, tuple[float, float]], grows: bool = True) -> list[Name]:
-    """Return the Pareto-optimal names in {name: (cost, quality)}, for which no other point is as good in both and better in
-    one.
+    """Return the Pareto-optimal names in {name: (cost, quality)}.
+
+    A point is Pareto-optimal if no other is at least as good in both cost and quality, and better in one.
 
     Args:
         grows: a higher quality is better, as for an accuracy; False for a loss.

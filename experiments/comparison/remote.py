@@ -47,7 +47,8 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
     readable = {}
     partial_configs: Counter[str] = Counter()
     for run in runs:
-        name = f"{PREFIX}{path if path.count('/') == 2 else f'{path}/{run.id}'}"
+        run_path = path if path.count("/") == 2 else f"{path}/{run.id}"
+        name = f"{PREFIX}{run_path}"
         try:  # a run may have been deleted since it was listed
             if _is_partial(run.config):
                 partial_configs[dump(run.config)] += 1
@@ -105,7 +106,7 @@ def _convert_run(folder: Path, run: Any, ambiguous: bool) -> Run:
     order = json.loads((getattr(run, "summary_metrics", None) or {}).get(CONFIG_KEY, "[]"))
     header = records.validate_header(stored | {"started": str(run.created_at)})
     rows: dict[float, dict[str, Any]] = {}
-    # The client's cache keeps a history under the run's id, also after the run was resumed. Earlier clients have none.
+    # The client's cache keeps a history under the run's id, also after the run was resumed. Older clients have no cache.
     fresh = {"use_cache": False} if "use_cache" in inspect.signature(run.scan_history).parameters else {}
     for line in run.scan_history(**fresh):
         row = {key: value for key, value in decode(dict(line)).items() if key[0] != "_" and type(value) in (int, float)}

@@ -41,8 +41,8 @@ class Rows:
     """Rows that are compared with each other: all of a plain table, or those of one column of a table with `columns`.
 
     Attributes:
-        by_group: the label of each group of runs → its row. The row's own label also has the `Row.progress`.
-        curves, members, pareto: by the rows' labels, as in `Comparison`.
+        by_group: the label of each group of runs → its row. `row["label"]` is that label followed by `Row.progress`.
+        curves, members, pareto: as in `Comparison`.
         seeds: label → the name of each member's seed.
         failures: label → the suffix of its legend entry, if some of its runs diverged or failed.
         fronts: (x, y) → the Pareto front, if the figure draws it.
@@ -91,7 +91,9 @@ def summarize(
         result.notes += marks.describe_seeds(qualities)
     result.notes += marks.describe_leading(qualities, names.heading(column) or column, higher_is_better(ranked))
     if options.best:
-        result.notes.append(f"best {ys[0]} is optimistic: the same data select each run's best evaluation and score it")
+        result.notes.append(
+            f"best {ys[0]} is optimistic: each run's best evaluation is selected and scored on the same data"
+        )
     if options.plot == "pareto" and options.figure:
         # the mean curve of the runs that did not diverge must not push others off the front
         stable = {label: members for label, members in result.members.items() if label not in result.failures}

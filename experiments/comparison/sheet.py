@@ -162,10 +162,10 @@ def _choose_decimals(stats: Sequence[Stat]) -> int | None:
         return None
     if not errors and all(float(size).is_integer() for size in sizes):
         return 0
-    most = 3 - math.floor(math.log10(max(sizes)))
-    decimals = most
+    max_decimals = 3 - math.floor(math.log10(max(sizes)))
+    decimals = max_decimals
     if errors:
-        decimals = min(most, max(most - 1, -math.floor(math.log10(min(errors)))))
+        decimals = min(max_decimals, max(max_decimals - 1, -math.floor(math.log10(min(errors)))))
     decimals = max(0, decimals)
     return decimals if min(sizes) >= 3 * 10**-decimals else None
 

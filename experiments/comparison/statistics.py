@@ -51,7 +51,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True)
 class Stat:
-    """A mean over runs with its standard error, which is NaN for one run. `n` out of `of` runs have a value.
+    """A mean over runs with its standard error, which is NaN for one run. `of` counts all runs, `n` those with a value.
 
     For other intervals than `se`, `mean` may be a median, `error` is half of a symmetric interval, and `interval` has the ends of
     an asymmetric one. A mean of infinity with n = 0 means that no run reached the target.
@@ -255,8 +255,9 @@ def _count_failures(result: Stat, *cells: Stat) -> Stat:
 
 
 def ratio(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
-    """Return the geometric mean of theirs / ours with the 95 % interval of `difference`. For costs, it is the speed-up of
-    ours.
+    """Return the geometric mean of theirs / ours with the 95 % interval of `difference`.
+
+    For costs, this is the speed-up of `ours` over `theirs`.
 
     >>> str(ratio({0: 1.0, 1: 2.0}, {0: 4.0, 1: 8.0}))
     '4'

@@ -73,7 +73,7 @@ def _find_uneven_corrections(runs: list[Run]) -> list[Correction]:
     for run, run_revisions in zip(runs, revisions):
         for correction in find_corrections(run.config):
             states[correction].add((correction.revision <= min(run_revisions), correction.is_in(run_revisions)))
-    return [correction for correction, found in states.items() if len(found) > 1]
+    return [correction for correction, seen_states in states.items() if len(seen_states) > 1]
 
 
 def _mark_releases(runs: list[Run]) -> list[Run]:
@@ -87,9 +87,8 @@ def _mark_releases(runs: list[Run]) -> list[Run]:
         lacking = [correction for correction in find_corrections(run.config, min(revisions)) if correction in uneven]
         if lacking:
             is_mixed = any(correction.is_in(revisions) for correction in lacking)
-            text = (
-                f"{'begun ' if is_mixed else ''}before {RELEASES[min(correction.revision for correction in lacking)]}"
-            )
+            release = RELEASES[min(correction.revision for correction in lacking)]
+            text = f"begun before {release}" if is_mixed else f"before {release}"
         marked.append(with_key(run, "release", text))
     return marked
 
@@ -112,7 +111,7 @@ def _is_mixed(runs: Sequence[Run], key: str) -> bool:
 
 
 def describe_versions(runs: list[Run]) -> list[str]:
-    """Return notes on the edited data files and the library fixes because of which some runs are in separate rows."""
+    """Return notes on the edited data files and the library fixes that split runs into separate rows."""
     contents: dict[str, set[str]] = defaultdict(set)
     for run in runs:
         for path, digest in _list_files(run).values():
