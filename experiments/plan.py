@@ -45,10 +45,10 @@ links=routed      Treats topology=… or cost.links.path=lines.csv as the physic
 links=gaia        Uses a real network: gaia, aws_na, geant40, exodus or ebone. n is then the number of its hosts.
 target=0.9        The value of the metric to reach.
 metric=…          The metric of the target (default: eval/average/accuracy).
-steps=1,4,16      The numbers of local steps to try.
-seeds=8           The number of pilots for each of the best candidates.
+steps=1,4,16      The numbers of local steps per round to try.
+seeds=8           The maximum number of pilots per candidate, each with a different seed. Only the best run all of them.
 out=FOLDER        The folder for planned.yaml, plan.png and cost.yaml (default: runs/plans/DATE).
---explain         Shows whether half or twice the compute time, latency or bandwidth would change the best candidate.
+--explain         Shows whether halving or doubling the compute time, latency or bandwidth would change the best candidate.
 
 gossip-sgd train recipe=FOLDER/planned.yaml    Trains with the best candidate.
 gossip-sgd plan check FOLDER                   Runs the two best gossip candidates and the best baseline in real processes,
@@ -68,23 +68,23 @@ def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
 
 
 def _make_plan(arguments: Sequence[str], say: Callable[[str], None]) -> None:
-    asked, options = split_options([a for a in arguments if a != "--explain"], OWN)
-    for name, what in (("links", "links=measure, links=wan or a cost file"), ("target", "target=0.9")):
-        if not asked[name]:
-            raise ValueError(f"{name}=… is missing. Both links and target are required. Pass, for example, {what}.")
-    target = Target(parse_number("target", asked["target"], "0.9"), asked["metric"])
-    local_steps = [parse_count("steps", count, OWN["steps"]) for count in asked["steps"].split(",")]
-    seeds = parse_count("seeds", asked["seeds"], OWN["seeds"])
-    folder = Path(asked["out"] or time.strftime("runs/plans/%Y-%m-%d_%H-%M-%S"))
-    link_overrides = cost_options(asked["links"], options, folder, say)
+    plan_options, options = split_options([a for a in arguments if a != "--explain"], OWN)
+    for name, example in (("links", "links=measure, links=wan or a cost file"), ("target", "target=0.9")):
+        if not plan_options[name]:
+            raise ValueError(f"{name}=… is missing. Both links and target are required. Pass, for example, {example}.")
+    target = Target(parse_number("target", plan_options["target"], "0.9"), plan_options["metric"])
+    local_steps = [parse_count("steps", count, OWN["steps"]) for count in plan_options["steps"].split(",")]
+    seeds = parse_count("seeds", plan_options["seeds"], OWN["seeds"])
+    folder = Path(plan_options["out"] or time.strftime("runs/plans/%Y-%m-%d_%H-%M-%S"))
+    link_overrides = cost_options(plan_options["links"], options, folder, say)
     if link_overrides is None:
         return
     folder.mkdir(parents=True, exist_ok=True)  # fail now rather than after a search that takes minutes
     cost_overrides = [*link_overrides, *(override for override in options if override.lstrip("+").startswith("cost"))]
     options = [override for override in (*options, *link_overrides) if not override.lstrip("+").startswith("cost")]
-    node: Any = Candidate("", "", (*options, *cost_overrides)).config()["cost"]
-    cost = instantiate(node)
-    exchange = exchange_seconds(node["path"]) if "cost=file" in cost_overrides else {}
+    cost_config: Any = Candidate("", "", (*options, *cost_overrides)).config()["cost"]
+    cost = instantiate(cost_config)
+    exchange = exchange_seconds(cost_config["path"]) if "cost=file" in cost_overrides else {}
     if isinstance(cost.links, RoutedLinks):
         cost_overrides = fix_network(cost.links, cost_overrides, folder)
         options = [override for override in options if not override.lstrip("+").startswith(("topology=", "topology."))]

@@ -91,8 +91,13 @@ def _read_plan(folder: Path) -> tuple[Target, list[tuple[str, list[str], float, 
         plan = parse_json_object(read_regular_file(folder / FILE, 2**24))
         target = Target(float(plan["target"]), str(plan["metric"]))
         runs = [
-            (printable(str(r["name"])), [str(o) for o in r["options"]], float(r["rounds"]), float(r["seconds"]))
-            for r in plan["runs"]
+            (
+                printable(str(entry["name"])),
+                [str(option) for option in entry["options"]],
+                float(entry["rounds"]),
+                float(entry["seconds"]),
+            )
+            for entry in plan["runs"]
         ]
         if not all(0 < number < math.inf for _, _, *numbers in runs for number in numbers):
             raise ValueError("rounds and seconds must be positive and finite")
@@ -109,9 +114,9 @@ def _explain_slowdown(run_folder: Path) -> str:
         return ""
     waits = [line.split(",") for line in (run_folder / "waits.csv").read_text(encoding="utf-8").splitlines()[1:]]
     waiting, slow, seconds = max(waits, key=lambda wait: float(wait[2]), default=("0", "0", "0"))
-    if not float(seconds):  # an all-reduce waits for nobody in particular
+    if not float(seconds):  # an all-reduce does not attribute its waits to a worker
         return ". Links or workers may be slower than the plan assumed. Plan again with links=measure."
     return (
-        f". Worker {waiting} waited {float(seconds):.3g} s for worker {slow}, more than anybody else. That link or that worker "
+        f". Worker {waiting} waited {float(seconds):.3g} s for worker {slow}, the longest wait of all. That link or that worker "
         "may be slower than the plan assumed. Plan again with links=measure."
     )

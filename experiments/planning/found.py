@@ -80,10 +80,10 @@ class Found:
 
 def one_of_each_pair(found: Iterable[Found]) -> list[Found]:
     """Keep only the first entry for each combination of method and graph."""
-    kept: dict[tuple[str, str], Found] = {}
+    first_by_pair: dict[tuple[str, str], Found] = {}
     for entry in found:
-        kept.setdefault(entry.pair, entry)
-    return [*kept.values()]
+        first_by_pair.setdefault(entry.pair, entry)
+    return [*first_by_pair.values()]
 
 
 def _log_time_ratios(found: Found, first: Found) -> list[float]:
@@ -119,8 +119,9 @@ def on_the_seeds_of(found: Found, first: Found) -> Found:
 
 
 def without_needless_compression(found: Iterable[Found]) -> list[Found]:
-    """Drop the candidates whose compression barely shortens a round, compared with larger messages on the same graph and
-    options.
+    """Drop the candidates whose compression barely shortens a round.
+
+    Each is compared with those that send larger messages, but have the same method family, graph, local steps and overlap.
     """
     kept: list[Found] = []
     fastest: dict[tuple, float] = {}

@@ -123,9 +123,9 @@ def pilot(config: RunConfig, target: Target, cost: gossip.Cost | None = None) ->
         run = start_run(config, setup._replace(cost=cost if setup.clock else None))
         while True:
             rows.append(_evaluate(run, target.metric))
-            found = reached(rows, target)
-            if found.rounds < math.inf or run.finished or hopeless(rows, target, config["rounds"] / (1 + AROUND)):
-                return found
+            result = reached(rows, target)
+            if result.rounds < math.inf or run.finished or hopeless(rows, target, config["rounds"] / (1 + AROUND)):
+                return result
             run.advance()
     return Reached()
 

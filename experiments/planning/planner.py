@@ -54,7 +54,8 @@ def plan(
     search = Search(cost, target, config["rounds"], config["seed"], local_steps, exchange=exchange, say=say)
     say("running pilots (short simulated runs) with exact averaging")
     search.exact(base)
-    say(f"exact averages need {', '.join(f'{k:.0f} rounds of {h} local steps' for h, k in search.least.items())}")
+    needed = ", ".join(f"{rounds:.0f} rounds of {steps} local steps" for steps, rounds in search.least.items())
+    say(f"to reach the target, exact averaging needs {needed}")
     say("designing graphs for the links, and computing their time per round")
     candidates = entries(search, base, n)
     say(f"there are {len(candidates)} candidates; running pilots of those that may be the fastest")
@@ -64,10 +65,12 @@ def plan(
 def concluded(search: Search, candidates: Sequence[Found], seeds: int, shown: int = SHOWN) -> Plan:
     """Run the candidates' pilots, and return a `Plan` with the baselines and the `shown` fastest gossip candidates."""
     best = search.best(candidates, search.baselines(candidates), seeds, shown)
-    baselines = tuple(f for name in BASELINES for f in best if f.candidate.method == name)
-    found = tuple(f for f in best if f.candidate.method not in BASELINES)[:shown]
-    bounds = {get_family(f.candidate.name): f.bound for f in sorted(candidates, key=lambda f: -f.bound)}
-    return Plan(found, baselines, search.cost, search.target, search.pilots, search.refused, bounds=bounds)
+    baselines = tuple(entry for name in BASELINES for entry in best if entry.candidate.method == name)
+    gossip_entries = tuple(entry for entry in best if entry.candidate.method not in BASELINES)[:shown]
+    bounds = {
+        get_family(entry.candidate.name): entry.bound for entry in sorted(candidates, key=lambda entry: -entry.bound)
+    }
+    return Plan(gossip_entries, baselines, search.cost, search.target, search.pilots, search.refused, bounds=bounds)
 
 
 def entries(search: Search, base: Sequence[str], n: int) -> list[Found]:
@@ -77,7 +80,7 @@ def entries(search: Search, base: Sequence[str], n: int) -> list[Found]:
     """
     cost = search.cost
     compute = cost.first_steps(n).tolist()
-    found: list[Found] = []
+    gossip_entries: list[Found] = []
     designed: dict[float, dict[str, graphs.Topology]] = {}
     methods = METHODS if alike(compute) else METHODS | LOOSE_METHODS
     for method in methods:
@@ -85,8 +88,8 @@ def entries(search: Search, base: Sequence[str], n: int) -> list[Found]:
         made: dict[str, graphs.Topology] = {}
         with suppress(gossip.Incompatible):  # `search.entries` keeps the reason
             made = _design_or_reuse_graphs(designed, cost.links, search.messages(ring).largest, compute)
-        found += search.entries(every(base, method, named_graphs(n), made))
-    return [*without_needless_compression(found), *search.averages(base)]
+        gossip_entries += search.entries(every(base, method, named_graphs(n), made))
+    return [*without_needless_compression(gossip_entries), *search.averages(base)]
 
 
 def _design_or_reuse_graphs(

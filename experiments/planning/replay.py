@@ -124,7 +124,7 @@ class Meetings:
         return max((queue.time - start_time) / LONGEST, compute_bound)
 
     def parts(self, cost: gossip.Cost, local_steps: int = 1, overlap: bool | int = False) -> dict[str, float]:
-        """Split the duration of a round into steps and messages. Workers wait for replies, but never for slower workers."""
+        """Split the duration of a round into steps and messages. Waiting for a reply counts as messages, so `waiting` is 0."""
         whole = self.per_round(cost, local_steps)
         # Free links lead to more exchanges, which could make this estimate exceed the whole round.
         steps = min(whole, self.per_round(replace(cost, links=gossip.Links()), local_steps))

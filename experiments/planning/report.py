@@ -66,8 +66,7 @@ class Plan:
         ]
 
     def _estimate_spans(self) -> dict[str, ranking.Span]:
-        """Estimate each method's range of times to the target: its mean ± two standard errors, extended down to allow for
-        tuning.
+        """Estimate each method's range of times to the target: its mean ± two standard errors, or less after tuning.
 
         The pilots use the best learning rate of exact averaging, and a single outer optimizer. So tuning may bring a method
         with an outer optimizer, or one that missed the target, down to its lower bound. A baseline without a pilot has an
@@ -122,32 +121,32 @@ class Plan:
             numbers = (row["rounds"], sum(parts), *parts, row["megabytes"])
             lines.append(f"{row['name']:{width}}{seconds:>18}" + "".join(f"{number:>12.3g}" for number in numbers))
         best = self.best.candidate.name
-        exact = any(f is self.best for f in self.baselines)
+        baseline_wins = any(f is self.best for f in self.baselines)
         if self.best.seconds < math.inf:
-            reason = "other seeds or more tuning could reverse the order, or a method has had no pilot"
+            reason = "other seeds or more tuning could reverse the order, or a method was not simulated"
             gossiping = {ranking.get_family(f.candidate.name) for f in self.found}
             lines += ["", *ranking.describe_ranking(best, self._estimate_spans(), gossiping, "this optimizer", reason)]
             tunable = [name for name, baseline in BASELINES.items() if baseline.fewest < 1]
-            if not exact and any(f.candidate.method in tunable for f in self.baselines):
+            if not baseline_wins and any(f.candidate.method in tunable for f in self.baselines):
                 lines.append(UNTUNED_RIVAL)
             lines.append(ranking.NOT_RANKED)
         if tied := self.tied():
-            lines.append(f"May be as fast as {best}: {', '.join(tied)}. To separate them, raise seeds=.")
+            lines.append(f"May be as fast as {best}: {', '.join(tied)}. To tell them apart, increase seeds=.")
         return "\n".join(lines)
 
     def decided(self) -> list[str]:
         """Describe which candidate would win instead if the compute time, latency or bandwidth were halved or doubled."""
         entries = (*self.found, *self.baselines)
         lines = []
-        for what in ("compute", "latency", "bandwidth"):
+        for quantity in ("compute", "latency", "bandwidth"):
             for factor in (0.5, 2.0):
-                cost = scaled(self.cost, what, factor, entries[0].messages.n)
+                cost = scaled(self.cost, quantity, factor, entries[0].messages.n)
                 seconds = {f.candidate.name: f.seconds / f.per_round * _per_round(f, cost) for f in entries}
-                first = min(seconds, key=lambda name: seconds[name])
-                ahead = seconds[self.best.candidate.name] / seconds[first]
-                if ahead > 1.02:
+                winner = min(seconds, key=lambda name: seconds[name])
+                speedup = seconds[self.best.candidate.name] / seconds[winner]
+                if speedup > 1.02:
                     changed = "half" if factor < 1 else "twice"
-                    lines.append(f"with {changed} the {what}, {first} would be first, {ahead:.2g} times as fast")
+                    lines.append(f"with {changed} the {quantity}, {winner} would be first, {speedup:.2g} times as fast")
         return lines or ["half or twice the compute time, latency or bandwidth would not change the first place"]
 
 
@@ -187,10 +186,14 @@ def code(node: Any) -> str:
     if isinstance(node, Mapping) and "_target_" in node:
         if node["_target_"] == "graphs.as_schedule":
             return code(node["mixing"])
-        given = [f"{k}={code(v)}" for k, v in node.items() if k[0] != "_" and k != "optimizer" and v is not None]
+        arguments = [
+            f"{key}={code(value)}"
+            for key, value in node.items()
+            if key[0] != "_" and key != "optimizer" and value is not None
+        ]
         if node.get("_partial_"):
-            return f"functools.partial({', '.join([node['_target_'], *given])})"
-        return f"{node['_target_']}({', '.join(given)})"
+            return f"functools.partial({', '.join([node['_target_'], *arguments])})"
+        return f"{node['_target_']}({', '.join(arguments)})"
     return repr(node)
 
 

@@ -50,7 +50,8 @@ class Search:
         seed: the seed of each candidate's first pilot. The best candidates run again with the following seeds.
         local_steps: the numbers of local steps per round to try.
         pilot: the function that runs a pilot. A caching one avoids repeating the same runs under another cost model.
-        exchange: method → CPU seconds per exchange. For a missing method, see `_get_exchange_seconds`.
+        exchange: method → CPU seconds per exchange. A missing method gets the time of the slowest variant of its
+            algorithm, or else that of the fastest method.
         say: called with a progress message from time to time.
 
     Attributes:
@@ -105,8 +106,9 @@ class Search:
         """Report the remaining pilots, their estimated time and the current leader, at most once every `SILENT` seconds."""
         if left and time.monotonic() - self._said > SILENT:
             self._said = time.monotonic()
+            seconds_left = left * self._ran / self.pilots
             self.say(
-                f"{self.pilots} pilots are done. Up to about {left} remain, which take {left * self._ran / self.pilots:.0f} s. "
+                f"{self.pilots} pilots are done. Up to about {left} remain (an estimated {seconds_left:.0f} s). "
                 f"The fastest so far: {first.candidate.name}, {first.seconds:.3g} s"
             )
 
@@ -160,11 +162,11 @@ class Search:
 
     def averages(self, base: Sequence[str]) -> list[Found]:
         """Return the search entries of all baselines, each with the fastest all-reduce algorithm for the links."""
-        found = []
+        entries = []
         for name, baseline in BASELINES.items():
             if any((steps > 1) == baseline.local for steps in self.least):
-                found += self.entries([Candidate(name, "", (*baseline.options, *base))])
-        return found
+                entries += self.entries([Candidate(name, "", (*baseline.options, *base))])
+        return entries
 
     def _fastest_way(self, candidate: Candidate, sent: Messages | Meetings) -> Candidate:
         """Return the candidate with the fastest all-reduce algorithm (`by`) for the links.
@@ -195,23 +197,23 @@ class Search:
 
         Candidates that cannot run are recorded in `refused`. If several names stand for the same graph, the first is kept.
         """
-        found = []
-        known = set()
+        entries = []
+        seen = set()
         for candidate in candidates:
             try:
                 sent = self.messages(candidate)
                 if (fastest := self._fastest_way(candidate, sent)) is not candidate:
                     candidate = fastest
                     sent = self.messages(fastest)
-                if (candidate.method, sent.graph) not in known:
-                    found += self._list_variants(candidate, sent)
-                    known.add((candidate.method, sent.graph))
+                if (candidate.method, sent.graph) not in seen:
+                    entries += self._list_variants(candidate, sent)
+                    seen.add((candidate.method, sent.graph))
             except (gossip.Incompatible, ValueError) as error:
                 self.refused[candidate.name] = str(error)
-        return found
+        return entries
 
     def _list_variants(self, candidate: Candidate, sent: Messages | Meetings) -> list[Found]:
-        found = []
+        variants = []
         baseline = BASELINES.get(candidate.method)
         overlaps = baseline.overlaps if baseline else not candidate.asynchronous
         messages_by_overlap = {False: sent}
@@ -225,8 +227,8 @@ class Search:
             least = FEWER * rounds * (baseline.fewest if baseline else 1.0)
             for overlap, recorded in messages_by_overlap.items():
                 variant = replace(candidate, local_steps=steps, overlap=overlap, factor=self.factor[steps])
-                found.append(Found(variant, recorded, recorded.per_round(self.cost, steps, overlap), least))
-        return found
+                variants.append(Found(variant, recorded, recorded.per_round(self.cost, steps, overlap), least))
+        return variants
 
     def best(self, found: Iterable[Found], baselines: Sequence[Found], seeds: int = 8, shown: int = 5) -> list[Found]:
         """Run the search, and return the best variant of each method and graph together with the baselines, fastest first.
@@ -234,14 +236,13 @@ class Search:
         The winner runs a pilot with every seed, and the others only until they are shown to be slower. If fewer than `shown`
         candidates raced, the next best get one pilot each.
         """
-        found = [f for f in found if all(f.candidate != ran.candidate for ran in baselines)]
-        first, *others = one_of_each_pair(self._race([*baselines, *self._screen(found, seeds)], seeds))
-        raced = [f for f in others if len(f.reached) > 1 or f.candidate.method in BASELINES]
-        settled = {f.pair for f in (first, *raced)}  # the others may be faster with other local steps
-        more = self._try_runners_up(
-            shown + len(baselines) - len(settled), [f for f in found if f.pair not in settled], first
-        )
-        return [first, *one_of_each_pair(sorted([*others, *more], key=lambda f: f.seconds))]
+        found = [entry for entry in found if all(entry.candidate != baseline.candidate for baseline in baselines)]
+        winner, *others = one_of_each_pair(self._race([*baselines, *self._screen(found, seeds)], seeds))
+        raced = [entry for entry in others if len(entry.reached) > 1 or entry.candidate.method in BASELINES]
+        settled = {entry.pair for entry in (winner, *raced)}  # the others may be faster with other local steps
+        unsettled = [entry for entry in found if entry.pair not in settled]
+        runners_up = self._try_runners_up(shown + len(baselines) - len(settled), unsettled, winner)
+        return [winner, *one_of_each_pair(sorted([*others, *runners_up], key=lambda entry: entry.seconds))]
 
     def _try_runners_up(self, count: int, found: Iterable[Found], first: Found) -> list[Found]:
         """Run one pilot each for the next most promising methods and graphs, and return up to `count` that reach the target.
@@ -252,30 +253,31 @@ class Search:
         reached: list[Found] = []
         for entry in one_of_each_pair(sorted(found, key=lambda f: f.bound))[: max(0, 2 * count)]:
             if len(reached) < count and entry.bound < limit < math.inf:
-                ran = self._run_first_pilot(entry, limit / entry.per_round)
-                if ran and ran.seconds < math.inf:
-                    reached.append(on_the_seeds_of(ran, first))
+                result = self._run_first_pilot(entry, limit / entry.per_round)
+                if result and result.seconds < math.inf:
+                    reached.append(on_the_seeds_of(result, first))
         return reached
 
     def _race(self, tried: Sequence[Found], seeds: int) -> list[Found]:
-        """Run more seeds for the candidates close to the fastest, dropping those shown to be slower. Returns all, fastest
-        first.
+        """Run more seeds for the candidates that are close to the fastest, until they are shown to be slower.
+
+        Returns all candidates, fastest first.
         """
         tried = sorted(tried, key=lambda f: f.seconds)
         limit = SLOWER * tried[0].seconds
         racing = [entry for entry in tried if entry.seconds <= limit]
         eliminated = [entry for entry in tried if entry.seconds > limit]
         for count in range(2, seeds + 1):
-            first, *others = sorted((self.again(f, count) for f in racing), key=lambda f: f.seconds)
-            keeps_racing = [may_be_faster(f, first, others) for f in others]
-            racing = [first, *(f for f, keeps in zip(others, keeps_racing) if keeps)]
+            leader, *others = sorted((self.again(f, count) for f in racing), key=lambda f: f.seconds)
+            keeps_racing = [may_be_faster(f, leader, others) for f in others]
+            racing = [leader, *(f for f, keeps in zip(others, keeps_racing) if keeps)]
             eliminated += [f for f, keeps in zip(others, keeps_racing) if not keeps]
-            self.progress(first, len(racing) * (seeds - count))
-        first, *others = racing
+            self.progress(leader, len(racing) * (seeds - count))
+        leader, *others = racing
         # If the leader missed the target with some seed, the eliminated candidates get another chance.
-        if first.seconds == math.inf and any(entry.seconds < math.inf for entry in eliminated):
-            return [*self._race(eliminated, seeds), first]
-        return [first, *sorted((on_the_seeds_of(f, first) for f in (*others, *eliminated)), key=lambda f: f.seconds)]
+        if leader.seconds == math.inf and any(entry.seconds < math.inf for entry in eliminated):
+            return [*self._race(eliminated, seeds), leader]
+        return [leader, *sorted((on_the_seeds_of(f, leader) for f in (*others, *eliminated)), key=lambda f: f.seconds)]
 
     def _screen(self, found: Iterable[Found], seeds: int) -> list[Found]:
         """Run one pilot for each candidate that could still be the fastest, and return those that reach the target.
@@ -284,26 +286,27 @@ class Search:
         """
         waiting = list(found)
         tried: list[Found] = []
-        limit = math.inf
+        max_seconds = math.inf
         while waiting:
             entry = _choose_next(waiting)
-            most = min(self.rounds, limit / entry.per_round)
-            waiting = [f for f in waiting if f is not entry]
-            ran = self._run_first_pilot(entry, most)
-            if ran is None:
+            max_rounds = min(self.rounds, max_seconds / entry.per_round)
+            waiting = [other for other in waiting if other is not entry]
+            result = self._run_first_pilot(entry, max_rounds)
+            if result is None:
                 continue
-            if ran.seconds < math.inf:
-                tried.append(ran)
-                limit = min(limit, SLOWER * ran.seconds)
-            informed = (f.informed(entry, min(ran.reached[0].rounds, MORE * most)) for f in waiting)
-            waiting = [f for f in informed if f.bound <= limit]
+            if result.seconds < math.inf:
+                tried.append(result)
+                max_seconds = min(max_seconds, SLOWER * result.seconds)
+            informed = (other.informed(entry, min(result.reached[0].rounds, MORE * max_rounds)) for other in waiting)
+            waiting = [other for other in informed if other.bound <= max_seconds]
             if tried:
-                self.progress(min(tried, key=lambda f: f.seconds), len(waiting) + seeds)
+                self.progress(min(tried, key=lambda other: other.seconds), len(waiting) + seeds)
         return tried
 
     def _run_first_pilot(self, found: Found, rounds: float) -> Found | None:
-        """Run a candidate's first pilot for up to `rounds` rounds. Returns the updated entry, or None if it cannot use its
-        graph.
+        """Run a candidate's first pilot for up to `rounds` rounds, and return the updated entry.
+
+        Returns None if the algorithm does not work on the candidate's graph.
         """
         try:
             return replace(found, reached=(self.run(found.candidate, self.seed, rounds, found.least),))

@@ -57,9 +57,9 @@ def cost_options(source: str, base: Sequence[str], folder: Path, say: Callable[[
     if has_step_time:
         return options
     seconds = sorted(steps(build(Candidate("", "", tuple(base)).config()), 0))
-    middle = seconds[len(seconds) // 2]
-    say(f"a step of one batch takes {1e3 * middle:.3g} ms here; set cost.work.seconds=… if it differs on your hosts")
-    return [*options, f"cost.work.seconds={middle:.3g}"]
+    median = seconds[len(seconds) // 2]
+    say(f"a step of one batch takes {1e3 * median:.3g} ms here; set cost.work.seconds=… if it differs on your hosts")
+    return [*options, f"cost.work.seconds={median:.3g}"]
 
 
 def fix_network(links: RoutedLinks, costs: Sequence[str], folder: Path) -> list[str]:
@@ -84,21 +84,21 @@ def _measure_cost(base: Sequence[str], folder: Path, say: Callable[[str], object
         base = [*base, f"n={os.environ['WORLD_SIZE']}"]
     config = Candidate("", "", tuple(base)).config()
     try:
-        found = _measure_in_all_processes(base, config["n"])
+        measurements = _measure_in_all_processes(base, config["n"])
     except (gossip.PeerError, WorkerError) as error:
         reason = str(error).strip().splitlines()[-1].partition(" [")[0]  # drop gloo's details
         raise ValueError(
             f"A host failed while steps and links were being measured ({reason}). A plan needs measurements "
             "from all hosts. Run the command again, without that host if it stays down."
         ) from error
-    if found is None:
+    if measurements is None:
         return None
-    step_times, exchanges, busy = found
+    step_times, exchanges, busy = measurements
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cost.yaml"
     text = format_cost_file(step_times, links(exchanges), config) + yaml.safe_dump({"exchange": busy}, sort_keys=False)
     path.write_text(text, encoding="utf-8")
-    say(f"measured {config['n']} processes: {path}")
+    say(f"measured {config['n']} processes, and wrote their step times and link speeds to {path}")
     return [f"n={config['n']}", *_cost_file_overrides(path)]
 
 
@@ -106,9 +106,9 @@ def _measure_in_all_processes(base: Sequence[str], n: int) -> Any:
     """Measure steps and links in `n` processes, and return the result of rank 0. Other ranks of torchrun return None."""
     if launch.under_torchrun():
         transport = gossip.connect(timeout=120)
-        found = measured(transport.rank, transport, None, base)
+        measurements = measured(transport.rank, transport, None, base)
         gossip.disconnect()
-        return None if transport.rank else found
+        return None if transport.rank else measurements
     if n < 2:
         raise ValueError("n=1 has no links to measure. Set n to 2 or more workers.")
     return launch.run_processes(measured, (tuple(base),), n, timeout=120)[0]

@@ -102,8 +102,10 @@ def _refers_only_to_user_files(overrides: Sequence[str], folder: Path) -> bool:
     """Return whether every override that runs code refers to something defined in one of the user's files."""
     for override in overrides:
         if override == "task=python":
-            paths = [each for each in overrides if each.lstrip("+").startswith("task.path=")]
-            if not paths or not all(_defines(_parse_string_value(each), {"train", "test"}, folder) for each in paths):
+            paths = [option for option in overrides if option.lstrip("+").startswith("task.path=")]
+            if not paths or not all(
+                _defines(_parse_string_value(option), {"train", "test"}, folder) for option in paths
+            ):
                 return False
         elif _classify(override) == "code" and not _refers_to_user_code(override, overrides, folder):
             return False
@@ -139,11 +141,11 @@ def _defines(path: str, names: set[str], folder: Path, assigned: bool = True) ->
         body = ast.parse(Path(path).read_bytes()).body
     except (OSError, SyntaxError, ValueError):
         return False
-    found = {node.name for node in body if isinstance(node, ast.FunctionDef | ast.ClassDef)}
+    defined = {node.name for node in body if isinstance(node, ast.FunctionDef | ast.ClassDef)}
     if assigned:
         nodes = (node for statement in body for node in ast.walk(statement))
-        found |= {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    return names <= found
+        defined |= {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    return names <= defined
 
 
 def _is_user_file(path: Path, folder: Path) -> bool:
