@@ -181,11 +181,14 @@ def _finite_or_none(value: float) -> float | None:
 def table(rows: dict[str, dict[str, Any]]) -> str:
     """Format the results of `sheet` as a text table with one column per graph."""
     keys = list(dict.fromkeys(key for row in rows.values() for key in row))
-    cells = [["", *rows]] + [[key, *(_format_cell(row.get(key)) for row in rows.values())] for key in keys]
+    cells = [["", *rows]]
+    for key in keys:
+        cells.append([key, *(_format_cell(row.get(key)) for row in rows.values())])
     widths = [max(len(line[c]) for line in cells) for c in range(len(cells[0]))]
-    lines = [
-        "  ".join([line[0].ljust(widths[0]), *(x.rjust(w) for x, w in zip(line[1:], widths[1:]))]) for line in cells
-    ]
+    lines = []
+    for label, *values in cells:
+        aligned = [value.rjust(width) for value, width in zip(values, widths[1:])]
+        lines.append("  ".join([label.ljust(widths[0]), *aligned]))
     return "\n".join([lines[0], "  ".join("-" * w for w in widths), *lines[1:]])
 
 

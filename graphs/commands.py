@@ -28,5 +28,5 @@ def _format_value(value: Value) -> str:
     if is_plain and value.lower() not in ("null", "none", "true", "false", "inf", "nan"):
         return value
     # A backslash is an escape only before a quote, and at the end.
-    value = re.sub(r'(\\*)("|\Z)', lambda found: 2 * found[1] + ('\\"' if found[2] else ""), value)
+    value = re.sub(r'(\\*)("|\Z)', lambda match: 2 * match[1] + ('\\"' if match[2] else ""), value)
     return f'"{value}"'

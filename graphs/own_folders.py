@@ -97,9 +97,8 @@ def _is_imported_by_user() -> bool:
     frames: list[FrameType] = []
     frame = sys._getframe().f_back
     while frame is not None:
-        if frame.f_globals is not globals() and not frame.f_globals.get("__name__", "").startswith(
-            ("importlib", "_frozen")
-        ):
+        module_name = frame.f_globals.get("__name__", "")
+        if frame.f_globals is not globals() and not module_name.startswith(("importlib", "_frozen")):
             frames.append(frame)
         frame = frame.f_back
     files = [frame.f_code.co_filename for frame in frames]

@@ -141,10 +141,10 @@ def csr(W: Tensor) -> Any:
 
 def without_rounding(pattern: Any) -> Any:
     """Return a copy of a scipy sparse matrix without entries of magnitude up to 1e-12, which are rounding errors."""
-    kept = pattern.copy()
-    kept.data[np.abs(kept.data) <= DUST] = 0
-    kept.eliminate_zeros()
-    return kept
+    cleaned = pattern.copy()
+    cleaned.data[np.abs(cleaned.data) <= DUST] = 0
+    cleaned.eliminate_zeros()
+    return cleaned
 
 
 def offence(W: Tensor, name: str, label: str = "W") -> str | None:

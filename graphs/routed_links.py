@@ -77,9 +77,9 @@ def routed(
             `graphs.links.table`.
         bandwidth: bytes per second (12.5e6 is 100 Mbit/s). One number for all lines; a dict by pairs of sites, which stands for
             both directions unless it has both; a table (n, n); or one number for each column of `edge_index`. With a file
-            of lines, one number, and only if the file has no rates. With a map, the rate of the cables that state none.
-        latency: seconds one way, in the same forms. By default, the time of light in glass for the kilometres of a real
-            network, and 0 for a graph without lengths.
+            of lines, one number, and only if the file has no rates. With a map, it applies to the cables without a rate.
+        latency: seconds one way, in the same forms. By default, the length of each link divided by the speed of light in
+            fibre, or 0 for a graph without lengths.
         file_options: passed to `graphs.links.table`, such as `columns` or `names`. A map takes `n`, `names`, `encoding` and
             `rate_unit`, the unit for capacities without one, such as "Mbit/s".
 
@@ -234,8 +234,8 @@ def _find_rates(
             )
     elif len(cables) and not unknown.any():
         doubts.append(f"{network_map.path.name} gives the speed of every link, so {prefix}bandwidth has no effect.")
-    given = _values_per_line("bandwidth", bandwidth, topology)
-    rates = [np.where(np.isnan(stated), fallback, stated).sum() for stated, fallback in zip(cables, given)]
+    fallback_rates = _values_per_line("bandwidth", bandwidth, topology)
+    rates = [np.where(np.isnan(stated), fallback, stated).sum() for stated, fallback in zip(cables, fallback_rates)]
     return np.array(rates), int((unknown > 0).sum())
 
 
@@ -282,15 +282,15 @@ def _values_from_pairs(name: str, values: Mapping[Any, Any], topology: Topology)
     index_of = {site: index for index, site in enumerate(topology.names or ())}
     lines = [(i, j) for i, j in topology.edge_index.T.tolist()]
     known = set(lines)
-    given = {}
+    value_of_pair = {}
     for key, value in values.items():
         pair = tuple(index_of.get(site, site) for site in key) if isinstance(key, tuple) else ()
         if pair not in known and pair[::-1] not in known:
             raise ValueError(
                 f"{name} has the key {key!r}, which is not a link of the network. Use pairs such as {lines[:1]}."
             )
-        given[pair] = value
-    per_line = floats(name, [given.get((i, j), given.get((j, i), math.nan)) for i, j in lines])
+        value_of_pair[pair] = value
+    per_line = floats(name, [value_of_pair.get((i, j), value_of_pair.get((j, i), math.nan)) for i, j in lines])
     if per_line.ndim != 1:
         raise ValueError(f"{name} must have one number for each pair of sites, got {reprlib.repr(values)}")
     return per_line

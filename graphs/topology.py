@@ -216,9 +216,10 @@ class Topology:
             "connected" if self.connected else f"{int(self.component_of.max()) + 1} components",
         ]
         if self.isolated:
-            parts.append(
-                f"isolated workers {', '.join(map(str, self.isolated[:8]))}{' …' if len(self.isolated) > 8 else ''}"
-            )
+            shown = ", ".join(map(str, self.isolated[:8]))
+            if len(self.isolated) > 8:
+                shown += " …"
+            parts.append(f"isolated workers {shown}")
         return ", ".join(parts)
 
     def __repr__(self) -> str:

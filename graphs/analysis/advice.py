@@ -82,10 +82,12 @@ def _describe_speed(W: Tensor, ends: Extremes | None) -> str:
     if W.shape[0] <= DENSE or ends is not None:  # the mixing time of a large asymmetric W is too expensive
         rounds = f". Disagreement falls to 1/1000 in {mixing_time(W, 1e-3)} rounds"
     if ends is None:
-        return f"SLEM {rate:.6f} (a modulus), gap {1 - rate:.3g}{rounds}."
-    pairs = [("λ₂", ends.second), ("λₙ", ends.last)]
-    (name, larger), (other, smaller) = pairs if ends.dominant == "second" else pairs[::-1]
-    return f"SLEM {rate:.6f} ({name} = {larger:.6f} dominates, {other} = {smaller:.6f}), gap {1 - rate:.3g}{rounds}."
+        return f"SLEM {rate:.6f} (the eigenvalues may be complex), gap {1 - rate:.3g}{rounds}."
+    dominant = f"λ₂ = {ends.second:.6f}"
+    other = f"λₙ = {ends.last:.6f}"
+    if ends.dominant != "second":
+        dominant, other = other, dominant
+    return f"SLEM {rate:.6f} ({dominant} dominates, {other}), gap {1 - rate:.3g}{rounds}."
 
 
 def _describe_averaging(W: Tensor, by_rows: bool, sum_violation: str | None, asymmetry: str | None) -> str:

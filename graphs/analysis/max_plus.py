@@ -89,7 +89,7 @@ def rhythm(
     """Return the cycle time and the critical circuit of workers that determines it. See `cycle_time` for the arguments.
 
     >>> from graphs import ring
-    >>> rhythm(ring(5), Links(latency=0.1), 0, compute=[1, 1, 3, 1, 1])  # worker 2 and a neighbour: (1 + 3)/2 + 0.1 is less
+    >>> rhythm(ring(5), Links(latency=0.1), 0, compute=[1, 1, 3, 1, 1])  # a circuit via a neighbour takes only (1 + 3)/2 + 0.1
     Rhythm(seconds=3.0, workers=(2,))
     """
     if isinstance(mixing, Topology):
@@ -195,14 +195,15 @@ class Delays:
         n = self.n
         departure = self.departure
         latency, bandwidth = links.of(source, target)
-        wire = self.bytes[source] / bandwidth
-        crossed = wire
+        # The seconds to transmit each message over the first and the busiest physical link of its path.
+        first_link = self.bytes[source] / bandwidth
+        busiest_link = first_link
         if isinstance(links, RoutedLinks):
-            wire, crossed = links.lines.time_busiest(source, target, self.bytes[source])
+            first_link, busiest_link = links.lines.time_busiest(source, target, self.bytes[source])
         sends, receives = self.cards(source, target)
         between_hosts = self.host[source] != self.host[target]
-        sent = np.maximum(wire, np.where(between_hosts, sends[source], 0.0))
-        arrived = latency + np.maximum(np.maximum(sent, crossed), np.where(between_hosts, receives[target], 0.0))
+        sent = np.maximum(first_link, np.where(between_hosts, sends[source], 0.0))
+        arrived = latency + np.maximum(np.maximum(sent, busiest_link), np.where(between_hosts, receives[target], 0.0))
         sending = np.zeros(n)
         i = np.arange(n)
         if not self.pipelined:

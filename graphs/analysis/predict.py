@@ -58,7 +58,9 @@ def predict_consensus(W: Any, x0: Any, rounds: int, *, accelerated: bool = False
         x = x - x.mean(0)
         curve[k] = (x * x).sum() / schedule.n
         if k < rounds:
-            x, previous = (schedule(k) @ x).lerp_(previous, -theta), x
+            mixed = (schedule(k) @ x).lerp_(previous, -theta)
+            previous = x
+            x = mixed
     return curve
 
 

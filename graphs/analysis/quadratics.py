@@ -220,7 +220,7 @@ def choco_gamma(W: Any, delta: float, biased: bool = False) -> float:
     Args:
         W: (n, n) symmetric doubly stochastic.
         delta: the compressor's contraction δ, in (0, 1]. For rand-k it is k/d.
-        biased: set it for top-k and sign, with δ measured on a typical vector (top-1 % of a Gaussian one: 0.09). Vectors
+        biased: use True for top-k and sign, with δ measured on a typical vector (top-1 % of a Gaussian one: 0.09). Vectors
             under error feedback are flatter and their δ is smaller, so γ is multiplied by 0.4.
 
     >>> from graphs import metropolis, ring

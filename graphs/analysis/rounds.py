@@ -64,7 +64,7 @@ def rounds_law(pilots: Sequence[tuple[Any, float]]) -> RoundsLaw:
 
     Args:
         pilots: (graph, rounds to the target) of runs, each tuned separately; infinity if the target was not reached. The best
-            three are one on exact averages (`graphs.complete`), one on the sparsest graph and one between them.
+            choice of three graphs is `graphs.complete`, the sparsest graph, and one in between.
 
     >>> from graphs import complete, exponential, ring, torus
     >>> law = rounds_law([(complete(16), 35.0), (ring(16), 85.0), (torus(4, 4), 55.0)])

@@ -12,7 +12,7 @@ Row = list[str]
 HeaderTest = Callable[[Row, Sequence[Row]], bool]
 
 HEAD = 200  # the number of leading rows from which the layout is detected
-SEPARATORS = {"\t": "tabs", "::": "::", ";": "semicolons", "|": "bars", ",": "commas", " ": "spaces"}  # by preference
+SEPARATORS = {"\t": "tabs", "::": "::", ";": "semicolons", "|": "bars", ",": "commas", " ": "spaces"}  # first wins ties
 COMMENTS = ("#", "%", "//", "```")
 _TOTAL = re.compile(r"((grand)?totals?|sum|summe|gesamt|mean|average|合计|合計)")
 _PLAIN = r"[+-]?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|inf)"
@@ -34,8 +34,8 @@ def uncommented(line: str) -> str:
         return line
     if line.lstrip().startswith(COMMENTS):
         return ""
-    found = re.match(r'((?:[^"#{]|"[^"]*")*+)[#{]', line)
-    return found[1] if found else line
+    match = re.match(r'((?:[^"#{]|"[^"]*")*+)[#{]', line)
+    return match[1] if match else line
 
 
 def respaced(line: str, separator: str) -> str:
@@ -132,7 +132,9 @@ def find_start(head: Sequence[Row], is_header: HeaderTest | None, table: bool) -
             while first and filled(head[first - 1]) == width and any(map(is_number, head[first - 1][:2])):
                 first -= 1
             has_names = first > 0 and filled(head[first - 1]) == width
-            return first - has_names, has_names
+            if has_names:
+                return first - 1, True
+            return first, False
     start = next((k for k, row in enumerate(head) if filled(row) > 1 or not is_word(row[0])), 0)
     above = _above_numbers(head[start], head[start + 1 :])
     has_names = any(is_word(cell) for k, cell in above.items() if k > 1) and not any(map(is_number, head[start]))

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-ERRORS = ["#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"]  # of spreadsheets
+ERRORS = ["#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"]  # the error codes of spreadsheets
 BLANK = frozenset({"", "?", *ERRORS})  # missing in any column
 # These mean a missing value only in numeric columns. In a text column, NA may be a continent and - a class.
 _MISSING = {mark.lower() for mark in BLANK} | {"-", "--", "–", "—", ".", "..", "...", "\\n"}
@@ -66,8 +66,8 @@ def floats(cells: Sequence[str], decimal: str) -> np.ndarray:
 
 def unit(cell: str) -> str:
     """Return the unit written next to a number, such as % or kg, or an empty string."""
-    found = _UNIT.search(clean(cell))
-    return found[0].strip() if found else ""
+    match = _UNIT.search(clean(cell))
+    return match[0].strip() if match else ""
 
 
 def is_number(cell: str) -> bool:
@@ -87,7 +87,7 @@ def readings(cells: Iterable[str], marks: str = ".,") -> dict[str, dict[str, flo
     {'.': {'1,250': 1250.0, '7': 7.0}, ',': {'1,250': 1.25, '7': 7.0}}
     """
     distinct = dict.fromkeys(cells)
-    found = {}
+    values_by_mark = {}
     for mark in marks:
         values = {}
         for cell in distinct:
@@ -95,5 +95,5 @@ def readings(cells: Iterable[str], marks: str = ".,") -> dict[str, dict[str, flo
                 break
             values[cell] = value
         else:
-            found[mark] = values
-    return found
+            values_by_mark[mark] = values
+    return values_by_mark

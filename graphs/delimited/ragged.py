@@ -42,7 +42,10 @@ def straighten(
             remarks["repeated tabs read as one"].append(number)
             row = values
         elif table and len(row) < needed:
-            kinds = kinds or [{is_word(c) for c in column if is_word(c) or is_number(c)} for column in zip(*complete)]
+            if not kinds:
+                for column in zip(*complete):
+                    kinds.append({is_word(cell) for cell in column if is_word(cell) or is_number(cell)})
+            # A cell is misplaced if it is a number in a text column, or text in a numeric column.
             misplaced = any(kind == {is_number(c)} for c, kind in zip(row, kinds) if is_word(c) or is_number(c))
             if misplaced or separator == " ":
                 remarks[UNPLACED].append(number)

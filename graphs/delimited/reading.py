@@ -73,8 +73,9 @@ def read(
     sheet = Sheet(path, separator, marks[decimal], prefix)
     sheet.notes.append(f"{encoding}, separated by {layout.SEPARATORS.get(separator, separator)}")
     if not table:
-        shortened = ((number, kept, line) for number, (kept, line) in enumerate(zip(lines, raw), 1) if kept != line)
-        sheet.cut = {number: (kept, line[len(kept) :]) for number, kept, line in shortened}
+        for number, (content, raw_line) in enumerate(zip(lines, raw), 1):
+            if content != raw_line:
+                sheet.cut[number] = (content, raw_line[len(content) :])
     if not table and sheet.decimal != ",":
         lines = [layout.respaced(line, separator) for line in lines]
     if not table and is_header and header is not False:
@@ -154,8 +155,12 @@ def _fill_sheet(
             remarks["units"] = [head[start][0]]
             start += 1
     sheet.notes.append(f"header in line {sheet.header_line}" if sheet.names else "no header")
-    widest = max(map(len, cells[start:]), default=0)  # in a list, the last cell of a line is optional
-    width = len(sheet.names) or (ragged.common_width(cells[start:]) if table else widest)
+    if sheet.names:
+        width = len(sheet.names)
+    elif table:
+        width = ragged.common_width(cells[start:])
+    else:
+        width = max(map(len, cells[start:]), default=0)  # in a list, the last cell of a line is optional
     data = _data_rows(chain(head[start:], rows), sheet.names, width, table, remarks)
     first = list(islice(data, layout.HEAD))
     # In a list, an extra cell may be an edge length. So row names are assumed only for a square matrix or R's row numbers.
@@ -184,7 +189,7 @@ def _data_rows(
 ) -> Iterator[tuple[int, Row]]:
     """Yield the data rows, skipping comments, horizontal rules, repeated headers, and trailing totals and footnotes."""
     repeated = names if any(map(notation.is_word, names)) else None
-    last: list[tuple[int, Row]] = []  # held back, as they may be the footer
+    pending: list[tuple[int, Row]] = []  # held back, as they may be the footer
     seen: set[str] = set()
 
     def fits(row: Row) -> bool:
@@ -195,22 +200,22 @@ def _data_rows(
             remarks["repeated header skipped"].append(number)
         elif table and row[0].startswith(layout.COMMENTS) and (row[0].startswith("# ") or not fits(row)):
             remarks["comment skipped"].append(number)
-        elif "---" not in row[len(row) // 2] or "".join(row).strip("-:+ "):
-            last.append((number, row))
-            if len(last) > 8:
+        elif "---" not in row[len(row) // 2] or "".join(row).strip("-:+ "):  # not a horizontal rule
+            pending.append((number, row))
+            if len(pending) > 8:
                 if len(seen) < 100_000:
-                    seen.update(last[0][1])
-                yield last.pop(0)
-    while len(last) > 1:
-        number, row = last[-1]
-        word = next(filter(notation.is_word, row), None)
-        is_value = word is None or word in seen or any(word in other for _, other in last[:-1])
+                    seen.update(pending[0][1])
+                yield pending.pop(0)
+    while len(pending) > 1:
+        number, row = pending[-1]
+        label = next(filter(notation.is_word, row), None)
+        is_value = label is None or label in seen or any(label in other for _, other in pending[:-1])
         is_footnote = table and filled(row) == 1 and (width > 2 or len(row) < width)
         if is_value or not (layout.is_total(row) or is_footnote):
             break
-        remarks[f"footer {word!r:.30} skipped"].append(number)
-        last.pop()
-    yield from last
+        remarks[f"footer {label!r:.30} skipped"].append(number)
+        pending.pop()
+    yield from pending
 
 
 def _store_columns(sheet: Sheet, rows: Iterator[tuple[int, Row]], width: int) -> None:

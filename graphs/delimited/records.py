@@ -52,10 +52,12 @@ def split_rows(lines: Sequence[str], separator: str, remarks: Remarks, table: bo
             if unclosed:
                 raise csv.Error(f"line {first + 1}: a quote is never closed")
             if end > first + 1:
-                remarks["text of several lines"].append(first + 1)
+                remarks["multi-line cell"].append(first + 1)
             if quoted and not _NULLS.isdisjoint(row):
                 raw = text.raw_cells("\n".join(lines[first:end]))
-                row = ["" if k in quoted and raw[k : k + 1] == [c] and c in _NULLS else c for k, c in enumerate(row)]
+                for k, (cell, raw_cell) in enumerate(zip(row, raw)):
+                    if k in quoted and raw_cell == cell and cell in _NULLS:  # an unquoted NA among quoted text
+                        row[k] = ""
             if any(map(str.strip, row)):
                 yield first + 1, row
 
@@ -147,9 +149,11 @@ class _Text:
         records = ["\n".join(self.lines[first:end]) for first, end, row in islice(self.records(0), HEAD) if row]
         rows = [self.raw_cells(record) for record in records]
         width = Counter(map(len, rows)).most_common(1)[0][0]
-        needless = re.compile(rf'"[^"\n{re.escape(self.delimiter.strip(" "))}]+"')
-        return frozenset(
-            k
-            for k, column in enumerate(zip(*[row for row in rows if len(row) == width][1:]))
-            if any(map(needless.fullmatch, column)) and all(c.startswith('"') or c in _NULLS or not c for c in column)
-        )
+        needlessly_quoted = re.compile(rf'"[^"\n{re.escape(self.delimiter.strip(" "))}]+"')
+        data_rows = [row for row in rows if len(row) == width][1:]
+        quoted = set()
+        for k, column in enumerate(zip(*data_rows)):
+            all_text_is_quoted = all(cell.startswith('"') or cell in _NULLS or not cell for cell in column)
+            if all_text_is_quoted and any(map(needlessly_quoted.fullmatch, column)):
+                quoted.add(k)
+        return frozenset(quoted)

@@ -139,7 +139,7 @@ class Sheet:
         if not self.named:
             return dict(zip(roles, self.remaining())) if len(self.remaining()) <= len(roles) else {}
         folded = [fold(name) for name in self.names]
-        found = {}
+        column_of_role = {}
         for role, pattern in roles.items():
             matches = [k for k, name in enumerate(folded) if re.fullmatch(pattern, name)]
             matches = [k for k in matches if folded[k] in (role, f"{role}id")] or matches
@@ -149,8 +149,8 @@ class Sheet:
                     f"{self.name(matches[1])}. Name exactly one of them {role}."
                 )
             if matches:
-                found[role] = matches[0]
-        return found
+                column_of_role[role] = matches[0]
+        return column_of_role
 
     def numbers(self, k: int) -> np.ndarray | None:
         """Parse column `k` as int64, or as float64 with NaN for missing values. Return None if it holds text.
@@ -242,9 +242,10 @@ class Sheet:
         values = sheet.quantity(k, what)
         factors = {unit: units.get(unit) if unit else 1.0 for unit in cell_units}
         if unknown := next((unit for unit, factor in factors.items() if factor is None), None):
-            line = (
-                self.header_line if unknown == declared and self.header_line else self.lines[cell_units.index(unknown)]
-            )
+            if unknown == declared and self.header_line:
+                line = self.header_line
+            else:
+                line = self.lines[cell_units.index(unknown)]
             raise ValueError(
                 f"{self.path}, line {line}: column {self.name(k)} has the unknown unit {unknown:.40}. The {what} may be in "
                 f"{units.examples}."
@@ -259,8 +260,8 @@ class Sheet:
     @cached_property
     def _marks(self) -> set[str]:
         """The decimal marks used by the unambiguous columns."""
-        found = (notation.readings(column.split("\0", layout.HEAD)[: layout.HEAD]) for column in self.packed)
-        return {mark for readings in found if len(readings) == 1 for mark in readings}
+        column_readings = (notation.readings(column.split("\0", layout.HEAD)[: layout.HEAD]) for column in self.packed)
+        return {mark for readings in column_readings if len(readings) == 1 for mark in readings}
 
     def _choose_decimal_mark(self, k: int, cells: list[str], readings: Mapping[str, Mapping[str, float]]) -> str:
         """Choose the decimal mark of a column that parses with both point and comma. Raises `ValueError` if it is ambiguous."""
@@ -270,7 +271,8 @@ class Sheet:
         if cell is None or self._marks == {"."}:
             return "."
         if "," not in self.packed[k]:
-            grouped = self.separator == ";" and any(abs(point[c]) > 0 and "." not in c for c in point)  # 400 and 1.251
+            # In a file with semicolons, a column with both 400 and 1.251 may use the point as a thousands separator.
+            grouped = self.separator == ";" and any(abs(point[c]) > 0 and "." not in c for c in point)
             if not (self._marks or grouped) or (self.separator == "," and "." in self._marks):
                 return "."
         if self._marks == {","} and (self.separator != "," or "," in cell):

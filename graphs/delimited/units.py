@@ -43,8 +43,8 @@ class Label(NamedTuple):
 
 def _seconds(unit: str) -> float | None:
     scales = {"": 1.0, "m": 1e-3, "milli": 1e-3, "u": 1e-6, "μ": 1e-6, "micro": 1e-6, "n": 1e-9, "nano": 1e-9}
-    if found := re.fullmatch(rf"({'|'.join(scales)})[ _-]?(s|secs?|seconds?)", unit.lower()):
-        return scales[found[1]]
+    if match := re.fullmatch(rf"({'|'.join(scales)})[ _-]?(s|secs?|seconds?)", unit.lower()):
+        return scales[match[1]]
     return {"minute": 60.0, "minutes": 60.0}.get(unit.lower())
 
 
@@ -52,11 +52,11 @@ def _bytes_per_second(unit: str) -> float | None:
     scales = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "ki": 2.0**10, "mi": 2.0**20, "gi": 2.0**30}
     scales |= {"kilo": 1e3, "mega": 1e6, "giga": 1e9, "tera": 1e12}
     per_second = r"[ _]*(?:/|per|p)?[ _]*(?:s|secs?|second)"
-    if not (found := re.fullmatch(rf"(?i)({'|'.join(scales)})[ _]?(bits?|bytes?|b)({per_second})?", unit)):
+    if not (match := re.fullmatch(rf"(?i)({'|'.join(scales)})[ _]?(bits?|bytes?|b)({per_second})?", unit)):
         return None
-    prefix = found[1]
-    size = found[2]
-    per = found[3] or ""
+    prefix = match[1]
+    size = match[2]
+    per = match[3] or ""
     if size in "bB":  # only the case tells bits from bytes, so reject a unit that may have been lower-cased
         if not (prefix or per) or (unit.islower() and per.lower() != "ps" and "/" not in per):
             return None
@@ -81,7 +81,7 @@ def parse_name(name: str, dimension: Dimension) -> Label:
     (Label(unit='msec', unknown=[]), 'Mbit_s', Label(unit='', unknown=['ticks']))
     """
     text = re.sub(dimension.words, " ", clean(name)[:_LONGEST_NAME], flags=re.IGNORECASE)
-    spans = combinations([found.start() for found in _BOUNDARY.finditer(text)], 2)
+    spans = combinations([match.start() for match in _BOUNDARY.finditer(text)], 2)
     spans = [(a, b) for a, b in spans if dimension.get(text[a:b]) is not None]
     start, end = max(spans, key=lambda span: (span[1] - span[0], span[0]), default=(0, 0))
     rest = f"{text[:start]} {text[end:]}"
@@ -105,5 +105,5 @@ def split_cell(cell: str) -> tuple[str, str]:
     >>> split_cell("20ms"), split_cell("1,5 Gbit/s"), split_cell("1e6")
     (('20', 'ms'), ('1,5', 'Gbit/s'), ('1e6', ''))
     """
-    found = re.fullmatch(r"(.*\d)\s*([^\d\s.,)-]\D*)", clean(cell))
-    return (found[1], found[2]) if found else (cell, "")
+    match = re.fullmatch(r"(.*\d)\s*([^\d\s.,)-]\D*)", clean(cell))
+    return (match[1], match[2]) if match else (cell, "")

@@ -16,7 +16,7 @@ from graphs.links import Links
 from graphs.mixing.schedules import as_schedule
 from graphs.topology import Topology
 
-STAGES = ((16, 4), (6, 16), (3, 200))  # number of graphs that are kept, and of batches of changes tried on each
+STAGES = ((16, 4), (6, 16), (3, 200))  # per stage: (graphs to keep, batches of changes to try on each)
 PATIENCE = 20  # batches without an improvement, after which the search ends
 SHORTEST = 1e-12  # lower bound on the seconds per round, which would be 0 without latency and bytes
 ENOUGH = 1.0  # cap on −log ρ per round; stochastic gradients gain nothing from faster consensus
@@ -54,7 +54,7 @@ def search(
 
     Args:
         links, bytes, compute, n: as for `spanning_tree`.
-        start: a connected graph along the links, to start from instead.
+        start: the graph to start from instead. It must be connected and use only existing links.
         seed: the random seed.
 
     >>> from graphs import fibre, gaia, ring
@@ -74,8 +74,8 @@ def search(
     else:
         candidates = list(_initial_graphs(links, bytes, compute, weight, rng))
     rates = [score(A[None])[0] for A in candidates]
-    for kept, batches in STAGES:
-        best = np.argsort(-np.array(rates), kind="stable")[:kept]
+    for graph_count, batches in STAGES:
+        best = np.argsort(-np.array(rates), kind="stable")[:graph_count]
         improved = [_hill_climb(candidates[k], score, weight, rng, batches) for k in best]
         candidates = [A for A, _ in improved]
         rates = [rate for _, rate in improved]

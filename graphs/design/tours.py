@@ -32,7 +32,7 @@ def ring(
     Args:
         links, bytes, compute, n: as for `spanning_tree`.
         directed: whether messages go in one direction only.
-        pipelined: see `graphs.cycle_time`; then only the mean counts, as in the paper.
+        pipelined: see `graphs.cycle_time`; if True, only the mean delay matters, as in the paper.
 
     >>> from graphs import cycle_time, fibre, gaia, ring as by_number
     >>> links = fibre(gaia())
@@ -109,9 +109,9 @@ def improved(tour: np.ndarray, cost: np.ndarray) -> np.ndarray:
     positions = np.arange(n)
     tolerance = 1e-12 * length(cost, tour)
     while True:
-        cost_changes = [_reversal_costs(tour, cost)] + [
-            _move_costs(tour, cost, size) for size in (1, 2, 3) if size < n - 1
-        ]
+        # Index 0 holds the 2-opt moves, and index k > 0 the or-opt moves of k hosts.
+        cost_changes = [_reversal_costs(tour, cost)]
+        cost_changes += [_move_costs(tour, cost, size) for size in (1, 2, 3) if size < n - 1]
         kind = int(np.argmin([change.min() for change in cost_changes]))
         if not cost_changes[kind].min() < -tolerance:
             return tour

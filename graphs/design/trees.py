@@ -19,14 +19,14 @@ def spanning_tree(links: Links, bytes: PerHost, compute: PerHost = 0.0, *, n: in
 
     No undirected graph has a shorter cycle time, unless network cards are the bottleneck.
 
-    Edges weigh c + ℓ + M/B, the mean of both directions. Where a host's messages share a slow card, `bottleneck_tree`
-    keeps its degree low.
+    The weight of an edge is c + ℓ + M/B, averaged over both directions, with latency ℓ and bandwidth B. If a host's messages
+    share a slow network card, use `bottleneck_tree`, which keeps degrees low.
 
     Args:
         links: the latencies and bandwidths between the hosts.
         bytes: M, the size of a message.
         compute: c, seconds of the local steps of a round; (n,) if hosts differ.
-        n: the number of hosts, needed if the links have no tables.
+        n: the number of hosts, needed if it cannot be inferred from `links` or `compute`.
 
     >>> from graphs import fibre, gaia
     >>> tree = spanning_tree(fibre(gaia()), bytes=0)

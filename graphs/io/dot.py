@@ -131,17 +131,17 @@ def _prepare(text: str) -> str:
     """Rewrite what pydot cannot parse: semicolons between attributes, bare names like gpu-1 or -1, and reserved attributes."""
     in_attributes = False
 
-    def replace(found: re.Match[str]) -> str:
+    def replace(match: re.Match[str]) -> str:
         nonlocal in_attributes
-        if found["bracket"]:
-            in_attributes = found[0] == "["
-        elif found["reserved"]:  # pydot passes attributes to its constructors, whose own parameters have these names
-            return f"_{found[0]}"
-        elif found["hyphenated"] or found["negative"]:
-            return f'"{found[0]}"'
-        elif found[0] == ";" and in_attributes:
+        if match["bracket"]:
+            in_attributes = match[0] == "["
+        elif match["reserved"]:  # pydot passes attributes to its constructors, whose own parameters have these names
+            return f"_{match[0]}"
+        elif match["hyphenated"] or match["negative"]:
+            return f'"{match[0]}"'
+        elif match[0] == ";" and in_attributes:
             return ","
-        return found[0]
+        return match[0]
 
     return _UNPARSED.sub(replace, text)
 

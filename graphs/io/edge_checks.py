@@ -53,6 +53,7 @@ def check_titles(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> No
                     "lines above the edges, and set n to the number of workers."
                 )
     words = [k for k, label in enumerate(labels) if None in ids and parse_id(label) is None]
+    # A misplaced header: the only two non-numeric labels are in the same row, and it is not the first.
     if len(words) == 2 and words[0] // 2 == words[1] // 2 > 0 and len(labels) > 4:
         raise ValueError(
             f"{sheet.where(words[0] // 2)} holds words, but all other lines hold numbers. Remove it if it is a header. "
@@ -202,7 +203,11 @@ def check_not_neighbours(sheet: Sheet, columns: dict[str, int], labels: list[str
         return
     rows = [[_normalize(cell) for cell in row] for row in zip(*map(sheet.column, range(sheet.width)))]
     used = sheet.remaining()
-    candidates = [{str(first + k): [row[c] for c in used] for k, row in enumerate(rows)} for first in (0, 1)]
+    # A row may belong to the worker with its position, counted from 0 or 1, or to the worker in its first cell.
+    neighbours = [[row[c] for c in used] for row in rows]
+    candidates = []
+    for first_id in (0, 1):
+        candidates.append({str(worker): cells for worker, cells in enumerate(neighbours, first_id)})
     candidates.append({row[0]: row[1:] for row in rows})
     # In a directed graph the neighbours are not mutual, but a third column that names each worker once is hardly a length.
     is_directed = (
@@ -211,7 +216,7 @@ def check_not_neighbours(sheet: Sheet, columns: dict[str, int], labels: list[str
         and all(len(set(row)) == 3 for row in rows)
         and all({row[k] for row in rows} == candidates[-1].keys() for k in (1, 2))
     )
-    below_counts = {str(k): row for k, row in enumerate(rows) if k}  # as in the files of METIS
+    below_counts = {str(k): row for k, row in enumerate(rows) if k}  # METIS files start with a row of counts
     is_metis = rows[0][0] == str(count - 1) and _are_mutual(below_counts)
     if is_metis or any(len(table) == count and (is_directed or _are_mutual(table)) for table in candidates):
         raise ValueError(

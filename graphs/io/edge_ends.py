@@ -60,20 +60,20 @@ def locate_ends(sheet: Sheet, taken: Collection[int], most: int) -> dict[str, in
     Names that are not known are accepted if they are the only ones left, or a pair such as a and b. Otherwise, among `most`
     columns or fewer, the first two are the ends, with a warning. A column such as row or id may number the rows or be an end.
     """
-    found = sheet.locate(ENDS)
-    left = sheet.remaining([*taken, *found.values()])
-    missing = [end for end in ENDS if end not in found]
+    named_ends = sheet.locate(ENDS)
+    left = sheet.remaining([*taken, *named_ends.values()])
+    missing = [end for end in ENDS if end not in named_ends]
     pairs = [pair for pair in pairwise(left) if _PAIR.fullmatch(" ".join(fold(sheet.names[k]) for k in pair))]
-    if len(pairs) == 1 and not found:
+    if len(pairs) == 1 and not named_ends:
         return dict(zip(ENDS, pairs[0]))
-    free = [k for k in left if not names_other_thing(sheet.names[k])]
-    if missing and (ends := locate_axes(sheet) or _locate_ends_with_index(sheet, found, free)):
+    candidates = [k for k in left if not names_other_thing(sheet.names[k])]
+    if missing and (ends := locate_axes(sheet) or _locate_ends_with_index(sheet, named_ends, candidates)):
         return ends
-    if len(free) <= len(missing) or not missing:
-        return found | dict(zip(missing, free))
+    if len(candidates) <= len(missing) or not missing:
+        return named_ends | dict(zip(missing, candidates))
     guess = dict(zip(ENDS, sheet.remaining()))
-    if len(sheet.remaining()) > most or guess != found | dict(zip(missing, free)):
-        return found
+    if len(sheet.remaining()) > most or guess != named_ends | dict(zip(missing, candidates)):
+        return named_ends
     _warn_of_guess(sheet, guess)
     return guess
 
@@ -86,16 +86,16 @@ def locate_axes(sheet: Sheet) -> dict[str, int]:
     return dict(zip(ENDS, sorted(rows + columns)))
 
 
-def _locate_ends_with_index(sheet: Sheet, found: dict[str, int], free: list[int]) -> dict[str, int]:
+def _locate_ends_with_index(sheet: Sheet, named_ends: dict[str, int], candidates: list[int]) -> dict[str, int]:
     """Find source and target if one is named like a row index, such as id, but holds workers. Otherwise return {}."""
     used = sheet.remaining()
-    others = [*found.values(), *free]
+    others = [*named_ends.values(), *candidates]
     indices = [k for k, name in enumerate(sheet.names) if k not in used and _INDEX_OR_WORKER.fullmatch(fold(name))]
     if not indices or not others:
         return {}
     k = indices[-1]
     partner = others[0]
-    ends = dict(zip(ENDS, (partner, k) if "source" in found else (k, partner)))
+    ends = dict(zip(ENDS, (partner, k) if "source" in named_ends else (k, partner)))
     cells = sheet.column(k)
     workers = set(sheet.column(partner))
 

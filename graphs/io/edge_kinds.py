@@ -23,31 +23,33 @@ def locate_ends_beside_kind(sheet: Sheet) -> dict[str, int]:
             continue
         ends = [column for column in used if column != k]
         kinds, sources, targets = (sheet.column(column) for column in (k, *ends))
-        words = set(kinds)
+        distinct_kinds = set(kinds)
         workers = {*sources, *targets}
-        if not all(map(notation.is_word, words)) or not words.isdisjoint(workers):
+        if not all(map(notation.is_word, distinct_kinds)) or not distinct_kinds.isdisjoint(workers):
             continue
         are_numbered = all(worker.isdecimal() for worker in workers)
         are_alike = are_numbered or all(worker[:1].isalpha() and notation.is_word(worker) for worker in workers)
-        if all(_KIND.fullmatch(fold(word)) for word in words) and (are_alike or not set(sources).isdisjoint(targets)):
+        if all(_KIND.fullmatch(fold(kind)) for kind in distinct_kinds) and (
+            are_alike or not set(sources).isdisjoint(targets)
+        ):
             return dict(zip(ENDS, ends))
         if not are_alike:
             continue
-        if all(_WORKER.fullmatch(fold(word)) for word in words) or not _names_allow_kind(sheet, k, ends):
+        if all(_WORKER.fullmatch(fold(kind)) for kind in distinct_kinds) or not _names_allow_kind(sheet, k, ends):
             continue
         role_of = dict(zip(ends, ENDS))
         roles = ",".join(role_of.get(column, "other") for column in range(sheet.width))
         place = f"line {sheet.lines[0]}"
-        word = f"{kinds[0]!r:.40}"
+        kind = f"{kinds[0]!r:.40}"
         if _are_edges(sources, targets) or (are_numbered and _has_two_lengths(kinds, sources, targets)):
             sheet.warn(
                 place,
-                f"{word} is read as a link type, and the other two cells as workers. Set columns=[{roles}] to confirm this, "
+                f"{kind} is read as a link type, and the other two cells as workers. Set columns=[{roles}] to confirm this, "
                 "or name the columns differently if it is a worker.",
             )
             return dict(zip(ENDS, ends))
-        if are_numbered and len(words) < len(kinds):
-            sheet.warn(place, f"{word} is read as a worker. If it is a link type, set columns=[{roles}].")
+        if are_numbered and len(distinct_kinds) < len(kinds):
+            sheet.warn(place, f"{kind} is read as a worker. If it is a link type, set columns=[{roles}].")
     return {}
 
 

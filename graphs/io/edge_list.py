@@ -81,7 +81,7 @@ def _drop_marker(sheet: Sheet) -> None:
         marks = set(sheet.column(k))
         if len(marks) == 1 and re.fullmatch(r"(?i)e|edge|link|to|[^\w\s]+", mark := marks.pop()):
             del sheet.packed[k]
-            sheet.notes.append(f"the mark {mark} in every line is skipped")
+            sheet.notes.append(f"the marker {mark} in every line is skipped")
             return
 
 
@@ -93,7 +93,9 @@ def _drop_counts(sheet: Sheet, n: int | None) -> int | None:
     stacked = len(first) == len(second) == 1
     counts: list[Any] = [parse_id(cell) for cell in (first + second if stacked else first)]
     edges = len(sheet.lines) - 1 - stacked
-    if None in counts or (len(counts) > 1 and edges not in (counts[-1], 2 * counts[-1])) or len(set(counts[:-1])) > 1:
+    if None in counts or len(set(counts[:-1])) > 1:
+        return n
+    if len(counts) > 1 and edges not in (counts[-1], 2 * counts[-1]):  # the list may have both directions of each edge
         return n
     labels = {cell for k in range(min(2, sheet.width)) for cell in sheet.column(k)[1 + stacked :]}
     ids = {parse_id(label) for label in labels}
@@ -112,7 +114,7 @@ def _drop_counts(sheet: Sheet, n: int | None) -> int | None:
                 "skip the line, or header=False to keep it without this warning.",
             )
         return n
-    sheet.notes.append(f"counts skipped in line {sheet.lines[0]}")
+    sheet.notes.append(f"worker or edge counts skipped in line {sheet.lines[0]}")
     for _ in range(1 + stacked):
         sheet.drop_first_row()
     from_one = ids == set(range(1, workers + 1))

@@ -84,26 +84,26 @@ def from_file(
         return read_stored_matrix(path, suffix)
     if suffix not in _TEXT:
         return read_graph(path, suffix, encoding)
-    found = None if separator else notations.read(path, suffix, encoding, columns)
-    if found is None:
+    parsed = None if separator else notations.read(path, suffix, encoding, columns)
+    if parsed is None:
         format_options = {"separator": separator, "decimal": decimal, "encoding": encoding}
         sheet = delimited.read(path, names_ends, header=header, columns=columns, **format_options)
-        found = notations.Found(sheet, "table")
-        edge_checks.check_cut_text(found.sheet)
+        parsed = notations.Found(sheet, "table")
+        edge_checks.check_cut_text(parsed.sheet)
     else:
-        found.sheet.rename(columns)
-    sheet = found.sheet
+        parsed.sheet.rename(columns)
+    sheet = parsed.sheet
     topology = None
-    if found.kind in (notations.DOT, notations.ARROWS, notations.NEIGHBOURS):
+    if parsed.kind in (notations.DOT, notations.ARROWS, notations.NEIGHBOURS):
         header = False
     elif matrix or (matrix is None and columns is None):
         topology = read_text_matrix(sheet, bool(matrix), header)
     if topology is None:
-        checks = _choose_checks(found.kind, directed, matrix, header) if columns is None else []
-        may_have_kinds = columns is None and found.kind != notations.ARROWS
-        directed = directed or found.directed
+        checks = _choose_checks(parsed.kind, directed, matrix, header) if columns is None else []
+        may_have_kinds = columns is None and parsed.kind != notations.ARROWS
+        directed = directed or parsed.directed
         topology = read_edges(
-            sheet, n, directed, renumber, header, checks, found.workers, may_have_kinds=may_have_kinds
+            sheet, n, directed, renumber, header, checks, parsed.workers, may_have_kinds=may_have_kinds
         )
     if is_reporting():  # str(topology) computes the connected components, so avoid it otherwise
         sheet.notes.append(f"read as {str(topology).removeprefix('Topology: ')}")

@@ -14,7 +14,7 @@ def parse(text: str) -> Any:
     """
     import networkx as nx
 
-    text = _TOKEN.sub(lambda found: _rewrite_token(found[0]), text)
+    text = _TOKEN.sub(lambda match: _rewrite_token(match[0]), text)
     try:
         return nx.parse_gml(text)
     except (nx.NetworkXError, TypeError):

@@ -158,26 +158,27 @@ def _warn_of_repeats(sheet: Sheet, links: list[tuple[int, int, float, float]], p
     rows: dict[tuple[int, int], list[int]] = {}
     for row, (source, target, _, _) in enumerate(links):
         rows.setdefault((source, target), []).append(row)
-    repeated = [link_rows for link_rows in rows.values() if len({links[row] for row in link_rows}) > 1]
-    if repeated:
-        first, last = repeated[0][0], repeated[0][-1]
-        median = np.median([links[row][2:] for row in repeated[0]], axis=0)
+    conflicting = []
+    identical = []
+    for (source, target), link_rows in rows.items():
+        if len({links[row] for row in link_rows}) > 1:
+            conflicting.append(link_rows)
+        elif source != target and len(link_rows) > 1:
+            identical.append(link_rows)
+    if conflicting:
+        first, last = conflicting[0][0], conflicting[0][-1]
+        median = np.median([links[row][2:] for row in conflicting[0]], axis=0)
         hint = " For parallel cables, give it the sum of their rates." if physical else ""
         sheet.warn(
             f"line {sheet.lines[last]}",
-            f"the link of line {sheet.lines[first]} is repeated with other values (links affected: {len(repeated)}). The "
+            f"the link of line {sheet.lines[first]} is repeated with other values (links affected: {len(conflicting)}). The "
             f"last line is used: {links[last][2]:g} s and {links[last][3]:g} B/s, while the median is {median[0]:g} s and "
             f"{median[1]:g} B/s. Keep one line for each link.{hint}",
         )
-    equal = [
-        link_rows
-        for (i, j), link_rows in rows.items()
-        if i != j and len(link_rows) > 1 and len({links[row] for row in link_rows}) == 1
-    ]
-    if physical and equal:
+    if physical and identical:
         sheet.warn(
-            f"line {sheet.lines[equal[0][-1]]}",
-            f"the link of line {sheet.lines[equal[0][0]]} is repeated (links affected: {len(equal)}), and counts as one "
+            f"line {sheet.lines[identical[0][-1]]}",
+            f"the link of line {sheet.lines[identical[0][0]]} is repeated (links affected: {len(identical)}), and counts as one "
             "cable. For parallel cables, write one line with the sum of their rates.",
         )
 

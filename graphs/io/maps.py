@@ -20,7 +20,7 @@ from graphs.topology import Topology
 
 EARTH_RADIUS = 6371.0  # km
 _KILOMETRES = ("length", "length_km", "distance_km", "km")
-_DISTANCES = ("dist", "distance")  # they have no certain unit, so coordinates come first
+_DISTANCES = ("dist", "distance")  # their unit is uncertain, so coordinates take precedence
 _COORDINATES = (("longitude", "latitude"), ("lon", "lat"), ("lng", "lat"), ("long", "lat"))
 _RATE_NAME = re.compile(r"(link|preinstalled(module)?)?((capacity|bandwidth|speed|bw|rate).*|cap)")
 
@@ -43,7 +43,7 @@ class Map(NamedTuple):
     """The lengths and speeds that a GML or GraphML file states for its physical links.
 
     Attributes:
-        lines: by (source, target), with both directions of an undirected edge.
+        lines: the physical links by (source, target). An undirected edge has an entry for each direction.
         junctions: the nodes that only join lines (`hyperedge 1` in the Topology Zoo).
         without_unit: the name of an attribute that holds rates in an unknown unit, if there is one.
         is_planar: whether lengths come from `dist`, and the coordinates are not degrees.

@@ -133,7 +133,7 @@ def _may_be_matrix(square: Square) -> bool:
     body = square.body
     names = square.column_labels
     columns = square.columns
-    if square.row_labels and len(columns) < 3:  # two edges with lengths
+    if square.row_labels and len(columns) < 3:  # such a table is read as edges, possibly with lengths
         return False
     is_series = len(names) > 2 and (_are_consecutive(names) or all(len(name) == 1 for name in names) and len(names) > 3)
     if names_ends([name.strip() for name in body.names if name.strip()], []) and not is_series:
@@ -148,10 +148,10 @@ def _is_matrix(square: Square, A: np.ndarray) -> bool:
     where = square.body.where(0)
     zero_diagonal = not A.diagonal().any()
     symmetric = bool((A == A.T).all())
-    weights = bool(((A >= 0) & (A <= 1)).all())
+    are_weights = bool(((A >= 0) & (A <= 1)).all())
     has_fractions = bool((A[:, :2] != A[:, :2].round()).any())  # fractions cannot be worker ids
     if square.row_labels:
-        if not (zero_diagonal or symmetric or weights or (has_fractions and not square.body.named)):
+        if not (zero_diagonal or symmetric or are_weights or (has_fractions and not square.body.named)):
             return False
         rows_are_numbered = _are_consecutive(square.row_labels)
         columns_are_numbered = _are_consecutive(square.column_labels)
@@ -165,21 +165,21 @@ def _is_matrix(square: Square, A: np.ndarray) -> bool:
         return True
     if has_fractions:
         return True
-    if len(A) < 4:  # as a list it would have loops or repeated edges
+    if len(A) < 4:  # a small table is an edge list, but is ambiguous if that would have loops or repeated edges
         edges = {tuple(row[:2]) for row in A.tolist() if set(row[:2]) == {0, 1}}
         has_loop = len(A) == 3 and bool((A[:, 0] == A[:, 1]).any())
-        if (weights and len(edges) < len(A)) or (len(A) == 3 and zero_diagonal and (symmetric or has_loop)):
+        if (are_weights and len(edges) < len(A)) or (len(A) == 3 and zero_diagonal and (symmetric or has_loop)):
             raise ValueError(
                 f"{where} may start a matrix of {len(A)} workers or an edge list. Set matrix=True or matrix=False."
             )
         return False
-    counts = np.arange(len(A))
-    if not square.column_labels and (A[0] == counts).all() and (A[:, 0] == counts).all() and A[1:, 1:].max() <= 1:
+    indices = np.arange(len(A))
+    if not square.column_labels and (A[0] == indices).all() and (A[:, 0] == indices).all() and A[1:, 1:].max() <= 1:
         raise ValueError(
             f"{where} may be the column labels or the first row of the matrix. Set header=True for labels, or matrix=True "
             "for a row."
         )
-    return zero_diagonal or weights or symmetric
+    return zero_diagonal or are_weights or symmetric
 
 
 def read_stored_matrix(path: Path, suffix: str) -> Topology:

@@ -39,14 +39,19 @@ def have_colons(lines: Lines) -> bool:
 def are_mutual(lines: Lines, is_whole_file: bool) -> bool:
     """Return whether the lines are an undirected adjacency list: one line per worker, whose neighbours list it in turn."""
     rows = [re.split(r"[\s,;]+", line) for _, line in lines]
-    known = {row[0]: set(row[1:]) for row in rows}
-    if len(known) < len(rows) or max(map(len, rows)) < 3:
+    neighbours_of = {row[0]: set(row[1:]) for row in rows}
+    if len(neighbours_of) < len(rows) or max(map(len, rows)) < 3:
         return False
     if all(len(row) == len(rows) for row in rows) and any(len(set(row)) < len(row) for row in rows):  # a matrix
         return False
-    back = [row[0] in known[other] and other != row[0] for row in rows for other in row[1:] if other in known]
-    is_complete = len(back) == sum(len(row) - 1 for row in rows)
-    return all(back) and (is_complete or (not is_whole_file and len(back) > HEAD))
+    is_mutual = [
+        row[0] in neighbours_of[other] and other != row[0]
+        for row in rows
+        for other in row[1:]
+        if other in neighbours_of
+    ]
+    is_complete = len(is_mutual) == sum(len(row) - 1 for row in rows)
+    return all(is_mutual) and (is_complete or (not is_whole_file and len(is_mutual) > HEAD))
 
 
 def read(path: Path, lines: Lines, from_networkx: bool) -> list[Entry]:
@@ -80,15 +85,15 @@ def _is_count(first: str, workers: set[str]) -> bool:
     return first not in workers and parse_id(first) == len(workers) > 0
 
 
-def _to_entry(line: int, found: re.Match[str]) -> Entry:
-    names = [found["worker"], *re.findall(_NAME, found["others"])]
+def _to_entry(line: int, match: re.Match[str]) -> Entry:
+    names = [match["worker"], *re.findall(_NAME, match["others"])]
     worker, *neighbours = (name[1:-1] if name[0] in "\"'" else name for name in names)
     return Entry(line, worker, neighbours)
 
 
 def _read_line(path: Path, number: int, line: str) -> Entry:
-    if found := _LINE.fullmatch(line):
-        return _to_entry(number, found)
+    if match := _LINE.fullmatch(line):
+        return _to_entry(number, match)
     raise ValueError(
         f"{path}, line {number}: expected a worker and its neighbours, such as 0 1 5 or 0: [1, 5], got {line!r:.60}. Quote "
         "names that contain brackets, commas or colons. If the file is an edge list, set separator."
@@ -100,10 +105,10 @@ def _read_dictionary(path: Path, lines: Lines) -> list[Entry]:
     entries: list[Entry] = []
     position = len(text) - len(text[1:].lstrip())
     row = text.count("\n", 0, position)
-    while found := _ENTRY.match(text, position):
-        entries.append(_to_entry(lines[row][0], found))
-        row += found[0].count("\n")
-        position = found.end()
+    while match := _ENTRY.match(text, position):
+        entries.append(_to_entry(lines[row][0], match))
+        row += match[0].count("\n")
+        position = match.end()
     if text[position:] != "}" or not entries:
         unparsed = text[position:].partition("\n")[0]
         raise ValueError(

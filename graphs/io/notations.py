@@ -96,7 +96,12 @@ def _from_edges(path: Path, kind: str, edges: list[_Edge], workers: Sequence[str
     """Convert edges to a sheet with one row each. If any edge is directed, the undirected ones also get a reversed row."""
     directed = any(edge.one_way for edge in edges)
     if directed:
-        edges = edges + [edge._replace(cells=edge.cells[1::-1] + edge.cells[2:]) for edge in edges if not edge.one_way]
+        reverse_edges = []
+        for edge in edges:
+            if not edge.one_way:
+                source, target, *values = edge.cells
+                reverse_edges.append(edge._replace(cells=[target, source, *values]))
+        edges = edges + reverse_edges
     sheet = _to_sheet(path, kind, [(edge.line, edge.cells) for edge in edges])
     sheet.attributes = {row: edge.attributes for row, edge in enumerate(edges) if edge.attributes}
     return Found(sheet, kind, directed, workers)
@@ -160,21 +165,21 @@ def _parse_arrows(path: Path, text: str) -> list[_Edge]:
     """Parse statements such as a -- b, or a -> b -> c [weight=2], into edges."""
     edges = []
     for number, statement in _statements(text):
-        if not (found := _CHAIN.fullmatch(statement)):
+        if not (match := _CHAIN.fullmatch(statement)):
             raise ValueError(
                 f"{path}, line {number}: expected an edge such as a -- b or a -> b, got {statement!r:.60}. "
                 "Correct the line, or put # before it. A DOT file starts with graph { or digraph {."
             )
-        parts = re.findall(rf"{_ARROW}|{_NAME}", found["chain"])
+        parts = re.findall(rf"{_ARROW}|{_NAME}", match["chain"])
         for a, arrow, b in zip(parts[::2], parts[1::2], parts[2::2]):
             backward = arrow[0] in "<←↔"
             forward = arrow[-1] in ">→↔"
             if backward and not forward:
                 a, b = b, a
             cells = [a.strip('"'), b.strip('"')]
-            if found["value"]:
-                cells.append(found["value"])
-            edges.append(_Edge(number, cells, backward != forward, found["attributes"] or ""))
+            if match["value"]:
+                cells.append(match["value"])
+            edges.append(_Edge(number, cells, backward != forward, match["attributes"] or ""))
     return edges
 
 
@@ -185,18 +190,18 @@ def _parse_brackets(path: Path, lines: Lines) -> Rows:
     depth = 0
     row = 0
     text = "\n".join(line for _, line in lines)
-    for found in re.finditer(r"[(\[]([^()\[\]]*)[)\]]|[^ \t,;]", text):
-        if found[1]:
-            cells = re.findall(r""""([^"]*)"|'([^']*)'|([^\s,]+)""", found[1])
+    for match in re.finditer(r"[(\[]([^()\[\]]*)[)\]]|[^ \t,;]", text):
+        if match[1]:
+            cells = re.findall(r""""([^"]*)"|'([^']*)'|([^\s,]+)""", match[1])
             rows.append((lines[row][0], ["".join(cell) for cell in cells]))
-        elif found[0] in ("(", "["):
+        elif match[0] in ("(", "["):
             depth += 1
             outer_lists += 1
-        elif found[0] in (")", "]"):
+        elif match[0] in (")", "]"):
             depth -= 1
-        elif not found[0].isspace():
+        elif not match[0].isspace():
             return []
-        row += found[0].count("\n")
+        row += match[0].count("\n")
     if depth:
         raise ValueError(f"{path}, line {lines[-1][0]}: the brackets do not match. The file may be incomplete.")
     is_one_list = outer_lists == 1

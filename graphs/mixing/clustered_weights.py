@@ -21,11 +21,11 @@ def two_level(W_inner: Any, W_outer: Any) -> Tensor:
     numbered cluster by cluster.
 
     Args:
-        W_inner: (m, m), the same for every cluster, or a list with one matrix per cluster, of any sizes.
-        W_outer: (c, c).
+        W_inner: one (m, m) mixing matrix for all clusters, or a list with one matrix per cluster, of any sizes.
+        W_outer: the (c, c) mixing matrix between the c clusters.
 
     Returns:
-        (n, n) sparse float64, n = c·m or the sum of the sizes.
+        A sparse (n, n) float64 matrix, where n is c·m or the sum of the cluster sizes.
 
     Three clusters of four workers, dense inside, with one link between each pair of clusters:
 

@@ -22,7 +22,7 @@ def fdla(topology: Topology, method: str = "smooth") -> Tensor:
     W = I − Σ_e w_e L_e is doubly stochastic, and its edge weights w minimize max(λ₂, −λₙ).
 
     Args:
-        topology: undirected, connected (`ValueError` otherwise), at most 1,000 workers.
+        topology: a connected undirected graph of at most 1,000 workers (`ValueError` otherwise).
         method: "smooth", torch's L-BFGS on (1/β) ln Σ_k (e^{βλ_k} + e^{−βλ_k}) with β rising, within 5e-4 of the
             optimum; or "exact", the semidefinite program by Clarabel, which must be installed.
 

@@ -21,7 +21,7 @@ def given(topology: Topology) -> Tensor:
     printed weights do, are corrected on the diagonal with a warning.
 
     Args:
-        topology: from `from_file`, `from_adjacency`, `from_edges`, `from_networkx` or `from_data`.
+        topology: a weighted graph from `from_file`, `from_adjacency`, `from_edges`, `from_networkx` or `from_data`.
 
     Raises:
         ValueError: the topology has no weights, or they do not form a mixing matrix.

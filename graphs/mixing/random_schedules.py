@@ -146,7 +146,7 @@ def random_circle(n: int, peers: int = 2, seed: int = 0) -> Schedule:
     Args:
         n: the number of workers.
         peers: messages per worker and round. With n − 1 or more, every round computes the exact average.
-        seed: shared by all workers.
+        seed: the random seed, which must be the same on all workers.
 
     >>> import graphs
     >>> circle = graphs.random_circle(16, peers=4)
@@ -185,7 +185,7 @@ def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
     Args:
         n: the number of workers.
         s: messages per worker, less than n. For the oracle variant, n·s must be even.
-        seed: shared by all workers.
+        seed: the random seed, which must be the same on all workers.
         local: use the variant without a coordinator.
 
     >>> from graphs import contraction

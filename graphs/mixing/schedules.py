@@ -166,7 +166,7 @@ class Schedule:
 
     @property
     def static(self) -> bool:
-        """Whether all rounds use the same W. It is False for a schedule without a period."""
+        """Whether all rounds use the same W. It is False for a schedule of several workers without a period."""
         return self.offence("static") is None
 
     @property

@@ -53,7 +53,7 @@ def metropolis(topology: Topology, *, self_term: bool = True) -> Tensor:
     W is aperiodic, and it contracts exactly when the graph is connected.
 
     Args:
-        topology: undirected (`Incompatible` otherwise).
+        topology: an undirected graph (`Incompatible` otherwise).
         self_term: False drops the 1 from the denominator, 1/max(d_i, d_j), as ChocoSGD's social graph does: mixes a
             little faster, but on a bipartite graph λₙ may come near or reach −1 (a ring of four: SLEM 1).
 
@@ -126,7 +126,7 @@ def best_constant(topology: Topology) -> Tensor:
 def _blend_with_identity(W: Tensor, omega: float) -> Tensor:
     """Return the sparse matrix (1 − ω)I + ωW."""
     n = W.shape[0]
-    i = torch.arange(W.shape[0], device="cpu")
+    i = torch.arange(n, device="cpu")
     rows, columns, values = entries(W)
     diagonal = torch.full((n,), 1 - omega, dtype=torch.float64, device="cpu")
     return matrix(torch.cat([rows, i]), torch.cat([columns, i]), torch.cat([omega * values, diagonal]), n)
@@ -175,7 +175,7 @@ def push(topology: Topology, shares: Any = None) -> Tensor:
     Then W_ij = 1/(out-degree(j) + 1).
 
     Args:
-        topology: directed or not.
+        topology: a directed or undirected graph.
         shares: (E,) positive weights per destination, in the order of `edge_index`: a sender j gives s_ij times as
             much to i as it keeps, W_ij = s_ij/(1 + Σ_k s_kj). Give more to receivers with fast links, or that few others reach.
 
@@ -217,7 +217,7 @@ def by_samples(topology: Topology, counts: Any) -> Tensor:
     nobody uses its model, so the others must be connected without it.
 
     Args:
-        topology: undirected.
+        topology: an undirected graph.
         counts: each worker's number of samples m_i, shape (n,). They must be nonnegative and not all 0.
 
     >>> from graphs import path, stationary

@@ -87,9 +87,10 @@ def torus(*sides: int, n: int | None = None) -> Topology:
     """Build a grid with wrap-around, in any number of dimensions. Workers are numbered in row-major order.
 
     Args:
-        sides: the side lengths, torus(4, 4). A side of 2 gives one edge, not two, and a side of 1 none: a 2×2 torus is a
+        sides: the side lengths, as in torus(4, 4). A side of 2 gives one edge, not two, and a side of 1 none: a 2×2 torus is a
             ring of four.
-        n: instead of sides, the most nearly square a×b = n with both sides at least 2; `ValueError` for a prime n.
+        n: the number of workers, instead of `sides`. It selects the most nearly square shape a×b = n with both sides at
+            least 2. A prime n raises `ValueError`.
 
     Degree 4 (two sides of at least 3), diameter ⌊a/2⌋ + ⌊b/2⌋; with weights 1/5 the eigenvalues are
     (1 + 2cos(2πi/a) + 2cos(2πj/b))/5.
@@ -159,7 +160,7 @@ def hypercube(dimension: int | None = None, *, n: int | None = None) -> Topology
     Degree and diameter m = log₂ n; with weights 1/(m+1) the eigenvalues are 1 − 2k/(m+1), C(m, k) times each.
 
     Args:
-        dimension: m.
+        dimension: the number of dimensions m.
         n: instead of the dimension, the number of workers, a power of two (`ValueError` otherwise).
 
     >>> from graphs import metropolis, slem
