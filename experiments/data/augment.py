@@ -112,7 +112,7 @@ class Resize:
 
     Args:
         shape: (c, h, w) of an image. A flat batch, (b, c h w), stays flat.
-        standardise: is applied first, while the images are small.
+        standardise: a transform to apply first, while the images are small.
 
     >>> Resize((1, 2, 2), 4)(torch.tensor([[0.0, 4.0, 0.0, 4.0]]))[0, :4].tolist()
     [0.0, 1.0, 3.0, 4.0]

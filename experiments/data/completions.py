@@ -116,7 +116,7 @@ def encode_rows(rows: Any, columns: Columns, tokenizer: Any, context: int, plain
         plain: join prompt and completion as they are, and append the end token. Otherwise the chat template formats them.
     """
     begin, end = find_separators(tokenizer, begin_token=True) if plain else ([], [])
-    kept: dict[int, tuple[np.ndarray, np.ndarray]] = {}
+    encoded_rows: dict[int, tuple[np.ndarray, np.ndarray]] = {}
     truncated = 0
     for block in in_blocks(enumerate(rows), len(rows)):
         texts = [_render(row, number, columns, tokenizer, plain) for number, row in block]
@@ -127,10 +127,10 @@ def encode_rows(rows: Any, columns: Columns, tokenizer: Any, context: int, plain
             ids = np.concatenate([np.array(begin, np.int32), ids, np.array(ending, np.int32)])
             is_response = np.concatenate([np.zeros(len(begin), bool), is_response, np.ones(len(ending), bool)])
             if is_response[1:context].any():  # nothing predicts the first token
-                kept[number] = (ids[:context], is_response[:context])
+                encoded_rows[number] = (ids[:context], is_response[:context])
                 truncated += len(ids) > context
-    inputs, targets = _pad(list(kept.values()), tokenizer.pad_token_id or 0)
-    return Encoded(inputs, targets, np.array(list(kept), np.int64), truncated)
+    inputs, targets = _pad(list(encoded_rows.values()), tokenizer.pad_token_id or 0)
+    return Encoded(inputs, targets, np.array(list(encoded_rows), np.int64), truncated)
 
 
 def _render(row: Mapping[str, Any], number: int, columns: Columns, tokenizer: Any, plain: bool) -> Text:

@@ -58,14 +58,14 @@ class Source:
             FileNotFoundError: if the files are unavailable. The message says what to download and where to put it.
         """
         if path is not None:
-            if found := self.inside(existing(path, "folder")):
-                return found
+            if paths := self.inside(existing(path, "folder")):
+                return paths
             raise FileNotFoundError(
                 f"{path} does not hold {self.title}: expected the files {', '.join(self.files)}. Unpack "
                 f"{', '.join(self.downloads)} from {self.mirrors[0]} there, or omit task.path to download it."
             )
-        if found := self.find():
-            return found
+        if paths := self.find():
+            return paths
         home = _roots()[0] / self.title.lower()
         try:
             if os.environ.get("GOSSIP_OFFLINE", "0") not in ("", "0"):
@@ -87,20 +87,20 @@ class Source:
         for root in _roots():
             # Files directly in the root are ignored, because MNIST and Fashion-MNIST use the same file names.
             for name in (self.title.lower(), *self.subfolders):
-                if found := self.inside(root / name):
-                    return found
+                if paths := self.inside(root / name):
+                    return paths
         return []
 
     def inside(self, root: Path) -> list[Path]:
         """Return the paths of the data set's files under `root`, or [] if any is missing. An archive is unpacked if needed."""
         for folder in (root, *(root / name for name in self.subfolders)):
-            found = []
+            paths = []
             for name in self.files:
                 candidates = [folder / f"{name}{suffix}" for suffix in self.suffixes]
                 if matches := [file for file in candidates if file.is_file()]:
-                    found.append(matches[0])
-            if len(found) == len(self.files):
-                return found
+                    paths.append(matches[0])
+            if len(paths) == len(self.files):
+                return paths
         for name in self.downloads:
             if name.endswith((".tar.gz", ".zip")) and (root / name).is_file():
                 return _unpack(root / name, [f"{self.subfolders[0]}/{file}" for file in self.files])
@@ -176,13 +176,13 @@ def _fetch(url: str, file: Path, md5: str) -> None:
                 continue
             raise
         with part.open("rb") as data:
-            found = hashlib.file_digest(data, lambda: hashlib.md5(usedforsecurity=False)).hexdigest()
-        if found == md5:
+            checksum = hashlib.file_digest(data, lambda: hashlib.md5(usedforsecurity=False)).hexdigest()
+        if checksum == md5:
             part.replace(file)
             return
         part.unlink()
         if not (is_resumed and retries_left):
-            raise OSError(f"its MD5 checksum is {found}, not {md5}")
+            raise OSError(f"its MD5 checksum is {checksum}, not {md5}")
         is_resumed = False
 
 

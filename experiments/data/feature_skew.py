@@ -45,8 +45,8 @@ def by_time(
     """
     y, _ = checked(labels, n, seed)
     times = np.arange(len(y)) if column is None else get_column(columns, column, len(y))
-    given = times.tolist()
-    if unsortable := [t for t in given if t != t or t is None or (isinstance(t, str) and not SORTS.fullmatch(t))]:
+    values = times.tolist()
+    if unsortable := [t for t in values if t != t or t is None or (isinstance(t, str) and not SORTS.fullmatch(t))]:
         raise ValueError(
             f"column {column} holds {unsortable[0]!r}, which cannot be sorted by time. Write times as numbers, or like "
             "2026-12-17 09:30."

@@ -15,8 +15,8 @@ def find_output_layers(model: nn.Module, outputs: int | None) -> list[str]:
         return []  # the output layer of a language model is as large as its embedding
     unwrapped: Any = getattr(model, "timm_model", model)  # transformers wraps the models of timm
     if hasattr(unwrapped, "get_classifier"):
-        found = unwrapped.get_classifier()
-        layers = found if isinstance(found, tuple) else (found,)  # a distilled model has two heads
+        classifier = unwrapped.get_classifier()
+        layers = classifier if isinstance(classifier, tuple) else (classifier,)  # a distilled model has two heads
         return [name for name, module in modules.items() if module in layers]
     candidates = [
         name

@@ -39,8 +39,8 @@ def load_splits(
     datasets = libraries.imported("datasets", EXTRA)
     folder = Path(path).expanduser()
     if _is_saved(folder):
-        found = datasets.load_from_disk(str(folder))
-        return found if isinstance(found, dict) else {"train": found}
+        loaded = datasets.load_from_disk(str(folder))
+        return loaded if isinstance(loaded, dict) else {"train": loaded}
     try:
         return datasets.load_dataset(
             str(folder) if folder.is_dir() else path,
@@ -165,7 +165,7 @@ def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]
     is_class_label = hasattr(parts.train.features[target], "names")
     if marker == "auto":
         marker = -1 if not is_class_label and _minus_one_means_unlabelled(pandas.concat(columns)) else None
-    kept = []
+    labelled = []
     for name, part, column in zip(("training", "test"), (parts.train, parts.test), columns):
         is_missing = column.isna() | column.isin([marker, str(marker)] if marker is not None else [])
         if is_class_label:
@@ -175,12 +175,12 @@ def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]
                 f"some samples have no {target}, including all {name} rows. Choose other splits with task.train and "
                 "task.test."
             )
-        kept.append(part.select(np.flatnonzero(~is_missing)) if is_missing.any() else part)
-    count = len(parts.train) + len(parts.test) - sum(map(len, kept))
+        labelled.append(part.select(np.flatnonzero(~is_missing)) if is_missing.any() else part)
+    count = len(parts.train) + len(parts.test) - sum(map(len, labelled))
     phrase = f"{count} rows dropped without a {target}"
     if count and marker is not None:
-        phrase += f" ({marker} counts as none, unless task.unlabelled=null)"
-    return Parts(kept[0], kept[1], parts.origin), phrase
+        phrase += f" ({marker} is treated as a missing label, unless task.unlabelled=null)"
+    return Parts(labelled[0], labelled[1], parts.origin), phrase
 
 
 def _minus_one_means_unlabelled(labels: Any) -> bool:

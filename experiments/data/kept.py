@@ -11,8 +11,8 @@ def kept(name: str, load: Callable[[], tuple[np.ndarray, ...]]) -> tuple[np.ndar
     """Return the arrays cached under `name` in `cache_folder()`. On a cache miss, call `load` and cache its result."""
     file = cache_folder() / "arrays" / f"{name}.npz"
     try:
-        with file.open("rb") as opened, np.load(opened) as found:
-            return tuple(found.values())
+        with file.open("rb") as opened, np.load(opened) as archive:
+            return tuple(archive.values())
     except Exception:  # missing, or damaged: zipfile and NumPy have many errors for that
         arrays = load()
     keep(file, lambda part: np.savez(part, *arrays))

@@ -34,10 +34,10 @@ def permute(places: np.ndarray, size: int, keys: int | np.ndarray) -> np.ndarray
             low_bits = (bits + k % 2) // 2
             low = np.uint64(low_bits)
             high = np.uint64(bits - low_bits)
-            kept = x & np.uint64((1 << low_bits) - 1)
-            hashed = (key + (kept << np.uint64(3)) + np.uint64(k)) * _ODD_MULTIPLIERS[0]
+            low_half = x & np.uint64((1 << low_bits) - 1)
+            hashed = (key + (low_half << np.uint64(3)) + np.uint64(k)) * _ODD_MULTIPLIERS[0]
             hashed = (hashed ^ hashed >> np.uint64(32)) * _ODD_MULTIPLIERS[1]
-            x = kept << high | (x >> low) ^ (hashed >> np.uint64(64) - high)
+            x = low_half << high | (x >> low) ^ (hashed >> np.uint64(64) - high)
         numbers[walking] = x
         walking = numbers >= size
     return numbers.astype(np.int64)

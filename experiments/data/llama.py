@@ -21,19 +21,19 @@ def llama(
     """Build a `transformers.LlamaForCausalLM` with random weights. It maps (b, t) tokens to `logits` (b, t, vocabulary).
 
     With as many `kv_heads` as `heads` and tied embeddings it has V d + L (4 d² + 3 d f + 2 d) + d parameters. Weights are normal
-    with the deviation 0.02, divided by √(2 L) for the layers that write to the residual stream, as in GPT-2.
+    with standard deviation 0.02, divided by √(2 L) for the layers that write to the residual stream, as in GPT-2.
 
     Args:
-        vocabulary, layers, width: V, L and d.
-        kv_heads: heads of keys and values, for grouped-query attention; by default `heads`.
-        ffn_width: f; by default 8 d / 3, rounded up to a multiple of 64.
-        tied: the output layer shares its weights with the embedding.
+        vocabulary, layers, width: the vocabulary size V, the number of layers L and the hidden size d.
+        kv_heads: the number of key and value heads, for grouped-query attention; by default `heads`.
+        ffn_width: f, the hidden size of the feed-forward layers; by default 8 d / 3, rounded up to a multiple of 64.
+        tied: whether the output layer shares its weights with the embedding.
     """
     kv_heads = heads if kv_heads is None else kv_heads
     ffn_width = 64 * math.ceil(width / 24) if ffn_width is None else ffn_width
     if min(layers, width, heads, kv_heads, ffn_width) < 1 or width % (2 * heads) or heads % kv_heads:
         raise ValueError(
-            f"Llama sizes must be >= 1, width must be divisible by 2 * heads, and heads by kv_heads, got layers = {layers}, "
+            f"Llama sizes must be >= 1, width must be divisible by 2 * heads, and heads by kv_heads. Got layers = {layers}, "
             f"width = {width}, heads = {heads}, kv_heads = {kv_heads}, ffn_width = {ffn_width}."
         )
     library = import_transformers()

@@ -35,7 +35,7 @@ def with_lora(model: nn.Module | Callable[[], nn.Module], lora: Lora) -> nn.Modu
     A weight W (k, m) is frozen and acts as W + (α / r) B A, with trainable A (r, m) and B (k, r). B begins at zero.
     With the field `freeze_a`, A keeps its random values (FFA-LoRA: Sun et al. 2024, arXiv 2403.12313). The average of the
     workers' B then gives the average of their updates B A. A head that was built for the task is trained in full.
-    If the function is called with `trains_head=False`, that holds only for the heads of transformers, as in 0.6.0.
+    If the factory is called with `trains_head=False`, only the heads of transformers models are trained, as in version 0.6.0.
     """
     if lora is None:
         return model
@@ -75,7 +75,7 @@ def _read_fields(lora: Any) -> dict[str, Any]:
     if isinstance(rank, bool) or not isinstance(rank, int) or rank < 1:
         raise ValueError(
             f"The rank in task.lora must be an integer of at least 1, got {rank!r}. Use task.lora=8, a mapping such as "
-            f"'task.lora={{r:8,lora_alpha:16}}', or task.lora=null to train all parameters."
+            "'task.lora={r:8,lora_alpha:16}', or task.lora=null to train all parameters."
         )
     known = [field.name for field in dataclasses.fields(import_peft().LoraConfig) if field.name not in IMPORTING]
     if not isinstance(fields.get(FREEZE_A, False), bool):
@@ -110,7 +110,7 @@ def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any], trains_head
     else:
         raise ValueError(
             f"task.lora cannot choose the layers to adapt in {type(model).__name__}, which is not a transformers model. Use "
-            f"task.model=transformers:NAME, or name the layers: 'task.lora={{r:8,target_modules:[NAME]}}'."
+            "task.model=transformers:NAME, or name the layers: 'task.lora={r:8,target_modules:[NAME]}'."
         )
     options = {**defaults, **fields}
     freezes_a = options.pop(FREEZE_A, False)
@@ -144,7 +144,7 @@ def _request_head(model: nn.Module, head: list[str], options: dict[str, Any]) ->
     names = [name for name, _ in model.named_modules()]
     in_place = []
     for layer in head:
-        if any(f".{given}." in f".{layer}." for given in saved):
+        if any(f".{saved_name}." in f".{layer}." for saved_name in saved):
             continue
         is_ambiguous = any(name.endswith(f".{layer}") for name in names)
         if isinstance(targets, str):

@@ -14,7 +14,7 @@ class OutputCheck:
 
     Args:
         like: a model of transformers that takes the same inputs.
-        tolerance: the largest allowed difference, relative to the largest absolute output, or to 1 if that is larger.
+        tolerance: the largest allowed difference, as a fraction of max(1, largest absolute output).
         image_size: the height and width of the run's images, if they are known.
     """
 

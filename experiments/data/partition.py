@@ -144,7 +144,7 @@ class Partition(Sequence):
         shown = range(n)
         if n > rows:
             shown = sorted({int(t) for t in (sizes.argmin(), sizes.argmax(), distance.argmin(), distance.argmax())})
-            lines.append(f"(the {len(shown)} extreme workers of {n})")
+            lines.append(f"(the {len(shown)} extreme workers of {n}, by size or distance)")
         shows_labels = len(self.classes) <= 20
         width = max(4, len(str(int(self.counts.max()))) + 1, *(len(str(c)) + 1 for c in self.classes.tolist()))
         if shows_labels:

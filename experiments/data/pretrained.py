@@ -158,7 +158,7 @@ def write_folder(
                 "format=transformers to export a state dict."
             )
         if (backup := move_into(folder, Path(unfinished))) is not None:
-            notes.append(f"the files of another model were in the way, and are now in {backup}.")
+            notes.append(f"conflicting files of another model were moved to {backup}.")
     notes += image_notes
     if is_adapted and not adapter_folder.loads_without_peft_model(type(converted), folder, check):
         notes.append(
@@ -246,7 +246,7 @@ def as_gpt2(model: GPT) -> nn.Module:
     """
     library = libraries.imported("transformers", "'.[hf]'")
     blocks: Any = model.blocks
-    (vocabulary, width) = model.token.weight.shape
+    vocabulary, width = model.token.weight.shape
     context = len(model.place.weight)
     config = library.GPT2Config(
         vocab_size=vocabulary,

@@ -61,12 +61,12 @@ def sort_into_splits(files: Sequence[Path], root: Path) -> dict[str, list[Path]]
     file or of its top folder, apart from trailing digits. Otherwise the file is used for training, with a warning.
     """
     names = {file: file.relative_to(root).as_posix() for file in files}
-    found = {file: [match.lastgroup for match in _SPLIT.finditer(name)][-1:] for file, name in names.items()}
-    has_train = ["train"] in found.values()
+    splits_in_name = {file: [match.lastgroup for match in _SPLIT.finditer(name)][-1:] for file, name in names.items()}
+    has_train = ["train"] in splits_in_name.values()
     splits: dict[str, list[Path]] = {split: [] for split in _SPLITS}
     ambiguous = []
-    for file, words in found.items():
-        split = str(words[0]) if words else "train"
+    for file, matches in splits_in_name.items():
+        split = str(matches[0]) if matches else "train"
         top_name = re.split(r"[./]", names[file])[0].rstrip("0123456789_- ")
         if split != "train" and not (has_train or _SPLIT.fullmatch(top_name)):
             split = "train"

@@ -23,8 +23,8 @@ from experiments.data.token_width import are_halves as are_halves
 from experiments.data.token_width import judge_dtype
 
 MANIFEST = "tokens.json"  # beside the files that `gossip-sgd data` has written
-VERSION = 1  # of the manifest
-DTYPES = {"uint8": "u1", "uint16": "<u2", "uint32": "<u4", "int64": "<i8"}  # of files without a header
+VERSION = 1  # the format version of the manifest
+DTYPES = {"uint8": "u1", "uint16": "<u2", "uint32": "<u4", "int64": "<i8"}  # for files without a header
 HEADERS = {(20240520, 1): "<u2", (20240801, 7): "<u4"}  # llm.c's magic number and version, the first of 256 int32
 HEADER_BYTES = 1024
 PROBED = 1 << 25  # the number of tokens that are checked before a run, over all files
@@ -92,30 +92,30 @@ def open_corpus(path: str, vocabulary: int | None = None, token_dtype: str | Non
     root = existing(path, "folder")
     train, val = _find_splits(root)
     manifests = {folder: _read_manifest(folder) for folder in dict.fromkeys(file.parent for file in train | val)}
-    found = [*train, *val]
+    candidates = [*train, *val]
     train = _drop_auxiliary_by_name(train, root, manifests)
     val = _drop_auxiliary_by_name(val, root, manifests)
     files, guessed = _open_all(train | val, manifests, token_dtype)
     splits = [_drop_auxiliary_by_content(split) for split in (files[: len(train)], files[len(train) :])]
     files = [*splits[0], *splits[1]]
     _warn_of_mixed_types(splits[0])
-    origin = "as given"
+    origin = "from task.vocabulary"
     if vocabulary is None:
         vocabulary, origin = _declared_vocabulary(manifests)
     largest, checked_all = _probe(files, vocabulary)
     if vocabulary is None:
         if checked_all:
             vocabulary = largest + 1
-            origin = "by the largest token"
+            origin = "inferred from the largest token"
         else:
             vocabulary = 64 * (largest // 64 + 1)
-            origin = "by the largest token of a sample; task.vocabulary sets it"
+            origin = "estimated from a sample of the tokens; override it with task.vocabulary"
     counts = [f"{sum(f.count for f in part)} tokens in {len(part)} file{'s' * (len(part) > 1)}" for part in splits]
     types = ", ".join(sorted({file.dtype.name for file in files}))
     if guessed:
-        types += ", judged by their content"
+        types += ", inferred from their content"
     about = f"{path}: {counts[0]} to train on, {counts[1]} to test ({types}); a vocabulary of {vocabulary} ({origin})"
-    if left_out := sorted(set(found) - {file.path for file in files}):
+    if left_out := sorted(set(candidates) - {file.path for file in files}):
         about += f"; left out, as they hold no tokens: {list_names([file.relative_to(root) for file in left_out])}"
         warnings.warn(
             f"These files seem to hold masks, labels or offsets, and are left out: {list_names(left_out)}. Move them to "
@@ -129,7 +129,9 @@ def find_tokenizer(path: str) -> str | None:
     """Return the name of the tokenizer in a corpus's manifests, or None if they name none or disagree."""
     train, _ = _find_splits(existing(path, "folder"))
     names = {str(_read_manifest(folder).get("tokenizer") or "") for folder in {file.parent for file in train}}
-    return (names.pop() or None) if len(names) == 1 else None
+    if len(names) != 1:
+        return None
+    return names.pop() or None
 
 
 def list_files(folder: Path, pattern: str = "*") -> dict[str, dict[Path, str]]:
@@ -143,10 +145,10 @@ def list_files(folder: Path, pattern: str = "*") -> dict[str, dict[Path, str]]:
         if file.suffix.lower() not in (".bin", ".npy") or any(name.startswith(".") for name in names) or file.is_dir():
             continue
         name = "/".join(names)
-        if words := list(_SPLIT.finditer(name)):
-            word = words[-1]
-            source = name[: word.start()] + _SHARD.sub("", name[word.end() :])
-            splits[str(word.lastgroup)][file] = source.strip("_-./ ")
+        if matches := list(_SPLIT.finditer(name)):
+            last_match = matches[-1]
+            source = name[: last_match.start()] + _SHARD.sub("", name[last_match.end() :])
+            splits[str(last_match.lastgroup)][file] = source.strip("_-./ ")
     return splits
 
 
@@ -163,9 +165,9 @@ def _find_splits(root: Path) -> tuple[dict[Path, str], dict[Path, str]]:
     train: dict[Path, str] = {}
     held_out: dict[str, dict[Path, str]] = {"val": {}, "test": {}}
     for pattern in ("*", "*/*", "*/*/*"):
-        found = list_files(root, pattern)
-        train = train or found["train"]
-        held_out = {split: files or found[split] for split, files in held_out.items()}
+        splits = list_files(root, pattern)
+        train = train or splits["train"]
+        held_out = {split: files or splits[split] for split, files in held_out.items()}
         if train and held_out["val"]:
             break
     val = held_out["val"] or held_out["test"]
@@ -318,18 +320,18 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     if not path.is_file():
         return {}
     try:
-        found = json.loads(path.read_bytes())
+        manifest = json.loads(path.read_bytes())
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{path} is truncated or damaged ({error}). Copy it again, or remove it.") from None
-    if not isinstance(found, dict) or not isinstance(found.get("files"), dict):
+    if not isinstance(manifest, dict) or not isinstance(manifest.get("files"), dict):
         return {}
-    counts = (found.get("vocabulary"), *found["files"].values())
-    known = found.get("version") == VERSION and str(found.get("dtype")) in DTYPES
-    if not known or not all(type(count) is int and count > 0 for count in counts):
+    counts = (manifest.get("vocabulary"), *manifest["files"].values())
+    is_supported = manifest.get("version") == VERSION and str(manifest.get("dtype")) in DTYPES
+    if not is_supported or not all(type(count) is int and count > 0 for count in counts):
         raise ValueError(f"{path} is damaged, or its format version is not {VERSION}. Write the token files again.")
-    if missing := [name for name in found["files"] if not (folder / name).is_file()]:
+    if missing := [name for name in manifest["files"] if not (folder / name).is_file()]:
         raise ValueError(f"{folder} lacks {missing[0]}, which {MANIFEST} lists. Copy it again, or remove {MANIFEST}.")
-    return found
+    return manifest
 
 
 def _declared_vocabulary(manifests: dict[Path, dict[str, Any]]) -> tuple[int | None, str]:
@@ -342,7 +344,7 @@ def _declared_vocabulary(manifests: dict[Path, dict[str, Any]]) -> tuple[int | N
     if len(stated) > 1:
         sizes = " and ".join(f"{size} in {file}" for size, file in stated.items())
         raise ValueError(f"The vocabularies differ in size: {sizes}. Write all files with the same tokenizer.")
-    return next(((size, f"by {file.name}") for size, file in stated.items()), (None, ""))
+    return next(((size, f"from {file.name}") for size, file in stated.items()), (None, ""))
 
 
 def _pickled_vocabulary(path: Path) -> int | None:

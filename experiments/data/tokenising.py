@@ -27,7 +27,7 @@ from experiments.data.token_files import DTYPES, MANIFEST, VERSION, list_files
 
 PIECE = 1 << 16  # characters of a text file that are read at a time
 BATCH = 1 << 19  # characters that are tokenised together
-VAL_TOKENS = 10**7  # by default, at most
+VAL_TOKENS = 10**7  # the default limit on validation tokens
 _LAST_GAP = re.compile(r".*\w(?= \w)|.*\S(?=\s)", re.DOTALL)
 
 
@@ -54,8 +54,8 @@ def read_text(path: str) -> Documents:
     files = text_files(path)
     formats = {file: find_format(file) for file in files}
     tables = [file for file, kind in formats.items() if kind not in (None, "text")]
-    certain = (file for file in tables if file.suffix.lower() in FORMATS and formats[file] != "csv")
-    table = tables[0] if tables == files else next(certain, None)
+    definite_tables = (file for file in tables if file.suffix.lower() in FORMATS and formats[file] != "csv")
+    table = tables[0] if tables == files else next(definite_tables, None)
     if table:
         raise ValueError(
             f"{table} is a structured data set, and text= would tokenise its syntax too. Use dataset={path} instead."
@@ -109,9 +109,9 @@ def read_dataset(path: str, name: str | None = None, data_files: str | None = No
             f"dataset={path} has no train split, only {', '.join(splits)}. Select the training files with data_files=…."
         )
     held_out = next((split for split in ("validation", "valid", "val", "test") if split in splits), None)
-    return Documents(
-        _read_column(splits["train"], column), _read_column(splits[held_out], column) if held_out else None
-    )
+    train = _read_column(splits["train"], column)
+    val = _read_column(splits[held_out], column) if held_out else None
+    return Documents(train, val)
 
 
 def _warn_of_test_files(pattern: str) -> None:

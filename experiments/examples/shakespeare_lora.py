@@ -28,9 +28,9 @@ from experiments.record import metrics, writing
 from gossip.integrations.transformers import GossipTrainer
 
 MODEL = "distilbert/distilgpt2"
-LENGTH = 64
-HELD_OUT = 32
-EVERY = 12
+LENGTH = 64  # tokens per passage
+HELD_OUT = 32  # evaluation passages of all workers together
+EVERY = 12  # steps between evaluations, and DiLoCo's local steps
 METHODS: dict[str, Any] = {
     "DDP": transformers.Trainer,
     "one-peer D-PSGD": partial(GossipTrainer, algorithm=gossip.DPSGD(), graph=graphs.one_peer_exponential),

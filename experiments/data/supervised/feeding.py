@@ -82,7 +82,8 @@ class Feeder:
 
     def selected(self, samples: Tensors, index: Tensor) -> Batch:
         """Gather and convert the samples at `index`. The result may use buffers that the next call overwrites."""
-        inputs, targets = samples.inputs, samples.targets
+        inputs = samples.inputs
+        targets = samples.targets
         if not (isinstance(inputs, Tensor) and isinstance(targets, Tensor) and inputs.device.type == self.device.type):
             return self(samples.read(index))
         count = index.shape[0]

@@ -47,7 +47,7 @@ def hold_out(task: Task, validation: float, worker_tests: float, seed: int) -> N
         raise ValueError(
             f"{options} holds out no sample for validation, because the workers have too few samples. Increase validation."
         )
-    note = f"held out: {validation_count} samples for validation, {test_count} for the workers' own tests"
+    note = f"held out: {validation_count} samples for validation, {test_count} for per-worker test sets"
     note = "; ".join(filter(None, (task.partition.note, note)))
     if supports(task, HoldsOutByCount):
         task.hold_out_counts(counts, note)

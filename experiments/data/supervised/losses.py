@@ -66,9 +66,8 @@ def _call_hits(call: Call) -> tuple[int, int]:
 
 
 def _class_hits(scores: Tensor, targets: Tensor, axis: int, ignored: int = BLANK) -> tuple[int, int]:
-    best, predicted = scores.max(
-        axis
-    )  # NaN wins here. It counts as wrong below, or a diverged model would score at chance.
+    # `max` selects a NaN score. Such predictions count as wrong, or a diverged model would score at chance.
+    best, predicted = scores.max(axis)
     targets = targets.reshape(predicted.shape)
     valid = (targets >= 0) & (targets < scores.shape[axis]) & (targets != ignored)
     return int(((predicted == targets) & valid & ~best.isnan()).sum()), int(valid.sum())

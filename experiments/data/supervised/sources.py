@@ -92,7 +92,7 @@ class Loaded(Source):
     """A map-style Dataset or a list of samples, read by torch's DataLoader.
 
     Args:
-        collate_fn: a list of samples → a batch, see `separated`.
+        collate_fn: combines a list of samples into a batch. `separated` lists the supported batch formats.
         num_workers: the number of processes that prefetch training batches. It does not affect the batches.
 
     >>> Loaded([([1.0, 2.0], 0), ([3.0, 4.0], 1)]).first(1)
@@ -128,9 +128,11 @@ class Loaded(Source):
             with suppress(AttributeError, TypeError, ValueError, RuntimeError, IndexError):
                 listed = torch.as_tensor(self.dataset.targets)
                 indices = spread(len(self.dataset), 16)
-                if len(listed) == self.size and torch.equal(
-                    listed[indices], loaded := self.subset(indices).first(16)[1]
-                ):
+                if len(listed) != self.size:
+                    return None
+                expected = listed[indices]
+                loaded = self.subset(indices).first(16)[1]
+                if torch.equal(expected, loaded):
                     return listed.to(loaded.dtype)
         return None
 
@@ -166,7 +168,7 @@ class Loaded(Source):
             num_workers=self.num_workers,
             persistent_workers=self.num_workers > 0,
             timeout=PATIENCE if self.num_workers else 0,
-            generator=torch.Generator(),  # else each new iterator would use up a global random number
+            generator=torch.Generator(),  # otherwise each new iterator would use up a global random number
         )
 
 
@@ -228,7 +230,7 @@ class Stream(Source):
     [[4, 0], [5, 1]]
     """
 
-    _stages: Sequence[Any] = ()  # of a resumed run, see `continued`
+    _stages: Sequence[Any] = ()  # the stages of a resumed run, see `continued`
     collate_fn: Collate | None = None
 
     def __init__(self, stream: Any, collate_fn: Collate | None = None) -> None:

@@ -43,7 +43,7 @@ def _forwarding_property(samples: str, name: str) -> Any:
 class Supervised:
     """A supervised learning task whose training samples are partitioned among the workers.
 
-    F(x) = (1/n) Σᵢ Fᵢ(x), Fᵢ the mean loss over worker i's samples; the test set is common to all.
+    F(x) = (1/n) Σᵢ Fᵢ(x), Fᵢ the mean loss over worker i's samples; all workers share the test set.
 
     Args:
         model: an `nn.Module`, or a function without arguments that creates one. The function is called under `seed`, so that
@@ -239,10 +239,10 @@ class Supervised:
 
     def report(self) -> str:
         if isinstance(self.train, Stream):
-            partition = f"a stream, dealt to {self.n} workers in turn"
+            partition = f"a stream, distributed round-robin to {self.n} workers"
         else:
             partition = self.partition.report()
-        sizes = f"{self.test.size} test samples, common to all; {self._initial.numel()} parameters"
+        sizes = f"{self.test.size} test samples, shared by all workers; {self._initial.numel()} parameters"
         return "\n".join(filter(None, (self.about, partition, sizes)))
 
     def flip_labels(self, workers: Sequence[int]) -> None:

@@ -82,14 +82,14 @@ def hf(
     if test_rows not in ("spread", "last"):
         raise ValueError(f"task.test_rows must be spread or last, got {test_rows!r}.")
     requested = [input] if isinstance(input, str | int) else input or []
-    given = [str(column) for column in requested if column != ""]
+    input_names = [str(column) for column in requested if column != ""]
     target = None if target is None else str(target)  # without a header, columns are called 0, 1, …
-    named = given if target is None or target == "auto" else [*given, target]
+    named = input_names if target is None or target == "auto" else [*input_names, target]
     local = hf_splits.find_files(path, name, data_files)
     table_options = {"separator": separator, "header": header, "encoding": encoding}
     splits, sizes = _load(path, name, data_files, local, table_options, named, target)
     training = hf_splits.select_split(splits, train)
-    form, inputs, target, pair = _infer(training, given, target, kind)
+    form, inputs, target, pair = _infer(training, input_names, target, kind)
     if form != "image" and (standardise or augment):
         raise ValueError(f"task.standardise and task.augment apply only to images, but the inputs are {inputs}")
 
@@ -148,7 +148,10 @@ def _load(
 ) -> tuple[dict[str, Any], dict[str, list[int]]]:
     """Return the splits, and the number of rows in each of their files if that is known."""
     if local.format == "csv":
-        targets = TARGETS if target == "auto" else [target] if target else []
+        if target == "auto":
+            targets = TARGETS
+        else:
+            targets = [target] if target else []
         if tables := read_tables(local, table_options, named, usual=("text", *TARGETS), targets=targets):
             concatenate = libraries.imported("datasets", EXTRA).concatenate_datasets
             splits = {key: concatenate(parts) for key, parts in tables.items()}
@@ -158,18 +161,18 @@ def _load(
     return dict(load_splits(path, name, data_files)), {}
 
 
-def _infer(data: Any, given: Sequence[str], asked: str | None, kind: str) -> Inferred:
-    """Decide what to train on. `given` and `asked` are task.input and task.target."""
-    target = _resolve_target(data, asked)
-    pair = _find_completions(data, given, asked, kind)
-    makes_task = _is_other_task(data, given, target)
-    if pair is not None and (kind == "completion" or not makes_task):
+def _infer(data: Any, input_names: Sequence[str], target_option: str | None, kind: str) -> Inferred:
+    """Infer the kind of task and its input and target columns from the data, task.input and task.target."""
+    target = _resolve_target(data, target_option)
+    pair = _find_completions(data, input_names, target_option, kind)
+    is_other_task = _is_other_task(data, input_names, target)
+    if pair is not None and (kind == "completion" or not is_other_task):
         return Inferred("completion", [*pair.prompt, pair.response], None, pair)
-    if asked == "auto" and target is None and not makes_task:
-        target = _guess_target(data, given)
-        if target is not None and not given:
-            given = [name for name in data.features if fold(name) == "text" and name != "text"][:1]
-    form, inputs = _choose_inputs(data, given, target)
+    if target_option == "auto" and target is None and not is_other_task:
+        target = _guess_target(data, input_names)
+        if target is not None and not input_names:
+            input_names = [name for name in data.features if fold(name) == "text" and name != "text"][:1]
+    form, inputs = _choose_inputs(data, input_names, target)
     if target is None and form != "text":
         raise ValueError(f"The data set has no column of labels. Set task.target to one of {', '.join(data.features)}.")
     if target is not None and _is_list(data, target):
@@ -181,16 +184,16 @@ def _infer(data: Any, given: Sequence[str], asked: str | None, kind: str) -> Inf
 
 def _guess_target(data: Any, inputs: Sequence[str]) -> str | None:
     """Return a column whose name suggests a target, such as Label."""
-    alike = {*map(fold, TARGETS), "class", "sentiment"}
-    return next((name for name in data.features if fold(name) in alike and name not in inputs), None)
+    target_names = {*map(fold, TARGETS), "class", "sentiment"}
+    return next((name for name in data.features if fold(name) in target_names and name not in inputs), None)
 
 
 def _suggest_other_task(data: Any, inputs: Sequence[str], target: str | None, pair: completions.Columns | None) -> str:
     """Return a hint on how to select another task that these columns support, or an empty string."""
     if pair is not None:
         return f"\nnote: to train on the responses only ({pair}), set task.kind=completion"
-    if target is None and (alike := _guess_target(data, inputs)):
-        return f"\nnote: to predict the column {alike}, set task.target={alike}"
+    if target is None and (likely_target := _guess_target(data, inputs)):
+        return f"\nnote: to predict the column {likely_target}, set task.target={likely_target}"
     return ""
 
 
@@ -204,20 +207,24 @@ def _partition_columns(data: Any, inputs: Sequence[str]) -> dict[str, np.ndarray
     return {name: get_values(data, name) for name in plain if name not in inputs}
 
 
-def _find_completions(data: Any, given: Sequence[str], target: str | None, kind: str) -> completions.Columns | None:
+def _find_completions(
+    data: Any, input_names: Sequence[str], target: str | None, kind: str
+) -> completions.Columns | None:
     """Return the columns of prompts and responses, or None if the data set or the options suggest another task."""
     is_asked = kind == "completion"
     if not is_asked and (kind != "auto" or target is None):
         return None
     response = None if target is None or target == "auto" else _check_column(data, "target", target)
-    found = completions.find_format(data.features, response)
-    prompt = tuple(_check_column(data, "input", name) for name in given)
+    known_format = completions.find_format(data.features, response)
+    prompt = tuple(_check_column(data, "input", name) for name in input_names)
     if not all(_is_text(data, name) or _is_list(data, name) for name in prompt):
         if is_asked:
             raise ValueError(f"task.kind=completion needs texts or messages in task.input, got {', '.join(prompt)}.")
         return None
-    if found is not None:
-        return found._replace(prompt=tuple(name for name in prompt if name != found.response) or found.prompt)
+    if known_format is not None:
+        return known_format._replace(
+            prompt=tuple(name for name in prompt if name != known_format.response) or known_format.prompt
+        )
     response = response or _resolve_target(data, "auto")
     if response is not None and (is_asked or _is_free_text(data, response)):
         if _is_list(data, response) and not prompt:
@@ -246,10 +253,10 @@ def _is_free_text(data: Any, column: str) -> bool:
     return _is_text(data, column) and 2 * len(data.unique(column)) > len(data)
 
 
-def _is_other_task(data: Any, given: Sequence[str], target: str | None) -> bool:
+def _is_other_task(data: Any, input_names: Sequence[str], target: str | None) -> bool:
     """Return whether the columns suit classification, regression or language modelling, which are preferred to completion."""
     try:
-        form, _ = _choose_inputs(data, given, target)
+        form, _ = _choose_inputs(data, input_names, target)
     except ValueError:
         return False
     if target is None:
@@ -275,14 +282,14 @@ def _check_column(data: Any, option: str, column: str) -> str:
     return column
 
 
-def _choose_inputs(data: Any, given: Sequence[str], target: str | None) -> tuple[str, list[str]]:
+def _choose_inputs(data: Any, input_names: Sequence[str], target: str | None) -> tuple[str, list[str]]:
     """Choose the input columns, and return their form ("image", "text" or "numbers") and their names."""
     names = [name for name in data.features if name not in (target, *IDENTIFIERS)]
-    if given:
-        names = [_check_column(data, "input", name) for name in given]
+    if input_names:
+        names = [_check_column(data, "input", name) for name in input_names]
     images = [name for name in names if type(data.features[name]).__name__ == "Image"]
     texts = [name for name in names if _is_text(data, name)]
-    if "text" in texts and not given:
+    if "text" in texts and not input_names:
         texts = ["text"]
     if images:
         form = "image"
@@ -294,7 +301,7 @@ def _choose_inputs(data: Any, given: Sequence[str], target: str | None) -> tuple
         form = "numbers"
         chosen = names
     max_columns = {"image": 1, "text": 2 if target else 1}.get(form, len(names))
-    if not 0 < len(chosen) <= max_columns or (given and chosen != names):
+    if not 0 < len(chosen) <= max_columns or (input_names and chosen != names):
         raise ValueError(
             "the inputs must be one image, one text, a pair of texts with a target, or numbers, got the columns "
             f"{names}. Select columns with task.input and task.target."
@@ -423,7 +430,7 @@ def _completion_task(
     tokenizer = _load_tokenizer(tokenizer_name, model)
     is_plain = completions.is_plain(pair, parts.train[0])
     if is_plain:
-        layout = "joined as they are"
+        layout = "concatenated without a chat template"
     elif tokenizer.chat_template:
         layout = "in the tokenizer's chat template"
     else:
@@ -439,7 +446,7 @@ def _completion_task(
         if not len(encoded.rows):
             raise ValueError(
                 f"No {name} row has a response ({pair}) within its first task.context={context} tokens. Raise "
-                "task.context, or choose other columns by task.input and task.target."
+                "task.context, or choose other columns with task.input and task.target."
             )
     columns = {name: values[train.rows] for name, values in _partition_columns(parts.train, used).items()}
     if "category" in columns:

@@ -45,7 +45,7 @@ def images(
     else:
         is_test = samples.held_out(targets, test, split_seed)
     about = "; ".join([f"{path}: {len(files)} images, {size} × {size} pixels", targets.description, *notes])
-    about += "\n" + samples.describe_split(targets, is_test, "as the folders divide them" if testing else None)
+    about += "\n" + samples.describe_split(targets, is_test, "split by folder" if testing else None)
     return samples.split(torch.from_numpy(pixels), targets, is_test, about=about, scale=1 / 255).task(**run)
 
 
@@ -71,7 +71,7 @@ def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
                     notes.append(f"no training images show the test classes {', '.join(unknown):.200}")
                 return training, testing, [*notes, f"tested on {part.name}/"]
         notes.append(f"{part.name}/ is left out, as it has none of the classes of {train[0].name}/")
-    return training, [], [*notes, "tested on a share of the training images"]
+    return training, [], [*notes, "tested on a held-out fraction of the training images"]
 
 
 def _subfolders(folder: Path) -> list[Path]:

@@ -28,8 +28,8 @@ class Linear:
     Args:
         a: (N, d) samples, an array or a SciPy sparse matrix.
         y: (N,) classes ±1 for the logistic loss ℓ(m, y) = log(1 + exp(−y m)), else values, ℓ(m, y) = (m − y)²/2.
-        labels, columns: for `partition`.
-        l2: λ, 1/N by default.
+        labels, columns: the values per sample that `partition` splits by.
+        l2: the regularisation strength λ, 1/N by default.
 
     Metrics: `suboptimality` f(x) − f*, `distance` ‖x − x*‖, and for classes `accuracy` on all samples.
 

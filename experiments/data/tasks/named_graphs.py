@@ -91,7 +91,7 @@ _cut_graph = lru_cache(8)(cut)  # the task and its topology ask for the same cut
 
 def nodes(data: str, n: int, **run: Any) -> Nodes:
     """Create the node classification task on the graph named `data`."""
-    return Nodes(load(data), n, part=_cut(data, n), about=f"{data}: classes of nodes", **run)
+    return Nodes(load(data), n, part=_cut(data, n), about=f"{data}: node classification", **run)
 
 
 def quotient(data: str | None, n: int) -> Topology:

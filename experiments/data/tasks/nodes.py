@@ -207,10 +207,12 @@ def _prepare_data(data: Any) -> Any:
         if mask is None and name == "test_mask":
             continue
         if mask is None or mask.shape != (data.num_nodes,) or not mask.any() or mask.max() > 1:
-            found = "missing" if mask is None else f"of the shape {tuple(mask.shape)}, with {int(mask.sum())} nodes"
+            description = (
+                "missing" if mask is None else f"of the shape {tuple(mask.shape)}, with {int(mask.sum())} nodes"
+            )
             raise ValueError(
-                f"data.{name} is {found}, but must be a boolean mask of shape ({data.num_nodes},) that selects at least one "
-                f"node. If it has several splits, choose one: data.{name} = data.{name}[:, 0]."
+                f"data.{name} is {description}, but must be a boolean mask of shape ({data.num_nodes},) that selects at "
+                f"least one node. If it has several splits, choose one: data.{name} = data.{name}[:, 0]."
             )
     data = copy.copy(data)
     data.y = data.y.reshape(data.num_nodes)  # OGB uses the shape (N, 1), and floats if NaN marks missing labels

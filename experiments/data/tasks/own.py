@@ -125,7 +125,9 @@ def _describe(task: Supervised) -> str:
         kind += f" of {describe_classes(task.class_names)}"
     loss = getattr(task.loss, "__name__", type(task.loss).__name__)
     loss = "the model's own loss" if task.loss is calls.default_loss else f"the loss {loss}"
-    return f"{kind}, with {loss} and the metrics {', '.join(task.metrics) or '(none)'}; the test set is the given one"
+    return (
+        f"{kind}, with {loss} and the metrics {', '.join(task.metrics) or '(none)'}; evaluated on the provided test set"
+    )
 
 
 def _find_class_names(data: Any) -> tuple[str, ...]:

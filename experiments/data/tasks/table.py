@@ -106,7 +106,7 @@ def read(
     hidden = {target, *left_out}
     if isinstance(test, str):
         is_test = _test_mask(table[test], test)
-        origin = f"as {test} marks them"
+        origin = f"split by the column {test}"
         hidden.add(test)
     else:
         is_test = samples.held_out(y, test, split_seed)
@@ -311,7 +311,7 @@ def _encode_features(table: Any, is_test: np.ndarray, index_columns: Collection[
     for column in texts:
         table[column] = _to_array(table[column])
     width = len(numbers) + sum(min(CATEGORIES, training[c].nunique()) for c in texts)
-    check_memory(f"{len(table)} rows of {width} features", 24 * len(table) * width, "Leave out columns by task.drop")
+    check_memory(f"{len(table)} rows of {width} features", 24 * len(table) * width, "Exclude columns with task.drop")
     one_hot = OneHotEncoder(max_categories=CATEGORIES, handle_unknown="infrequent_if_exist", sparse_output=False)
     transformer = make_column_transformer(
         (make_pipeline(SimpleImputer(strategy="median"), StandardScaler()), numbers), (one_hot, texts)

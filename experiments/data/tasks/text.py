@@ -122,7 +122,8 @@ def next_character(
         metrics={"bits_per_character": (entropy, lambda nats: nats / math.log(2)), "accuracy": (accuracy, same)},
         labels=torch.from_numpy(labels),
         columns={name: np.array(values)[text_index] for name, values in columns.items()},
-        about=f"{size}, {len(alphabet)} different ones; {short}\nlanguage model of characters, tested on the end of each text",
+        about=f"{size}, {len(alphabet)} distinct characters; {short}\n"
+        "language model of characters, tested on the end of each text",
         context=context,
         **run,
     )

@@ -28,7 +28,7 @@ class Windows(Source):
     """Windows of T tokens from token files, with each token's successor as its target. No window spans two files.
 
     Args:
-        context: T.
+        context: T, the number of tokens per window.
         parts: the samples that this source has, in this order; None for all.
     """
 
@@ -190,7 +190,7 @@ def _lazy_partition(train: Windows, partition: Callable[..., Any], n: int, seed:
     if kind in (iid, reshuffled):
         everything = Part.of(train.ranges, key)
         parts = tuple(everything[i * train.size // n : (i + 1) * train.size // n] for i in range(n))
-        note = "dealt at random" if kind is iid else "all samples are dealt anew in each epoch"
+        note = "assigned at random" if kind is iid else "all samples are redistributed in each epoch"
         return LazyPartition(parts, note, reshuffle=kind is reshuffled)
     column = getattr(partition, "keywords", {}).get("column")
     if kind is not by_column or column not in ("source", "file"):
@@ -216,11 +216,10 @@ def _lazy_partition(train: Windows, partition: Callable[..., Any], n: int, seed:
     parts = tuple(
         Part.of([indices for name in worker_groups for indices in groups[name]], key) for worker_groups in assignment
     )
-    listed = (
-        ", ".join(" + ".join(worker_groups) for worker_groups in assignment)
-        if len(names) <= 16
-        else f"{len(names)} groups"
-    )
+    if len(names) <= 16:
+        listed = ", ".join(" + ".join(worker_groups) for worker_groups in assignment)
+    else:
+        listed = f"{len(names)} groups"
     return LazyPartition(parts, f"by {column}: {listed}")
 
 
