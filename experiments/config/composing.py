@@ -57,7 +57,7 @@ class Composer(Loader):
         self._update_search_path(
             master_config, [str(override.input_line) for override in overrides if override.is_hydra_override()]
         )
-        choices, values = reusing.split_overrides(overrides, self.repository.group_exists, custom_files=True)
+        choices, values = reusing.split_overrides(overrides, self.repository.group_exists)
         config = self._cache.load(choices, partial(self._compose_choices, master_config, choices), values)
         for file in filter(None, map(_recipe_file, given)):
             config.recipe = config.hydra.runtime.choices.recipe = file

@@ -8,6 +8,7 @@ import copy
 import hashlib
 import os
 import pickle
+import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import partial
@@ -15,6 +16,7 @@ from threading import Lock
 from typing import Any
 
 from hydra.core.config_store import ConfigStore
+from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override
 from omegaconf import DictConfig
 
@@ -44,11 +46,15 @@ class CompositionCache:
                 self._copiers.popitem(last=False)
         config = make_copy()
         if values:
-            # Imported here, so that a caller can compose without the cache if Hydra's internals change.
-            from hydra._internal.config_loader_impl import ConfigLoaderImpl
-
-            ConfigLoaderImpl._apply_overrides_to_config(list(values), config)
+            _apply_values(config, values)
         return config
+
+
+def _apply_values(config: DictConfig, values: Sequence[Override]) -> None:
+    # Imported here, so that a caller can compose without the cache if Hydra's internals change.
+    from hydra._internal.config_loader_impl import ConfigLoaderImpl
+
+    ConfigLoaderImpl._apply_overrides_to_config(list(values), config)
 
 
 def _make_copier(config: DictConfig) -> Callable[[], DictConfig]:
@@ -60,22 +66,26 @@ def _make_copier(config: DictConfig) -> Callable[[], DictConfig]:
 
 
 def split_overrides(
-    overrides: Sequence[Override], is_group: Callable[[str], bool], custom_files: bool = False
+    overrides: Sequence[Override], is_group: Callable[[str], bool]
 ) -> tuple[tuple[str, ...], list[Override]]:
     """Split overrides into those that Hydra must compose, as text, and the values that can be written into the result.
 
     Besides the choices of files, Hydra must compose its own settings, and the values that involve a helper key, because the
-    loader checks that these keys are used. With `custom_files`, the config files may define helper keys too.
+    loader checks that these keys are used. The values before such a value are composed too, so that all keep their order.
 
-    >>> from hydra.core.override_parser.overrides_parser import OverridesParser
-    >>> overrides = OverridesParser.create().parse_overrides(["seed=1", "algorithm=choco", "+size=4", "n=${size}"])
+    >>> overrides = OverridesParser.create().parse_overrides(["+size=4", "n=${size}", "seed=1", "algorithm=choco"])
     >>> choices, values = split_overrides(overrides, is_known_group)
     >>> choices, [value.input_line for value in values]
-    (('algorithm=choco', '+size=4', 'n=${size}'), ['seed=1'])
+    (('+size=4', 'n=${size}', 'algorithm=choco'), ['seed=1'])
     """
-    values = [override for override in overrides if _is_value(override, is_group)]
-    if custom_files or any(map(_adds_or_deletes_helper, values)):
-        values = _independent_of_helpers(values)
+    values: list[Override] = []
+    for override in overrides:
+        if not _is_value(override, is_group):
+            continue
+        if _involves_helper_key(override):
+            values.clear()
+        else:
+            values.append(override)
     written_later = set(map(id, values))  # by identity, as an override may be repeated
     choices = tuple(str(override.input_line) for override in overrides if id(override) not in written_later)
     return choices, values
@@ -87,30 +97,13 @@ def _is_value(override: Override, is_group: Callable[[str], bool]) -> bool:
     return isinstance(override.value(), dict) or not is_group(override.key_or_group)
 
 
-def _independent_of_helpers(values: Sequence[Override]) -> list[Override]:
-    """Return the values that can be written after the loader has checked the helper keys, with the same result."""
-    independent: list[Override] = []
-    for value in values:
-        if not _refers_to_helper(value) and not _adds_or_deletes_helper(value):
-            independent.append(value)
-        elif any(_keys_overlap(value, earlier) for earlier in independent):
-            independent = []  # they must be applied before this value
-    return independent
-
-
-def _adds_or_deletes_helper(override: Override) -> bool:
-    changes_keys = override.is_add() or override.is_force_add() or override.is_delete()
-    return changes_keys and override.key_or_group.partition(".")[0] not in KEYS
-
-
-def _refers_to_helper(override: Override) -> bool:
-    """Return whether an override refers to a helper key that must be used. A key with a leading underscore need not be."""
-    return any(name not in KEYS and not name.startswith("_") for name in find_references(override.input_line))
-
-
-def _keys_overlap(first: Override, second: Override) -> bool:
-    """Return whether two overrides have the same key, or one key lies inside the other."""
-    return all(a == b for a, b in zip(first.key_or_group.split("."), second.key_or_group.split(".")))
+def _involves_helper_key(override: Override) -> bool:
+    """Return whether an override adds, deletes or refers to a top-level key that is not in the schema."""
+    # Search the parsed value, because Hydra's sweeper escapes the braces in the text of a job's overrides.
+    names = find_references(override.value(), depth=override.key_or_group.count(".") + 1)
+    if override.is_add() or override.is_force_add() or override.is_delete():
+        names.add(override.key_or_group.partition(".")[0])
+    return not names.issubset(KEYS)
 
 
 def is_known_group(key: str) -> bool:
@@ -139,3 +132,20 @@ def _list_stored(group: Mapping[str, Any]) -> Iterator[Any]:
             yield from _list_stored(entry)
         elif entry.provider != own_files.__name__:  # the choices FILE.py:NAME have their own digests
             yield entry
+
+
+def split_values(words: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split overrides that are given as text, like `split_overrides`. Deprecated."""
+    warnings.warn(f"{__name__}.split_values is deprecated. Use split_overrides.", DeprecationWarning, stacklevel=2)
+    choices, values = split_overrides(OverridesParser.create().parse_overrides(list(words)), is_known_group)
+    return list(choices), [str(value.input_line) for value in values]
+
+
+def write_values(config: DictConfig, words: Sequence[str]) -> bool:
+    """Write the values from `split_values` into a config. Stop and return False at one that is a sweep. Deprecated."""
+    warnings.warn(f"{__name__}.write_values is deprecated. Use CompositionCache.", DeprecationWarning, stacklevel=2)
+    for override in OverridesParser.create().parse_overrides(list(words)):
+        if override.is_sweep_override():
+            return False
+        _apply_values(config, [override])
+    return True

@@ -41,7 +41,17 @@ def test_a_job_has_the_config_that_hydra_composes(loaders, words):
         assert OmegaConf.to_yaml(ours.load_sweep_config(master, words)) == OmegaConf.to_yaml(expected)
 
 
-@pytest.mark.parametrize("overrides", ["seed=1 +size=4 n=${size}", "n=8 +size=4 n=${size}", "+size=4 n=${size} n=8"])
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        "seed=1 +size=4 n=${size}",
+        "n=8 +size=4 n=${size}",
+        "+size=4 n=${size} n=8",
+        r"+size=4 n=$\{size\}",  # as the sweeper writes it
+        "+rate=0.5 optimizer.lr=${..rate}",
+        "+optimizer.first=1 +size=2 +optimizer.second=${size}",
+    ],
+)
 def test_job_with_helper_keys_matches_the_uncached_loader(loaders, overrides):
     theirs, ours, master = loaders
     expected = Loader(theirs.config_search_path).load_sweep_config(master, overrides.split())

@@ -42,6 +42,7 @@ def compositions(monkeypatch):
         "n=8 +size=4 n=${size}",
         "+size=4 n=${size} n=8",
         "task.model={hidden:[2]} +sizes=[4] task.model.hidden=${sizes}",
+        "+optimizer.first=1 +size=2 +optimizer.second=${size}",
         "+_a=1 +_b=2 ~_a",
         "+_a=1 _a=2 ++_a=3 _a=2",
     ],
@@ -70,11 +71,11 @@ def test_cached_config_is_reused_and_unaffected_by_changes_to_a_copy(monkeypatch
 
 
 @pytest.mark.parametrize(
-    "others", ["", "++optimizer.new=1 ~optimizer.weight_decay", "+size=4 n=${size} size=K", "code=${oc.env:VK}"]
+    "others", ["", "++optimizer.new=1 ~optimizer.weight_decay", "+size=4 n=${size} size=K", "code=${oc.env:V}"]
 )
 def test_configs_that_differ_in_values_are_composed_once(others, compositions):
     for seed in range(3):
-        assert compose_cached((f"seed={seed}", "topology=torus", *others.replace("K", str(seed)).split())).seed == seed
+        assert compose_cached((*others.replace("K", str(seed)).split(), f"seed={seed}", "topology=torus")).seed == seed
     assert len(compositions) == 1
 
 
@@ -143,3 +144,13 @@ def test_task_loaded_to_convert_epochs_is_reused_by_build():
     objects = {}
     config = make_config(["n=2", "epochs=1"], objects)
     assert build(config, objects).task is objects["task"]
+
+
+def test_deprecated_split_values_and_write_values_still_give_the_composed_config():
+    overrides = ["n=4", "+optimizer.new=1", "seed=1", "algorithm=choco", "optimizer.lr=0.3"]
+    with pytest.deprecated_call():
+        choices, values = reusing.split_values(overrides)
+    config = compose_config(choices)
+    with pytest.deprecated_call():
+        assert [reusing.write_values(config, values), reusing.write_values(config, ["seed=1,2"])] == [True, False]
+    assert OmegaConf.to_yaml(config) == OmegaConf.to_yaml(compose_config(overrides))
