@@ -17,10 +17,11 @@ MAX_ROUNDS = 32  # the largest number of rounds over which the weights are avera
 MAX_WORKERS = 1024  # The spectral gap is recorded up to this n, because the time to compute it can grow with n³
 
 
-def describe_mixing(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
+def describe_mixing(config: Mapping[str, Any], algorithm: Any, schedule: Any, *, d: int = 16) -> dict[str, Any]:
     """Return the header fields `gamma`, `personalized`, `own_mixing`, `mixing` and `spectral_gap` for a prepared algorithm.
 
     The last two are None if the config uses no graph. `own_mixing` is False until the run shows otherwise, see `MixingHeader`.
+    `d` is ignored, and remains for callers of earlier releases.
     """
     import graphs
 

@@ -104,7 +104,6 @@ class Recorder:
             train.pop("loss", None)
         local_report = (local, average, train, self._get_used_links(), bool(self._sinks))
         *numbers, used_links, writers = zip(*optimizer.transport.gather(local_report, "gather a row"))
-        self._update_header(merge_used_links(used_links))
         per_worker, averages, trains = map(_stack_ranks, numbers)
         alone = len(writers) < len(optimizer.members)  # before its first step, a joining worker sees only itself
         if self._written and not (any(writers) or alone):
@@ -120,8 +119,11 @@ class Recorder:
         evaluation |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
         evaluation["consensus/distance"] = measured["gossip/consensus_distance"]
         evaluation |= {key: value for key, value in measured.items() if key.startswith(PREFIX)}
-        for sink in () if alone else self._sinks:
-            sink.log(evaluation)
+        # Write after the last collective, so that a failed write leaves no other rank waiting in this call.
+        if not alone:
+            self._update_header(merge_used_links(used_links))
+            for sink in self._sinks:
+                sink.log(evaluation)
         self._since = time.perf_counter()
         return evaluation
 

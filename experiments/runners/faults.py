@@ -44,10 +44,8 @@ class FaultyRun(SynchronousRun):
 
     def capture_checkpoint(self) -> dict[str, Any]:
         """Return a checkpoint of the surviving workers."""
-        fields = {"alive": list(self.alive), "sent": self.retired[:, BITS].clone()}
-        state_dict = super().capture_checkpoint() | fields
-        state_dict.setdefault("used_links", self.used_links)
-        return state_dict
+        fields = {"alive": list(self.alive), "sent": self.retired[:, BITS].clone(), "used_links": self.used_links}
+        return super().capture_checkpoint() | fields
 
     def restore(self, state_dict: dict[str, Any]) -> int:
         """Load a checkpoint, with the workers that were alive when it was saved, and return its round."""

@@ -15,7 +15,7 @@ from torch import Tensor
 import gossip
 from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
-from experiments.record.own_mixing import UsedLinks, may_have_own_mixing
+from experiments.record.own_mixing import UsedLinks, may_have_own_mixing, merge_used_links
 from experiments.run_config import RunConfig
 from experiments.runners import preemption
 from experiments.runners.activity import warn_of_missed_length
@@ -126,10 +126,6 @@ class RunWithIdleWorkers(Protocol):
 
     def gather_participation(self) -> tuple[Tensor | None, Tensor | None]:
         """Update `activity`, and return the masks `stepped` and `counted` of `EvaluationPoint`. Every process must call this."""
-        ...
-
-    def gather_used_links(self) -> UsedLinks:
-        """Return which links the algorithm has used in any process. Every process must call this."""
         ...
 
 
@@ -353,8 +349,8 @@ class TrainingLoop:
         )
         evaluation, models = evaluate_models(self.config, run.setup, net, point)
         evaluation |= run.collect_metrics()
-        if self._in_rounds is not None and may_have_own_mixing(run.setup.algorithm):
-            evaluation.used_links = self._in_rounds.gather_used_links()
+        if (used_links := self._gather_used_links()) is not None:
+            evaluation.used_links = used_links
         all_models = net.gather(models) if self.keep else None
         if self.keep and counted is not None:
             self.model_workers = torch.tensor(run.alive)[net.gather(counted)].tolist()
@@ -375,11 +371,25 @@ class TrainingLoop:
             folder = transport.gather(folder, "save: name the folder")[0]
         state_dict = self.run.capture_checkpoint() | describe_run(self.config, self.run.setup)
         state_dict |= {"seconds": self.seconds, "worked": self._count_work()}
+        if (used_links := self._gather_used_links()) is not None:
+            state_dict["used_links"] = list(used_links)
         if self._evaluated_round == self.run.round:
             state_dict |= capture_average_buffers(self.run.setup.task)
         background = self.config.get("checkpoint_background", False)
         sharded = background or self.config.get("checkpoint_sharded", False)
         checkpoint.save(Path(folder, CHECKPOINT), state_dict, transport, keep=2, sharded=sharded, background=background)
+
+    def _gather_used_links(self) -> UsedLinks | None:
+        """Return which links a user-defined algorithm has used in any process. Every process must call this.
+
+        Return None, without communicating, if the algorithm cannot have `own_mixing` or the run does not track its links.
+        """
+        local_flags = getattr(self.run, "used_links", None)
+        if local_flags is None or not may_have_own_mixing(self.run.setup.algorithm):
+            return None
+        if self._transport is None:
+            return UsedLinks(*local_flags)
+        return merge_used_links(self._transport.gather(local_flags, "gather the used links"))
 
     def _count_work_of_rounds(self) -> dict[str, float]:
         """Return the steps, samples and epochs so far, assuming that all rounds used the current config."""

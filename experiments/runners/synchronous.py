@@ -10,7 +10,6 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
-from experiments.record.own_mixing import UsedLinks, may_have_own_mixing, merge_used_links
 from experiments.run_config import RunConfig
 from experiments.runners.activity import with_all_workers_counted
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
@@ -118,11 +117,6 @@ class SynchronousRun(LockstepRun):
     def used_links(self, used: list[bool]) -> None:
         self.engine.used_graph, self.engine.used_own_links = used
 
-    def gather_used_links(self) -> UsedLinks:
-        """Return which links the algorithm has used in any process. Every process must call this."""
-        flags = torch.tensor([self.used_links] * len(self.net.workers))
-        return merge_used_links(self.net.gather(flags).tolist())
-
     def gather_checkpoint(self) -> dict[str, Any]:
         """Gather a copy of the complete checkpoint. Every process must call this."""
         return checkpoint.gather_table(self.capture_checkpoint(), self.net)
@@ -143,8 +137,6 @@ class SynchronousRun(LockstepRun):
             state_dict["worker_steps"] = self.step_counts
         if self.watch is not None:
             state_dict["timeline"] = self.watch.timeline.state_dict()
-        if may_have_own_mixing(self.setup.algorithm):
-            state_dict["used_links"] = list(self.gather_used_links())
         return state_dict
 
     def restore(self, state_dict: dict[str, Any]) -> int:

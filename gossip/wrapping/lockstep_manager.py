@@ -137,7 +137,8 @@ class LockstepManager(Manager):
     def describe_run(self) -> RunFacts:
         run = self.run
         net = self.run.net
-        # Reading `net.schedule` during an overlapped exchange would count as a use of the graph by the algorithm.
+        # Bypass the property `Network.schedule`, which sets `used_graph`. During an overlapped exchange, this read would
+        # otherwise count as a use of the graph by the algorithm.
         schedule = vars(net)["schedule"]
         return RunFacts(run.algorithm, run.state, schedule, net.seed, run.local_steps, net.meter)
 

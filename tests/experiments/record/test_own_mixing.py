@@ -1,5 +1,6 @@
 """A method that chooses its own W has no graph in its record, unless it uses the graph after all."""
 
+import contextlib
 from dataclasses import dataclass
 
 import pytest
@@ -12,8 +13,12 @@ from experiments import train
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.data.tasks.quadratic import quadratic
-from experiments.record import records, tracking, writing
+from experiments.record import own_mixing, records, tracking, writing
+from experiments.record.graph import describe_mixing
 from experiments.record.own_mixing import MixingHeader, UsedLinks
+from experiments.runners.building import build
+from experiments.runners.loop import TrainingLoop
+from experiments.runners.synchronous import SynchronousRun
 from tests.support import launch, values
 
 OWN = f"algorithm={__file__}:Own"
@@ -48,6 +53,15 @@ class OnNeighbours(gossip.DPSGD):
     def send(self, state, net):
         net.follow(net.schedule(net.round).clone())
         net.send(state.x)
+
+
+class OnlyAverages(gossip.DPSGD):
+    def send(self, state, net):
+        net.start_average(state.x)
+
+    def receive(self, state, net):
+        net.finish_average(state.x)
+        return state
 
 
 class Averaging(gossip.AllReduce):
@@ -85,8 +99,21 @@ def sweep(folder, *options):
         ([f"algorithm={__file__}:OnNeighbours"], False),
         ([f"algorithm={__file__}:Averaging"], False),
         (["algorithm=fedavg"], False),
+        ([f"algorithm={__file__}:OnlyAverages"], True),
+        ([OWN, "faults=rejoin", "faults.worker=0", "faults.round=2", "faults.back=4", "checkpoint_every=3"], True),
     ],
-    ids=["own", "overlap", "processes", "rank 1 reads", "first round", "copy of W", "all-reduce", "built in"],
+    ids=[
+        "own",
+        "overlap",
+        "processes",
+        "rank 1 reads",
+        "first round",
+        "copy of W",
+        "all-reduce",
+        "built in",
+        "net.average",
+        "faults",
+    ],
 )
 def test_header_tells_whether_a_custom_algorithm_left_the_graph_unused(options, expected, tmp_path):
     assert run(tmp_path, *options) is expected
@@ -207,5 +234,56 @@ def _record_and_resume_loops(rank, size, store, folder):
 @pytest.mark.integration
 def test_recorder_tells_whether_a_wrapped_loop_left_the_graph_unused(tmp_path):
     values(launch(_record_and_resume_loops, 2, tmp_path, tmp_path))
-    expected = {name: own_mixing for name, (_, _, own_mixing) in LOOPS.items()}
+    expected = {name: flag for name, (_, _, flag) in LOOPS.items()}
     assert {name: has_own_mixing(tmp_path / name) for name in LOOPS} == expected
+
+
+def _log_after_the_record_was_removed(rank, size, store, folder):
+    transport = gossip.connect(rank, size, store)
+    model = torch.nn.Linear(1, 1)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = gossip.wrap(sgd, Own(), graphs.path(2), model=model, transport=transport)
+    model(torch.ones(1)).sum().backward()
+    optimizer.step()
+    logged = False
+    with contextlib.suppress(FileNotFoundError), experiments.Recorder(optimizer, folder) as record:
+        if rank == 0:
+            (folder / records.METRICS).unlink()
+        record.log()
+        logged = True
+    gossip.disconnect()
+    return logged
+
+
+@pytest.mark.integration
+def test_failed_header_update_leaves_no_other_rank_waiting_in_log(tmp_path):
+    assert values(launch(_log_after_the_record_was_removed, 2, tmp_path, tmp_path / "run")) == [False, True]
+
+
+def test_loop_trains_a_custom_run_that_does_not_track_its_links(tmp_path):
+    config = make_config([*SMALL, OWN, "checkpoint_every=6"])
+    inner = SynchronousRun(config, build(config))
+
+    class CustomRun:
+        def __getattr__(self, name):
+            if name.endswith("used_links"):
+                raise AttributeError(name)
+            return getattr(inner, name)
+
+    evaluations = []
+    TrainingLoop(CustomRun(), config, evaluations.append, folder=tmp_path).train()
+    assert [evaluation["round"] for evaluation in evaluations] == [0, 2, 4, 6]
+
+
+def test_capturing_a_checkpoint_does_not_gather_the_used_links(monkeypatch):
+    config = make_config([*SMALL, OWN])
+    training = SynchronousRun(config, build(config))
+    monkeypatch.setattr(training.net, "gather", lambda _: pytest.fail("gathered"))
+    assert training.capture_checkpoint()["round"] == 0
+
+
+def test_calls_of_earlier_releases_get_the_value_before_the_run():
+    schedule = graphs.as_schedule(graphs.ring(4))
+    assert describe_mixing({"algorithm": {}}, Own(), schedule, d=3)["own_mixing"] is False
+    with pytest.deprecated_call(match="always returns False"):
+        assert own_mixing.has_own_mixing(Own(), schedule, d=3) is False
