@@ -160,7 +160,7 @@ def with_used_graphs(runs: list[Run]) -> tuple[list[Run], list[str]]:
 def _share_own_mixing_between_seeds(runs: list[Run]) -> list[Run]:
     """Give all seeds of a config the same `own_mixing`, so that they stay in one row.
 
-    It is True if it is in all seeds with an evaluation after round 0. One that diverged or failed earlier could not report it.
+    The shared flag is True if every seed with an evaluation after round 0 has it. Seeds that ended earlier could not set it.
     """
     if not any(run.header.get(OWN_MIXING) for run in runs):
         return runs
@@ -255,7 +255,7 @@ def groups(runs: list[Run], by: Sequence[str], chosen: labels.Choices) -> dict[t
         self_explanatory = all(isinstance(v, (Mapping, str)) or (v is None and key in GRAPH) for v in distinct.values())
         parts.append([names[text] if self_explanatory else f"{key}={names[text]}" for text in texts[-1]])
         if key in GRAPH:
-            parts[-1] = [_label_graph(key, word, run, by, chosen) for word, run in zip(parts[-1], runs)]
+            parts[-1] = [_label_graph(key, label, run, by, chosen) for label, run in zip(parts[-1], runs)]
     members: dict[tuple[str, ...], list[Run]] = {}
     values_by_name: dict[str, list[tuple[str, ...]]] = defaultdict(list)  # name → the different values that have it
     for run, name, value in zip(runs, zip(*parts), zip(*texts)):
@@ -268,22 +268,22 @@ def groups(runs: list[Run], by: Sequence[str], chosen: labels.Choices) -> dict[t
     return members
 
 
-def _label_graph(key: str, word: str, run: Run, by: Sequence[str], chosen: labels.Choices) -> str:
+def _label_graph(key: str, label: str, run: Run, by: Sequence[str], chosen: labels.Choices) -> str:
     """Return the part of a run's label that names its topology, weights or schedule. It is "" if unused or redundant."""
     used = run.effective
     if used.get(key) is None:
         if run.config.get(key) is None:
-            return word
+            return label
         if {"algorithm", "recipe"} & set(by) or key != next(k for k in GRAPH if k in by):
             return ""
         return "no graph" if used["topology"] is None else f"no {key}"
     if key != "topology":
-        return word
+        return label
     if used[key] != run.config[key] and any(used[key] == used[k] for k in GRAPH[1:] if k in by):
         return ""
     if is_derived(used) and "schedule" not in by:
-        return f"{labels.name_of('schedule', extract_setting(used['schedule']), chosen)}({word})"
-    return word
+        return f"{labels.name_of('schedule', extract_setting(used['schedule']), chosen)}({label})"
+    return label
 
 
 def name_seeds(groups: Mapping[str, Sequence[Run]]) -> dict[str, list[str]]:

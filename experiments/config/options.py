@@ -172,13 +172,13 @@ def replace_config_dir(words: Sequence[str]) -> list[str]:
     for flag, folder in folders.items():
         if not folder or not Path(folder).is_dir():
             raise ValueError(f"{flag} {folder} is not a folder. Pass the folder that holds your config files.")
-    given = [argument for argument in rest if argument.startswith("hydra.searchpath=")]
-    others = OverridesParser.create().parse_override(given[-1]).value() if given else []
+    search_paths = [argument for argument in rest if argument.startswith("hydra.searchpath=")]
+    others = OverridesParser.create().parse_override(search_paths[-1]).value() if search_paths else []
     paths = [f"file://{Path(folder).resolve()}" for folder in folders.values()]
     paths += others if isinstance(others, list) else [others]
     return [
         settings.format_override("hydra.searchpath", paths),
-        *(argument for argument in rest if argument not in given),
+        *(argument for argument in rest if argument not in search_paths),
     ]
 
 

@@ -59,7 +59,7 @@ def run_with_record(
     Args:
         run: the training function. It passes evaluations and events, {"event": sentence, "lost": workers}, to `emit`.
         begun: the evaluations of the run that is resumed.
-        say: gets the task's report before the run and a summary after it.
+        say: prints the task's report before the run and a summary after it.
         progress: the title of the progress bar, in a sweep.
         choices, overrides: the chosen file of each config group, and the overrides of the command, for the record.
         varied: the overrides in which the jobs of a sweep differ, for the run's name.
@@ -183,7 +183,7 @@ class _Reporter:
             return
         has_trained = isinstance(evaluation, Evaluation) and evaluation["round"] > 0
         report_stage(Stage.TRAINING if has_trained else Stage.BEGUN)
-        if self.rate is not None and isinstance(evaluation, Evaluation):  # those of a resumed run have it already
+        if self.rate is not None and isinstance(evaluation, Evaluation):  # stored evaluations already have it
             evaluation = copy(evaluation)  # keeps its `each`, the metrics per worker
             evaluation["train/lr"] = self.rate(evaluation.steps)
         if isinstance(evaluation, Evaluation):

@@ -174,7 +174,7 @@ class Recorder:
         rounds, rest = divmod(self.optimizer.steps, self.optimizer.local_steps)
         return self.optimizer.steps / self.optimizer.local_steps if rest else rounds
 
-    def _open_record(self, track: str, given: Numbers) -> None:
+    def _open_record(self, track: str, user_config: Numbers) -> None:
         run = get_manager(self.optimizer).describe_run()
         inner = self.optimizer.inner
         algorithm = {key: value for key, value in describe_object(run.algorithm).items() if key != "optimizer"}
@@ -188,7 +188,7 @@ class Recorder:
             "overlap": getattr(self.optimizer, "overlap", False),
             "clock": {"kind": self.optimizer.clock},
             "seed": run.seed,
-        } | describe_object(given)
+        } | describe_object(user_config)
         if is_walk(algorithm):  # earlier records have evaluated the mean of all rows
             config["count_idle"] = False
         resume = self.optimizer.steps > 0 and (self.folder / records.METRICS).exists()
@@ -201,7 +201,7 @@ class Recorder:
         if begun:
             self._mixing_header.resume(records.read_header(self.folder), begun)
         header = self._mixing_header.current
-        varied = [f"{key}={value}" for key, value in flatten_config(describe_object(given)).items()]
+        varied = [f"{key}={value}" for key, value in flatten_config(describe_object(user_config)).items()]
         with contextlib.ExitStack() as stack:
             # The tracker closes last, so that the record never waits for its server.
             tracker_stack = stack.enter_context(contextlib.ExitStack())

@@ -124,9 +124,9 @@ class Tracker(NullTracker):
             self._run.finish(exit_code=int(failed))
         except TimeoutError:
             settings = self._run.settings
-            text = f"The upload to W&B did not finish within {settings.finish_timeout:g} s"
-            text += (
-                f". The local record is complete. Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
+            text = (
+                f"The upload to W&B did not finish within {settings.finish_timeout:g} s. The local record is complete. "
+                f"Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
             )
             log.info("%s", text)
             print(f"warning: {text}", file=sys.stderr, flush=True)
@@ -331,8 +331,9 @@ def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> 
         "files",
         "revisions",
     )
-    kept = {key: header[key] for key in header_keys if key in header}
-    exact = json.dumps(encode(kept | {"config": config}))  # as text, because W&B sorts keys and turns 1.0 into 1
+    header_fields = {key: header[key] for key in header_keys if key in header}
+    # Stored as text, because W&B sorts keys and turns 1.0 into 1.
+    exact = json.dumps(encode(header_fields | {"config": config}))
     return encode({**fields, **config, CONFIG_KEY: {"config": config, "header": exact}})
 
 
@@ -371,16 +372,16 @@ def _log_in(timeout: float) -> None:
 
 def _choose_run_id(config: Mapping[str, Any], folder: Path, online: bool, swept: bool) -> tuple[str | None, bool]:
     """Return the W&B run id (None for a new one), and whether it continues a run on the server. A resumed run keeps its id."""
-    given = os.environ.get("WANDB_RUN_ID") or None
-    known = _online_id(config, folder) if online else _stored_id(folder)
-    if known and (swept or given in (None, known)):
-        return known, online
+    requested_id = os.environ.get("WANDB_RUN_ID") or None
+    previous_id = _online_id(config, folder) if online else _stored_id(folder)
+    if previous_id and (swept or requested_id in (None, previous_id)):
+        return previous_id, online
     if parts := sorted(folder.glob("wandb/offline-run-*/run-*.wandb")):  # resumed here; its record is sent again
         return parts[-1].stem.removeprefix("run-"), False
-    if swept and given:
+    if swept and requested_id:
         _warn_once("WANDB_RUN_ID names one run, but in a sweep every job has a run of its own. Unset it")
         return os.urandom(4).hex(), False
-    return given, False
+    return requested_id, False
 
 
 def _stored_id(folder: Path) -> str | None:

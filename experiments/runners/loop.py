@@ -31,9 +31,8 @@ from gossip.run.final_average import AverageCost
 from gossip.simulation import spread_rows
 
 CHECKPOINT = "checkpoint.pt"
-MAX_STALLED_RECOVERIES = (
-    3  # give up after this many recoveries in a row with the same workers and no completed exchange
-)
+# Give up after this many recoveries in a row with the same workers and no completed exchange.
+MAX_STALLED_RECOVERIES = 3
 
 Emit = Callable[[dict[str, Any]], None]  # adds an evaluation or an event to the record
 
