@@ -311,7 +311,7 @@ def test_axes_are_logarithmic_where_it_helps_and_zeros_are_marked(sweep):
     accuracy_mb, accuracy_round, consensus_mb, _ = panels(result)
     assert (accuracy_mb.get_xscale(), accuracy_round.get_xscale()) == ("log", "linear")
     assert (accuracy_mb.get_yscale(), consensus_mb.get_yscale()) == ("linear", "log")
-    assert "without 0" in accuracy_mb.get_xlabel()
+    assert "x = 0 omitted" in accuracy_mb.get_xlabel()
     assert "zeros at the lower edge" in consensus_mb.get_xlabel()
     assert all(v > 0 for line in consensus_mb.lines for v in line.get_ydata())
     linear = panels(compare(sweep, x="megabytes", y="consensus/distance", xscale="linear", yscale="linear"))[0]
@@ -378,7 +378,7 @@ def test_legend_lists_only_best_and_worst_of_many_curves(tmp_path):
     names = [text.get_text() for text in legend.get_texts()]
     assert names == [f"name {k:02}" for k in (0, 1, 2, 3, 4, 5, 11, 12, 13)]
     assert result.notes[1:] == [
-        "the figure names the best 6 and the worst 3 of 14 curves by eval/average/accuracy, the others are grey"
+        "the figure labels only the best 6 and the worst 3 of 14 curves by eval/average/accuracy, the others are grey"
     ]
 
 

@@ -57,7 +57,9 @@ def test_a_plain_table_has_the_names_in_every_format(skews):
 @pytest.mark.integration
 def test_unused_name_adds_a_note_and_duplicate_name_raises(skews):
     note = compare(skews, columns="partition.alpha", names={"dspgd": "D-PSGD"}, figure=False).notes[-1]
-    assert note.startswith("names= lists dspgd, which the table does not have. It has algorithm, partition.alpha")
+    assert note.startswith(
+        "names= lists dspgd, which the table does not have. You can rename: algorithm, partition.alpha"
+    )
     with pytest.raises(ValueError, match="renames both Tracking and DPSGD to 'DPSGD'"):
         compare(skews, columns="partition.alpha", names={"tracking": "DPSGD"})
 

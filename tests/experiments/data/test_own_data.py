@@ -347,7 +347,7 @@ def test_tiny_imagenet_is_tested_on_its_annotated_images(tmp_path):
         assert x[:, 0, 0, 0].tolist() == y.tolist() == [1, 1, 0, 0, 0, 0]
     annotations.unlink()
     assert "6 images" in (about := images.images(str(tmp_path), n=2, size=4).about)
-    assert "tested on a share of the training images" in about
+    assert "tested on a held-out fraction of the training images" in about
 
 
 def test_split_folders_are_not_classes_and_transparent_pixels_become_white(tmp_path):

@@ -170,4 +170,4 @@ def test_text_folder_reads_compressed_files_and_warns_about_a_test_split(tmp_pat
     (tmp_path / "test.txt").write_text("abd" * 99)
     with pytest.warns(UserWarning, match=r"trains on .*test\.txt"):
         task = text.text(str(tmp_path), n=2, context=4)
-    assert "594 characters in 2 texts, 4 different ones" in task.about
+    assert "594 characters in 2 texts, 4 distinct characters" in task.about

@@ -52,7 +52,7 @@ def test_all_token_formats_load_with_the_right_tokens_and_vocabulary(tmp_path, f
     tokens = words(4001, vocabulary)
     corpus = open_corpus(folder(tmp_path, tokens, form, suffix))
     assert (everything(corpus.train), corpus.vocabulary) == (tokens.tolist(), vocabulary)
-    assert ("judged by their content" in corpus.about) == (suffix == ".bin" and form.startswith("<"))
+    assert ("inferred from their content" in corpus.about) == (suffix == ".bin" and form.startswith("<"))
 
 
 @pytest.mark.parametrize("dtype", ["uint16", "uint32"])

@@ -65,7 +65,7 @@ def test_chunked_tokenising_matches_tokenising_the_whole_text(
     tokens, (train, val) = encoded(tokenizer, ["".join(TEXTS), TEXTS[0]]), written()
     assert (train + val, len(val)) == (tokens, len(tokens) // 10)
     assert sorted(file.name for file in (tmp_path / "out").iterdir()) == ["tokens.json", "train.bin", "val.bin"]
-    assert open_corpus("out").about.endswith(f"(uint16); a vocabulary of {len(tokenizer)} (by tokens.json)")
+    assert open_corpus("out").about.endswith(f"(uint16); a vocabulary of {len(tokenizer)} (from tokens.json)")
     (tmp_path / "out" / "train.bin").write_bytes(np.array(train[:-1], "<u2").tobytes())
     with pytest.raises(ValueError, match=r"train\.bin is truncated"):
         open_corpus("out")

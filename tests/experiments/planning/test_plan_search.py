@@ -98,7 +98,9 @@ def test_search_progress_reports_remaining_pilots(monkeypatch):
     monkeypatch.setattr("experiments.planning.search.SILENT", -1.0)
     said: list[str] = []
     raced(lambda graph, seed: HARD[seed] + (graph == "ring"), 2, said.append)
-    assert said[0] == "1 pilots are done. Up to about 3 remain, which take 0 s. The fastest so far: D-PSGD, ring, 41 s"
+    assert (
+        said[0] == "1 pilots are done. Up to about 3 remain (an estimated 0 s). The fastest so far: D-PSGD, ring, 41 s"
+    )
 
 
 def test_candidate_that_misses_the_target_on_some_seeds_does_not_win():

@@ -122,7 +122,7 @@ def test_plan_lists_candidates_tied_with_the_best():
     close, far, once = found("close", 104, 108, 100, 96), found("far", 200, 210), found("once", 101)
     table = Plan((found("first", 95, 105, 98, 102), close, far, once), (), WAN, Target(0.9), 11, {})
     assert table.tied() == ["close", "once"]
-    assert str(table).endswith("May be as fast as first: close, once. To separate them, raise seeds=.")
+    assert str(table).endswith("May be as fast as first: close, once. To tell them apart, increase seeds=.")
     assert Plan((found("first", 100), far), (), None, Target(0.9), 3, {}).tied() == []
 
 
@@ -312,7 +312,7 @@ def test_host_failure_during_measurement_is_reported(monkeypatch, capsys, tmp_pa
     [
         (
             "0,1,0.01\n2,3,0.8\n3,2,0.1\n",
-            "Worker 2 waited 0.8 s for worker 3, more than anybody else. That link or that worker",
+            "Worker 2 waited 0.8 s for worker 3, the longest wait of all. That link or that worker",
         ),
         ("", "error is 0.5 at that point. Links or workers may be slower than the plan assumed"),  # an all-reduce
     ],
