@@ -17,7 +17,10 @@ _ROUNDING = 1e-9  # sums in another order give equal costs that differ in their 
 
 
 def is_testable(stat: Stat) -> bool:
-    """Return whether a cell can be tested for significance: it has at least two seeds, and none of its runs failed."""
+    """Return whether a cell can be tested for significance.
+
+    It needs at least two seeds, all finished with a finite value, and must not be excluded by `without_claim`.
+    """
     return stat.sample.unbiased and len(stat.sample.by_seed) > 1
 
 

@@ -59,7 +59,10 @@ class Sheet(NamedTuple):
 def make_sheet(
     cells: Cells, methods: Sequence[str], by: str, baseline: str | None, interval: str, names: Names
 ) -> Sheet:
-    """Convert the cells' statistics to a `Sheet` of text. The best values are chosen for bold type within each column."""
+    """Convert the cells' statistics to a `Sheet` of text.
+
+    Values that are not significantly worse than their column's best are bold, unless that holds for all of them.
+    """
     rows = [row for column in cells.values() for row in column.values()]
     measures = names.order_metrics(
         list(dict.fromkeys(key for row in rows for key in row if key not in ("label", "runs")))

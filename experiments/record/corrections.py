@@ -36,7 +36,7 @@ class Correction(NamedTuple):
     only_at_start: bool = False
 
     def is_in(self, revisions: list[int]) -> bool:
-        """Return whether a run that trained under `revisions` had this correction in any of its rounds."""
+        """Return whether this correction applied to a run. Its latest revision decides, or its first if `only_at_start`."""
         return self.revision <= (min(revisions) if self.only_at_start else max(revisions))
 
 

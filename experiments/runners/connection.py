@@ -169,7 +169,7 @@ class Connection:
     def _receive_block(self) -> bytearray:
         (length,) = _LENGTH.unpack(receive_exactly(self._socket, _LENGTH.size))
         if length > BLOCK:
-            raise ConnectionLost(f"it announced a block of {length} bytes, but the limit is {BLOCK}")
+            raise ConnectionLost(f"the peer announced a block of {length} bytes, but the limit is {BLOCK}")
         return receive_exactly(self._socket, length)
 
 

@@ -50,7 +50,7 @@ class Replies:
         return {rank for rank, _ in self._open.values()}
 
     def next(self, wait: float) -> Reply | None:
-        """Return the next reply, or None if none arrives within `wait` seconds."""
+        """Wait up to `wait` seconds for a reply. Return None on a timeout, or earlier if a child is exiting."""
         if self._waiting is not None:
             with contextlib.suppress(OSError):  # it has died
                 self._waiting.send_bytes(b"handled")

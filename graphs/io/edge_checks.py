@@ -49,7 +49,7 @@ def check_titles(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> No
         for number, label in declared:
             if parse_id(label) not in ids:
                 raise ValueError(
-                    f"{sheet.path}, line {number} is neither a title nor an edge, and {label} occurs in no edge. Remove the "
+                    f"{sheet.path}, line {number} seems to declare a worker, but {label} occurs in no edge. Remove the "
                     "lines above the edges, and set n to the number of workers."
                 )
     words = [k for k, label in enumerate(labels) if None in ids and parse_id(label) is None]

@@ -70,7 +70,8 @@ def read(path: Path, lines: Lines, from_networkx: bool) -> list[Entry]:
         )
     if others.isdisjoint(workers) and names_ends(workers, []):
         raise ValueError(
-            f"{path}, line {entries[0].line}: {workers[0]!r:.40} names a column, not a worker. Write one edge in each line."
+            f"{path}, line {entries[0].line}: {workers[0]!r:.40} names a column, not a worker. "
+            "The file looks like a transposed edge list. Write one edge in each line."
         )
     if others <= {"0", "1"} and len(entries) > 2 and all(len(entry.neighbours) == len(entries) for entry in entries):
         raise ValueError(

@@ -369,7 +369,7 @@ def test_law_5_complete_averaging_matches_mini_batch_sgd(name, optimizer):
 
 
 @each_variant
-def test_law_6_exact_algorithms_reach_the_optimum_and_the_others_do_not(name):
+def test_law_6_exact_algorithms_reach_the_optimum_and_the_others_have_bounded_error(name):
     rare = VARIANTS[name].exact and walks(VARIANTS[name])  # one worker steps in a round, so let it step farther
     algorithm, problem = with_optimizer(VARIANTS[name], sgd(0.3 if rare else 0.1)), Problem.drawn(noise=0.0)
     schedule, x0 = schedule_for(algorithm, "ring", "dense"), torch.zeros(D, dtype=torch.float64)

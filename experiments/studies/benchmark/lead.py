@@ -101,7 +101,10 @@ def find_averaged_leads() -> dict[str, Lead]:
 
 
 def format_points(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> str:
-    """Format the figure's numbers as a Markdown table. `averaged` maps a point's label to the averaged model's lead."""
+    """Tabulate in Markdown how far the best gossip method is ahead of the best baseline on each network.
+
+    `averaged` maps a point's label to that margin for the averaged model.
+    """
     lines = [
         "| network | steps per all-reduce | best gossip method | best baseline | lead of gossip | lead of the averaged model |",
         "|---|---:|---|---|---:|---:|",
