@@ -4,7 +4,6 @@ The config cannot tell, so each evaluation reports which links the algorithm has
 graph. It drops the graph once the algorithm has communicated without it, and gets it back for good if the graph is used later.
 """
 
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -12,7 +11,6 @@ from experiments.record.effective import OWN_MIXING, uses_graph
 
 if TYPE_CHECKING:
     from gossip import Algorithm
-    from graphs import Schedule
 
 _WITHOUT_GRAPH = {OWN_MIXING: True, "mixing": None, "spectral_gap": None}
 
@@ -94,20 +92,3 @@ def _needs_graph(header: Mapping[str, Any]) -> bool:
         return True
     # A γ that the config does not set was derived from the graph.
     return header["gamma"] not in (None, config["algorithm"].get("gamma"))
-
-
-# Deprecated and without effect: the limits of the trial run with which earlier releases predicted `own_mixing`.
-ROUNDS = 128
-SMALL = 16
-MOST_NUMBERS = 1 << 21
-
-
-def has_own_mixing(algorithm: "Algorithm", schedule: "Schedule", d: int = SMALL) -> bool:
-    """Return False, the value of `own_mixing` before a run has started. Deprecated, because only the run can tell."""
-    warnings.warn(
-        f"{__name__}.has_own_mixing is deprecated. Use own_mixing in the header of the run's record. This function now "
-        "always returns False.",
-        DeprecationWarning,
-        stacklevel=2,
-    )
-    return False

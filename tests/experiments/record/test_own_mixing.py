@@ -13,7 +13,7 @@ from experiments import train
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.data.tasks.quadratic import quadratic
-from experiments.record import own_mixing, records, tracking, writing
+from experiments.record import records, tracking, writing
 from experiments.record.graph import describe_mixing
 from experiments.record.own_mixing import MixingHeader, UsedLinks
 from experiments.runners.building import build
@@ -260,7 +260,7 @@ def test_failed_header_update_leaves_no_other_rank_waiting_in_log(tmp_path):
     assert values(launch(_log_after_the_record_was_removed, 2, tmp_path, tmp_path / "run")) == [False, True]
 
 
-def test_loop_trains_a_custom_run_that_does_not_track_its_links(tmp_path):
+def test_training_loop_accepts_a_run_object_without_used_links(tmp_path):
     config = make_config([*SMALL, OWN, "checkpoint_every=6"])
     inner = SynchronousRun(config, build(config))
 
@@ -282,8 +282,6 @@ def test_capturing_a_checkpoint_does_not_gather_the_used_links(monkeypatch):
     assert training.capture_checkpoint()["round"] == 0
 
 
-def test_calls_of_earlier_releases_get_the_value_before_the_run():
+def test_describe_mixing_still_accepts_the_model_size():
     schedule = graphs.as_schedule(graphs.ring(4))
     assert describe_mixing({"algorithm": {}}, Own(), schedule, d=3)["own_mixing"] is False
-    with pytest.deprecated_call(match="always returns False"):
-        assert own_mixing.has_own_mixing(Own(), schedule, d=3) is False
