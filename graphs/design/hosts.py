@@ -1,17 +1,17 @@
 """Helpers for all designs: the number of hosts, the delays of messages between them, and the conversion to a topology."""
 
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import ArrayLike
 
 from graphs.analysis.max_plus import Delays
 from graphs.links import FIBRE, Links, routes
 from graphs.numbers import worker_count
 from graphs.topology import Topology
 
-PerHost = float | Sequence[float] | np.ndarray | torch.Tensor  # one value for all hosts, or one for each
+PerHost = ArrayLike  # one value for all hosts, or one for each
 
 
 def host_count(links: Links, compute: PerHost = 0.0, n: int | None = None) -> int:
