@@ -241,7 +241,9 @@ def of_benchmark():
             stored = {key: by_seed[str(scenario.first_seed)] for key, by_seed in result.scores.items()}
             if stored["simulated"] is not None:  # whether a run diverges may depend on the processor
                 compute = partial(in_benchmark, scenario, result)
-                cheapest = "allreduce" if "allreduce" in scenario.entries else "compressed_allreduce"
+                cheapest = next(
+                    key for key in ("allreduce", "compressed_allreduce", "diloco") if key in scenario.entries
+                )
                 quick = result.key == ("demuon" if name == "images_8" else cheapest)
                 yield Row("benchmark", f"benchmark_{name}", result.name, compute, quick, data, stored.copy)
 

@@ -31,10 +31,13 @@ NETWORKS = {
     "calibrated": "WAN, gloo",
     "geant": "GÉANT",
     "ring_16": "ring of 16",
+    "ring_16_cnn": "ring of 16, conv net",
     "ring_32": "ring of 32",
     "ring_64": "ring of 64",
     "language_32": "WAN of 32, language",
 }
+# On these networks, the best gossip method and the best baseline were tuned further in another scenario.
+_RETUNED = {"ring_32": "ring_32_retuned", "ring_64": "ring_64_retuned"}
 ONE_ALL_REDUCE = (
     "algorithm=compressed_allreduce compressor=nearest compressor.bits=4 budget=null epochs=null tokens=null rounds=1 "
     "task.test_samples=64 progress=false"
@@ -89,15 +92,20 @@ def time_all_reduce(scenario: Scenario) -> float:
     return seconds / cost["work"]["seconds"] - 1
 
 
+def _find_stored_lead(network: str, *, averaged: bool = False) -> Lead:
+    name = _RETUNED.get(network, network)
+    return find_lead(SCENARIOS[name], load_results(name), averaged=averaged)
+
+
 def find_point(name: str) -> Point:
     """Compute the figure's point for one of the `NETWORKS`."""
     scenario = SCENARIOS[name]
-    return Point(NETWORKS[name], scenario.metric, time_all_reduce(scenario), find_lead(scenario, load_results(name)))
+    return Point(NETWORKS[name], scenario.metric, time_all_reduce(scenario), _find_stored_lead(name))
 
 
 def find_averaged_leads() -> dict[str, Lead]:
     """Return the lead of the averaged model on each of the `NETWORKS`, by the label of its point."""
-    return {label: find_lead(SCENARIOS[name], load_results(name), averaged=True) for name, label in NETWORKS.items()}
+    return {label: _find_stored_lead(name, averaged=True) for name, label in NETWORKS.items()}
 
 
 def format_points(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> str:
@@ -132,7 +140,7 @@ def draw(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> "Figure"
     _draw_panel(images, [point for point in points if point.metric == "accuracy"], averaged, "o", "#0072B2")
     _draw_panel(language, [point for point in points if point.metric == "loss"], averaged, "s", "#D55E00")
     images.legend(loc="upper left", frameon=False, fontsize=9)
-    images.set_title("MLP on skewed Fashion-MNIST", loc="left", fontsize=10)
+    images.set_title("Skewed Fashion-MNIST, with an MLP unless noted", loc="left", fontsize=10)
     images.set_ylabel("lead, points of accuracy")
     language.set_title("Transformer on Shakespeare", loc="left", fontsize=10)
     language.set_ylabel("lead, nats")
@@ -156,6 +164,9 @@ def _draw_panel(axes: "Axes", points: Sequence[Point], averaged: Mapping[str, Le
     if beside:
         draw_leads(beside, "the averaged model", color="0.6", markerfacecolor="white")
     for label, _, steps, lead in points:
+        if label == NETWORKS["ring_16"]:  # the conv net's point is above this one
+            axes.annotate(label, (1.11 * steps, lead.mean), va="center", fontsize=9)
+            continue
         side, edge = (1, "bottom") if lead.mean > 0 else (-1, "top")  # away from the line at zero
         text = label.removesuffix(", language").replace(", ", ",\n")  # the panel's title names the model
         end = (steps, lead.mean + side * lead.error)
