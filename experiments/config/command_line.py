@@ -314,6 +314,8 @@ def explain_hydra_error(error: Exception) -> str:
         group = str(cause.full_key).removesuffix(str(cause.key))
         if similar:
             remedy = f"Did you mean {group}{names[similar[0]]}?"
+        elif not group:  # the whole config has too many options to list
+            remedy = "`gossip-sgd train --help` lists the options."
         elif names:
             remedy = f"Choose from {', '.join(names.values())}."
         else:

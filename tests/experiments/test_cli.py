@@ -488,6 +488,7 @@ def test_config_error_is_printed_without_traceback_and_recorded(here, tmp_path, 
         ("algorithm=choko", "there is no such choice. Did you mean choco?"),  # the others are composed first
         ("algorithm=DPSGD", "there is no such choice. Did you mean dpsgd?"),
         ("clip=off", "clip must be a number or null"),
+        ("experiment=foo", "there is no such option. `gossip-sgd train --help` lists the options."),
         ("task.hiden=[4]", "there is no such option. Did you mean task.model.hidden?"),
         ("n=yes", "n must be an integer"),
         ("seed=0,1", "a single run takes one. Add -m to sweep over them"),
