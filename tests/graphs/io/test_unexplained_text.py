@@ -63,7 +63,10 @@ def test_option_suggested_by_ambiguity_error_reads_the_file(file, text, words, o
         ("[(0, 1), (1, 2), (2, 0)", "line 1: the brackets do not match"),
         ("{0: [1, 2],\n 1: {2: 0.5}}", "line 2: .* is not a valid entry"),
         ("0: 1 2\n1: 2 (5 km)\n", "line 2: expected a worker and its neighbours"),
-        ("*vertices 3\n1 a 0 0 box\n2 b 0 0 box\n3 c 0 0 box\n*edges\n" + "1 2\n2 1\n" * 5, "line 4 is neither"),
+        (
+            "*vertices 3\n1 a 0 0 box\n2 b 0 0 box\n3 c 0 0 box\n*edges\n" + "1 2\n2 1\n" * 5,
+            "line 4 seems to declare a worker",
+        ),
         ("*vertices 2\n*arcs\n1 2\n2 1\n", "line 2.*directed=True"),
     ],
 )
