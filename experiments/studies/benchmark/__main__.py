@@ -167,7 +167,10 @@ def _read_own_entry(given: Mapping[str, str], options: Sequence[str]) -> Entry |
 def _load_rivals(name: str, request: Request) -> list[Result]:
     """Load the stored results to compare the user's method with, or none if its options change the protocol."""
     assert request.own is not None
-    keys = [option.lstrip("+~").partition("=")[0] for option in request.own.options]
+    options = request.own.options
+    if SCENARIOS[name].tunes_workers:  # every entry may end with an average here, if it pays for it
+        options = [option for option in options if option not in ("final_average=timed", "final_average=false")]
+    keys = [option.lstrip("+~").partition("=")[0] for option in options]
     changed = [key for key in [*keys, *request.own.over] if key.partition(".")[0] not in FREE] + list(request.counts)
     if changed:
         print(f"note: {changed[0]} belongs to the protocol, so the stored results of the other methods are left out.")

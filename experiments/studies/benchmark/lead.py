@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from experiments.comparison.standings import rank_entries
 from experiments.comparison.statistics import subtract
 from experiments.config.options import make_config, split_options
 from experiments.runners.building import build
@@ -108,6 +109,21 @@ def find_averaged_leads() -> dict[str, Lead]:
     return {label: _find_stored_lead(name, averaged=True) for name, label in NETWORKS.items()}
 
 
+def find_leads_over_alternatives(network: str) -> list[Lead]:
+    """Return DeMuon's lead over each other stored setting of DiLoCo on `ring_32` or `ring_64`, the smallest lead first."""
+    metric = "eval/mean/accuracy"
+    (demuon,) = (result for result in load_results(_RETUNED[network]) if result.key == "demuon")
+    results = [demuon, *load_results(f"{network}_alternatives")]
+    scores = {result.name: {metric: result.scores[metric]} for result in results}
+    accuracies = {standing.name: standing.value for standing in rank_entries(scores, metric, scale=100)}
+    demuon_accuracy = accuracies.pop(demuon.name)
+    leads = []
+    for name, accuracy in accuracies.items():
+        difference = subtract(demuon_accuracy, accuracy)
+        leads.append(Lead(demuon.name, name, difference.mean, difference.error))
+    return leads
+
+
 def format_points(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> str:
     """Tabulate in Markdown how far the best gossip method is ahead of the best baseline on each network.
 
@@ -131,14 +147,17 @@ def _format_lead(lead: Lead | None, metric: str) -> str:
     return f"{lead.mean:+.3f} ± {lead.error:.3f} nats"
 
 
-def draw(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> "Figure":
-    """Plot the lead of gossip against the time of an all-reduce, with one panel for accuracy and one for loss."""
+def draw(points: Sequence[Point], averaged: Mapping[str, Lead] = {}, *, retuned: Mapping[str, Lead] = {}) -> "Figure":
+    """Plot the lead of gossip against the time of an all-reduce, with one panel for accuracy and one for loss.
+
+    `averaged` and `retuned` map a point's label to the lead of the averaged model, and to that over DiLoCo's best known options.
+    """
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7.5, 5.2), layout="constrained")
     images, language = figure.subplots(2, sharex=True, height_ratios=(5, 2))
-    _draw_panel(images, [point for point in points if point.metric == "accuracy"], averaged, "o", "#0072B2")
-    _draw_panel(language, [point for point in points if point.metric == "loss"], averaged, "s", "#D55E00")
+    _draw_panel(images, [point for point in points if point.metric == "accuracy"], averaged, retuned, "o", "#0072B2")
+    _draw_panel(language, [point for point in points if point.metric == "loss"], averaged, retuned, "s", "#D55E00")
     images.legend(loc="upper left", frameon=False, fontsize=9)
     images.set_title("Skewed Fashion-MNIST, with an MLP unless noted", loc="left", fontsize=10)
     images.set_ylabel("lead, points of accuracy")
@@ -152,7 +171,14 @@ def draw(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> "Figure"
     return figure
 
 
-def _draw_panel(axes: "Axes", points: Sequence[Point], averaged: Mapping[str, Lead], marker: str, colour: str) -> None:
+def _draw_panel(
+    axes: "Axes",
+    points: Sequence[Point],
+    averaged: Mapping[str, Lead],
+    retuned: Mapping[str, Lead],
+    marker: str,
+    colour: str,
+) -> None:
     def draw_leads(leads: Sequence[tuple[float, Lead]], label: str, **style: Any) -> None:
         steps = [position for position, _ in leads]
         means = [lead.mean for _, lead in leads]
@@ -163,12 +189,17 @@ def _draw_panel(axes: "Axes", points: Sequence[Point], averaged: Mapping[str, Le
     beside = [(1.06 * point.steps, averaged[point.label]) for point in points if point.label in averaged]
     if beside:
         draw_leads(beside, "the averaged model", color="0.6", markerfacecolor="white")
+    smallest = [(point.steps / 1.06, retuned[point.label]) for point in points if point.label in retuned]
+    if smallest:
+        draw_leads(smallest, "own models, against DiLoCo's\nbest known options", color="#E69F00")
     for label, _, steps, lead in points:
         if label == NETWORKS["ring_16"]:  # the conv net's point is above this one
             axes.annotate(label, (1.11 * steps, lead.mean), va="center", fontsize=9)
             continue
         side, edge = (1, "bottom") if lead.mean > 0 else (-1, "top")  # away from the line at zero
         text = label.removesuffix(", language").replace(", ", ",\n")  # the panel's title names the model
+        if label in retuned:
+            text += ",\nfinal all-reduce"
         end = (steps, lead.mean + side * lead.error)
         axes.annotate(text, end, xytext=(0, 4 * side), textcoords="offset points", ha="center", va=edge, fontsize=9)
     reach = max(abs(point.lead.mean) + 4 * point.lead.error for point in points)
@@ -190,7 +221,8 @@ def main(words: list[str]) -> None:
     print(format_points(points, averaged))
     path = Path(given["out"])
     path.parent.mkdir(parents=True, exist_ok=True)
-    draw(points, averaged).savefig(path, dpi=150)
+    retuned = {NETWORKS[name]: find_leads_over_alternatives(name)[0] for name in _RETUNED}
+    draw(points, averaged, retuned=retuned).savefig(path, dpi=150)
     print(f"figure: {path}")
 
 

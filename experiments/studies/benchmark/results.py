@@ -1,7 +1,8 @@
 """The benchmark's results: their files and their tables.
 
 The `.jsonl` files in this folder are the study's output, one for each scenario that has been run. The manual's tables are made
-from them, and a new entry is shown beside them.
+from them, and a new entry is shown beside them. The files `*_alternatives.jsonl` hold the workers' accuracy with other options of
+DiLoCo, on the seeds of the retuned rings.
 """
 
 import json

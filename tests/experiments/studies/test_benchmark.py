@@ -3,13 +3,14 @@
 import json
 import pickle
 import re
+from pathlib import Path
 
 import pytest
 
 from experiments.config.options import make_config
 from experiments.record import records
 from experiments.studies.benchmark import __main__ as study
-from experiments.studies.benchmark import running
+from experiments.studies.benchmark import lead, running
 from experiments.studies.benchmark.entries import uses_muon
 from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import load_results, rank_results
@@ -273,3 +274,21 @@ def test_entries_are_ranked_by_the_models_that_the_workers_hold():
     scenario, results = SCENARIOS["ring_32"], load_results("ring_32")
     assert rank_results(scenario, results)[0].name == "DiLoCo"
     assert rank_results(scenario, results, averaged=True)[0].name == "DeMuon"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "shown"),
+    [("ring_32_retuned", "timed", True), ("ring_32_retuned", "true", False), ("ring_32", "timed", False)],
+)
+def test_custom_method_may_use_a_timed_average_where_the_stored_entries_may(name, value, shown, tmp_path):
+    own = study._read_own_entry({"only": "", "over": "", "name": ""}, ["algorithm=dpsgd", f"final_average={value}"])
+    assert bool(study._load_rivals(name, study.Request(own, "", (), {}, 1, tmp_path))) == shown
+
+
+@pytest.mark.parametrize("network", ["ring_32", "ring_64"])
+def test_manual_quotes_the_stored_leads_over_other_options_of_diloco(network):
+    page = (Path(__file__).parents[3] / "docs/results/benchmark.md").read_text(encoding="utf-8")
+    smaller, larger = lead.find_leads_over_alternatives(network)
+    assert smaller.mean < larger.mean
+    for each in (smaller, larger):
+        assert f" {each.mean:.2f} ± {each.error:.2f}" in page
