@@ -4,9 +4,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from gossip.clocks.live._rules import SMALL, seconds_until_turn
 from gossip.clocks.live.pair import PairBuffers, PairNetwork
-
-SMALL = 1 << 20  # bytes; buffers up to this size are allocated whenever an exchange needs them
 
 
 class _Loan(NamedTuple):
@@ -40,9 +39,7 @@ class BufferPool:
     def seconds_until_free(self, to_answer: bool, patience: float) -> float:
         """Return how long a new exchange must wait at most, if an exchange is overdue after `patience` seconds."""
         starts = [loan.since for loan in self._loans.values() if loan.to_answer == to_answer]
-        if self.is_small or not starts:
-            return 0.0
-        return max(0.0, max(starts) + patience - time.monotonic())
+        return 0.0 if self.is_small else seconds_until_turn(starts, time.monotonic(), patience)
 
     def lend(self, net: PairNetwork, to_answer: bool) -> PairBuffers:
         """Give `net` a set of buffers unless it has one, and return the set."""

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip import rng
 from gossip.algorithm import Algorithm, Gradient, State, refuse_to_skip
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import drop_former_scratch
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.finite import WorkerNotFinite, is_finite
+from gossip.clocks.live import _rules
 from gossip.clocks.live.buffers import BufferPool
 from gossip.clocks.live.checks import check_arguments
 from gossip.clocks.live.edge import BODY, HEADER, Edge, EdgeClosed, EdgeThread, count_last_rounds, mix_last_rounds
@@ -40,7 +40,6 @@ from graphs import Topology
 from graphs.subclasses import warn_user
 
 log = logging.getLogger("gossip")
-ASSUMED_BANDWIDTH = 125e6  # bytes per second (1 Gbit/s), until an exchange has been timed
 SENDS_PER_EXCHANGE = 4  # an exchange takes about as much processor time as building this many messages
 SEND_TIME_DECAY = 0.8  # per message
 _OPEN_CLOCKS: "weakref.WeakSet[Live]" = weakref.WeakSet()
@@ -289,13 +288,11 @@ class Live:
     def _overdue_after(self) -> float:
         """The seconds after which an exchange no longer holds up the other edges."""
         pool = self._buffer_pool
-        if self.exchanges:  # A neighbour's long pause says nothing about the usual duration.
-            expected = (self._reply_seconds - self._overdue_seconds) / self.exchanges
-        else:
-            expected = pool.message_bytes / ASSUMED_BANDWIDTH
+        usual_seconds = self._reply_seconds - self._overdue_seconds  # a neighbour's long pause does not count
+        expected = _rules.expect_seconds(self.exchanges, usual_seconds, pool.message_bytes)
         if not pool.is_small:  # Busy cores also slow this worker's own work, and a paused neighbour does not.
             expected = max(expected, SENDS_PER_EXCHANGE * self._send_seconds)
-        return 1.0 + 4 * expected
+        return _rules.compute_patience(expected)
 
     def continue_from(self, former: "Live", ids: tuple[int, ...], steps: list[int]) -> None:
         """Copy the counters of `former`, the clock that ran before workers joined or left.
@@ -386,9 +383,9 @@ class Live:
 
     def _choose_edge(self) -> Edge | None:
         """Return a random free edge, or None if an exchange is still in flight, no edge is free, or the exchange is dropped."""
-        now = time.monotonic()
         patience = self._overdue_after
-        in_flight = any(e.pending and now - e.begun < patience for e in self.edges.values())
+        starts = [e.begun for e in self.edges.values() if e.pending]
+        in_flight = _rules.seconds_until_turn(starts, time.monotonic(), patience)
         if in_flight or self._buffer_pool.seconds_until_free(to_answer=False, patience=patience):
             self.busy += 1
             return None
@@ -399,12 +396,11 @@ class Live:
         if not free:
             return None
         self._choices += 1
-        key = rng.key(self.seed, "live", self.restarts, self._choices, torch.tensor([self.rank]))
-        u_drop, u_edge = rng.uniform(key, 2)[0].tolist()
-        if u_drop < self.drop:
+        (samples,) = _rules.draw_choices(self.seed, self.restarts, self._choices, torch.tensor([self.rank]))
+        edge = _rules.choose(free, samples, self.drop)
+        if edge is None:
             self.dropped += 1
-            return None
-        return free[int(u_edge * len(free))]
+        return edge
 
     @property
     def bits(self) -> int:
@@ -745,7 +741,7 @@ class Live:
     def _complete_exchange(self, edge: Edge, kind: int, number: int) -> None:
         """Handle a neighbour's model: answer it, unless this worker has already sent its model, and call `receive`."""
         began = edge.pending
-        if not began and kind == MODEL:  # before `receive`, so that the answer holds the model as it was
+        if _rules.must_answer(began, kind == MODEL):  # before `receive`, so that the answer holds the model as it was
             self._send_model(edge, ANSWER)
         if number != edge.number or not edge.pending:
             raise EdgeClosed(
@@ -762,13 +758,11 @@ class Live:
         edge.pending = False
         edge.sending = True
         self._exchanges_since_step += 1
-        both_began = began and kind == MODEL
-        if not began or (both_began and self.rank > edge.peer):  # if both began, one message counts as the answer
+        if _rules.counts_as_answer(began, kind == MODEL, self.rank, edge.peer):
             self.answers += 1
             return
         seconds = time.monotonic() - edge.begun
-        if self.exchanges:  # the limit of the first exchange is only a guess
-            self._overdue_seconds += max(0.0, seconds - self._overdue_after)
+        self._overdue_seconds += _rules.count_overdue(seconds, self._overdue_after, self.exchanges)
         self.exchanges += 1
         self._reply_seconds += seconds
         self._record_staleness("exchange", int(self.step_counts[self.rank]) - edge.step)

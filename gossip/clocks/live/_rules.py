@@ -1,0 +1,59 @@
+"""The decisions of the live protocol, which the real clock and its simulation share. They read no clock and change nothing."""
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import TypeVar
+
+from torch import Tensor
+
+from gossip import rng
+
+ASSUMED_BANDWIDTH = 125e6  # bytes per second (1 Gbit/s), until an exchange has been timed
+SMALL = 1 << 20  # bytes; buffers up to this size are allocated whenever an exchange needs them
+
+T = TypeVar("T")
+
+
+def expect_seconds(exchanges: int, seconds: float, message_bytes: float) -> float:
+    """Return the usual duration of a worker's exchanges, of which `exchanges` took `seconds` without their overdue parts."""
+    return seconds / exchanges if exchanges else message_bytes / ASSUMED_BANDWIDTH
+
+
+def compute_patience(expected: float) -> float:
+    """Return the seconds after which an exchange is overdue, and no longer holds up the worker's other edges."""
+    return 1.0 + 4 * expected
+
+
+def count_overdue(seconds: float, patience: float, exchanges: int) -> float:
+    """Return the overdue part of an exchange of `seconds`, after `exchanges` others. The first one's limit is only a guess."""
+    return max(0.0, seconds - patience) if exchanges else 0.0
+
+
+def seconds_until_turn(starts: Iterable[float], now: float, patience: float) -> float:
+    """Return how long a new exchange waits at most for the unfinished ones that began at `starts`. It skips overdue ones.
+
+    >>> seconds_until_turn([2.0, 9.5], now=10.0, patience=1.0), seconds_until_turn([2.0], now=10.0, patience=1.0)
+    (0.5, 0.0)
+    """
+    return max(0.0, max(starts, default=-math.inf) + patience - now)
+
+
+def draw_choices(seed: int, restarts: int | Tensor, number: int | Tensor, ranks: Tensor) -> list[list[float]]:
+    """Return, for each of the `ranks` (m,), the two uniform samples that decide its choice with this `number`, from 1."""
+    return rng.uniform(rng.key(seed, "live", restarts, number, ranks), 2).tolist()
+
+
+def choose(free: Sequence[T], samples: Sequence[float], drop: float) -> T | None:
+    """Return one of the `free` edges, drawn uniformly, or None if the exchange is lost, which has the probability `drop`."""
+    u_drop, u_edge = samples
+    return None if u_drop < drop else free[int(u_edge * len(free))]
+
+
+def must_answer(has_sent: bool, is_request: bool) -> bool:
+    """Return whether a neighbour's model needs an answer. If this worker `has_sent` its own, the two have crossed."""
+    return is_request and not has_sent
+
+
+def counts_as_answer(has_sent: bool, is_request: bool, rank: int, peer: int) -> bool:
+    """Return whether a worker counts an exchange as answered, and not as begun. Of crossed ones, the higher rank's answers."""
+    return not has_sent or (is_request and rank > peer)
