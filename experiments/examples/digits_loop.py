@@ -54,7 +54,7 @@ def train(options: argparse.Namespace, transport: gossip.Transport) -> tuple[flo
 
     began = time.perf_counter()
     for epoch in range(saved["epoch"] + 1, options.epochs + 1):
-        for inputs, labels in optimizer.until(epoch * len(loader), loader):  # no collectives in this loop
+        for inputs, labels in optimizer.until(epoch * len(loader), loader, restart=False):  # no collectives here
             imitate_work(options, transport.rank)
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(inputs), labels).backward()

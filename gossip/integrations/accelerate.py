@@ -127,14 +127,14 @@ class PreparedOptimizer(AcceleratedOptimizer):
         """The run's progress: the mean number of local steps of the workers."""
         return self.training.optimizer.mean_steps
 
-    def until(self, steps: int, batches: Iterable[Any] | None = None) -> Iterator[Any]:
+    def until(self, steps: int, batches: Iterable[Any] | None = None, *, restart: bool | None = None) -> Iterator[Any]:
         """Yield batches until `mean_steps` reaches `steps`, like `until` of the result of `gossip.wrap`.
 
         No live worker waits in this loop, so the trackers then get the bytes and seconds of the main process, and no consensus
         distance.
         """
         wrapped = self.training.optimizer
-        loop = wrapped.until(steps) if batches is None else wrapped.until(steps, batches)
+        loop = wrapped.until(steps) if batches is None else wrapped.until(steps, batches, restart=restart)
         if self.training.live is None:
             yield from loop
             return

@@ -93,8 +93,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
     @overload
     def until(self, steps: int) -> Iterator[int]: ...
     @overload
-    def until(self, steps: int, batches: Iterable[Batch]) -> Iterator[Batch]: ...
-    def until(self, steps: int, batches: Iterable[Any] | None = None) -> Iterator[Any]:
+    def until(self, steps: int, batches: Iterable[Batch], *, restart: bool | None = None) -> Iterator[Batch]: ...
+    def until(self, steps: int, batches: Iterable[Any] | None = None, *, restart: bool | None = None) -> Iterator[Any]:
         """Iterate until `mean_steps` reaches `steps`, so that the loops of all workers end together.
 
         Live workers take different numbers of steps in this loop, so it must not contain a collective such as `all_reduce`.
@@ -110,6 +110,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
             batches: a loader, whose batches are yielded epoch after epoch. Between epochs, `set_epoch` is called on
                 the loader, its samplers and its data set, where they have it. A later call continues at the next batch, also
                 after a resume, unless you have called `set_epoch`. Without a loader, `mean_steps` is yielded.
+            restart: True begins a new pass over the loader, in its current epoch, and skips nothing. Pass it if you have changed
+                the data since the last call, or if your sampler restores its own place after a resume. False continues the
+                pass. So does the default, which also logs that once.
         """
         steps = whole("steps", steps, 0)
         manager = self._manager
@@ -121,9 +124,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
                     yield done
                     continue
                 if stream is None:
-                    stream = manager.loaders.open(batches, self.param_groups[0], manager.steps > 0)
+                    stream = manager.loaders.open(batches, manager.steps > 0, restart)
                 batch = next(stream)
-                manager.loaders.record(stream, self.param_groups[0])
+                manager.loaders.record(stream)
                 yield batch
         finally:
             manager.until_at = None
@@ -222,7 +225,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         return self._state_manager.capture_state_dict(copy=True)
 
     @host_as_default()
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: dict[str, Any], *, strict: bool = False) -> None:
         """Resume from this rank's `state_dict`, saved by any version. See `load_worker_state`.
 
         Parameters and buffers are matched by name if `wrap` got `model=` or the optimizer got `named_parameters()`, and
@@ -231,9 +234,15 @@ class WrappedOptimizer(torch.optim.Optimizer):
         warning, or refused if the algorithm keeps state about its neighbours, as CHOCO-SGD does.
 
         Under the live clock, call it before the first step: until then no neighbour averages with this worker.
+
+        `strict` is that of `gossip.load`.
         """
         self._manager.refuse_inside_average("load_state_dict()")
-        self.load_worker_state(self._state_manager.read_state_dict(state_dict))
+        state = self._state_manager.read_state_dict(state_dict)
+        if strict:
+            self._state_manager.check_other_parts(state)
+        self.load_worker_state(state)
+        self._manager.registered.is_strict = strict
 
     def misfit(self, state_dict: dict[str, Any]) -> str:
         """Return the reason why `load_state_dict` would reject `state_dict`, or an empty string if it fits."""

@@ -2,6 +2,8 @@
 
 import contextlib
 import itertools
+import logging
+import weakref
 from collections.abc import Iterable, Iterator, Sized
 from numbers import Integral
 from typing import Any, TypedDict, TypeVar
@@ -11,10 +13,20 @@ from torch.utils.data import Dataset
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip.checkpoint import random_state, set_random_state
+from gossip.wrapping._epoch_watch import EpochWatch
 
+log = logging.getLogger("gossip")
 Batch = TypeVar("Batch")
 MAX_PARTS = 100_000  # bounds the search through a loader, as a property may return a new object at each call
-POSITION = "loader_position"  # the key in the optimizer's first parameter group
+POSITION = "loader_position"  # the key in the first parameter group of a state dict
+CONTINUES = (
+    "until() continues the pass over its %s where the last call left it, so changes to the data may wait for the next pass. "
+    "Pass restart=True to begin a new pass, or restart=False to continue without this note."
+)
+SKIPPED = (
+    "until() has read and skipped %d batches of its %s, which this pass had used. Pass restart=True if your loader restores "
+    "its own place, or restart=False to skip without this note."
+)
 _ADVANCED = WeakIdKeyDictionary()  # its keys are the parts of loaders whose epoch `until` has set
 
 
@@ -25,34 +37,6 @@ class Position(TypedDict):
     first_epochs: list[int | None]  # of the parts with `set_epoch`, in the first pass
     passes: int  # that are complete
     batches: int  # taken in the current pass
-
-
-class _EpochWatch:
-    """Stands in for a part's `set_epoch` until its next call, which no attribute would reveal if it repeats the epoch.
-
-    A fast worker may have begun the epoch that the loop sets next. This is a class, as a closure could not be pickled.
-    """
-
-    def __init__(self, part: Any) -> None:
-        self._part = part
-        self.was_called = False
-        vars(part)["set_epoch"] = self
-
-    @staticmethod
-    def can_watch(part: object) -> bool:
-        """Return False for parts whose attributes are commonly copied or saved, or whose method is replaced already."""
-        if not hasattr(part, "__dict__") or isinstance(part, Dataset) or _is_stateful(part):
-            return False
-        return hasattr(type(part), "set_epoch") and isinstance(vars(part).get("set_epoch"), _EpochWatch | None)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        self.was_called = True
-        self.remove()
-        return self._part.set_epoch(*args, **kwargs)
-
-    def remove(self) -> None:
-        if vars(self._part).get("set_epoch") is self:
-            del vars(self._part)["set_epoch"]
 
 
 class RepeatedBatches(Iterator[Batch]):
@@ -69,7 +53,8 @@ class RepeatedBatches(Iterator[Batch]):
         self.position = Position(length=_read_length(loader), first_epochs=first_epochs, passes=0, batches=0)
         self._iterator: Iterator[Batch] | None = None
         self._epochs = self._describe_epochs()  # at the last batch
-        self._watches: list[_EpochWatch] = []
+        self._watches: list[EpochWatch] = []
+        weakref.finalize(self, _end_watches, self._watches)
         self._was_paused = False  # in the current pass
 
     def __next__(self) -> Batch:
@@ -107,14 +92,15 @@ class RepeatedBatches(Iterator[Batch]):
     def pause(self) -> None:
         """Watch for calls of `set_epoch` until `unpause`."""
         self._was_paused = True
-        self._watches += [_EpochWatch(part) for part in self._shuffling if _EpochWatch.can_watch(part)]
+        self._watches += [EpochWatch(part) for part in self._shuffling if _needs_watch(part)]
 
     def unpause(self) -> bool:
         """Stop watching, and return whether `set_epoch` was called."""
-        watches, self._watches = self._watches, []
-        for watch in watches:
-            watch.remove()
-        return any(watch.was_called for watch in watches)
+        return _end_watches(self._watches)
+
+    def is_inside_pass(self) -> bool:
+        """Return whether the current pass has begun, and is not known to be complete."""
+        return self.position["batches"] not in (0, self.position["length"])
 
     def can_continue(self) -> bool:
         """Return False if other code has set another epoch or resized the data since the last batch."""
@@ -168,38 +154,65 @@ class RepeatedBatches(Iterator[Batch]):
 class LoaderPositions:
     """Remembers where `until` has left each loader.
 
-    Only the latest loader stays open, as a loop may build a new one, with its own processes, for each call. Its position is also
-    kept in a parameter group, where it is saved, loaded and sent to joining workers.
+    Only the latest loader stays open, as a loop may build a new one, with its own processes, for each call. Its position is
+    saved, loaded and sent to joining workers, as an entry of the first parameter group in the state dict.
     """
 
     def __init__(self) -> None:
         self._latest: RepeatedBatches[Any] | None = None
         self._closed = WeakIdKeyDictionary()  # the positions of earlier loaders
-        self._recorded: Position | None = None
+        self._recorded: Position | None = None  # at the last batch
+        self._current: Position | None = None  # that one, unless another has been loaded since
+        self._logged: set[str] = set()
 
-    def open(self, loader: Iterable[Batch], group: dict[str, Any], has_stepped: bool) -> RepeatedBatches[Batch]:
-        """Return the batches of `loader` from where they were left. `group` is the optimizer's first parameter group."""
+    def open(self, loader: Iterable[Batch], has_stepped: bool, restart: bool | None) -> RepeatedBatches[Batch]:
+        """Return the batches of `loader` from where they were left, or from the first with `restart`.
+
+        If `restart` is None, and that choice matters, log it once.
+        """
         position = None
         latest = self._latest
         was_epoch_set = latest is not None and latest.unpause()
-        if group.get(POSITION) != self._recorded:  # A state was loaded.
+        if self._current != self._recorded:  # A state was loaded.
             self._closed.clear()
-            position = group.get(POSITION) if has_stepped else None
+            position = self._current if has_stepped else None
         elif latest is None or latest.loader is not loader:
             self.close()
             with contextlib.suppress(TypeError):
                 position = self._closed.pop(loader, None)
-        elif not was_epoch_set and latest.can_continue():
+        elif not restart and not was_epoch_set and latest.can_continue():
+            if restart is None and latest.is_inside_pass() and not isinstance(loader, Iterator):
+                self._log_once(CONTINUES, type(loader).__name__)
             return latest
         self._latest = RepeatedBatches(loader)
-        if position is not None:
+        if position is not None and not restart:
             self._latest.seek(position)
+            if restart is None and self._latest.is_inside_pass():
+                self._log_once(SKIPPED, position["batches"], type(loader).__name__)
         return self._latest
 
-    def record(self, batches: RepeatedBatches[Any], group: dict[str, Any]) -> None:
-        """Write the position of `batches` into the parameter group."""
-        self._recorded = batches.position.copy()
-        group[POSITION] = self._recorded
+    def _log_once(self, text: str, *values: object) -> None:
+        if text not in self._logged:
+            self._logged.add(text)
+            log.warning(text, *values)
+
+    def record(self, batches: RepeatedBatches[Any]) -> None:
+        """Note the position of `batches` as the one to save."""
+        self._current = self._recorded = batches.position.copy()
+
+    @contextlib.contextmanager
+    def showing_position(self, groups: list[dict[str, Any]]) -> Iterator[None]:
+        """Hold the position in the first parameter group while the state dict is made, however the optimizer arranges that."""
+        if self._current is not None:
+            groups[0][POSITION] = self._current.copy()
+        try:
+            yield
+        finally:
+            pop_position(groups)
+
+    def load_position(self, groups: list[dict[str, Any]]) -> None:
+        """Take the position out of parameter groups that have just been loaded."""
+        self._current = pop_position(groups)
 
     def close(self) -> None:
         """Release the latest loader, and keep only its position."""
@@ -208,6 +221,24 @@ class LoaderPositions:
             with contextlib.suppress(TypeError):  # a list has no weak references
                 self._closed[self._latest.loader] = self._latest.position
         self._latest = None
+
+
+def pop_position(groups: list[dict[str, Any]]) -> Position | None:
+    """Remove and return the position that a state dict has brought into an optimizer's parameter groups, if any."""
+    positions = [group.pop(POSITION) for group in groups if POSITION in group]
+    return positions[0] if positions else None
+
+
+def _needs_watch(part: object) -> bool:
+    """Return False for data sets, which go to other processes, and for parts that keep their own place."""
+    return hasattr(type(part), "set_epoch") and not isinstance(part, Dataset) and not _is_stateful(part)
+
+
+def _end_watches(watches: list[EpochWatch]) -> bool:
+    """End and remove all watches, and return whether one has noticed a call."""
+    noticed = [watch.end() for watch in watches]
+    watches.clear()
+    return any(noticed)
 
 
 def _list_parts(loader: object) -> list[Any]:

@@ -3,6 +3,7 @@
 import logging
 import math
 import os
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -23,6 +24,7 @@ INTEGRATIONS = (
     "A framework gives rank 0's state to all: use gossip.integrations.lightning.GossipStrategy, "
     "gossip.integrations.transformers.GossipTrainer or gossip.integrations.accelerate.prepare"
 )
+STRICT = "To get a CheckpointError instead, load with strict=True."
 
 
 class StateMismatch(CheckpointError):
@@ -248,29 +250,40 @@ def _match_buffers_by_name(
     return {name: saved[saved_name] for saved_name, name in pairs.items()}
 
 
-def _match_changed(state: WorkerState, row: ModelRow) -> dict[str, Tensor]:
-    """Return the saved `changed_parameters` under their names in this model. Warn about and skip those that do not fit."""
+def _pair_changed(state: WorkerState, row: ModelRow) -> Iterator[tuple[str, str | None, str]]:
+    """For each of `changed_parameters`, yield its saved name, its name in this model or None, and any difference in shape."""
     if not state.changed_parameters:
-        return {}
+        return
     current = row.changes.list_parameters()
     saved_names = [strip_wrappers(name) for name in (*state.names, *state.frozen) if name]
     saved_names += state.changed_parameters
     stems = dict(zip(saved_names, _strip_prefixes(saved_names)))
     by_stem = dict(zip(_strip_prefixes(list(current)), current))
-    matched = {}
     for name, values in state.changed_parameters.items():
         here = name if name in current else by_stem.get(stems[name])
+        misfit = ""
+        if here is not None and values.shape != (shape := local_shard(current[here]).shape):
+            misfit = f"parameter {here} has shape {tuple(values.shape)} as saved and {tuple(shape)} here"
+        yield name, here, misfit
+
+
+def check_changed(state: WorkerState, row: ModelRow) -> None:
+    """Raise `StateMismatch` if one of the saved `changed_parameters` has another shape in this model."""
+    for _, _, misfit in _pair_changed(state, row):
+        if misfit:
+            raise StateMismatch(misfit)
+
+
+def _match_changed(state: WorkerState, row: ModelRow) -> dict[str, Tensor]:
+    """Return the saved `changed_parameters` under their names in this model. Warn about and skip those that do not fit."""
+    matched = {}
+    for name, here, misfit in _pair_changed(state, row):
         if here is None:
             log.warning("The checkpoint holds %s, which is not loaded, as wrap got no model with this parameter.", name)
-            continue
-        shape = local_shard(current[here]).shape
-        if values.shape != shape:
-            text = (
-                "The parameter %s has shape %s as saved and %s here. It is not in the optimizer, and keeps its values."
-            )
-            log.warning(text, here, tuple(values.shape), tuple(shape))
-            continue
-        matched[here] = values
+        elif misfit:
+            log.warning("The %s. It is not in the optimizer, and keeps its values. %s", misfit, STRICT)
+        else:
+            matched[here] = state.changed_parameters[name]
     return matched
 
 

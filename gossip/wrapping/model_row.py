@@ -20,6 +20,7 @@ from gossip.state import tree
 from gossip.state.buffers import get_dense_buffers, get_writable_view
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum
+from gossip.wrapping.batches import pop_position
 from gossip.wrapping.changes import ChangeTracker
 from gossip.wrapping.guards import (
     WRAPPED,
@@ -91,7 +92,8 @@ class ModelRow(RowOptimizer):
         self.storage_guard = StaleStorageGuard(optimizer, self.params)
 
     def _warn_of_wrapped_state(self) -> None:
-        """Warn if the state dict of a wrapped optimizer was loaded before `wrap`, and remove its mark from the groups."""
+        """Warn if the state dict of a wrapped optimizer was loaded before `wrap`, and remove its entries from the groups."""
+        pop_position(self.optimizer.param_groups)
         marks = [group.pop(WRAPPED_MARK, False) for group in self.optimizer.param_groups]
         if any(marks):
             log.warning(

@@ -8,6 +8,7 @@ from torch import nn
 
 from gossip.checkpoint.description import strip_wrappers
 from gossip.network.serialization import encode
+from gossip.wrapping.fitting import STRICT, StateMismatch
 
 log = logging.getLogger("gossip")
 
@@ -16,9 +17,13 @@ class RegisteredState:
     """Holds the objects that a user has registered, such as an LR scheduler or a moving average, by name.
 
     Their state may arrive, from a neighbour or a checkpoint, before the script has built them. It is kept until then.
+
+    Attributes:
+        is_strict: whether registering a module that does not fit its loaded state raises an error, and does not only warn.
     """
 
     def __init__(self) -> None:
+        self.is_strict = False
         self._objects: dict[str, Any] = {}
         self._received: dict[str, Any] = {}  # from the neighbour that this worker has joined from
         self._loaded: dict[str, dict[str, Any]] = {}  # from a checkpoint
@@ -37,6 +42,8 @@ class RegisteredState:
                 encode(stateful.state_dict())
             except TypeError as error:
                 raise TypeError(f"The state_dict() of {name} cannot be sent to other workers. {error}") from None
+        if self.is_strict:
+            _check_modules(objects, self._loaded)
         for name, stateful in objects.items():
             if name in self._received:
                 stateful.load_state_dict(self._received.pop(name))
@@ -81,6 +88,10 @@ class RegisteredState:
             states[name] = {strip_wrappers(key): value for key, value in module.state_dict().items()}
         return states
 
+    def check_modules(self, saved: dict[str, dict[str, Any]]) -> None:
+        """Raise `StateMismatch` if a saved module does not fit the registered one."""
+        _check_modules(self._objects, saved)
+
     def load_modules(self, saved: dict[str, dict[str, Any]]) -> None:
         """Load the result of `capture_modules`."""
         for name, module in self._modules.items():
@@ -90,19 +101,29 @@ class RegisteredState:
                 log.warning("The checkpoint does not hold the registered module %s, so it keeps its values.", name)
         self._loaded = {name: state for name, state in saved.items() if name not in self._objects}
         self._has_new_modules = True
+        self.is_strict = False
+
+
+def _describe_misfit(name: str, module: nn.Module, saved: dict[str, Any]) -> str:
+    """Return the first difference in keys or shapes between `module` and the `saved` state dict, or an empty string."""
+    current = {strip_wrappers(key): value for key, value in module.state_dict(keep_vars=True).items()}
+    if differing := current.keys() ^ saved.keys():
+        return f"{name}.{min(differing)} exists only as saved or only here"
+    for key, value in current.items():
+        if isinstance(value, nn.Parameter) and value.shape != saved[key].shape:
+            return f"{name}.{key} has shape {tuple(saved[key].shape)} as saved and {tuple(value.shape)} here"
+    return ""
+
+
+def _check_modules(objects: dict[str, Any], saved: dict[str, dict[str, Any]]) -> None:
+    for name, module in objects.items():
+        if name in saved and isinstance(module, nn.Module) and (misfit := _describe_misfit(name, module, saved[name])):
+            raise StateMismatch(misfit)
 
 
 def _load_module(name: str, module: nn.Module, saved: dict[str, Any]) -> None:
     """Load the `saved` state dict under the keys that `module` uses. If keys or shapes differ, warn and load nothing."""
-    current = module.state_dict(keep_vars=True)
-    keys = {strip_wrappers(key): key for key in current}
-    misfits = [f"{short} exists only as saved or only here" for short in sorted(keys.keys() ^ saved.keys())]
-    for short, key in keys.items():
-        if short in saved and isinstance(current[key], nn.Parameter) and current[key].shape != saved[short].shape:
-            misfits.append(
-                f"{short} has shape {tuple(saved[short].shape)} as saved and {tuple(current[key].shape)} here"
-            )
-    if misfits:
-        log.warning("The registered module %s is not loaded and keeps its values: %s.%s.", name, name, misfits[0])
+    if misfit := _describe_misfit(name, module, saved):
+        log.warning("The registered module %s is not loaded and keeps its values: %s. %s", name, misfit, STRICT)
     else:
-        module.load_state_dict({key: saved[short] for short, key in keys.items()})
+        module.load_state_dict({key: saved[strip_wrappers(key)] for key in module.state_dict()})

@@ -196,6 +196,7 @@ def load(
     *,
     optional: bool = False,
     average: bool = False,
+    strict: bool = False,
 ) -> dict[str, Any] | None:
     """Resume from a checkpoint of `save`, and return this worker's `extra`. Every rank must call it.
 
@@ -204,15 +205,15 @@ def load(
 
     A worker that has just joined an elastic run has a newer state already. It loads nothing, and gets None.
 
-    If a parameter outside the optimizer or a registered module no longer fits, such as a head of another size, it keeps its
-    values, and `gossip.load` warns.
-
     Args:
         path: the file at rank 0.
         optimizer: freshly wrapped, with the same model, optimizer and algorithm; a list if `save` got one.
         optional: if there is no file yet, return None at every rank instead of raising an error.
         average: start every worker from the average model, with the average of the optimizers' buffers. This also works with a
             different number of workers. The algorithm's memory and the random state are reset, and `extra` is that of rank 0.
+        strict: raise `CheckpointError` if a parameter outside the optimizer or a registered module no longer fits, such as a head
+            of another size. For a module that you register later, `register_state` raises it. Without `strict`, such a part keeps
+            its values, and a warning is logged.
 
     Raises:
         FileNotFoundError: there is no file, and it is not optional.
@@ -234,7 +235,7 @@ def load(
         found = []
         for i, each in enumerate(optimizers):
             part = None if parts is None else parts[i]
-            state = _fit_on_all_ranks(path, part, each, everyone, average)
+            state = _fit_on_all_ranks(path, part, each, everyone, average, strict)
             steps = transport.gather(None if state is None else state.steps, "load: share the steps")
             if part is not None and state is not None:
                 found.append((part, state, steps))
@@ -247,6 +248,7 @@ def load(
         for each, manager, (part, state, steps) in zip(optimizers, managers, found):
             state_manager = get_state_manager(each)
             state_manager.load_state(state, restart=average)
+            manager.registered.is_strict = strict
             manager.preemption.poll.next = 0
             if "is_trainer" in part:
                 manager.note_last_step(bool(part["is_trainer"]))
@@ -263,7 +265,12 @@ def load(
 
 
 def _fit_on_all_ranks(
-    path: str | Path, part: dict[str, Any] | None, optimizer: WrappedOptimizer, everyone: Group, average: bool
+    path: str | Path,
+    part: dict[str, Any] | None,
+    optimizer: WrappedOptimizer,
+    everyone: Group,
+    average: bool,
+    strict: bool,
 ) -> WorkerState | None:
     """Return this rank's saved state, fitted to the optimizer, or None if `part` is None. Every rank must call it.
 
@@ -272,7 +279,7 @@ def _fit_on_all_ranks(
     state = None
     error = None
     if part is not None:
-        state, error = catch_error(lambda: _fit_part(part, optimizer, average))
+        state, error = catch_error(lambda: _fit_part(part, optimizer, average, strict))
     own_steps = None if state is None else state.steps
     own_reason = None if error is None else getattr(error, "reason", str(error))
     steps, reasons = zip(*everyone.gather((own_steps, own_reason), "load: report whether it fits"))
@@ -553,12 +560,14 @@ def _average_changed(states: list[WorkerState], manager: Manager) -> dict[str, T
     return result
 
 
-def _fit_part(part: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:
+def _fit_part(part: dict[str, Any], optimizer: WrappedOptimizer, average: bool, strict: bool) -> WorkerState:
     """Read the state from this rank's part of a checkpoint, and convert it so that the optimizer can load it."""
     state_manager = get_state_manager(optimizer)
     with explain_load_errors("state"):
         state = state_manager.read_state_dict(part)
         state = replace(state, worker=None)  # After a worker failure, the saved workers are renumbered.
+        if strict:
+            state_manager.check_other_parts(state)
         state_manager.match_row(state)
         if average:  # memory for each neighbour has another shape on another graph, and is restarted anyway
             leaves = dict(get_manager(optimizer).leaves)

@@ -22,7 +22,7 @@ from gossip.checkpoint.state import WorkerState
 from gossip.devices import host_as_default
 from gossip.state import tree
 from gossip.wrapping.buckets import BucketRounds
-from gossip.wrapping.fitting import INTEGRATIONS, StateMismatch, find_saved_row, fit_to_row
+from gossip.wrapping.fitting import INTEGRATIONS, StateMismatch, check_changed, find_saved_row, fit_to_row
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.lockstep_manager import LockstepManager
 from gossip.wrapping.manager import Manager
@@ -96,13 +96,15 @@ class StateManager(ABC, Generic[ClockManager]):
         """Return everything that this worker needs to resume. Nothing is communicated, and the tensors are views."""
         self._manager.refuse_inside_average("state_dict()")
         self._row.update_parameters()
+        with self._manager.loaders.showing_position(self._row.optimizer.param_groups):
+            row_fields = capture_row(self._row)
         return WorkerState(
             clock=self._manager.clock,
             worker=self._manager.worker,
             message_dtype=self._message_dtype,
             registered_modules=self._manager.registered.capture_modules(),
             **self._capture_clock(),
-            **capture_row(self._row),
+            **row_fields,
         )
 
     @host_as_default()
@@ -173,6 +175,11 @@ class StateManager(ABC, Generic[ClockManager]):
         kinds = {name: optimizer.plain["kind"] for name, optimizer in manager.outer_optimizers.items()}
         return fit_to_row(state, self._row, manager.leaves, kinds, manager.describe_run().local_steps)
 
+    def check_other_parts(self, state: WorkerState) -> None:
+        """Raise `StateMismatch` if a registered module or a parameter outside the optimizer does not fit."""
+        self._manager.registered.check_modules(state.registered_modules or {})
+        check_changed(state, self._row)
+
     def _check_foreign_state(self, whose: str) -> None:
         """Warn that the loaded state is another worker's. A subclass raises instead if the algorithm cannot use that state."""
         log.warning(
@@ -212,6 +219,7 @@ class StateManager(ABC, Generic[ClockManager]):
     def _load_tensors(self, state: WorkerState) -> None:
         """Load the optimizers, the modules and the algorithm's tensors. The user's optimizer comes first, as it may raise."""
         restore_row(self._row, state)
+        self._manager.loaders.load_position(self._row.optimizer.param_groups)
         share_groups(self._optimizer, self._row.optimizer)
         if state.registered_modules is not None:
             self._manager.registered.load_modules(state.registered_modules)

@@ -215,11 +215,11 @@ def test_set_epoch_also_restarts_an_epoch_that_until_has_begun(wrap, resumes):
 def test_checkpoint_of_version_6_resumes_at_the_first_batch(wrap, tmp_path):
     optimizer, resumed, path = wrap(), wrap(), tmp_path / "run.pt"
     take(optimizer, 3, range(9))
-    del optimizer.param_groups[0]["loader_position"]
     gossip.save(path, optimizer)
     table = gossip.checkpoint.read(path)
     assert table["version"] == optimizer.state_dict()["gossip_version"] == 7
     table["workers"][0]["gossip_version"] = 6
+    del table["workers"][0]["param_groups"][0]["loader_position"]
     gossip.checkpoint.write(path, table | {"version": 6})
     gossip.load(path, resumed)
     assert samples(take(resumed, 5, range(9))) == [0, 1]

@@ -99,7 +99,7 @@ def _validates_saves_and_resumes(transport, method, path):
                 worker.step()  # so that each worker has statistics, however late it starts
             loader = range(1000)
             for epoch in epochs:
-                for batch in optimizer.until(10 * epoch, loader):
+                for batch in optimizer.until(10 * epoch, loader, restart=False):
                     seen.append(batch)
                     worker.step()
                 own = worker.state()
