@@ -12,19 +12,20 @@ if TYPE_CHECKING:
 
 CHILDREN = {
     "how-to/choose-an-algorithm": "how-to/compression how-to/planning how-to/privacy",
-    "how-to/asynchronous": "how-to/simulated-time how-to/attacks",
+    "how-to/asynchronous": "how-to/simulated-time how-to/faults how-to/attacks",
     "how-to/sweeps": "how-to/protocol",
     "how-to/compare": "how-to/tracking",
     "tutorials/spectral": "how-to/analyze-a-graph how-to/pytorch-geometric",
     "how-to/training-loop": "how-to/port-ddp how-to/checkpoints how-to/frameworks reference/process-state",
-    "how-to/cluster": "how-to/gpus how-to/faults",
+    "how-to/cluster": "how-to/gpus",
     "tutorials/pretrained": "how-to/pretraining",
     "tutorials/own-algorithm": "tutorials/paper-table how-to/extend reference/algorithm-interface",
     "generated/options": "generated/commands reference/configuration reference/support",
-    "reference/datasets": "reference/input-files reference/models reference/records reference/formats",
+    "reference/datasets": "reference/input-files reference/models reference/records reference/formats "
+    "reference/glossary",
     "results/benchmark": "results/published results/race results/compressors results/large-models results/robustness "
     "results/planner reference/related-libraries",
-    "development/contributing": "development/architecture reference/glossary changelog",
+    "development/contributing": "development/architecture changelog",
 }
 REDIRECTS = {"tutorials/own-model": "tutorials/own-data.html#your-own-model-in-a-notebook"}
 
