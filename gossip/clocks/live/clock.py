@@ -21,7 +21,7 @@ from gossip.clocks.finite import WorkerNotFinite, is_finite
 from gossip.clocks.live import _rules
 from gossip.clocks.live.buffers import BufferPool
 from gossip.clocks.live.checks import check_arguments
-from gossip.clocks.live.edge import BODY, HEADER, Edge, EdgeClosed, EdgeThread, count_last_rounds, mix_last_rounds
+from gossip.clocks.live.edge import Edge, EdgeClosed, EdgeThread, count_last_rounds, mix_last_rounds
 from gossip.clocks.live.former_arguments import accepts_most, algorithm_optional
 from gossip.clocks.live.handover import encode_handover, receive_handover
 from gossip.clocks.live.liveness import Heartbeat, StallWatch
@@ -87,6 +87,7 @@ class Live:
     The worker's own thread and one thread for each edge share the state, the edges and the counts. One reentrant condition,
     `lock`, guards them all. Messages are posted under the lock, which keeps their order, but never awaited under it, so that a
     paused neighbour holds up only the thread of its edge. On an accelerator, the threads use the stream of the last `hold()`.
+    Heartbeats have their own connections and threads, and need neither the lock nor the device.
 
     All edges of a worker share the buffers of two exchanges: one that it has begun, and one that it answers. So AD-PSGD keeps a
     snapshot of the model and four messages at any degree. CHOCO keeps two more copies of the model for each neighbour.
@@ -109,7 +110,7 @@ class Live:
         restarts: how often this worker was restarted; a restarted worker begins with a neighbour's model, optimizer and
             scheduler, and continues its own count of steps.
         returning: workers that may be restarted, so that their edges are kept.
-        timeout: a neighbour that sends not even a heartbeat for this many seconds counts as lost. None is sent during `hold()`.
+        timeout: a neighbour from which not a byte arrives for this many seconds counts as lost.
         answers: if True, reply to neighbours at once. If False, reply only from the first step, exchange or `finish` on, so that
             a checkpoint can be loaded first.
         common_start: whether all workers start with the same x. Then the public copies x̂ of CHOCO also start there, else at 0.
@@ -193,6 +194,7 @@ class Live:
         self._overdue_seconds = 0.0  # the part of `_reply_seconds` during which an exchange was overdue
         self._staleness = {"gradient": [0, 0, 0], "exchange": [0, 0, 0]}  # count, sum, maximum
         self.lock = threading.Condition()
+        self._posting = threading.Lock()  # so that notes leave in the order in which they were written
         self._shared_stream = SharedStream(x)
         self.error: BaseException | None = None
         self.ending = self._averaged = self.received_model = self.all_finished = False
@@ -217,13 +219,13 @@ class Live:
             self.store.set(f"restarts/{rank}", str(restarts))
         # The threads start last, as they use all of the above at once.
         self._threads = [EdgeThread(edge, self) for edge in self.edges.values()]
+        self._heartbeat = Heartbeat(self._post_heartbeats, timeout)
         for thread in self._threads:
             thread.start()
-        self._heartbeat = Heartbeat(self._post_heartbeats, timeout)
         if self.edges:
             self._heartbeat.start()
         _OPEN_CLOCKS.add(self)
-        self._wait_for(lambda: all(e.group is not None or e.peer in self.lost for e in self.edges.values()), timeout)
+        self._wait_for(lambda: all(e.open or e.peer in self.lost for e in self.edges.values()), timeout)
         if restarts:
             self._wait_for(lambda: self.received_model or len(self.lost) == len(self.edges), timeout)
 
@@ -471,20 +473,18 @@ class Live:
                     self.lose(edge, "it did not answer")
 
     def _post_notes(self) -> None:
-        """Send the step counts and the status of all workers to every neighbour. The caller holds the lock."""
+        """Send the step counts and the status of all workers to every neighbour."""
         for edge in self.edges.values():
             if edge.open and not self.ending:
                 self._post_message(edge, NOTE)
 
     def _post_heartbeats(self) -> None:
         """Send a note on each idle edge. A worker with a failed thread no longer answers, so it falls silent."""
-        with self.lock:
-            if self.ending or self.error is not None:
-                return
-            for edge in self.edges.values():
-                is_reading = edge.peer_answers or not edge.pending  # it stops at a model that it cannot answer yet
-                if edge.open and is_reading and time.monotonic() - edge.last_sent >= self._heartbeat.interval:
-                    self._post_message(edge, NOTE)
+        if self.ending or self.error is not None:
+            return
+        for edge in self.edges.values():
+            if edge.open and time.monotonic() - edge.last_sent >= self._heartbeat.interval:
+                self._post_message(edge, NOTE)
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
@@ -566,7 +566,6 @@ class Live:
                 self.store.set(f"finished/{self.rank}", "")
             for edge in self.edges.values():
                 if edge.open:
-                    self._post_message(edge, NOTE)  # first, as the neighbour may still need the latest status
                     self._post_message(edge, END)
         self._heartbeat.stop()
         for edge, thread in zip(self.edges.values(), self._threads):
@@ -578,9 +577,8 @@ class Live:
                 thread.join(self.timeout)
         self._buffer_pool.free_spare()
         for edge in [edge for edge in self.edges.values() if edge.open]:
-            for work in [work for _, works in edge.other_messages for work in works]:
-                with contextlib.suppress(RuntimeError):
-                    edge.wait([work])  # this process must not end before its messages have left
+            with contextlib.suppress(EdgeClosed):
+                edge.wait_until_sent()  # this process must not end before its messages have left
 
     def _repair_model(self) -> None:
         """Exchange with one neighbour after the other, until a neighbour's model has replaced this worker's non-finite one."""
@@ -653,14 +651,9 @@ class Live:
     def next_message(self, edge: Edge) -> bool:
         """Receive and handle an edge's next message, and return False if it was END. The lock is free during network waits."""
         header = torch.empty(self.progress.header_length, dtype=torch.int64)
-        edge.receive(header, HEADER)
+        edge.receive(header)
         envelope = Envelope.read(header)
         with self.lock:
-            edge.forget_delivered(envelope.received)
-            edge.peer_answers = envelope.answers
-            if envelope.kind == NOTE and not self._answering:  # later messages repeat what it says
-                edge.received += 1
-                return True
             # An answer before the checkpoint is loaded would send the initial model.
             self.lock.wait_for(lambda: self._answering or self.ending)
             self._check_open(edge)
@@ -668,12 +661,11 @@ class Live:
             self._shared_stream.join()
         handover = None
         if kind in (MODEL, ANSWER):
-            edge.receive(self._wait_for_buffer(edge, envelope.length), BODY)
+            edge.receive(self._wait_for_buffer(edge, envelope.length))
         elif kind == COPY:
             handover = receive_handover(edge, envelope.length, self.x)
         with self.lock:
             self._check_open(edge)
-            edge.received += 1
             self._shared_stream.join()  # again, as the loop may have changed it meanwhile
             if kind in (MODEL, ANSWER):
                 self._complete_exchange(edge, kind, number)
@@ -689,10 +681,26 @@ class Live:
             edge.wait_until_sent()
             with self.lock:
                 edge.sending = False
-                edge.works = []
                 self._buffer_pool.take_back(edge.net)
                 self.lock.notify_all()
         return kind != END
+
+    def _next_note(self, edge: Edge) -> bool:
+        """Receive an edge's next note and merge its counts, even if the lock is taken. Return False if there is none."""
+        header = torch.empty(self.progress.header_length, dtype=torch.int64)
+        if not edge.receive_note(header):
+            return False
+        envelope = Envelope.read(header)
+        if self._answering and edge.open:  # otherwise later messages repeat what it says
+            self.progress.update(header, edge.peer)
+        edge.peer_answers = envelope.answers
+        edge.delivered = envelope.received
+        if self.lock.acquire(
+            timeout=self._heartbeat.interval / 20
+        ):  # otherwise the next note wakes the waiting threads
+            self.lock.notify_all()
+            self.lock.release()
+        return True
 
     def _check_open(self, edge: Edge) -> None:
         """Raise `EdgeClosed` if another thread has found that the neighbour is lost."""
@@ -772,7 +780,6 @@ class Live:
         edge.number = edge.number + 1
         edge.kind = kind
         edge.net.begin(edge.number)
-        edge.works = []
         edge.pending = True
         begun = time.monotonic()
         try:
@@ -785,24 +792,17 @@ class Live:
         self._send_seconds = max(time.monotonic() - begun, SEND_TIME_DECAY * self._send_seconds)
 
     def _post_message(self, edge: Edge, kind: int, body: Tensor | None = None) -> None:
-        """Send a message without waiting, as the neighbour may be paused.
-
-        The caller holds the lock, so that the body directly follows its header.
-        """
-        length = 0 if body is None else len(body)
-        header = self.progress.make_header(kind, edge.number, length, edge.received, self._answering)
-        try:
-            works = [edge.send(header, HEADER)]
-            if body is not None:
-                works.append(edge.send(body, BODY))
-        except RuntimeError as error:
-            self.lose(edge, str(error))
-            return
-        edge.sent += 1
-        if kind in (MODEL, ANSWER):
-            edge.works = works
+        """Send a message without waiting, as the neighbour may be paused. Except for a note, the caller holds the lock."""
+        length = 0 if body is None else body.numel()
+        with self._posting:
+            header = self.progress.make_header(kind, edge.number, length, edge.received, self._answering)
+            if kind == NOTE:
+                edge.send_note(header)
+                return
+        if body is None:
+            edge.send(header)
         else:
-            edge.other_messages.append((edge.sent, works))
+            edge.send(header, body)
 
     def _refuse_to_send(self, part: Tensor) -> None:
         raise WorkerNotFinite(self.rank, int(self.step_counts[self.rank]), "")
@@ -813,6 +813,7 @@ class Live:
             return
         self.lost[edge.peer] = reason.partition("\n")[0]
         edge.open = edge.pending = False
+        edge.close()  # so that the neighbour and the edge's thread notice it now
         edge.net.forget()
         self._buffer_pool.take_back(edge.net, reusable=False)
         if not self._has_left:

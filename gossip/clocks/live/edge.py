@@ -1,24 +1,22 @@
-"""The connection of a live worker to one neighbour, the thread that serves it, and the synchronous rounds that end a run."""
+"""The connections of a live worker to one neighbour, the threads that serve them, and the synchronous rounds that end a run."""
 
 import contextlib
-import datetime
 import math
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gossip.clocks.live.liveness import compute_heartbeat_interval
 from gossip.clocks.live.pair import PairNetwork
-from gossip.network.transports.channels import Channel
-from gossip.network.transports.watched_store import CONNECT_TIMEOUT, Incidents, WatchedStore
+from gossip.network.transports._tcp import Connection, connect_pair
+from gossip.network.transports.watched_store import Incidents, WatchedStore
 from graphs import Topology, metropolis, slem
 
-HEADER, BODY, MIX = range(3)  # message tags: a header, the body that follows it, and a model in the final rounds
 MIX_BYTES = 1 << 22  # the final rounds send a model in pieces of this size
 
 
@@ -26,19 +24,15 @@ class EdgeClosed(Exception):
     """The connection to a neighbour is closed, or must be closed."""
 
 
-@contextlib.contextmanager
-def _raising_edge_closed() -> Iterator[None]:
-    """Re-raise a `RuntimeError`, by which the connection reports a lost neighbour, as `EdgeClosed`."""
-    try:
-        yield
-    except RuntimeError as error:
-        raise EdgeClosed(str(error)) from error
+def _view_bytes(buffer: Tensor) -> memoryview:
+    """Return the bytes of a contiguous vector in main memory, without a copy."""
+    return memoryview(cast("Any", buffer.view(torch.uint8).numpy()))
 
 
 class Edge:
-    """A live worker's connection to one neighbour, with the state of their current exchange and their per-edge tensors.
+    """A live worker's connections to one neighbour, with the state of their current exchange and their per-edge tensors.
 
-    Each edge has its own process group of two, so that the failure of a neighbour closes no other connection.
+    Notes have a connection of their own, so they pass a model that is in transit, or that the neighbour cannot take yet.
 
     Attributes:
         open: whether the two workers are connected.
@@ -46,17 +40,15 @@ class Edge:
         pending: whether this worker has sent its message of that exchange, and the neighbour's has not arrived.
         begun, step: the time in seconds and this worker's step count when it began that exchange.
         sending: whether this worker's last message may still occupy the buffer that the next exchange needs.
-        last_sent: the time of the last message to the neighbour.
+        last_sent: the time at which the last message to the neighbour was posted.
         peer_answers: False while the neighbour says that it does not answer yet.
-        sent, received: the numbers of messages that were posted, and that have arrived whole.
+        delivered: the neighbour's `received`, according to its last note.
         restarts: how often the neighbour was restarted.
         memory: leaves of the state that belong to this edge alone, by name.
     """
 
     def __init__(self, own: int, peer: int, net: PairNetwork, memory: dict[str, Tensor]) -> None:
         self.peer = peer
-        self.own_rank = int(own > peer)
-        self.peer_rank = int(own < peer)
         self.pair = (min(own, peer), max(own, peer))
         self.net = net
         self._initial = memory
@@ -66,13 +58,12 @@ class Edge:
 
     def reset(self) -> None:
         """Drop the connection, and restore the counters and per-edge tensors to their initial values."""
-        self._channel: Channel | None = None
+        self._models: Connection | None = None
+        self._notes: Connection | None = None
+        self._close_reason = ""
         self.open = self.pending = self.sending = False
         self.number = self.step = self.kind = 0
-        # Handles, which hold their buffers, must be kept until a message has left: a dropped one closes the connection.
-        self.works: list[dist.Work] = []  # the handles of this worker's message in the current exchange
-        self.other_messages: deque[tuple[int, list[dist.Work]]] = deque()  # the value of `sent`, and the handles
-        self.sent = self.received = 0
+        self.delivered = 0
         self.peer_answers = True
         self.begun = self.last_sent = time.monotonic()
         self.net.forget()
@@ -80,74 +71,123 @@ class Edge:
             self.memory[name].copy_(leaf)
 
     @property
-    def group(self) -> Any:
-        """The process group; None until it is connected."""
-        return self._channel and self._channel.group
-
-    @property
     def free(self) -> bool:
         """Whether an exchange can begin on this edge."""
         return self.open and not self.pending and not self.sending
 
+    @property
+    def received(self) -> int:
+        """The number of bytes that have arrived from the neighbour, without those of notes."""
+        models = self._models
+        return 0 if models is None else models.received
+
+    @property
+    def moved(self) -> int:
+        """The number of bytes that have arrived at either end, without those of notes. It grows while a model is in transit."""
+        return self.received + self.delivered
+
+    @property
+    def heard(self) -> int:
+        """The number of all bytes that have arrived from the neighbour."""
+        notes = self._notes
+        return self.received + (0 if notes is None else notes.received)
+
     def connect(
         self, store: "dist.Store", restarts: str, timeout: float, has_died: Callable[[], bool] = lambda: False
     ) -> None:
-        """Connect to the neighbour in a group of two. Its name contains `restarts`: restarted workers need a new group.
+        """Connect to the neighbour. The keys in the store contain `restarts`, as a restarted worker has a new address.
 
         The wait ends at the timeout, or when the neighbour `has_died`.
         """
         store = dist.PrefixStore(f"{self.pair[0]}-{self.pair[1]}/{restarts}", store)
         self.timeout = timeout
+        self._patience = compute_heartbeat_interval(timeout)
         # The store is polled, because a thread that blocks in it would keep the other threads from using it.
         watched = WatchedStore(store, lambda: "it has died" if has_died() else "", timeout)
-        with _raising_edge_closed():
-            self._channel = Channel(watched, self.own_rank, 2, min(timeout, CONNECT_TIMEOUT), lazy=False)
-
-    def receive(self, buffer: Tensor, tag: int) -> None:
-        """Receive the neighbour's next message with this tag into `buffer`, and wait until it has arrived."""
-        begun = time.monotonic()
         try:
-            work = self.group.recv([buffer], self.peer_rank, tag)
-            if tag == HEADER:  # Every idle edge waits for a header, so this wait must not poll the connection.
-                work.wait(datetime.timedelta(seconds=self.timeout))
-            else:
-                self.wait([work])
-        except RuntimeError as error:
-            if time.monotonic() - begun >= self.timeout:
-                raise EdgeClosed(f"no message from it has arrived within the timeout of {self.timeout:g} s") from error
-            raise EdgeClosed(f"its connection has ended: {error}") from error
+            self._models, self._notes = connect_pair(watched, self.peer == self.pair[1], 2, self._patience)
+        except (RuntimeError, OSError) as error:
+            raise EdgeClosed(str(error)) from error
 
-    def forget_delivered(self, count: int) -> None:
-        """Free this worker's first `count` messages, which the neighbour has received."""
-        while self.other_messages and self.other_messages[0][0] <= count:
-            self.other_messages.popleft()
+    def send(self, *buffers: Tensor) -> None:
+        """Start to send contiguous vectors, which must not change until `has_sent`. A failure shows in `receive`."""
+        self._send_on(self._models, buffers)
 
-    def send(self, buffer: Tensor, tag: int) -> "dist.Work":
-        """Start to send a message. Keep the returned handle until it has left."""
+    def send_note(self, header: Tensor) -> None:
+        """Start to send a note, which may overtake earlier messages. Any thread may call this at any time."""
+        self._send_on(self._notes, (header,))
+
+    def _send_on(self, connection: Connection | None, buffers: tuple[Tensor, ...]) -> None:
         self.last_sent = time.monotonic()
-        return self.group.send([buffer], self.peer_rank, tag)
+        if connection is not None:
+            connection.send(*map(_view_bytes, buffers))
+
+    @property
+    def has_sent(self) -> bool:
+        """Whether the buffers of `send` may be changed."""
+        return self._models is None or self._models.has_sent
 
     def wait_until_sent(self) -> None:
-        """Wait until this worker's message of the current exchange has been sent."""
-        with _raising_edge_closed():
-            self.wait(self.works)
+        """Wait for `has_sent`. Raise `EdgeClosed` if the neighbour is silent for the timeout."""
+        if not self.has_sent:
+            self._wait_while_heard(cast("Connection", self._models).wait_until_sent)
 
-    def wait(self, works: "list[dist.Work]") -> None:
-        """Wait for the sends or receives `works` to complete. Raise `RuntimeError` if the connection ends first."""
-        cast("Channel", self._channel).wait(works, [(self.peer_rank,)] * len(works), self.timeout)
+    def receive(self, buffer: Tensor) -> None:
+        """Wait until the neighbour's next bytes have filled the contiguous vector `buffer`.
 
-    def close(self) -> None:
-        """Close the connection, which ends the waits at both ends."""
-        if (channel := self._channel) is not None:
-            channel.abort_connections()
-            channel.sockets.forget()
+        Raises:
+            EdgeClosed: the connection has ended, or the neighbour is silent for the timeout.
+        """
+        models = cast("Connection", self._models)
+        missing = _view_bytes(buffer)
+
+        def receive_more() -> bool:
+            nonlocal missing
+            missing = missing[models.receive_some(missing) :]
+            return not missing
+
+        try:
+            self._wait_while_heard(receive_more)
+        except OSError as error:
+            raise EdgeClosed(self._close_reason or f"its connection has ended: {error}") from error
+
+    def _wait_while_heard(self, wait_a_while: Callable[[], bool]) -> None:
+        """Call `wait_a_while` until it returns True, or until no byte has arrived for the timeout.
+
+        The calls are counted instead of the seconds, so that a pause of this process is not blamed on the neighbour.
+        """
+        heard = self.heard
+        silent_calls = 0
+        while not wait_a_while():
+            silent_calls = silent_calls + 1 if self.heard == heard else 0
+            heard = self.heard
+            if silent_calls * self._patience >= self.timeout:
+                raise EdgeClosed(f"no message from it has arrived within the timeout of {self.timeout:g} s")
+
+    def receive_note(self, header: Tensor) -> bool:
+        """Wait for the neighbour's next note, and return False if none can follow. `receive` finds the reason."""
+        notes = self._notes
+        missing = _view_bytes(header)
+        with contextlib.suppress(OSError):
+            while missing and notes is not None:
+                missing = missing[notes.receive_some(missing) :]
+        return not missing
+
+    def stop_receiving_notes(self) -> None:
+        if (notes := self._notes) is not None:
+            notes.stop_receiving()
+
+    def close(self, reason: str = "") -> None:
+        """Close the connections, which ends the waits at both ends. Those at this end give the `reason`, if there is one."""
+        self._close_reason = self._close_reason or reason
+        for connection in (self._models, self._notes):
+            if connection is not None:
+                connection.close()
 
     def release(self) -> None:
-        """Free the connection and the memory of an edge whose clock has finished, without waiting for garbage collection."""
-        self._channel = self.net = cast("Any", None)
+        """Free the connections and the memory of an edge whose clock has finished, without waiting for garbage collection."""
+        self._models = self._notes = self.net = cast("Any", None)
         self.open = False
-        self.works = []
-        self.other_messages.clear()
         self.memory = {}
         self._initial = {}
 
@@ -166,12 +206,16 @@ class EdgeOwner(Protocol):
 
     def opened(self, edge: Edge, restarts: tuple[int, int]) -> None: ...
     def next_message(self, edge: Edge) -> bool: ...
+    def _next_note(self, edge: Edge) -> bool: ...
     def lose(self, edge: Edge, reason: str) -> None: ...
     def fail(self, error: BaseException) -> None: ...
 
 
 class EdgeThread(threading.Thread):
-    """Connects an edge and handles the neighbour's messages until the last one. It reconnects if the neighbour restarts."""
+    """Connects an edge and handles the neighbour's messages until the last one. It reconnects if the neighbour restarts.
+
+    A second thread handles the notes, because this one may have to wait for the clock's lock, for buffers, or for the device.
+    """
 
     def __init__(self, edge: Edge, clock: EdgeOwner) -> None:
         super().__init__(name=f"gossip with {edge.peer}", daemon=True)
@@ -186,13 +230,12 @@ class EdgeThread(threading.Thread):
                 while not clock.ending:
                     try:
                         self._connect()
-                        while clock.next_message(edge):
-                            pass
+                        self._handle_messages()
                         return
                     except EdgeClosed as closed:
                         with clock.lock:
                             clock.lose(edge, str(closed))
-                        edge.close()  # so that the neighbour notices it now
+                        edge.close()  # `lose` ignores a neighbour that it has lost before
                     if not self._wait_for_restart():
                         return
         except BaseException as error:  # the worker's next call raises it
@@ -201,12 +244,32 @@ class EdgeThread(threading.Thread):
             # The clock references its threads. Breaking the cycle lets its models be freed as soon as nobody uses the clock.
             del self._edge, self._clock
 
+    def _handle_messages(self) -> None:
+        edge = self._edge
+        notes = threading.Thread(target=self._handle_notes, name=f"gossip notes of {edge.peer}", daemon=True)
+        notes.start()
+        try:
+            while self._clock.next_message(edge):
+                pass
+        finally:
+            edge.stop_receiving_notes()
+            notes.join()
+
+    def _handle_notes(self) -> None:
+        try:
+            while self._clock._next_note(self._edge):
+                pass
+        except EdgeClosed as closed:
+            self._edge.close(str(closed))
+        except BaseException as error:
+            self._clock.fail(error)
+
     def _connect(self) -> None:
         """Connect to the neighbour, whose process may have been restarted."""
         edge = self._edge
         clock = self._clock
         edge.restarts = self._read_restarts()
-        # Both ends must name the same group, so the count of the lower rank comes first.
+        # Both ends must use the same keys, so the count of the lower rank comes first.
         restarts = (clock.restarts, edge.restarts) if clock.rank < edge.peer else (edge.restarts, clock.restarts)
         name = "{}-{}".format(*restarts)
         if restarts != (0, 0):
@@ -294,21 +357,21 @@ def _mix_piece(piece: Tensor, edges: list[Edge], lose: Callable[[Edge, str], Non
     message[:-1].copy_(piece)
     message[-1] = degree
     # Everything is posted before the first wait, or a cycle of workers could each wait for the next.
-    posted = []
+    for edge in edges:
+        edge.send(message)
+    arrived = []
     for edge in edges:
         other = torch.empty_like(message)
         try:
-            posted.append((edge, other, edge.group.recv([other], edge.peer_rank, MIX), edge.send(message, MIX)))
-        except RuntimeError as error:
-            lose(edge, str(error))
-    arrived = []
-    for edge, other, receiving, sending in posted:
-        try:
-            edge.wait([receiving])
+            edge.receive(other)
             arrived.append(other)
-            edge.wait([sending])
-        except RuntimeError as error:
-            lose(edge, str(error))
+        except EdgeClosed as closed:
+            lose(edge, str(closed))
+    for edge in edges:
+        try:
+            edge.wait_until_sent()
+        except EdgeClosed as closed:
+            lose(edge, str(closed))
     for other in arrived:
         weight = 1 / (1 + max(degree, float(other[-1])))
         piece.add_(other[:-1].sub_(message[:-1]).to(piece.device), alpha=weight)

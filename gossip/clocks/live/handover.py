@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from gossip.checkpoint.newcomer import Handover
-from gossip.clocks.live.edge import BODY, Edge, EdgeClosed
+from gossip.clocks.live.edge import Edge, EdgeClosed
 from gossip.network.serialization import decode, encode
 
 log = logging.getLogger("gossip")
@@ -37,7 +37,7 @@ def receive_handover(edge: Edge, length: int, like: Tensor) -> Handover:
     if not 0 < length <= MAX_MODELS * like.nbytes + MAX_BYTES:
         raise EdgeClosed(f"worker {edge.peer} announced a state of {length} bytes for a model of {like.nbytes}")
     data = bytearray(length)
-    edge.receive(torch.frombuffer(data, dtype=torch.uint8), BODY)
+    edge.receive(torch.frombuffer(data, dtype=torch.uint8))
     try:
         handover = Handover.from_dict(decode(data))
         shape = handover.model.shape

@@ -10,12 +10,16 @@ log = logging.getLogger("gossip")
 STALL_TIMEOUTS = 5  # `finish` waits this many timeouts for a living worker while nobody takes a step
 
 
+def compute_heartbeat_interval(timeout: float) -> float:
+    return min(1.0, timeout / 20)
+
+
 class Heartbeat(threading.Thread):
     """Calls the method `beat` every `interval` seconds, until it is stopped or the method's object is freed."""
 
     def __init__(self, beat: Callable[[], None], timeout: float) -> None:
         super().__init__(name="gossip heartbeat", daemon=True)
-        self.interval = min(1.0, timeout / 20)
+        self.interval = compute_heartbeat_interval(timeout)
         self._beat = weakref.WeakMethod(beat)
         self._stopping = threading.Event()
 
@@ -28,7 +32,7 @@ class Heartbeat(threading.Thread):
             del beat  # this thread must not keep the models alive while it waits
 
     def stop(self) -> None:
-        """End the thread, so that it is not inside gloo when the interpreter exits."""
+        """End the thread, so that it is not inside torch when the interpreter exits."""
         self._stopping.set()
         if self.is_alive():
             self.join(5.0)

@@ -1,7 +1,9 @@
 """The messages of live workers: their kinds, and their headers with the steps and the status of all workers."""
 
+import threading
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -23,7 +25,7 @@ class Envelope(NamedTuple):
 
     Attributes:
         length: the bytes of the body.
-        received: the number of messages that the sender has received on this edge, whose buffers can be freed.
+        received: the sender's `Edge.received`.
         answers: whether the sender has begun to answer exchanges.
     """
 
@@ -40,6 +42,8 @@ class Envelope(NamedTuple):
 
 class StatusTable:
     """The steps and the status of all workers, as far as this one knows. Every message contains them, so no server is needed.
+
+    Its methods need not be called under the clock's lock, which a thread may hold for as long as the device is busy.
 
     Args:
         topology: undirected.
@@ -64,8 +68,12 @@ class StatusTable:
         self.topology = topology
         self.rank = rank
         self.returning = returning
-        self.steps = torch.zeros(topology.n, dtype=torch.int64)
-        self.states = torch.zeros(topology.n, dtype=torch.int64)
+        self.steps = torch.zeros(topology.n, dtype=torch.int64, device="cpu")
+        self.states = torch.zeros(topology.n, dtype=torch.int64, device="cpu")
+        # The same memory, for access to single entries, which takes torch many times as long.
+        self._steps = self.steps.numpy()
+        self._states = self.states.numpy()
+        self._lock = threading.Lock()
         self.states[rank] = restarts * STATUSES
         self.meetings = 0
         self.changed = False  # whether a state has changed since the last note to the neighbours
@@ -77,8 +85,9 @@ class StatusTable:
 
     def make_header(self, kind: int, number: int, length: int = 0, received: int = 0, answers: bool = True) -> Tensor:
         """Return an int64 message header: an `Envelope`, the sender, the exchange number, and all step counts and states."""
-        fields = self.steps.new_tensor((kind, self.rank, number, self.meetings, length, received, answers))
-        return torch.cat((fields[:3], self.steps, self.states, fields[3:]))
+        with self._lock:
+            table = *self._steps.tolist(), *self._states.tolist(), self.meetings
+        return torch.from_numpy(np.array((kind, self.rank, number, *table, length, received, answers), dtype=np.int64))
 
     def update(self, header: Tensor, sender: int) -> tuple[int, int]:
         """Merge a received header's step counts and states into this table, and return its kind and exchange number.
@@ -86,38 +95,43 @@ class StatusTable:
         Raises:
             EdgeClosed: the header is invalid. The table is unchanged.
         """
-        kind, claimed, number = header[:3].tolist()
-        steps, states = header[3:-4].view(2, -1)
-        if problem := self._describe_invalid_header(kind, claimed, sender, steps, states):
-            raise EdgeClosed(
-                f"worker {sender} sent a header that {problem}. The edge to it is closed, and nothing of the message was used. "
-                "Check that worker and the network."
-            )
-        # Steps and states only grow, so the larger value is the newer one. This worker keeps its own entries.
-        own_steps = self.steps[self.rank].clone()
-        own_state = self.states[self.rank].clone()
-        self.changed |= bool((states > self.states).any())
-        if header[-4] >= self.meetings:
-            torch.maximum(self.steps, steps, out=self.steps)
-        torch.maximum(self.states, states, out=self.states)
-        self.steps[self.rank] = own_steps
-        self.states[self.rank] = own_state
+        kind, claimed, number, *table, meetings, _, _, _ = header.tolist()
+        steps = table[: self.topology.n]
+        states = table[self.topology.n :]
+        with self._lock:
+            if problem := self._describe_invalid_header(kind, claimed, sender, steps, states):
+                raise EdgeClosed(
+                    f"worker {sender} sent a header that {problem}. The edge to it is closed, and nothing of the message was "
+                    "used. Check that worker and the network."
+                )
+            if meetings >= self.meetings:
+                self._merge(self._steps, steps)
+            if self._merge(self._states, states):
+                self.changed = True
         return kind, number
 
-    def _describe_invalid_header(self, kind: int, claimed: int, sender: int, steps: Tensor, states: Tensor) -> str:
+    def _merge(self, known: np.ndarray, news: list[int]) -> bool:
+        """Take over the other workers' newer values, which are the larger ones, and return whether there were any."""
+        newer = [i for i, (old, new) in enumerate(zip(known.tolist(), news)) if new > old and i != self.rank]
+        for i in newer:
+            known[i] = news[i]
+        return bool(newer)
+
+    def _describe_invalid_header(
+        self, kind: int, claimed: int, sender: int, steps: list[int], states: list[int]
+    ) -> str:
         """Return a phrase that says why a header is invalid, or "" if it is valid."""
         if claimed != sender:
             return f"says that it comes from worker {claimed}"
         if not MODEL <= kind <= END:
             return f"has the unknown kind {kind}"
-        impossible = (steps < 0) | (steps > self.steps + MAX_NEW_STEPS)
-        if impossible.any():
-            i = int(impossible.nonzero()[0])
-            return (
-                f"claims {int(steps[i])} steps of worker {i}, of which {int(self.steps[i])} are known here (at most "
-                f"{MAX_NEW_STEPS:,} more are believed)"
-            )
-        for i, state in enumerate(states.tolist()):
+        for i, (count, known) in enumerate(zip(steps, self._steps.tolist())):
+            if not 0 <= count <= known + MAX_NEW_STEPS:
+                return (
+                    f"claims {count} steps of worker {i}, of which {known} are known here (at most {MAX_NEW_STEPS:,} more are "
+                    "believed)"
+                )
+        for i, state in enumerate(states):
             most_restarts = MAX_RESTARTS if i in self.returning else 0
             if not 0 <= state // STATUSES <= most_restarts:
                 return f"gives worker {i} the unknown state {state}"
@@ -125,8 +139,9 @@ class StatusTable:
 
     def agree_on_steps(self, steps: list[int]) -> None:
         """Set the exact steps of a meeting. Headers from before it no longer count, as a checkpoint may have lowered them."""
-        self.steps.copy_(self.steps.new_tensor(steps))
-        self.meetings += 1
+        with self._lock:
+            self._steps[:] = steps
+            self.meetings += 1
 
     def mark_finished(self) -> None:
         """Record that this worker has finished."""
@@ -135,7 +150,8 @@ class StatusTable:
 
     def mark_lost(self, peer: int, restarts: int) -> None:
         """Record that the neighbour `peer`, which had been restarted `restarts` times, is lost."""
-        self.states[peer] = restarts * STATUSES + LOST
+        with self._lock:
+            self._states[peer] = restarts * STATUSES + LOST
         self.changed = True
 
     @property

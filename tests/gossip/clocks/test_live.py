@@ -21,7 +21,7 @@ import gossip
 import graphs
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
-from gossip.clocks.live.edge import BODY, HEADER, Edge
+from gossip.clocks.live.edge import Edge
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.clocks.live.protocol import MODEL, STATUSES
 from tests.support import PATIENCE, launch, script, slow_unless, until, values
@@ -596,8 +596,8 @@ FORGED = {
 }
 
 
-@pytest.mark.parametrize("wrong", FORGED)
-def test_invalid_header_closes_only_the_affected_edge(wrong):
+@pytest.mark.parametrize(("wrong", "as_note"), [*((wrong, False) for wrong in FORGED), ("2^50 steps", True)])
+def test_invalid_header_closes_only_the_affected_edge(wrong, as_note):
     """Worker 1 of a path of three speaks nonsense to 0 once; these part, and 1 and 2 go on."""
 
     def act(worker):
@@ -627,9 +627,10 @@ def test_invalid_header_closes_only_the_affected_edge(wrong):
             "a longer body": (-3, 121),
         }[wrong]
         header[place] = value
-        edge.other_messages.append((edge.sent + 1, [edge.send(header, HEADER)]))
-        if wrong == "a jump":
-            edge.other_messages.append((edge.sent + 1, [edge.send(body, BODY)]))
+        if as_note:
+            edge.send_note(header)
+        else:
+            edge.send(header, body)
 
     said, x = together(graphs.path(3), act)
     reports, known, exchanges = zip(*said)
@@ -700,4 +701,7 @@ def test_late_neighbour_does_not_block_other_connections(monkeypatch):
         met = [*pool.map(connect, (0, 2), (2, 0))]
         assert not waits.done()
         met += [connect(1, 0), waits.result()]
-    assert [edge.group.size() for edge in met] == [2] * 4
+    for sender, receiver in (met[:2], met[2:]):
+        sender.send(torch.tensor([sender.peer]))
+        receiver.receive(arrived := torch.tensor([-1]))
+        assert arrived == sender.peer

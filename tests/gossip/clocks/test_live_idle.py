@@ -17,7 +17,7 @@ def set_edge_timeouts(worker, seconds):
     worker._heartbeat.interval = 0.05
     for edge in worker.edges.values():
         edge.timeout = seconds
-        until(lambda edge=edge, received=edge.received: edge.received > received + 1)
+        until(lambda edge=edge, heard=edge.heard: edge.heard > heard)
 
 
 @pytest.mark.integration
@@ -33,9 +33,6 @@ def test_pause_beyond_the_timeout_loses_no_neighbour(caplog):
         time.sleep(5.0)
         worker.cut = frozenset
         assert worker.lost == {}
-        until(
-            lambda: all(len(edge.other_messages) < 10 < edge.sent for edge in worker.edges.values() if 2 in edge.pair)
-        )
         chat_in_step(worker, 15)
         return worker.finish()
 
@@ -53,9 +50,8 @@ def test_lost_neighbour_and_missing_average_are_logged_once(caplog, reason):
         if worker.rank == 1:
             worker.barrier.wait()
             if reason == "within the timeout":
-                with worker.hold():  # as silent as a stopped process, after one more message
-                    worker._post_notes()
-                    done.wait(PATIENCE)
+                worker._heartbeat.stop()  # as silent as a stopped process
+                done.wait(PATIENCE)
             return worker.leave()
         if reason == "within the timeout":
             worker.edges[1].timeout = 0.2

@@ -72,10 +72,11 @@ def test_neighbour_that_pauses_amid_its_exchange_holds_up_only_its_edge(used_buf
             served.set()
         return worker.finish(rounds=0)
 
-    reports, x = together(graphs.star(3), act)
+    before = start(3, 1 << 20)  # more than the system takes for a neighbour that does not read
+    reports, x = together(graphs.star(3), act, before)
     assert reports[0]["answers"] == 11
     assert len(used_buffers[0]) == 2
-    torch.testing.assert_close(x.sum(0), start(3).sum(0), rtol=0, atol=1e-12)
+    torch.testing.assert_close(x.sum(0), before.sum(0), rtol=0, atol=1e-12)
 
 
 def test_exchanges_on_slow_cores_are_not_overdue(used_buffers):
@@ -135,7 +136,7 @@ def test_choco_keeps_the_common_start_in_its_initial_public_copy():
 def test_large_exchange_begins_only_once_the_neighbour_answers(used_buffers):
     def act(worker):
         if worker.rank == 0:
-            until(lambda: worker.edges[1].received)
+            until(lambda: not worker.edges[1].peer_answers)
             assert not worker.exchange()
         worker.barrier.wait()
         if worker.rank == 0:

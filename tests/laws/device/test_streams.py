@@ -1,14 +1,15 @@
-"""The threads of the live clock launch their kernels on the stream of the training loop."""
+"""The threads of the live clock launch their kernels on the stream of the training loop, and its heartbeats need none."""
 
 import threading
 
 import pytest
 import torch
+import torch.distributed as dist
 
 import gossip
 import graphs
-from tests.support import until, values
-from tests.support.accelerator import launch_on_accelerator
+from tests.support import emulator, until, values
+from tests.support.accelerator import emulated_only, launch_on_accelerator
 
 
 def train_on_side_streams(rank, size, store, kind):
@@ -48,3 +49,38 @@ def test_live_exchanges_use_current_stream_of_training_loop(tmp_path):
     for found in values(launch_on_accelerator(train_on_side_streams, 2, tmp_path)):
         assert len({stream for stream, _ in found}) == 3
         assert [seen for _, seen in found] == [{stream} for stream, _ in found]
+
+
+def wait_in_barrier(rank, size, store, kind):
+    """Rank 1 waits in a barrier, behind which its answer to rank 0 is stuck."""
+    torch.accelerator.set_device_index(rank)
+    dist.init_process_group(emulator.nccl.NAME, init_method=store, rank=rank, world_size=size)
+    x = torch.nn.Parameter(torch.zeros(100, device=kind))
+    optimizer = gossip.wrap(torch.optim.SGD([x], lr=1.0), gossip.ADPSGD(), graphs.path(2), transport=gossip.connect())
+    live = optimizer.live
+    live._heartbeat.interval = 0.02
+    x.grad = torch.full_like(x, -4.0 * rank)
+    optimizer.step()
+    edge = live.edges[1 - rank]
+    heard_at_start = edge.heard
+
+    def has_heard_heartbeats_without_an_answer():
+        nonlocal heard_at_start
+        if not edge.pending:
+            heard_at_start = edge.heard
+            live.exchange()
+        return edge.pending and edge.heard - heard_at_start > 50 * 8 * live.progress.header_length
+
+    if rank == 0:
+        until(has_heard_heartbeats_without_an_answer)
+        assert live.step_counts.tolist() == [1, 1]
+    dist.barrier()
+    report = optimizer.finish()
+    gossip.disconnect()
+    return report["lost"], x.mean().item()
+
+
+@emulated_only
+@pytest.mark.integration
+def test_heartbeats_go_on_while_the_stream_waits_in_a_collective(tmp_path):
+    assert values(launch_on_accelerator(wait_in_barrier, 2, tmp_path)) == [({}, 2.0)] * 2

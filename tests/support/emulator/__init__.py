@@ -1,8 +1,8 @@
 """An emulated accelerator "gpu" for machines without one.
 
 It computes with the CPU's kernels, refuses tensors of mixed devices as CUDA does, and counts kernels, host waits and copied
-bytes. It has no timing and no sparse tensors, and its streams only have names. Torch cannot unload a device, so `install`
-belongs in a process of its own.
+bytes. It has no timing and no sparse tensors, and a stream is busy only while it waits in a collective. Torch cannot unload a
+device, so `install` belongs in a process of its own.
 """
 
 import contextlib
@@ -53,7 +53,9 @@ def build() -> Path:
 
 def install(devices: int = 4, float64: bool = True) -> None:
     """Give this process the devices gpu:0, gpu:1, … and a backend with NCCL's rules."""
-    settings = Settings.in_dll(ctypes.CDLL(str(build())), "settings")
+    library = ctypes.CDLL(str(build()))
+    library.block_stream.argtypes = ctypes.c_int64, ctypes.c_bool
+    settings = Settings.in_dll(library, "settings")
     settings.devices = devices
     settings.float64 = float64
     torch.utils.rename_privateuse1_backend("gpu")
@@ -74,7 +76,7 @@ def install(devices: int = 4, float64: bool = True) -> None:
     )
     torch._register_device_module("gpu", module)
     operations.register()
-    nccl.register()
+    nccl.register(library.block_stream)
 
 
 @contextlib.contextmanager

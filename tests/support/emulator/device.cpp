@@ -9,6 +9,7 @@
 #include <torch/library.h>
 
 #include <atomic>
+#include <condition_variable>
 #include <mutex>
 #include <set>
 
@@ -80,6 +81,25 @@ Tensor alias(const Tensor& t, Device device) {
   return result;
 }
 
+// -- streams ---------------------------------------------------------------------------------------------------------
+
+// Each thread has a current stream. Its work is done at once, unless the stream waits in a collective.
+thread_local c10::StreamId current_stream = 0;
+constexpr c10::StreamId NO_STREAM = -1, ALL_STREAMS = -2;
+std::atomic<c10::StreamId> streams = 0;
+std::mutex blocked_mutex;
+auto& unblocked = *new std::condition_variable;
+auto& blocked = *new std::multiset<c10::StreamId>;
+
+bool is_blocked(c10::StreamId stream) { return stream == ALL_STREAMS ? !blocked.empty() : blocked.count(stream); }
+
+extern "C" void block_stream(int64_t stream, bool blocks) {
+  std::lock_guard lock(blocked_mutex);
+  if (blocks) blocked.insert(stream);
+  else blocked.erase(blocked.find(stream));
+  unblocked.notify_all();
+}
+
 // -- copies ----------------------------------------------------------------------------------------------------------
 
 // A non-blocking download arrives only when the host synchronises, so code that reads it too early gets stale numbers.
@@ -93,8 +113,12 @@ void finish_downloads() {
   for (auto& [from, to] : finished) to.copy_(from);
 }
 
-void host_waits() {
+void host_waits(c10::StreamId stream = current_stream) {
   counts.waits++;
+  {
+    std::unique_lock lock(blocked_mutex);
+    unblocked.wait(lock, [&] { return !is_blocked(stream); });
+  }
   finish_downloads();
 }
 
@@ -119,10 +143,7 @@ Tensor copy(const Tensor& from, const Tensor& to, bool non_blocking) {
   return to;
 }
 
-// -- the runtime: streams are only names, and each thread has a current one ------------------------------------------
-
-thread_local c10::StreamId current_stream = 0;
-std::atomic<c10::StreamId> streams = 0;
+// -- the runtime -----------------------------------------------------------------------------------------------------
 
 struct Guard : c10::impl::NoOpDeviceGuardImpl<GPU> {
   DeviceIndex deviceCount() const noexcept override { return settings.devices; }
@@ -154,15 +175,21 @@ struct Guard : c10::impl::NoOpDeviceGuardImpl<GPU> {
     current_stream = stream.id();
     return before;
   }
-  void record(void** event, const Stream&, const DeviceIndex, const c10::EventFlag) const override { *event = &counts; }
+  // An event holds the stream behind whose collective it was recorded, with an offset because null means no event.
+  void record(void** event, const Stream& stream, const DeviceIndex, const c10::EventFlag) const override {
+    std::lock_guard lock(blocked_mutex);
+    *event = reinterpret_cast<void*>(2 + (is_blocked(stream.id()) ? stream.id() : NO_STREAM));
+  }
+  static c10::StreamId stream_of(void* event) { return event ? reinterpret_cast<intptr_t>(event) - 2 : NO_STREAM; }
   void block(void*, const Stream&) const override {}
-  bool queryEvent(void*) const override {
+  bool queryEvent(void* event) const override {
+    if (std::lock_guard lock(blocked_mutex); is_blocked(stream_of(event))) return false;
     finish_downloads();
     return true;
   }
-  void synchronizeEvent(void*) const override { host_waits(); }
-  void synchronizeStream(const Stream&) const override { host_waits(); }
-  void synchronizeDevice(const DeviceIndex) const override { host_waits(); }
+  void synchronizeEvent(void* event) const override { host_waits(stream_of(event)); }
+  void synchronizeStream(const Stream& stream) const override { host_waits(stream.id()); }
+  void synchronizeDevice(const DeviceIndex) const override { host_waits(ALL_STREAMS); }
 };
 C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
 

@@ -5,11 +5,13 @@
 - The calls of a group run one after another. Messages have no tags, and both ends must give the same length.
 - A call must be awaited before another group is used, and helper threads make no calls.
 - Results are visible only after `wait`. A call whose peer is missing never completes, and to wait for it ends the process.
+- While a thread waits for a call, its stream is blocked: other threads that wait for that stream wait for the call.
 """
 
 import os
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import torch
@@ -33,6 +35,7 @@ def on_host(x):
 
 class Work(dist.Work):
     unawaited: list["Work"] = []
+    block_stream: Callable[[int, bool], None]
 
     def __init__(self, group, future, results) -> None:
         super().__init__()
@@ -45,7 +48,13 @@ class Work(dist.Work):
         return self.future.done() and self.future.exception() is None
 
     def wait(self, timeout=None) -> bool:
-        if (error := self.future.exception()) is not None:
+        stream = torch.accelerator.current_stream().stream_id
+        Work.block_stream(stream, True)
+        try:
+            error = self.future.exception()
+        finally:
+            Work.block_stream(stream, False)
+        if error is not None:
             print(f"NCCL's watchdog ends the process: {error}", file=sys.stderr, flush=True)
             os._exit(WATCHDOG_EXIT)
         if self in Work.unawaited:
@@ -90,7 +99,7 @@ class Communicator(dist.ProcessGroup):
     def broadcast(self, tensors, options):
         return self._call(tensors, [True], lambda copies: [self.gloo.broadcast(copies, options)])
 
-    def barrier(self, options):
+    def barrier(self, opts):
         return self.allreduce([torch.zeros(1, device="gpu")], dist.AllreduceOptions())
 
     def batch(self, operations):
@@ -133,7 +142,8 @@ class Communicator(dist.ProcessGroup):
         return Work(self, self.stream.submit(transfer), results)
 
 
-def register() -> None:
+def register(block_stream) -> None:
+    Work.block_stream = block_stream
     dist.Backend.register_backend(NAME, Communicator, devices=["gpu"])
     # Torch coalesces a batch only for backends that are written in C++.
     dist.batch_isend_irecv = lambda operations: operations[0].group.batch(operations)
