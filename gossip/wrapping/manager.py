@@ -41,6 +41,7 @@ from graphs import Schedule
 log = logging.getLogger("gossip")
 T = TypeVar("T")
 Forward = Callable[[Any], object]  # calls the model on one batch
+SMALLEST_PIECE, LARGEST_PIECE = 1 << 13, 1 << 23  # the numbers that `measure_distance` averages at once
 
 
 class RunFacts(NamedTuple):
@@ -340,9 +341,19 @@ class Manager(ABC):
 
         It is computed in float64, because in float32 the mean of equal rows may differ from them.
         """
-        x = as_double(x)
-        mean = self.average_over_model(x.clone(), "consensus_distance: average")
-        distance = float(self.average_over_model((x - mean).square().sum(), "consensus_distance: sum"))
+        # Two copies of a piece in float64 take four times its memory, so an eighth of x needs half as much as x.
+        width = min(LARGEST_PIECE, max(SMALLEST_PIECE, -(-x.numel() // 8)))
+
+        def measure_piece(piece: Tensor, transport: Transport) -> Tensor:
+            piece = as_double(piece)
+            mean = self.average_over_model(piece.clone(), "consensus_distance: average", transport)
+            return mean.sub_(piece).square_().sum()
+
+        def measure(transport: Transport) -> float:
+            squares = torch.stack([measure_piece(piece, transport) for piece in x.detach().split(width, -1)])
+            return float(self.average_over_model(squares.sum(), "consensus_distance: sum", transport))
+
+        distance = self.run_collective(measure) or 0.0
         self.compare_workers()
         return distance
 

@@ -158,9 +158,15 @@ class Channel:
     def start_collective(self, name: str, *buffers: list[Any]) -> dist.Work:
         """Start a collective of gloo, and return its handle."""
         work = getattr(self.group, name)(*buffers)
-        running = [earlier for earlier in self._collectives if not earlier.is_completed()]
+        running = [earlier for earlier in self._collectives.copy() if not earlier.is_completed()]
         self._collectives = [*running, work]
         return work
+
+    def _wait_for_collective(self, work: dist.Work, peers: Collection[int]) -> None:
+        """Wait for a collective of `start_collective`, and drop its handle, which would keep its buffers alive."""
+        self.wait([work], [peers], 0)  # gloo applies the timeout to each message, so the collective as a whole gets none
+        with contextlib.suppress(ValueError):
+            self._collectives.remove(work)
 
     def _find_failure(self, peers: Collection[int]) -> str:
         """Return why the connection to one of `peers` has ended, or an empty string if none has."""
@@ -186,7 +192,7 @@ class Channel:
         if abort or self.lazy:
             self.abort_connections()
         # Freeing the group blocks until its collectives have ended, so await them here, where a lost peer ends the wait.
-        for work in self._collectives:
+        for work in self._collectives.copy():
             if not work.is_completed():
                 with contextlib.suppress(RuntimeError):
                     self.wait([work], [()], 0)

@@ -537,8 +537,7 @@ class Transport:
             self._connections.connect(channel, peer)
         gloo_channel = self._connections.channels[channel]
         work = gloo_channel.start_collective(collective, *buffers)
-        # gloo applies the timeout to each message, so the collective as a whole gets none.
-        return partial(gloo_channel.wait, [work], [peers], 0)
+        return partial(gloo_channel._wait_for_collective, work, peers)
 
     def _agree_on_nccl(self, x: Tensor, channel: int) -> Nccl | None:
         """Return the NCCL backend if all ranks agree to use it for a collective on x, and otherwise None.
