@@ -1,7 +1,6 @@
 """`experiments.run`: trains a custom model on custom data from Python, and records the run as `gossip-sgd train` does."""
 
 import dataclasses
-import logging
 import re
 import shutil
 import tempfile
@@ -27,11 +26,13 @@ from experiments.data.protocols import report_of
 from experiments.data.supervised import intake
 from experiments.data.supervised.sources import Collate, Tensors
 from experiments.data.tasks import own
+from experiments.jobs.job import _print_note
 from experiments.jobs.job import run as run_job
 from experiments.jobs.notes import TuneAdvice
 from experiments.record import records, tracking
+from experiments.record._catching import listen
 from experiments.record.described import describe_object, hash_tensors
-from experiments.record.notes import Note, NoteLog
+from experiments.record.notes import NoteLog
 from experiments.record.settings import format_override
 from experiments.result import Result
 from experiments.run_config import RunConfig
@@ -53,6 +54,7 @@ class _DefaultRounds(int):
 
 
 @_unwrap_hydra_errors()
+@listen()  # the record also keeps the warnings that precede the job, such as those on the data
 def run(
     model: Any,
     train: Any = None,
@@ -288,10 +290,6 @@ def _train_and_record(
     else:
         run_folder = Path(folder).expanduser() / timestamp
 
-    def show(note: Note) -> None:
-        if note.level != "warning" or logging.getLogger().handlers:  # without handlers, logging prints warnings itself
-            print(note)
-
     threads = torch.get_num_threads()
     try:
         with tracking.forget_failures():
@@ -300,7 +298,7 @@ def _train_and_record(
                 run_folder,
                 keep=1,
                 setup=setup,
-                notes=NoteLog(show),
+                notes=NoteLog(_print_note),
                 given=given,
                 tune_advice=advice,
                 choices=choices,

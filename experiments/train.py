@@ -12,6 +12,8 @@ import os
 import shlex
 import sys
 import traceback
+from collections.abc import Sequence
+from functools import partial, update_wrapper
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +22,7 @@ from omegaconf import DictConfig
 
 from experiments.config import command_line, hydra_support, restarts
 from experiments.config.schema import CONF
+from experiments.record._catching import Caught, listen
 from experiments.record.settings import format_override
 from experiments.run_config import RunConfig
 from experiments.runners.outcome import under_torchrun
@@ -35,10 +38,10 @@ def run(config: RunConfig, folder: Path, *more: Any, **options: Any) -> Any:
     return job.run(config, folder, *more, **options)
 
 
-def _main(cfg: DictConfig) -> float | None:
+def _main(cfg: DictConfig, earlier: Sequence[Caught] = ()) -> float | None:
     from experiments.jobs import job
 
-    return job.main(cfg, CONF)
+    return job.main(cfg, CONF, earlier=earlier)
 
 
 def _is_own_process() -> bool:
@@ -54,6 +57,13 @@ def _is_own_process() -> bool:
 def cli() -> None:
     """Run `gossip-sgd train` with the arguments in `sys.argv`."""
     command_line.prepare_console()
+    rank = os.environ["RANK"] if under_torchrun() else "0"
+    with listen(prints=rank == "0") as listener:
+        _run_command(listener.caught)
+
+
+def _run_command(printed: list[Caught]) -> None:
+    """Run the command. `printed` grows by each warning that is given outside of a job, such as one on a config file."""
     arguments = [*command_line.name_recipe_file(sys.argv[1:]), *command_line.make_config_path_absolute(sys.argv[1:])]
     sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(arguments, CONF))
     processes = contextlib.ExitStack()
@@ -61,10 +71,12 @@ def cli() -> None:
         from experiments.config import sweep, swept_options
 
         sweep.Sweep.processes = processes if _is_own_process() else None
+        sweep.Sweep._printed = printed
         sys.argv[1:] = swept_options.mark_swept_options(sys.argv[1:], CONF)
     rank = os.environ["RANK"] if under_torchrun() else "0"
     if rank == "0":
         command_line.handle_signals()
+    main = update_wrapper(partial(_main, earlier=printed), _main)  # a launcher sends the warnings along with it
     try:
         with (
             command_line._tolerate_closed_pipe(sys.argv[1:]),
@@ -73,13 +85,13 @@ def cli() -> None:
             hydra_support.use_own_parser(),
             processes,
         ):
-            hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(_main)()
+            hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(main)()
     except KeyboardInterrupt as interrupt:
         from experiments.config import sweep
 
         exit_code = command_line.find_exit_code(interrupt)
         if sweep.Sweep.folder is not None:
-            print(f"\n{sweep.summarize_sweep(sweep.Sweep.folder)}", flush=True)
+            print(f"\n{sweep.summarize_sweep(sweep.Sweep.folder, printed=printed)}", flush=True)
             option = shlex.quote(format_override("hydra.sweep.dir", str(sweep.Sweep.folder)))
             print(f"interrupted: the same command with {option} continues the sweep", file=sys.stderr, flush=True)
         elif rank == "0":

@@ -39,7 +39,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from experiments.config import command_line, own_code
 from experiments.config.schema import CONF
-from experiments.record import tracking, writing
+from experiments.record import records, tracking, writing
 from experiments.record.user_code import find_user_code
 from experiments.runners import pool
 from experiments.runners.admission import Load
@@ -174,6 +174,8 @@ class PoolLauncher(BasicLauncher):
         config = pickle.loads(job.config)
         if isinstance(result, pool.Death):
             status = {"status": "failed", "reason": f"its process has died. {result}", "overrides": job.overrides}
+            with contextlib.suppress(OSError, ValueError):  # it may have died before it wrote a record
+                status["notes"] = [note._asdict() for note in records.read(job.folder).notes]
             with contextlib.suppress(OSError):  # the summary then counts the job as unfinished
                 writing.write_status(job.folder, status)
             result = JobReturn(overrides=job.overrides, status=JobStatus.COMPLETED)  # like every job that has failed

@@ -21,6 +21,7 @@ from tqdm import tqdm
 from experiments.config import command_line, extending, former_defaults, grids, own_files, schema, secret, varied
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
+from experiments.record._catching import Caught
 from experiments.record.columns import Columns
 from experiments.record.corrections import REVISION, describe_corrections, find_corrections
 from experiments.record.data_traits import read_traits
@@ -29,7 +30,7 @@ from experiments.record.effective import uses_graph, with_own_mixing
 from experiments.record.files import printable, write_atomically
 from experiments.record.identity import compute_identity, read_origin
 from experiments.record.latest import link_latest
-from experiments.record.notes import JobNotes, merge_notes
+from experiments.record.notes import JobNotes, Note, merge_notes
 from experiments.record.records import SWEEP, read_sweep_definition
 from experiments.record.settings import encode
 from experiments.record.upgrade import is_walk
@@ -41,11 +42,13 @@ class Sweep(Callback):
 
     folder: ClassVar[Path | None] = None  # the folder of the running sweep
     processes: ClassVar[contextlib.ExitStack | None] = None  # ends the pool with the command; None forbids a pool
+    _printed: ClassVar[Sequence[Caught]] = ()  # the warnings that the command has printed outside of its jobs
 
     def __init__(self) -> None:
         self.bar: tqdm | None = None
         self.ended: list[progress.Progress] = []
         self.reported: set[str] = set()
+        self._warnings: set[str] = set()
         self.lock = contextlib.ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -133,12 +136,18 @@ class Sweep(Callback):
             ListSweeper.run_next(extending.overrides_of_jobs(order, loader))
 
     def on_job_end(self, config: DictConfig, job_return: Any, **kwargs: Any) -> None:
-        """Advance the bar, and show the failures and the best run so far."""
+        """Advance the bar, and show the failures, the number of warnings and the best run so far."""
         if self.bar is not None:
             self.ended.append(progress.read(Path(config.hydra.runtime.output_dir)))
-            self._report_files(_read_job(Path(config.hydra.runtime.output_dir)))
+            run = _read_job(Path(config.hydra.runtime.output_dir))
+            self._report_files(run)
+            self._warnings |= {note.text for note in _list_unprinted(run, self._printed) if note.level == "warning"}
+            parts = [
+                f"{len(self._warnings)} warning(s)" if self._warnings else "",
+                progress.summarize_progress(self.ended),
+            ]
             self.bar.update()
-            self.bar.set_postfix_str(printable(progress.summarize_progress(self.ended)))
+            self.bar.set_postfix_str(printable(", ".join(filter(None, parts))))
 
     def _report_files(self, run: records.Run) -> None:
         """Print a job's report on its input files, unless another job has printed the same text."""
@@ -158,7 +167,7 @@ class Sweep(Callback):
         self.lock.close()
         for run in runs:  # also those of other processes
             self._report_files(run)
-        print(summarize_sweep(folder), flush=True)
+        print(summarize_sweep(folder, printed=self._printed), flush=True)
         ended = [run.status["status"] in records.RESULTS for run in runs]
         if not all(ended) or len(ended) < (read_sweep_definition(folder).get("jobs") or 0):
             sys.exit(1)
@@ -388,8 +397,11 @@ def _read_job(job: Path) -> records.Run:
         )
 
 
-def summarize_sweep(folder: Path) -> str:
-    """Summarize a sweep: what its jobs share, their notes, why any of them is not done, and the number of runs by status."""
+def summarize_sweep(folder: Path, *, printed: Sequence[Caught] = ()) -> str:
+    """Summarize a sweep: what its jobs share, their notes, why any of them is not done, and the number of runs by status.
+
+    The `printed` warnings are left out.
+    """
     counts: dict[str, int] = {}
     runs = read_jobs(folder)
     lines = []
@@ -401,7 +413,7 @@ def summarize_sweep(folder: Path) -> str:
             reason = run.reason or f"round {run.status['done']} of {run.status['planned']}"
             lines.append(printable(f"{status:>12}  {name}: {reason}"))
     try:
-        lines[:0] = _describe_jobs(read_sweep_definition(folder), runs)
+        lines[:0] = _describe_jobs(read_sweep_definition(folder), runs, printed)
         missing = (read_sweep_definition(folder).get("jobs") or 0) - len(runs)
     except ValueError as error:
         lines.append(printable(error))
@@ -412,19 +424,26 @@ def summarize_sweep(folder: Path) -> str:
     return "\n".join([*lines, f"sweep: {total}; records: {printable(folder)}"])
 
 
-def _describe_jobs(definition: dict[str, Any], runs: list[records.Run]) -> list[str]:
-    """Return a line on what the jobs that have begun share, and each of their notes once."""
+def _describe_jobs(definition: dict[str, Any], runs: list[records.Run], printed: Sequence[Caught]) -> list[str]:
+    """Return a line on what the jobs that have begun share, and each note once."""
     facts = []
     jobs = []
     for run in runs:
+        overrides = varied.find_varied(definition, run.status.get("overrides", ()))
+        notes = _list_unprinted(run, printed)
         if all(isinstance(run.config.get(group), dict) for group in schema.REQUIRED_GROUPS):
             config = with_own_mixing(run.config, run.header)
             facts.append(list_facts(config, run.fields["gamma"]))
-            jobs.append(
-                JobNotes(varied.find_varied(definition, run.status.get("overrides", ())), run.notes, uses_graph(config))
-            )
+            jobs.append(JobNotes(overrides, notes, uses_graph(config)))
+        elif notes:  # it failed before training
+            jobs.append(JobNotes(overrides, notes, uses_graph=False))
     lines = [f"all jobs: {shared}"] if (shared := format_shared(facts)) else []
     return [*lines, *map(str, merge_notes(jobs))]
+
+
+def _list_unprinted(run: records.Run, printed: Sequence[Caught]) -> list[Note]:
+    known = {warning.to_note() for warning in printed}
+    return [note for note in run.notes if note not in known]
 
 
 def find_varied_overrides(folder: Path, overrides: list[str]) -> list[str]:

@@ -24,14 +24,16 @@ from experiments.config.command_line import format_error
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
 from experiments.jobs import live_job
+from experiments.jobs._other_ranks import Outbox
 from experiments.jobs.notes import TuneAdvice, find_notes, find_option_notes
 from experiments.jobs.recording import run_with_record
 from experiments.record import lock, records, writing
+from experiments.record._catching import Caught, forget_shown_warnings, keep_warnings, print_unless_logging_does
 from experiments.record.data_files import watch_data_folders
 from experiments.record.description import format_shared, list_facts
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
-from experiments.record.notes import NoteLog
+from experiments.record.notes import REPORTED, Note, NoteLog
 from experiments.run_config import RunConfig
 from experiments.runners import launch, pool, preemption
 from experiments.runners._failure import Failure, find_divergence
@@ -46,13 +48,25 @@ log = logging.getLogger(__name__)
 DIVERGED = 3  # the exit code of a run that has diverged
 
 
+def _say_nothing(text: object) -> None:
+    pass
+
+
+def _print_note(note: Note, say: Callable[[str], object] = print) -> None:
+    """Show a note of a run from Python. A warning goes to the standard error stream, unless logging has printed it."""
+    if note.level == "warning":
+        print_unless_logging_does(logging.getLogger(NoteLog.__module__), note.text)
+    else:
+        say(str(note))
+
+
 @pool.start_method()  # tqdm's lock would otherwise fix multiprocessing's default start method
 def run(
     config: RunConfig,
     folder: Path,
     keep: bool | int = False,
     progress: str = "",
-    say: Callable[[str], object] = lambda text: None,
+    say: Callable[[str], object] = _say_nothing,
     setup: Setup | None = None,
     objects: dict[str, Any] | None = None,
     *,
@@ -69,7 +83,8 @@ def run(
         say: is called with a description of the run and the task's report before the run, and with a summary after it.
         setup: the config's components if they are already built, for launch=here.
         objects: individual components that are already built. See `build`.
-        notes: collects the run's notes. By default they go to `say`.
+        notes: collects the run's notes. By default, those on settings and results go to `say`. Warnings that are logged or
+            raised in any of the run's processes become notes too, and are printed to the standard error stream.
         given: the options that the user has set, or their keys, if these are not just `overrides`.
         tune_advice: for the note on a recipe, if `given` does not describe the run.
         options: the `choices`, `overrides` and `varied` of `experiments.jobs.recording.run_with_record`.
@@ -82,6 +97,37 @@ def run(
         ValueError: the config is invalid.
         OSError: the record cannot be written.
     """
+    outbox = Outbox()
+    if _find_rank() != 0:  # rank 0 says the same
+        say = _say_nothing
+        notes = NoteLog(_say_nothing)
+    elif notes is None:
+        notes = NoteLog(partial(_print_note, say=say) if say is _say_nothing else lambda note: say(str(note)))
+    if given is None:
+        given = options.get("overrides") or ()
+    with keep_warnings(notes) if _find_rank() == 0 else outbox.collect():
+        return _run(config, folder, keep, progress, say, setup, objects, notes, outbox, given, tune_advice, options)
+
+
+def _find_rank() -> int:
+    return int(os.environ["RANK"]) if launch.under_torchrun() else 0
+
+
+def _run(
+    config: RunConfig,
+    folder: Path,
+    keep: bool | int,
+    progress: str,
+    say: Callable[[str], object],
+    setup: Setup | None,
+    objects: dict[str, Any] | None,
+    notes: NoteLog,
+    outbox: Outbox,
+    given: Sequence[str],
+    tune_advice: TuneAdvice | None,
+    options: dict[str, Any],
+) -> torch.Tensor | None:
+    """Do the work of `run`, while its warnings are caught."""
     schema.check_config(config)
     processes = launch.count_processes(config)
     threads = launch.count_threads(config, processes)
@@ -90,10 +136,7 @@ def run(
     if setup is None:
         config = resuming.keep_former_defaults(config, options.get("overrides", ()))
         setup = build(config, objects)
-    if given is None:
-        given = options.get("overrides") or ()
-    notes = notes or NoteLog(lambda note: say(str(note)))
-    if not launch.under_torchrun() or os.environ["RANK"] == "0":
+    if _find_rank() == 0:
         description = format_shared([list_facts(config, setup.algorithm.get_gamma())])
         log.info("%s", description)
         say(description)
@@ -104,11 +147,11 @@ def run(
         devices = None if launch.under_torchrun() else devices_of(config["device"], processes)
         _announce_backend(backend_for(config, setup, devices), config, say)
         with watch_data_folders(config):
-            live_job.run(config, setup, folder, threads, prepare)
+            live_job.run(config, setup, folder, threads, prepare, outbox=outbox)
         return None
     config, _, write = prepare()
     if launch.under_torchrun():
-        return _run_under_torchrun(config, folder, keep, write, backend_for(config, setup), say)
+        return _run_under_torchrun(config, folder, keep, write, backend_for(config, setup), say, outbox)
     restarts.remember_folder(folder.resolve())
     if config["launch"]["kind"] == "here":
         return write(lambda emit: train(config, setup, emit, folder=folder, keep=keep))
@@ -165,6 +208,7 @@ def _run_under_torchrun(
     write: Callable[[Callable[[Emit], Any]], Any],
     backend: Backend,
     say: Callable[[str], object],
+    outbox: Outbox,
 ) -> torch.Tensor | None:
     """Train this rank's workers in a run that torchrun has started. Rank 0 writes the record."""
     try:
@@ -184,7 +228,9 @@ def _run_under_torchrun(
     def train_with_sigterm(emit: Emit) -> torch.Tensor | None:
         try:
             deferral.close()
-            return run_rank(rank, transport, emit, config, str(folder), keep)
+            trajectory = run_rank(rank, transport, emit, config, str(folder), keep)
+            outbox.deliver(transport)
+            return trajectory
         except BaseException:
             deferral.enter_context(preemption.deferred(True))
             raise
@@ -211,6 +257,7 @@ def _run_under_torchrun(
 
     try:
         restarts.remember_folder(transport.gather(str(folder.resolve()), "share the folder of the run")[0])
+        outbox.deliver(transport)
         with deferral:
             deferral.enter_context(preemption.deferred(True))
             result = write(train_and_share_failure) if rank == 0 else train_and_share_failure(lambda entry: None)
@@ -268,15 +315,16 @@ def _is_gamma_unstable(setup: Setup) -> bool:
         return False
 
 
-def main(cfg: DictConfig, conf: Path) -> float | None:
+def main(cfg: DictConfig, conf: Path, *, earlier: Sequence[Caught] = ()) -> float | None:
     """Run one job of the command, whose config files are in `conf`. In a sweep, return the job's `objective`.
 
-    The job's folder is locked first. The command exits with an error if the folder holds another run.
+    The job's folder is locked first. The command exits with an error if the folder holds another run. `earlier` are
+    the warnings that the command has printed so far, which the record keeps too.
     """
     hydra_config: Any = HydraConfig.get()
     folder = Path(hydra_config.runtime.output_dir)
     in_sweep = hydra_config.mode == RunMode.MULTIRUN
-    rank = int(os.environ["RANK"]) if launch.under_torchrun() else 0
+    rank = _find_rank()
     if hydra_config.job.chdir:
         os.chdir(hydra_config.runtime.cwd)  # paths are relative to the command's folder; output goes to `folder`
     exit_code = 0
@@ -289,15 +337,20 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
                     writing.refuse_former(folder)
             except (ValueError, OSError) as error:
                 sys.exit(f"error: {format_error(error)}")
+        notes = NoteLog(
+            _say_nothing if in_sweep else partial(print, flush=True)
+        )  # a sweep prints them from the records
         try:
-            exit_code = _run_job(cfg, conf, folder, in_sweep, rank)
+            forget_shown_warnings()
+            with keep_warnings(notes, prints=rank == 0 and not in_sweep, earlier=earlier):
+                exit_code = _run_job(cfg, conf, folder, in_sweep, rank, notes)
         except KeyboardInterrupt as stop:
             stop.add_note(resuming.advise_resume(folder))
             raise
         except Exception as error:
             if rank == 0:
-                log.error("%s", traceback.format_exc())
-                _record_failure(folder, cfg, sweep.to_unresolved(hydra_config.overrides.task), error)
+                log.error("%s", traceback.format_exc(), extra=REPORTED)
+                _record_failure(folder, cfg, sweep.to_unresolved(hydra_config.overrides.task), error, notes.notes)
             elif not isinstance(error, launch.WorkerError):  # tell rank 0, which records it and may wait for this rank
                 with contextlib.suppress(RuntimeError):
                     report_ready(f"rank {rank} failed:\n{traceback.format_exc()}", 5.0)
@@ -343,7 +396,7 @@ def objective(folder: Path) -> float | None:
     return -math.inf if higher_is_better(metric) else math.inf
 
 
-def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: int) -> int:
+def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: int, notes: NoteLog) -> int:
     """Run the job, unless its sweep has the result already, and return the exit code."""
     hydra_config: Any = HydraConfig.get()
     removed_options = schema.remove_foreign_options(cfg, conf) if in_sweep else []
@@ -376,7 +429,6 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
         unused.warn_of_removed(removed_options, overrides, varied, choices)
     output: dict[str, Any] = {"progress": " ".join(overrides)} if in_sweep else {"say": partial(print, flush=True)}
     if in_sweep:
-        output["notes"] = notes = NoteLog(lambda note: None)  # the sweep prints them from the records
         notes.add(*find_option_notes(config, overrides))
     with contextlib.ExitStack() as stack:
         if in_sweep and config.get("device", "cpu") != "cpu":
@@ -386,13 +438,25 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
                     config["device"], launch.count_processes(config), Path(hydra_config.sweep.dir), hydra_config.job.num
                 )
             )
-        run(config, folder, objects=objects, **output, choices=choices, overrides=overrides, varied=varied, given=given)
+        run(
+            config,
+            folder,
+            objects=objects,
+            **output,
+            notes=notes,
+            choices=choices,
+            overrides=overrides,
+            varied=varied,
+            given=given,
+        )
     if rank != 0 or in_sweep or "WANDB_SWEEP_ID" in os.environ:  # W&B agents stop after repeated failures
         return 0
     return DIVERGED if records.read(folder).diverged else 0
 
 
-def _record_failure(folder: Path, cfg: DictConfig, overrides: list[str], error: Exception) -> None:
+def _record_failure(
+    folder: Path, cfg: DictConfig, overrides: list[str], error: Exception, notes: Sequence[Note] = ()
+) -> None:
     """Write a run.json with the error of a job that failed before training. Do nothing if the folder already has a record."""
     if (folder / records.METRICS).exists():
         return
@@ -405,4 +469,7 @@ def _record_failure(folder: Path, cfg: DictConfig, overrides: list[str], error: 
         planned = sweep.to_unresolved(cfg).get("rounds")
         if not isinstance(planned, int):  # an interpolation, which may be what has failed
             planned = None
-        writing.write_status(folder, {"status": status, "reason": reason, "planned": planned, "overrides": overrides})
+        fields: dict[str, Any] = {"status": status, "reason": reason, "planned": planned, "overrides": overrides}
+        if notes:
+            fields["notes"] = [note._asdict() for note in notes]
+        writing.write_status(folder, fields)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import gossip
 from experiments.config import restarts
 from experiments.config.command_line import format_error
+from experiments.jobs._other_ranks import Outbox
 from experiments.run_config import RunConfig
 from experiments.runners import launch, live, preemption
 from experiments.runners._failure import find_divergence
@@ -44,8 +45,19 @@ class PreparedRecord(NamedTuple):
     write: Callable[[Callable[[Emit], Any]], Any]
 
 
-def run(config: RunConfig, setup: Setup, folder: Path, threads: int, prepare: Callable[[], PreparedRecord]) -> None:
-    """Do this process's part of a live run. Only the coordinator calls `prepare`, as only it needs the run's files."""
+def run(
+    config: RunConfig,
+    setup: Setup,
+    folder: Path,
+    threads: int,
+    prepare: Callable[[], PreparedRecord],
+    *,
+    outbox: Outbox | None = None,
+) -> None:
+    """Do this process's part of a live run. Only the coordinator calls `prepare`, as only it needs the run's files.
+
+    `outbox` has the warnings of a rank of torchrun.
+    """
     if not under_torchrun():
         record = prepare()
         restarts.remember_folder(folder.resolve())
@@ -58,7 +70,7 @@ def run(config: RunConfig, setup: Setup, folder: Path, threads: int, prepare: Ca
         failure, coordinator_address, store_port = _broadcast_and_disconnect(transport, None)
         if failure:
             raise WorkerError(failure)
-        _run_torchrun_worker(config, setup, rank, Address(*coordinator_address), store_port)
+        _run_torchrun_worker(config, setup, rank, Address(*coordinator_address), store_port, outbox or Outbox())
         return
     with contextlib.ExitStack() as stack:
         try:
@@ -191,12 +203,15 @@ def _run_child_worker(
             live.train_worker(config, setup, rank, uplink, store)
 
 
-def _run_torchrun_worker(config: RunConfig, setup: Setup, rank: int, coordinator: Address, store_port: int) -> None:
+def _run_torchrun_worker(
+    config: RunConfig, setup: Setup, rank: int, coordinator: Address, store_port: int, outbox: Outbox
+) -> None:
     """Train one worker in a process of torchrun. Return only once the record is closed, see `_open_coordinator`."""
     with (
         preemption.deferred(bool(config["checkpoint_every"])),
         contextlib.closing(Uplink(coordinator, rank, 0, config["launch"]["timeout"])) as uplink,
     ):
+        outbox.send_with(uplink._send_warning)
         try:
             store = ReconnectingStore(coordinator.host, store_port, config["launch"]["timeout"])
             live.train_worker(config, setup, rank, uplink, store)

@@ -1,7 +1,10 @@
-"""Finds the notes of a run: on settings that it ignores or inherits, and on its result."""
+"""Finds the notes of a run: on settings that it ignores or inherits, and on its result.
 
-import contextlib
-import logging
+A recipe gets a note if it was never tuned, or if its learning rate or γ was tuned for another task, model, method, optimizer or
+compressor, or its γ for another graph. The note ends with a `tune` command. After `experiments.run`, that command reads the model
+and the data from a file that the user writes, and there is none if the task, graph, partition or optimizer was an object.
+"""
+
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -16,16 +19,14 @@ from experiments.data.protocols import CanHoldOut, HasTestLabels, model_of, supp
 from experiments.record import tuned
 from experiments.record.description import name_task
 from experiments.record.effective import class_of
-from experiments.record.notes import NO_GRAPH, NO_OPTION, Note, NoteLog
+from experiments.record.notes import NO_GRAPH, NO_OPTION, Note
 from experiments.record.settings import flatten_config
 from experiments.run_config import RunConfig
 from experiments.runners.interval import count_steps
 from experiments.runners.setup import Setup
 from gossip.run.budget import Budget
 from gossip.run.used_mixing import describe_unused_mixing
-from gossip.step_size import lag
 
-log = logging.getLogger(__name__)
 FEDAVG_NOTE = (
     "recipe=fedavg is D-PSGD among sampled workers. They start from their own models, and the other workers keep training. "
     "FedAvg as published is algorithm=fedavg algorithm.count=K"
@@ -108,26 +109,6 @@ def find_option_notes(config: Mapping[str, Any], overrides: Sequence[str]) -> It
             yield Note(f"{path}=… has no effect, as the chosen {group} has no such option", NO_OPTION)
 
 
-@contextlib.contextmanager
-def keep_lag_warnings(notes: NoteLog, in_sweep: bool) -> Iterator[None]:
-    """Keep the warnings of `LagWatch` as notes. In a sweep, which prints its notes at the end, they go only to the job's log."""
-    summaries: list[str] = []  # stored at the end, as a live run reports them in another thread
-
-    def collect(record: logging.LogRecord) -> bool:
-        summaries.append(getattr(record, "summary", record.getMessage()))
-        if in_sweep:
-            log.warning("%s", record.getMessage())
-        return not in_sweep
-
-    lag.log.addFilter(collect)  # a handler would silence the warning for callers who have not set up logging
-    try:
-        yield
-    finally:
-        lag.log.removeFilter(collect)
-        for summary in summaries:
-            notes.keep(Note(summary, level="warning"))
-
-
 def make_budget_note(config: RunConfig, last: Mapping[str, Any]) -> Note:
     """Return the note of a run that has missed its budget. It omits the amount spent, so that a sweep prints it once."""
     budget = Budget.parse(str(config["budget"]))
@@ -140,7 +121,7 @@ def find_result_notes(
 ) -> Iterator[Note]:
     """Yield a warning if the `last` evaluation shows no exchange, or a full-length run hardly beats a constant prediction.
 
-    `chance` is the accuracy of that prediction, if the evaluation has found it.
+    `chance` is the accuracy of that prediction, if the evaluation has found it. Personalized models are not checked.
     """
     if (config["clock"] or {}).get("interval") and config["n"] > 1 and last.get("round") and not last.get("bits"):
         yield Note("the run ended before its first exchange. Lower clock.interval, or train longer", level="warning")

@@ -17,14 +17,14 @@ from experiments.config.resumed_data import digest_data
 from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.data.protocols import HasPartition, report_of, supports
-from experiments.jobs.notes import find_graph_notes, find_result_notes, keep_lag_warnings, make_budget_note
+from experiments.jobs.notes import find_graph_notes, find_result_notes, make_budget_note
 from experiments.jobs.rate import describe_job_mixing
 from experiments.record import records, spending, tracking, writing
 from experiments.record.data_traits import get_traits
 from experiments.record.divergence import Divergence
 from experiments.record.effective import with_own_mixing
 from experiments.record.latest import link_latest
-from experiments.record.notes import NoteLog
+from experiments.record.notes import CAUGHT, Note, NoteLog
 from experiments.record.own_mixing import MixingHeader
 from experiments.record.summary import format_summary
 from experiments.record.workers import Evaluation
@@ -59,6 +59,7 @@ def run_with_record(
 
     Args:
         run: the training function. It passes evaluations and events, {"event": sentence, "lost": workers}, to `emit`.
+            An event may have a "warning" for the notes.
         begun: the evaluations of the run that is resumed.
         say: prints the task's report before the run and a summary after it.
         notes: the run's notes so far. They are stored in the record, as are those that are added during the run.
@@ -91,6 +92,7 @@ def run_with_record(
     mixing_header = MixingHeader(header)
     if resumed is not None and begun:
         mixing_header.resume(records.read_header(Path(resumed)), begun)
+        _keep_former_warnings(Path(resumed), notes)
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars
     # The tracker opens once the folder is locked, and closes last: the record and the summary never wait for its server.
     with contextlib.ExitStack() as tracker_stack:
@@ -105,9 +107,9 @@ def run_with_record(
             )
             link_latest(folder)  # not before: resume=runs/latest means the run before this one
             with tqdm(total=planned, desc=progress or "rounds", unit="round", leave=not progress, disable=quiet) as bar:
-                reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(config, setup), mixing_header)
-                with keep_lag_warnings(notes, in_sweep=bool(progress)):
-                    result = _run_training(run, reporter, begun)
+                reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(config, setup), mixing_header, notes)
+                result = _run_training(run, reporter, begun)
+            notes._flush()
             notes.add(*find_graph_notes(with_own_mixing(config, mixing_header.current), given))
             if reporter.divergence is None:
                 notes.add(*find_result_notes(config, setup, writer.last, reporter.chance))
@@ -115,6 +117,14 @@ def run_with_record(
         say(_summarize_run(writer.last, folder))
         tracker.finish(failed=reporter.divergence is not None)  # only this state keeps a run out of W&B's averages
     return result
+
+
+def _keep_former_warnings(resumed: Path, notes: NoteLog) -> None:
+    """Keep the warnings of the resumed run, whose evaluations the record takes over. The other notes are found anew."""
+    with contextlib.suppress(OSError, ValueError):  # a damaged status does not prevent resuming
+        for note in records.read(resumed).notes:
+            if note.kind == CAUGHT:
+                notes.keep(note)
 
 
 def _run_training(run: Callable[["_Reporter"], Any], reporter: "_Reporter", begun: list[dict[str, Any]]) -> Any:
@@ -137,7 +147,7 @@ def _run_training(run: Callable[["_Reporter"], Any], reporter: "_Reporter", begu
 def _set_status(reporter: "_Reporter", config: RunConfig, notes: NoteLog) -> None:
     """Record a divergence and any events in the run's status."""
     if reporter.divergence is None and (miss := spending.describe_miss(config, reporter.writer.last)):
-        log.warning("warning: %s", miss)
+        log.info("%s", miss)
         reporter.events.append(f"warning: {miss}")
         notes.keep(make_budget_note(config, reporter.writer.last))
     events = "; ".join(reporter.events)
@@ -161,7 +171,9 @@ class _Reporter:
         bar: tqdm,
         rate: Callable[[float], float] | None,
         mixing_header: MixingHeader,
+        notes: NoteLog,
     ):
+        self.notes = notes
         self.mixing_header = mixing_header
         self.writer = writer
         self.tracker = tracker
@@ -173,11 +185,14 @@ class _Reporter:
         self.chance: float | None = None  # that of the last evaluation
 
     def __call__(self, evaluation: dict[str, Any]) -> None:
+        self.notes._flush()
         if "event" in evaluation:
             if evaluation["event"] in self.events:  # every survivor reports a failure, as any of them may die next
                 return
             self.events.append(evaluation["event"])
             log.info("%s", evaluation["event"])
+            if "warning" in evaluation:  # the summary prints the event
+                self.notes.keep(Note(evaluation["warning"], CAUGHT, "warning"))
             return
         has_trained = isinstance(evaluation, Evaluation) and evaluation["round"] > 0
         report_stage(Stage.TRAINING if has_trained else Stage.BEGUN)

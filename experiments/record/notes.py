@@ -1,11 +1,13 @@
 """Notes: what a user should know about a run's settings or result.
 
 A run adds each note to its `NoteLog`, which shows, logs and records it. A sweep reads the notes from the records
-of its jobs, wherever these ran, and prints each once (`merge_notes`). `experiments.jobs.notes` finds most of them.
+of its jobs, wherever these ran, and prints each once (`merge_notes`). `experiments.jobs.notes` finds the notes on
+settings and results, and `experiments.record._catching` makes a note of every warning that is logged or raised.
 """
 
 import logging
 import shlex
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -15,6 +17,10 @@ from experiments.record.files import printable
 log = logging.getLogger(__name__)
 NO_GRAPH = "no_graph"  # the kind of the note that a method ignores the chosen graph
 NO_OPTION = "no_option"  # the kind of the note that a job lacks an option which its sweep adds
+CAUGHT = "caught"  # the kind of a warning that was logged or raised
+REPORTED = {
+    "is_reported": True
+}  # the `extra` of a log record that must not become a note, as the job reports it itself
 _MOST_NAMES = 4
 
 
@@ -44,18 +50,23 @@ class Note(NamedTuple):
 
 
 class NoteLog:
-    """Collects the notes of a run, each once. `show` prints one."""
+    """Collects the notes of a run, each once. `show` prints one.
+
+    Any thread may add a note, but only the one that writes the record stores it.
+    """
 
     def __init__(self, show: Callable[[Note], object]) -> None:
         self._show = show
         self._store: Callable[[list[Note]], object] | None = None
+        self._storing_thread = 0
+        self._stored = 0  # the number of notes in the record
         self.notes: list[Note] = []
 
     def add(self, *notes: Note) -> None:
         """Show, log and store those notes that are new."""
         for note in notes:
             if note not in self.notes:
-                log.log(logging.WARNING if note.level == "warning" else logging.INFO, "%s", note)
+                log.log(logging.WARNING if note.level == "warning" else logging.INFO, "%s", note, extra=REPORTED)
                 self._show(note)
                 self.keep(note)
 
@@ -63,8 +74,7 @@ class NoteLog:
         """Store a note without showing it, because the run reports the same in more detail."""
         if note not in self.notes:
             self.notes.append(note)
-            if self._store is not None:
-                self._store(self.notes)
+            self._flush()
 
     def warn(self, text: str) -> None:
         """Add a warning."""
@@ -73,8 +83,16 @@ class NoteLog:
     def store_with(self, store: Callable[[list[Note]], object]) -> None:
         """Call `store` with all notes, now and after each new one."""
         self._store = store
-        if self.notes:
-            store(self.notes)
+        self._storing_thread = threading.get_ident()
+        self._stored = 0
+        self._flush()
+
+    def _flush(self) -> None:
+        """Store the notes if some are new, such as those of other threads."""
+        notes = list(self.notes)
+        if self._store is not None and len(notes) > self._stored and threading.get_ident() == self._storing_thread:
+            self._store(notes)
+            self._stored = len(notes)
 
 
 class JobNotes(NamedTuple):

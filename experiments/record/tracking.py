@@ -29,7 +29,6 @@ from experiments.record.effective import drop_unused_parts, with_own_mixing
 from experiments.record.identity import read_origin
 from experiments.record.names import CONFIG_KEY, make_group_name
 from experiments.record.settings import FREE_ON_RESUME, encode, find_differences
-from experiments.record.warning_lines import print_warning
 
 # The prefixes of the metrics that are plotted over rounds.
 GROUPS = ("eval", "consensus", "train", "idle", "staleness", "live", "nonfinite", "privacy", "algorithm")
@@ -129,8 +128,7 @@ class Tracker(NullTracker):
                 f"The upload to W&B did not finish within {settings.finish_timeout:g} s. The local record is complete. "
                 f"Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
             )
-            log.info("%s", text)
-            print_warning(text)
+            log.warning("%s", text)
             os.environ[OFFLINE] = "1"
 
     def _log_media(self) -> None:
@@ -236,7 +234,7 @@ def open_tracker(
             Path(folder, ONLINE_ID).write_text(run.id, encoding="utf-8")
     except Exception as error:
         text = _describe_failed_start(mode, error)
-        log.warning("%s. The run is still recorded in %s. track=off silences this.", text, folder)
+        log.info("%s. The run is still recorded in %s", text, folder)
         _warn_once(text)
         if mode != "online":
             return NullTracker()
@@ -484,8 +482,8 @@ def _find_connection_problem(url: str, seconds: float) -> str | None:
 
 @cache
 def _warn_once(text: str) -> None:
-    """Print a warning to the console, where it is seen sooner than in the log. Each text is printed once per process."""
-    print_warning(f"{text}. track=off silences this.")
+    """Log a warning, which a job prints and records. Each text is logged once per process."""
+    log.warning("%s. track=off silences this.", text)
 
 
 def offline_parts(folder: str | Path) -> list[Path]:

@@ -4,6 +4,8 @@ import logging
 import sys
 from typing import Self
 
+from tqdm import tqdm
+
 
 class WarningLine(str):
     """A complete line with a warning. Pass it to `sys.stderr.write` unchanged, as any operation returns a plain string."""
@@ -15,13 +17,14 @@ class WarningLine(str):
 
 
 def print_warning(message: object) -> None:
-    """Print a warning to the standard error stream."""
-    sys.stderr.write(WarningLine.of(message))
-    sys.stderr.flush()
+    """Print a warning to the standard error stream, above any progress bar."""
+    with tqdm.external_write_mode(sys.stderr, nolock=True):  # the lock would fix multiprocessing's start method
+        sys.stderr.write(WarningLine.of(message))
+        sys.stderr.flush()
 
 
 class WarningHandler(logging.Handler):
-    """Prints log records with `print_warning`."""
+    """Prints log records with `print_warning`, for a logging config that names it."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:

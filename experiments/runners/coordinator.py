@@ -10,6 +10,7 @@ Each worker has a `Connection` to it, whether on one host or many. Exchanges bet
 | snapshot, skip | worker | a model for evaluation, or the rounds for which the worker could not queue one |
 | checkpoint, leave | worker | its checkpoint, and its last message; the coordinator answers both with confirm |
 | event, return, stop, failure | worker | a text for the record, a restart, a SIGTERM, and an error |
+| warning | worker | a warning that a process of torchrun has logged or raised |
 | end | coordinator | the record is closed |
 
 The main thread evaluates and writes the record. Whatever a worker waits for is done by other threads, so that no evaluation
@@ -42,6 +43,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+from experiments.record._catching import Caught, relay
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live, preemption
 from experiments.runners.connection import Connection, ConnectionLost, Message, receive_exactly
@@ -196,8 +198,7 @@ class Coordinator:
         for worker, source in enumerate(self._saved.sources if self._saved else ()):
             if source != worker:
                 text = f"worker {worker} has no checkpoint, and starts from that of worker {source}"
-                log.warning("%s", text)
-                self._emit({"event": text})
+                self._emit({"event": text, "warning": text})
 
     def _add_snapshot(self, snapshot: Snapshot) -> None:
         self._last_rounds[snapshot.worker] = snapshot.rounds[-1]
@@ -209,8 +210,7 @@ class Coordinator:
         if not self._has_skipped:
             self._has_skipped = True
             text = f"some evaluations from round {rounds[0]} on are left out, as {reason}"
-            log.warning("%s. Increase evaluate_every.", text)
-            self._emit({"event": text})
+            self._emit({"event": text, "warning": f"{text}. Increase evaluate_every"})
 
     def _report_lost_worker(self, worker: int) -> None:
         alive = self._pending.first_rounds
@@ -364,6 +364,8 @@ class Coordinator:
             self._tasks.put(partial(self._skip_evaluations, message["rounds"], reason))
         elif kind == "event":
             self._tasks.put(partial(self._emit, {"event": message["text"]}))
+        elif kind == "warning":
+            relay(Caught(*message["fields"]))
         elif kind == "return":
             self._tasks.put(partial(self._report_return, worker, message["round"], message["first_snapshot"]))
         elif kind == "stop":

@@ -5,6 +5,7 @@ The launcher has a pipe to each child, which sends pairs of a kind and an item:
 | kind | item | the launcher |
 |---|---|---|
 | record | an evaluation or an event | passes it to `receive`, and only then lets the child continue |
+| warning | a warning that the child has logged or raised, if it has a log | prints and records it, once for all children |
 | started, pause | None; a `Pause` that is due | passes it to the `Supervisor`, in a run with faults |
 | result, error | the target's value; a `Failure` | expects nothing more of this child |
 """
@@ -29,6 +30,7 @@ from typing import Any, NamedTuple, cast
 import torch
 
 import gossip
+from experiments.record._catching import listen, relay
 from experiments.run_config import RunConfig
 from experiments.runners import preemption
 from experiments.runners._failure import Cause, Failure
@@ -38,7 +40,6 @@ from experiments.runners.pool_worker import end_with_parent, set_environment
 from experiments.runners.replies import GRACE, Replies
 from experiments.runners.supervisor import SupervisedWorker, Supervisor
 from gossip.network.transports.connecting import refuse_few_files
-from gossip.step_size import lag
 
 # Slow imports. The fork server preloads those that this process has imported, so that no child repeats them.
 PRELOAD = ("torch._dynamo", "scipy.sparse.csgraph", "sklearn.datasets", "sklearn.model_selection")
@@ -259,9 +260,8 @@ def _collect_results(
             item = Failure(describe_exit(item))
         if kind == "result":
             results[rank] = item
-        elif kind == "lag":
-            if lag.log.isEnabledFor(item.levelno):
-                lag.log.handle(item)
+        elif kind == "warning":
+            relay(item)
         elif kind == "error":
             if failure is None or item.cause > failure.cause:
                 failed_rank = rank
@@ -300,26 +300,26 @@ def _run_child(settings: ChildSettings, pipe: Pipe, target: Callable[..., Any], 
         preemption.follow_launcher(settings.preemption_file)
     set_environment(settings.environment)
     end_with_parent()
-    pipe_lock = threading.Lock()  # held until the answer has come, so that no other thread can take it
+    # Held until the answer has come, so that no other thread can take it. A signal handler may warn in the meantime.
+    pipe_lock = threading.RLock()
 
     def send(kind: str, item: Any) -> None:
+        # Plain pickle copies tensors. `pipe.send` would share their memory, which ends with this process.
+        message = pickle.dumps((kind, item))
         with pipe_lock:
-            # Plain pickle copies tensors. `pipe.send` would share their memory, which ends with this process.
-            pipe.send_bytes(pickle.dumps((kind, item)))
+            pipe.send_bytes(message)
             if kind == "record":
                 pipe.recv_bytes()
 
-    def forward_lag_warning(record: logging.LogRecord) -> bool:
-        send("lag", record)  # the launcher shows and records it
-        return True
-
     try:
-        if settings.logs is not None:
-            _configure_logging(settings.logs, settings.rank, settings.log_level)
-            lag.log.addFilter(forward_lag_warning)
-        torch.set_num_threads(settings.threads)
-        gossip.local_device(settings.device)
-        send("result", _connect_and_call(settings, send, target, args))
+        with contextlib.ExitStack() as stack:
+            if settings.logs is not None:
+                _configure_logging(settings.logs, settings.rank, settings.log_level)
+                stack.enter_context(listen(partial(send, "warning"), prints=False))
+            torch.set_num_threads(settings.threads)
+            gossip.local_device(settings.device)
+            result = _connect_and_call(settings, send, target, args)
+        send("result", result)
     except preemption.Preempted:
         send("result", None)
         os._exit(0)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from experiments.record._catching import Caught
 from experiments.runners.connection import Connection, ConnectionLost, Message
 from experiments.runners.outcome import WorkerError
 from experiments.runners.snapshots import WorkerStats
@@ -92,6 +93,10 @@ class Uplink:
     def send_event(self, text: str) -> None:
         """Send the text of an event to the run's record."""
         self._connection.send({"kind": "event", "text": text})
+
+    def _send_warning(self, warning: Caught) -> None:
+        """Send a warning to the run's notes. Any thread may call this."""
+        self._connection.send({"kind": "warning", "fields": list(warning)})
 
     def send_return(self, round: int, first_snapshot: int) -> None:
         """Report that this worker was restarted at a round, and from which round on it sends snapshots."""

@@ -2,12 +2,12 @@
 
 import logging
 from dataclasses import dataclass
-from functools import cache
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from gossip._once import warn_once
 from gossip.algorithm import Gradient, conditional_flag
 from gossip.algorithms.choco import Choco
 from gossip.network.network import Network
@@ -116,7 +116,11 @@ class CorrectedChoco(Choco):
         if None in (self.correction, self.share):
             derived = default_correction(net.schedule, self.compressor, x.shape[1], self.step, self.beta)
         if derived == 0 and net.n > 1 and (self.correction, self.share) == (None, None):
-            _warn_no_stable_correction(repr(self.compressor), self.step)
+            warn_once(  # `init` runs again whenever a worker joins or leaves
+                log,
+                f"CorrectedChoco with {self.compressor!r} and gamma={self.step:g} has no stable correction on this graph, "
+                "so it runs as Choco. Use NearestRounding(bits=3).",
+            )
         strengths = x.new_empty(len(x), 2)
         strengths[:, 0] = derived if self.correction is None else self.correction  # κ
         strengths[:, 1] = SHARE * derived if self.share is None else self.share  # s
@@ -149,13 +153,3 @@ class CorrectedChoco(Choco):
         self._receive(state, net, update_correction, update_momentum)  # also x_i ← x_i + u_i
         state.due.fill_(1)
         return state
-
-
-@cache  # Warn only once, although `init` runs again whenever a worker joins or leaves.
-def _warn_no_stable_correction(compressor: str, gamma: float) -> None:
-    log.warning(
-        "CorrectedChoco with %s and gamma=%g has no stable correction on this graph, so it runs as Choco. Use "
-        "NearestRounding(bits=3).",
-        compressor,
-        gamma,
-    )

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip._once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.compress.surrogate import surrogate_of
 from gossip.faults import Drop
@@ -80,7 +81,7 @@ def trace_distances(
     first = consensus_distance(x0) or 1.0
     distances = [1.0]
     next_check = _MIN_ROUNDS
-    with keep_generators():
+    with keep_generators(), in_trial():
         try:
             for record in _simulate(method, x0, seed, rounds):
                 distances.append(record.consensus / first)
@@ -97,7 +98,7 @@ def trace_distances(
 
 def measure_bytes(method: Method, dtype: torch.dtype, rounds: int, seed: int = 0) -> float:
     """Return the mean number of bytes that a worker sends per round, in the first `rounds` rounds with models of this dtype."""
-    with keep_generators():
+    with keep_generators(), in_trial():
         [last] = _simulate(method, _draw_models(method, seed, dtype), seed, rounds, every=rounds)
     return last.bits / 8 / method.schedule.n / rounds
 

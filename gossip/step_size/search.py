@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip._once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.caching import cache_by_value
 from gossip.compress.compressor import unbiased
@@ -179,6 +180,7 @@ class _Trial:
 
 
 @cache_by_value(1024)  # the jobs of a sweep repeat the same trials
+@in_trial()
 def _run_trial(trial: _Trial) -> bool:
     """Run a trial of gossip without gradients, and return whether it is stable."""
     algorithm = trial.algorithm

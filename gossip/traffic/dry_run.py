@@ -8,11 +8,13 @@ from collections.abc import Iterator
 import numpy as np
 import torch
 
+from gossip._once import in_trial
+
 
 @contextlib.contextmanager
 def dry_run() -> Iterator[None]:
     """Disable autograd, hide warnings (the real run repeats them), and restore the global random generators afterwards."""
-    with keep_generators(), torch.no_grad(), warnings.catch_warnings(action="ignore"):
+    with keep_generators(), in_trial(), torch.no_grad(), warnings.catch_warnings(action="ignore"):
         yield
 
 

@@ -1,6 +1,7 @@
 """A setting in the user's YAML files takes effect, or the user is told."""
 
 import json
+import warnings
 from pathlib import Path
 
 import pytest
@@ -296,10 +297,11 @@ def test_sweep_reports_an_interpolation_error_as_the_failure_reason(run_sweep, c
 
 
 @pytest.mark.integration
-def test_a_sweep_warns_of_an_option_in_a_file_that_no_job_has(run_sweep):
+def test_a_sweep_warns_of_an_option_in_a_file_that_no_job_has(run_sweep, capsys):
     write("study/s", "n: 4\ncompressor: {ratio: 0.5}")
-    with pytest.warns(UserWarning, match="compressor.ratio is set in a config file"):
+    with warnings.catch_warnings(action="default"):
         run_sweep("study=s", *SMALL)
+    assert capsys.readouterr().out.count("warning: compressor.ratio is set in a config file") == 1
 
 
 @pytest.mark.integration

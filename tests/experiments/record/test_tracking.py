@@ -210,14 +210,14 @@ def test_resumed_offline_run_adds_a_folder_with_the_same_id(tmp_path):
 
 
 @pytest.mark.integration
-def test_sweep_jobs_ignore_wandb_run_id(tmp_path, monkeypatch, capsys):
+def test_sweep_jobs_ignore_wandb_run_id(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("WANDB_RUN_ID", "mine")
     for name, swept in (("single", False), ("a", True), ("b", True)):
         tracking.open_tracker("offline", CONFIG, tmp_path / name, swept=swept).finish()
     ids = [tracking.offline_parts(tmp_path / name)[0].name.rpartition("-")[2] for name in ("single", "a", "b")]
     assert ids[0] == "mine"
     assert len(set(ids)) == 3
-    assert "every job has a run of its own" in capsys.readouterr().err
+    assert "every job has a run of its own" in caplog.text
 
 
 @pytest.mark.integration
@@ -267,11 +267,11 @@ def test_a_run_that_the_user_has_opened_stays_open(tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
-def test_runs_of_a_sweep_agent_are_online(tmp_path, monkeypatch, capsys):
+def test_runs_of_a_sweep_agent_are_online(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("WANDB_SWEEP_ID", "abc")
     monkeypatch.setattr(tracking, "_find_connection_problem", lambda *_: "no answer to the agent")
     tracking.open_tracker("offline", CONFIG, tmp_path).finish()
-    assert "goes on offline (ConnectionError: no answer to the agent)" in capsys.readouterr().err
+    assert "goes on offline (ConnectionError: no answer to the agent)" in caplog.text
     assert type(tracking.open_tracker("off", CONFIG, tmp_path)) is tracking.NullTracker
 
 
@@ -303,7 +303,7 @@ def test_errors_of_the_tracker_never_end_training(tmp_path, caplog):
 
 
 @pytest.mark.integration
-def test_failed_wandb_start_warns_once_and_falls_back_to_offline(tmp_path, monkeypatch, caplog, capsys):
+def test_failed_wandb_start_warns_once_and_falls_back_to_offline(tmp_path, monkeypatch, caplog):
     import wandb
 
     tried, start = [], wandb.init
@@ -329,7 +329,7 @@ def test_failed_wandb_start_warns_once_and_falls_back_to_offline(tmp_path, monke
         track.finish()
     assert tried == ["online", "offline", "offline", "offline"]
     assert "the run goes on without it (TypeError" in caplog.text
-    assert capsys.readouterr().err.count("track=off silences this") == 2
+    assert caplog.text.count("track=off silences this") == 2
 
 
 @pytest.mark.integration
@@ -431,14 +431,14 @@ def test_tensorboard_gets_the_same_metrics_over_each_axis(tmp_path):
     assert second.wall_time - first.wall_time == pytest.approx(0.5)
 
 
-def test_failed_tensorboard_start_only_warns(tmp_path, capsys, monkeypatch):
+def test_failed_tensorboard_start_only_warns(tmp_path, caplog, monkeypatch):
     def broken(*_):
         raise ImportError("protobuf is too old")
 
     monkeypatch.setattr(tracking, "tensorboard", SimpleNamespace(Events=broken))
     monkeypatch.setattr(tracking.keys, "check_installed", lambda track: None)
     tracking.open_tracker("tensorboard", CONFIG, tmp_path).log(ROW)
-    said = capsys.readouterr().err
+    said = caplog.text
     assert "TensorBoard did not start, the run goes on without it (ImportError: protobuf is too old)" in said
 
 

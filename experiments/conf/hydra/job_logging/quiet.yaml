@@ -9,11 +9,6 @@ handlers:
     filename: ${hydra.runtime.output_dir}/log.txt
     encoding: utf-8
     delay: true
-  terminal:
-    class: experiments.record.warning_lines.WarningHandler
-loggers:
-  gossip.step_size.lag:  # warns if compression makes part of the model lag
-    handlers: [terminal]
 root:
   level: INFO
   handlers: [file]
