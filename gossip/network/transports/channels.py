@@ -164,7 +164,8 @@ class Channel:
 
     def _wait_for_collective(self, work: dist.Work, peers: Collection[int]) -> None:
         """Wait for a collective of `start_collective`, and drop its handle, which would keep its buffers alive."""
-        self.wait([work], [peers], 0)  # gloo applies the timeout to each message, so the collective as a whole gets none
+        # gloo applies the timeout to each message, so the collective as a whole gets none.
+        self.wait([work], [peers], 0)
         with contextlib.suppress(ValueError):
             self._collectives.remove(work)
 
