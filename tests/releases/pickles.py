@@ -215,6 +215,7 @@ CASES = {
     tuple: ["next(iter(gossip.simulate(gradient, gossip.DPSGD(), graphs.ring(4), 1, x0=START)))"],
     (lambda record: (tuple(record), record.model)): ["sampled_record()"],
     follow: ["plan()"],
+    (lambda found: (found.factor, found.rounds())): ["gossip.consensus_rate(gossip.DPSGD(), graphs.ring(4))"],
     show: ["comparison()", "comparison(x='n', at=('round', 1))", "comparison(columns='n', at=('round', 1))"],
     differentiate: [
         "gossip.Oracle(linear_model(), torch.nn.functional.mse_loss)",

@@ -180,6 +180,8 @@ def write_tokens() -> None:
         with contextlib.chdir(scratch):
             assert data(["text=text.txt", "tokenizer=tokenizer", "out=tokens"]) == 0
         shutil.copytree(f"{scratch}/tokens", "tokens")
+        note = Path("tokens/tokens.json")
+        note.write_text(note.read_text().replace(f"{Path(scratch).resolve()}/", ""))
     expected = {"vocabulary": len(tokenizer), "tokens": [*tokenizer.encode(text), tokenizer.eos_token_id]}
     Path("tokens.expected.json").write_text(json.dumps(expected) + "\n")
 

@@ -33,6 +33,7 @@ ARCHIVES = {
     6: "version-4-0.5.0.tar.xz",
     7: "version-5-0.6.0.tar.xz",
     8: "version-6-0.7.0.tar.xz",
+    9: "version-7-0.8.0.tar.xz",
 }
 N, MIDDLE, END = 3, 3, 6
 SIGN = ["compressor=sign", "algorithm.gamma=0.3"]
@@ -65,7 +66,11 @@ def commands(release):
     runs["dpsgd-timed"] = ["cost=wan", "optimizer=adam", "scheduler=step"]
     runs["dpsgd-hybrid"] = ["clock=hybrid", "cost=lan", "n=4", "clock.groups=2"]
     runs["dpsgd-bound"] = ["clock=swarm", "cost=stragglers", "clock.bound=1", "local_steps=2"]
-    if release > 6:  # the states that this release added, and one of each clock
+    if release > 8:  # the states that this release added, and one of each clock
+        runs = {name: runs[name] for name in ("choco", "choco-asynchronous", "dpsgd-timed")}
+        absent = ["n=4", "topology=ring", "faults=kill", "faults.round=1"]
+        runs["adpsgd-absent"] = ["algorithm=adpsgd", "cost=stragglers", *absent]
+    elif release > 6:
         runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
         runs["dpsgd-independent"] = ["init=independent", "optimizer=adam"]
         fedavg = ["algorithm=fedavg", "algorithm.count=2", "n=5", "local_steps=2", "optimizer=adamw"]
@@ -205,6 +210,31 @@ def surviving(transport):
     return gossip.wrap(inner, gossip.DPSGD(), graphs.complete(1), transport=transport, on_loss="continue")
 
 
+def take_samples(transport, steps, before=lambda optimizer: None):
+    """One worker's optimizer after a loop over `until`, and the samples of that loop."""
+    model, taken = network(), []
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = gossip.wrap(inner, gossip.ADPSGD(), graphs.complete(1), model=model, transport=transport)
+    before(optimizer)
+    loader = torch.utils.data.DataLoader(range(5), sampler=torch.utils.data.DistributedSampler(range(5), 1, 0))
+    for batch in optimizer.until(steps, loader):
+        taken.append(int(batch))
+        optimizer.step()
+    return optimizer, taken
+
+
+def _store_until(folder, store):
+    transport = gossip.connect(0, 1, store)
+    optimizer, _ = take_samples(transport, 7)
+    gossip.save(folder / "until.pt", optimizer)
+    torch.save(optimizer.state_dict(), folder / "until.state_dict")
+    optimizer.finish()
+    optimizer, taken = take_samples(transport, 13)
+    torch.save(taken[7:], folder / "until.ends")
+    optimizer.finish()
+    gossip.disconnect()
+
+
 def _store_loops(rank, folder, store, release):
     transport, ends = gossip.connect(rank, N, store, timeout=60), {}
     for name, (algorithm, options) in loops(release).items():
@@ -245,6 +275,8 @@ def _store(archive, scratch, release):
         gossip.disconnect()
         note = folder / ".surviving.pt.writer"
         note.write_text(note.read_text().replace(socket.gethostname(), "host"))
+    if release > 8:
+        _store_until(folder, (scratch / "until").as_uri())
     with tarfile.open(archive, "w:xz") as tar:
         for file in sorted(folder.rglob("*")):
             if file.suffix in (".pt", ".state_dict", ".ends", ".writer"):

@@ -34,7 +34,9 @@ def stored(tmp_path_factory):
 @pytest.mark.parametrize(("release", "name"), [(r, name) for r in RELEASES for name in runs.commands(r)])
 def test_the_command_resumes(stored, tmp_path, release, name):
     words = [*runs.commands(release)[name], f"rounds={runs.END}", f"resume={stored[release] / name}"]
-    assert_close(runs.command(tmp_path / "run", *words), torch.load(stored[release] / "commands.ends")[name])
+    end = runs.command(tmp_path / "run", *words)
+    assert end.isnan().any(1).sum() == name.endswith("absent")  # the row of a dead worker
+    assert_close(end, torch.load(stored[release] / "commands.ends")[name], equal_nan=True)
 
 
 @pytest.mark.integration
@@ -84,6 +86,23 @@ def test_training_loops_resume(stored, tmp_path, release):
         assert len(errors) > 40
         assert ("sharded.pt" in errors) == (release > 2)
         assert {name: error for name, error in errors.items() if not error < 1e-9} == {}
+
+
+@pytest.mark.parametrize("name", ["until.pt", "until.state_dict"])
+@pytest.mark.parametrize("release", RELEASES[8:])
+def test_until_continues_at_the_stored_place(stored, tmp_path, release, name):
+    def load(optimizer):
+        if name == "until.pt":
+            gossip.load(stored[release] / name, optimizer)
+        else:
+            optimizer.load_state_dict(torch.load(stored[release] / name))
+
+    try:
+        optimizer, taken = runs.take_samples(gossip.connect(0, 1, (tmp_path / "store").as_uri()), 13, load)
+        optimizer.finish()
+    finally:
+        gossip.disconnect()
+    assert taken == torch.load(stored[release] / "until.ends")
 
 
 @pytest.mark.parametrize("release", RELEASES)
