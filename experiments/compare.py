@@ -51,7 +51,8 @@ Choose what to compare
                            x=spectral_gap describes the graph, and x=effective_gap the method on that graph.
   y=eval/mean/accuracy     The metrics. The default is the accuracy of the averaged model, or that of the workers' own models
                            if a method is personalized. Config keys, as in y=optimizer.lr, give a table of their values.
-  by=algorithm,topology    The config keys that group runs into rows. The default is every key that differs, except the seed.
+  by=algorithm,topology    The config keys that group runs into rows. By default, each setting has its row. One note names
+                           the settings in which the rows differ and which their labels do not show.
   columns=partition.alpha  Each value of these config keys gets a column in the table and a panel in the figure. Bold type,
                            the baseline and the notes then apply within each column.
   topology=ring seed=0,1   Any other config key selects the runs that have one of these values.
@@ -136,7 +137,7 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
     result = compare_runs(runs, unusable, Options(**_convert_options(options), where=where, figure=draw_figure))
 
     def comment(text: str) -> None:
-        text = printable(text)
+        text = printable(text, 4000)
         if table_format == "csv":
             print(text, file=sys.stderr)  # so that the table alone can be redirected
         elif table_format == "markdown":

@@ -29,6 +29,7 @@ def add_columns(
     *,
     judged: bool = True,
     title: str = "",
+    is_confounded: bool = False,
 ) -> list[str]:
     """Add each row's difference from the baseline and its speed-ups in place, and return notes that interpret them.
 
@@ -37,6 +38,7 @@ def add_columns(
         costs: axis → the column with its cost to reach the target.
         judged: whether the notes say which rows are better or worse than the baseline.
         title: the metric's name in the notes. The default is its key.
+        is_confounded: whether the rows solve different problems, so that the notes do not judge them.
 
     Raises ValueError unless the baseline identifies one row, see `match`.
     """
@@ -58,6 +60,8 @@ def add_columns(
     summary = "; ".join(f"{words}: {', '.join(verdicts[key])}" for key, words in _VERDICTS.items() if verdicts[key])
     if not judged:
         summary = "not judged, because personalized methods do not use the averaged model"
+    if is_confounded:
+        summary = "not judged, because the rows solve different problems"
     exceptions = f" (unpaired for {marks.join_labels(unpaired)})" if unpaired else ""
     notes = [f"difference: {title or metric} minus that of {base_label}, paired by seed{exceptions}; {summary}"]
     if target is not None:

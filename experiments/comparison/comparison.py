@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 
 from experiments.comparison import against, gaps, labels, notes, percent, sheet, versions
 from experiments.comparison import runs as selection
+from experiments.comparison._hidden import HiddenSettings
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
 from experiments.comparison.frame import encode_parquet
@@ -166,7 +167,7 @@ def compare(
         y: the metrics. The default is the accuracy of the averaged model. If the workers of any run keep their own models, it
             is the mean accuracy of these, and the averaged model is not judged. For a config key such as "optimizer.lr", the
             table shows the value with which the runs ran.
-        by: the config keys that tell the rows apart. The default is every key in which the runs differ, except the seed.
+        by: the config keys that tell the rows apart. The default is as many keys as it takes to give each setting its row.
         target: a value of the first metric. The table then shows the cost to reach it, interpolated between evaluations.
             With a config key in `x`, the figure shows this cost: in rounds, or in the other axes of `x`.
         at: a budget such as `("megabytes", 10)`. Each run is then read at its last evaluation within that budget.
@@ -188,7 +189,9 @@ def compare(
         last: the final value of a metric is its mean over this many evaluations at the end of each run.
 
     A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
-    A row in which a run diverged or failed is not judged.
+    A row in which a run diverged or failed is not judged. One note names every setting in which the rows differ and which their
+    labels do not show. If such a setting changes the problem, as the data, the graph or the number of workers do, no row
+    is judged.
 
     Raises ValueError if there are no runs, or if no run has one of the keys. The message then suggests similar keys.
     """
@@ -263,12 +266,22 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     baseline = options.baseline
     if baseline is not None and (keys or user_names):
         baseline = against.match_renamed(baseline, methods)
+    hidden = HiddenSettings(layout, methods, [*layout.by, *keys, *measures.config_keys], chosen)
+    first_notes += hidden.describe()
     parts = {}
     for column, cell in layout.cells.items():
         by_label = {labels.joined(row): members for row, members in cell.items()}
         groups = {name: by_label[label] for label, name in methods.items() if label in by_label}
         parts[column] = _compare_groups(
-            groups, [*layout.by, *keys], baseline, measures, options, names, chosen, bool(keys)
+            groups,
+            [*layout.by, *keys],
+            baseline,
+            measures,
+            options,
+            names,
+            chosen,
+            bool(keys),
+            column in hidden.confounded,
         )
     style_keys = {methods[labels.joined(row)]: (row[0], labels.joined(row[1:])) for row in layout.rows}
     target = measures.target if measures.plotted[:1] == measures.ys[:1] else None
@@ -283,7 +296,8 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
         result = _build_grid_comparison(grid, layout, look, title, measures, options)
     else:
         result = _build_plain_comparison(parts[()], layout, look, title, measures, options)
-    result.notes[:0] = first_notes
+    table_order = list(methods.values())
+    result.notes = notes._number_long_labels([*first_notes, *result.notes], table_order)
     if user_names:
         result.table()  # formatting looks up the remaining names, which marks them as used
         words = [word for row in [*layout.rows, *layout.cells] for word in row if word]
@@ -306,12 +320,12 @@ def _compare_groups(
     names: Names,
     chosen: labels.Choices,
     is_column: bool,
+    is_confounded: bool,
 ) -> Rows:
     """Build and compare the rows of a plain table, or of one grid column. The groups may differ in the config keys `keys`."""
-    part = summarize(groups, measures, options, names, chosen)
+    part = summarize(groups, measures, options, names, chosen, is_confounded=is_confounded)
     counted = {label: complete(members) for label, members in groups.items()}
     part.notes[:0] = notes.describe_incomplete(groups) + notes.describe_mixed(counted, keys, chosen)
-    part.notes += notes.describe_confounders(counted, [*keys, *measures.config_keys])
     if measures.ys:
         part.notes += notes.describe_hidden_time(counted, _list_measured_keys(measures))
     if baseline is None:

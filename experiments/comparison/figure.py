@@ -2,6 +2,7 @@
 
 import math
 import textwrap
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import groupby
@@ -136,9 +137,20 @@ def _draw_figure(
     if look.width or look.names:
         fitting.fit(figure, panels.tolist(), entries)
     elif entries:
-        columns = max(1, int(figure.get_figwidth() * 11 / (max(len(text) for _, text in entries) + 9)))
-        figure.legend(*zip(*entries), loc="outside lower center", ncols=columns, frameon=False, handlelength=3)
+        _add_legend(figure, entries)
     return figure, notes
+
+
+def _add_legend(figure: "Figure", entries: Sequence[tuple[Any, str]]) -> None:
+    """Add a legend below the panels. If its entries are too long for the figure, wrap them and make the figure taller."""
+    columns = int(figure.get_figwidth() * 11 / (max(len(text) for _, text in entries) + 9))  # 11 letters to an inch
+    if columns:
+        figure.legend(*zip(*entries), loc="outside lower center", ncols=columns, frameon=False, handlelength=3)
+        return
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph")  # a character that the font does not have
+        height = fitting._add_legend(figure, entries, figure.get_figwidth() - 0.2)
+    figure.set_figheight(min(100.0, figure.get_figheight() + max(0.0, height - 0.2 * len(entries))))
 
 
 def merge_equal(curves: Mapping[str, Sequence[Curve | None]]) -> dict[str, str]:
@@ -355,4 +367,4 @@ def _count_decades(values: Sequence[float]) -> float:
 
 def as_text(text: str) -> str:
     """Make text printable, shorten it, and escape its dollar signs so that matplotlib does not parse it as mathematics."""
-    return printable(text, 120).replace("$", r"\$")
+    return printable(text, 240).replace("$", r"\$")

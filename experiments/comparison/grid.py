@@ -10,6 +10,7 @@ from typing import Any
 from experiments.comparison import curves
 from experiments.comparison.curves import Curve
 from experiments.comparison.layout import Layout, Words, is_number
+from experiments.comparison.marks import join_labels
 from experiments.comparison.names import Names
 from experiments.comparison.options import Measures
 from experiments.comparison.panels import KeyAxis, Panel
@@ -63,7 +64,7 @@ class Grid:
         }
 
     def flatten(self) -> Rows:
-        """Return all cells as one list of rows, labelled "method, column". A note that all columns share appears once."""
+        """Return all cells as one list of rows, labelled "method, column". A note that columns share appears once."""
         flat = Rows()
         for method in self.methods:
             for headings, column in self.columns.items():
@@ -73,13 +74,16 @@ class Grid:
                     flat.by_group[label]["label"] = label
                     flat.curves[label] = column.curves[row["label"]]
                     flat.members[label] = column.members[row["label"]]
-        counts = Counter(note for column in self.columns.values() for note in set(column.notes))
-        common = {note for note, count in counts.items() if count == len(self.columns)}
-        flat.notes = [note for note in next(iter(self.columns.values())).notes if note in common]
+        columns_of: dict[str, dict[str, None]] = defaultdict(dict)  # note → the columns that have it
         for headings, column in self.columns.items():
-            flat.notes += [f"{', '.join(headings)}: {note}" for note in column.notes if note not in common]
+            for note in column.notes:
+                columns_of[note][", ".join(headings)] = None
             for axis, labels in column.pareto.items():
                 flat.pareto.setdefault(axis, []).extend(", ".join([label, *headings]) for label in labels)
+        flat.notes = [note for note, columns in columns_of.items() if len(columns) == len(self.columns)]
+        for note, columns in columns_of.items():
+            if len(columns) < len(self.columns):
+                flat.notes.append(f"{join_labels(list(columns), separator='; ')}: {note}")
         return flat
 
     def describe_failures(self) -> dict[str, str]:

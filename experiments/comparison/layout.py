@@ -26,7 +26,7 @@ class Layout(NamedTuple):
         rows: the names of the rows, in the order of their first runs.
         cells: column → row → its runs. A cell without runs is left out.
         values: for each config key of the columns, column label → config value, in the order of the columns.
-        notes: sentences on rows whose runs appear in several columns, or whose options change from column to column.
+        notes: sentences on rows whose runs appear in several columns.
     """
 
     by: list[str]
@@ -82,11 +82,6 @@ def arrange(
         if repeated:
             methods = join_labels([names.label(labels.joined(row)) for row in repeated])
             notes.append(f"{key} does not apply to {methods}, so every column shows the same runs for it")
-    options = [option for option, copied in varying.items() if not copied] + _list_other_keys(runs, [*by, *keys])
-    for row in rows:
-        members = [run for cell in cells.values() for run in cell.get(row, ())[:1]]
-        if changes := _describe_changes(members, options):
-            notes.append(f"the options of {names.label(labels.joined(row))} differ between the columns ({changes})")
     return Layout(by, rows, cells, values, notes)
 
 
@@ -237,10 +232,8 @@ def _find_copies(runs: Sequence[Run], parts: Sequence[str], keys: Sequence[str])
 
 def _find_varying_options(
     columns: Mapping[Words, list[Run]], by: Sequence[str], keys: Sequence[str], chosen: labels.Choices
-) -> dict[str, bool]:
+) -> list[str]:
     """Find the options that row labels can omit, because no column needs them to tell its rows apart.
-
-    Returns option → whether it only repeats one of the columns' `keys`.
 
     Classes always tell rows apart. Other options are added one by one, first those that leave the table with the fewest rows.
     """
@@ -275,7 +268,7 @@ def _find_varying_options(
         best = max(omitted, key=lambda path: (counts[path][0], -counts[path][1]))
         distinguishing.append(best)
         omitted.remove(best)
-    return dict.fromkeys(omitted, False) | dict.fromkeys(copies, True)
+    return [*omitted, *copies]
 
 
 def _name_rows(
@@ -295,23 +288,3 @@ def _name_rows(
             if index := values_by_name[row].index(value):
                 row_of[id(run)] = (*row[:-1], f"{row[-1]} ({index + 1})".lstrip())
     return row_of
-
-
-def _list_other_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
-    """Return the top-level config options, and the task, partition and topology, except those that `shown` already covers."""
-    parts = {key.partition(".")[0] for key in shown} | {"recipe"}
-    if not parts.isdisjoint(GRAPH):
-        parts |= set(GRAPH)
-    config = extract_setting(runs[0].effective)
-    plain = [key for key, value in config.items() if not isinstance(value, Mapping) and key not in GRAPH]
-    return [key for key in dict.fromkeys([*plain, "task", "partition", "topology"]) if key not in parts]
-
-
-def _describe_changes(runs: Sequence[Run], options: Sequence[str]) -> str:
-    """List those of `options` in which the runs differ, with their values. Returns "" if they agree in all."""
-    changes = []
-    for option in options:
-        values = dict.fromkeys(labels.text_of(labels.get(run.effective, option)) for run in runs)
-        if len(values) > 1:
-            changes.append(f"{option}: {join_labels(list(values))}")
-    return join_labels(changes, most=4, separator="; ")

@@ -1,20 +1,19 @@
 """Writes the notes on runs that a comparison leaves out or that may mislead. Runs with the same problem share a note."""
 
+import re
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 
 from experiments.comparison import labels
 from experiments.comparison.curves import Curve
 from experiments.comparison.marks import join_labels
-from experiments.record.description import format_rate
-from experiments.record.files import printable
 from experiments.record.live import BEFORE_FINAL_ROUNDS, FINAL_ROUNDS, MANY_SKIPPED, SKIPPED
 from experiments.record.records import Run
 from experiments.record.spending import describe_miss
-from experiments.record.tuned import has_tuned_rate
 
 Groups = Mapping[str, Sequence[Run]]  # label → its runs
+_LONGEST_LABEL = 40  # characters
 
 
 def describe_incomplete(groups: Groups) -> list[str]:
@@ -48,34 +47,6 @@ def describe_mixed(groups: Groups, by: Sequence[str], chosen: labels.Choices) ->
     if also:
         note += f", and the same holds for {join_labels(also)}"
     return [f"{note}. Add such a key to by=, or select one of its values with key=value."]
-
-
-def describe_confounders(groups: Groups, shown: Sequence[str]) -> list[str]:
-    """Return notes on the learning rates and local steps in which rows differ unseen. `shown` are the table's config keys.
-
-    Rates need no note if each was tuned for its row, and local steps need none if the runs' lengths are not set in rounds.
-    """
-    configs = [run.config for run in {run.setting: run for runs in groups.values() for run in runs}.values()]
-    notes = []
-    shows_rate = any(key.endswith(".lr") for key in shown) or all("lr=" in label for label in groups)
-    rates = "" if shows_rate else _list_by_value(groups, lambda run: format_rate(run.config))
-    if rates and not all(map(has_tuned_rate, configs)):
-        notes.append(f"the rows also differ in their learning rate (optimizer.lr): {rates}")
-    has_equal_rounds = len({str(config.get("rounds")) for config in configs}) == 1
-    steps = _list_by_value(groups, lambda run: str(run.config.get("local_steps", "")))
-    if steps and has_equal_rounds and "local_steps" not in shown:
-        notes.append(f"the rows also differ in the gradient steps of a round (local_steps): {steps}")
-    return notes
-
-
-def _list_by_value(groups: Groups, read: Callable[[Run], str]) -> str:
-    """List each value with the rows that have it. Return "" if all rows that have one agree."""
-    rows: dict[str, list[str]] = defaultdict(list)
-    for label, runs in groups.items():
-        if values := sorted(set(filter(None, map(read, runs)))):
-            rows[" or ".join(values)].append(label)
-    facts = [f"{printable(value)} for {join_labels(names)}" for value, names in rows.items()]
-    return join_labels(facts, separator="; ") if len(facts) > 1 else ""
 
 
 def describe_wall_time(runs: Sequence[Run], keys: Sequence[str]) -> list[str]:
@@ -170,3 +141,22 @@ def describe_empty_curves(curves: Mapping[str, Mapping[tuple[str, str], Curve]],
         verb = "has" if len(names) == 1 else "have"
         facts.append(f"{join_labels(names)} {verb} no {panels_in_words}")
     return ["; ".join(facts)] if facts else []
+
+
+def _number_long_labels(notes: Sequence[str], rows: Sequence[str]) -> list[str]:
+    """Refer to the rows with long labels by their number, counted from the top of the table.
+
+    >>> _number_long_labels([f"{'a' * 50}, {'b' * 50} and c differ"], ["c", "a" * 50, "b" * 50])
+    ['rows 2, 3 and c differ']
+    """
+    numbers = {label: number for number, label in enumerate(rows, 1) if len(label) > _LONGEST_LABEL}
+    if not numbers:
+        return list(notes)
+    label = "|".join(map(re.escape, sorted(numbers, key=len, reverse=True)))
+
+    def refer(match: re.Match[str]) -> str:
+        found = [str(numbers[each]) for each in re.findall(label, match[0])]
+        return f"{'rows' if len(found) > 1 else 'row'} {', '.join(found)}"
+
+    listed = re.compile(f"(?:{label})(?:, (?:{label}))*")
+    return [listed.sub(refer, note) for note in notes]

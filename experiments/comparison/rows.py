@@ -46,6 +46,7 @@ class Rows:
         seeds: label → the name of each member's seed.
         failures: label → the suffix of its legend entry, if some of its runs diverged or failed.
         fronts: (x, y) → the Pareto front, if the figure draws it.
+        is_confounded: whether the rows solve different problems unseen, so that none is judged.
     """
 
     by_group: dict[str, Row] = field(default_factory=dict)
@@ -56,6 +57,7 @@ class Rows:
     failures: dict[str, str] = field(default_factory=dict)
     fronts: dict[tuple[str, str], list[FrontPoint]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    is_confounded: bool = field(default=False, kw_only=True)
 
     @property
     def rows(self) -> list[Any]:
@@ -63,11 +65,17 @@ class Rows:
 
 
 def summarize(
-    groups: Mapping[str, list[Run]], measures: Measures, options: Options, names: Names, chosen: labels.Choices
+    groups: Mapping[str, list[Run]],
+    measures: Measures,
+    options: Options,
+    names: Names,
+    chosen: labels.Choices,
+    *,
+    is_confounded: bool = False,
 ) -> Rows:
     """Compute a table row and curves for each group of runs, with significance marks and notes."""
     xs, ys, plotted, _, target, at, personalized, local, _, last = measures
-    result = Rows()
+    result = Rows(is_confounded=is_confounded)
     counted = {label: complete(members) for label, members in groups.items()}
     result.notes += curves.describe_early_ends(counted, at) + notes.describe_misses(counted)
     result.notes += notes.describe_live_runs(counted)
@@ -80,7 +88,7 @@ def summarize(
     judges_first = _is_judged(ys[0], measures)
     if personalized and any(run.personalized for runs in result.members.values() for run in runs):
         result.notes.append(personal.describe(result.members, local))
-    if at is None and judges_first:
+    if at is None and judges_first and not is_confounded:
         _mark_pareto(result, xs, ys[0])
     ranked = local if not judges_first and local in ys else ys[0]
     column = measures.name_column(ranked)
@@ -88,7 +96,7 @@ def summarize(
     result.notes += curves.describe_cut(result.members, at)
     if target is not None:
         result.notes += curves.describe_resolution(result.members, ys[0], target, at)
-    if len(result.rows) > 1 or result.rows[0]["runs"] > 1:  # a single run compares nothing
+    if not is_confounded and (len(result.rows) > 1 or result.rows[0]["runs"] > 1):  # a single run compares nothing
         result.notes += marks.describe_seeds(qualities)
     result.notes += marks.describe_leading(qualities, names.heading(column) or column, higher_is_better(ranked))
     if options.best:
@@ -100,6 +108,11 @@ def summarize(
         stable = {label: members for label, members in result.members.items() if label not in result.failures}
         judged = [y for y in plotted if _is_judged(y, measures)]
         result.fronts = {(x, y): curves.trace_front(stable, result.seeds, x, y) for x in xs for y in judged}
+        if is_confounded:
+            for front in result.fronts.values():
+                front[:] = [
+                    point._replace(level=[other for other in stable if other != point.label]) for point in front
+                ]
     return result
 
 
@@ -111,7 +124,15 @@ def add_baseline(result: Rows, baseline: str, measures: Measures, names: Names) 
     judged = _is_judged(metric, measures)
     title = names.heading(metric) or metric
     result.notes += against.add_columns(
-        result.rows, baseline, metric, measures.name_column(metric), costs, target, judged=judged, title=title
+        result.rows,
+        baseline,
+        metric,
+        measures.name_column(metric),
+        costs,
+        target,
+        judged=judged,
+        title=title,
+        is_confounded=result.is_confounded,
     )
 
 
@@ -141,6 +162,8 @@ def _add_row(
         measured = _compute_cells(used, seeds, 0 if progress else len(failures), measures, options.interval)
         if measures.personalized:
             measured = _exclude_averaged_from_ranking(measured, measures)
+        if result.is_confounded:
+            measured = {name: personal.without_claim(stat) for name, stat in measured.items()}
         columns = measured | columns
     row = Row({"label": name, "runs": len(used), **columns}, hide_best=not options.best)
     if measures.hidden:

@@ -86,8 +86,7 @@ def test_bold_type_is_decided_within_each_column_in_every_format(skews):
     assert float(lines[2][f"alpha = 0.1: {ACCURACY}"]) == pytest.approx(0.81)
     assert sum(note.startswith("fewer than 5 seeds") for note in result.notes) == 1
     assert any(
-        note.startswith(f"alpha = 0.01: {ACCURACY}: Tracking is significantly better (95 %) than every")
-        for note in result.notes
+        f"alpha = 0.01: {ACCURACY}: Tracking is significantly better (95 %) than every" in note for note in result.notes
     )
 
 
@@ -162,7 +161,10 @@ def test_a_method_that_is_tuned_for_each_column_keeps_its_row(tmp_path):
     result = compare(tmp_path, columns="partition.alpha", figure=False)
     assert result.grid.methods == ["DPSGD", "Choco TopK ratio=0.1", "Choco TopK ratio=0.01"]
     assert [row["runs"] for row in result.rows] == [3] * 6
-    assert "the options of DPSGD differ between the columns (algorithm.optimizer.lr: 0.5, 0.05)" in result.notes
+    assert (
+        result.notes[0]
+        == "the cells also differ in the learning rate optimizer.lr (5 values, which y=optimizer.lr shows)"
+    )
 
 
 def test_columns_accepts_an_option_that_only_one_method_has(tmp_path):
