@@ -6,7 +6,6 @@ gossip-sgd tune over='{optimizer.lr: loguniform(1e-3,1)}' algorithm=dpsgd,exact_
 import contextlib
 import itertools
 import math
-import os
 import re
 import shlex
 import sys
@@ -17,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.utils import instantiate
 
@@ -32,14 +30,22 @@ from experiments.config.options import (
     split_options,
 )
 from experiments.config.swept_options import has_option
+from experiments.data._chance import find_chance, is_at_chance
 from experiments.data.protocols import CanHoldOut, Task, supports
 from experiments.jobs.notes import find_notes
 from experiments.record import metrics
 from experiments.record.effective import uses_graph
 from experiments.record.files import say
-from experiments.record.keys import AVERAGED, OWN_TEST, OWN_VALIDATION, get_metric, personal_metric, tuning_metric
+from experiments.record.keys import (
+    AVERAGED,
+    OWN_TEST,
+    OWN_VALIDATION,
+    get_metric,
+    higher_is_better,
+    personal_metric,
+    tuning_metric,
+)
 from experiments.record.notes import JobNotes, merge_notes
-from experiments.record.settings import format_override
 from experiments.run_config import RunConfig
 from experiments.runners.building import build, check_parts
 from experiments.runners.pool import parallel_map
@@ -47,21 +53,32 @@ from experiments.runners.setup import Setup
 from experiments.runners.trainer import start_run
 from experiments.train import CONF
 from experiments.tuning import ranges, sampling
+from experiments.tuning._plan import find_weaknesses, format_plans
+from experiments.tuning._recipes import FIGURE, Recipes
 from experiments.tuning.halving import Trial, Tuner, run_trial, words
 from experiments.tuning.report import figure, table
-from experiments.tuning.search import BAD_OPTIONS, SAMPLERS, has_former_points, normalise_point, plan_trial, search
+from experiments.tuning.search import (
+    BAD_OPTIONS,
+    SAMPLERS,
+    _keeps_stored_points,
+    _plan_search,
+    normalise_point,
+    plan_trial,
+    search,
+)
 from experiments.tuning.stress import FACTOR, stress_rates
 from experiments.tuning.trials import Trials
 
 USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of gossip-sgd train]
 
 The command tunes the options in `over` for every method. An option with several values, as in algorithm=dpsgd,choco, defines
-several methods, and each gets the same number of trials.
+several methods. Before it starts, it prints how many configurations each method gets, and which values they cover.
 
 over=…         The search space. Each option gets a list, uniform(…) or loguniform(…), as in
                '{optimizer.lr: loguniform(1e-3, 1), local_steps: [1, 2, 4], topology: [ring, torus]}'.
                An option that only some methods or choices have is tuned only for those.
-trials=18      The number of configurations per method. With sampler=even and only lists, the whole grid is tried instead.
+trials=18      The number of configurations per method. sampler=even tries every combination of the lists, even if these
+               are more.
 sampler=even   even spreads the trials evenly over the ranges. local starts from the values that you give and changes one
                option at a time, which suits many options and few trials. optuna chooses each trial from the results of
                earlier ones (pip install '.[tune]' in the clone).
@@ -78,7 +95,7 @@ stress=1.3     Tests this multiple of the tuned learning rate in short runs on o
 budget=…       The cost of a full trial, such as simulated:7.5 or megabytes:10. You can give epochs, tokens or rounds instead.
 jobs=0         The number of processes. 0 starts one per core.
 out=FOLDER     The folder for the trials, the figure and the tuned options (default: runs/tuned/DATE). To resume a search,
-               give the same folder again.
+               give the same folder again. A recipe of another method that has the same file name is renamed, not replaced.
 
 At the end, tune prints the commands that train the methods with their tuned options and compare them.
 """
@@ -98,6 +115,7 @@ PROBES = 12  # how many points of a method are checked before the search; one of
 MORE_WORK = ("local_steps", "local_epochs", "accumulate", "batch", "interval")  # these add computation to a round
 OF_TRAINING = ("suboptimality", "distance")  # metrics of convex tasks that do not use a test set
 SUBOPTIMALITY = f"{AVERAGED}suboptimality"
+_LEAST_GAIN = 0.01  # a winner that improves the untrained model's metric by a smaller fraction has not learned
 _ONLY_METHOD = "all"  # the method's name, in the table and in file names, if no option has several values
 
 
@@ -160,26 +178,39 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         return parallel_map(run_trial, *zip(*todo), unit="trial", processes=jobs)
 
     tuner = Tuner(memory, metric, range(1000, 1000 + seeds), run, plan_trial)
+    sampler = tune_options["sampler"]
+    halving = tune_options["halving"] == "true"
+    plans = {
+        name: _plan_search(tuner, options, spaces[name], trials, sampler, halving)
+        for name, options in method_options.items()
+    }
+    say(format_plans(plans, metric, seeds))
+    for warning in dict.fromkeys(find_weaknesses(plans)):
+        say(f"warning: {warning}")
+    recipes = Recipes(folder, method_options.keys(), over.keys())
     results: dict[str, list[Trial]] = {}
     commands = []
     notes = []
-    for name, options in method_options.items():
+    for (name, options), (_, setup) in zip(method_options.items(), started):
         for_method = "" if name == _ONLY_METHOD else f" for {name}"
-        if tune_options["sampler"] != "local" and has_former_points(tuner, options, spaces[name], trials):
-            notes.append(
-                f"note: the search{for_method} began before 0.7.0 and keeps its points, which cover the ranges unevenly. "
+        if release := _keeps_stored_points(tuner, options, spaces[name], trials, sampler):
+            say(
+                f"note: the search{for_method} began before {release} and keeps its points, which cover the ranges unevenly. "
                 "For even points, pass a new folder as out="
             )
-        results[name] = search(
-            tuner, options, spaces[name], trials, tune_options["sampler"], tune_options["halving"] == "true"
-        )
+        results[name] = search(tuner, options, spaces[name], trials, sampler, halving)
+        survived = True
+        stress_notes = []
         if factor is not None:
             results[name], survived, stress_notes = stress_rates(tuner, results[name], spaces[name], factor)
-            if stress_notes:
-                prefix = "" if survived else "warning: "
-                notes.append(f"{prefix}stress test of the tuned learning rate{for_method}: {'; '.join(stress_notes)}")
+        if failure := _describe_failure_to_learn(results[name][0].value, metric, setup.task):
+            notes.append(f"warning: the best trial{for_method} {failure}. Search among other values, or train longer")
+        elif stress_notes:
+            prefix = "" if survived else "warning: "
+            notes.append(f"{prefix}stress test of the tuned learning rate{for_method}: {'; '.join(stress_notes)}")
         if not math.isnan(results[name][0].value):
-            commands.append(_write_recipe(folder, name, results[name][0]))
+            commands.append(recipes.write(name, results[name][0]))
+    notes += [f"note: {note}" for note in recipes.notes]
     say(f"\n{table(results, metric, over)}\n")
     for note in notes:
         say(note)
@@ -191,7 +222,7 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         )
     if seeds == 1:
         say("note: one seed may favour a value that diverges on others. seeds=2 averages two runs of each trial")
-    path = folder / "tuned.png"
+    path = folder / FIGURE
     figure(results, metric).savefig(path, dpi=150)
     say(f"figure: {path}")
     if commands:
@@ -284,31 +315,20 @@ def _test_metric(metric: str, measured: Collection[str]) -> str:
     return tested
 
 
-def _write_recipe(folder: Path, name: str, best: Trial) -> str:
-    """Write the best trial's options to a recipe file, and return the command that trains with it.
-
-    The search path is made relative, so that the file also works in a copy of the project.
-    """
-    options = [_make_relative(option) for option in best.method if option != "track=off"]
-    file = re.sub(r"[^\w.-]+", "-", name)
-    text = yaml.safe_dump([*options, *words(best.point)], allow_unicode=True)
-    (folder / f"{file}.yaml").write_text(text, encoding="utf-8")
-    overrides = f"recipe={folder}/{file}.yaml", format_override("hydra.sweep.dir", f"{folder}/runs/{file}")
-    return shlex.join(["gossip-sgd", "train", "-m", *overrides, "seed=0,1,2,3,4"])
-
-
-def _make_relative(option: str) -> str:
-    """Make the folders of a `hydra.searchpath` override relative to the working directory. Leave other overrides unchanged."""
-    if not option.startswith("hydra.searchpath="):
-        return option
-    paths = OverridesParser.create().parse_override(option).value()
-    relative = []
-    for path in paths if isinstance(paths, list) else [paths]:
-        folder = Path(str(path).removeprefix("file://"))
-        if folder.is_absolute() and folder.anchor == Path.cwd().anchor:
-            path = f"file://{Path(os.path.relpath(folder)).as_posix()}"
-        relative.append(path)
-    return format_override("hydra.searchpath", relative)
+def _describe_failure_to_learn(value: float, metric: str, task: Task) -> str:
+    """Say why the best trial's value of the metric shows no learning, or return "" if it does."""
+    name = metric.rpartition("/")[2]
+    if not metric.startswith("eval/") or math.isnan(value):
+        return ""
+    untrained = _list_metrics(task, of_workers=False).get(f"{AVERAGED}{name}")  # this also counts the classes
+    if name.endswith("accuracy") and (chance := find_chance(task, name.startswith("val_"))) is not None:
+        if is_at_chance(value, chance):
+            return f"is at chance: always predicting the most frequent class gives an accuracy of {chance:.2f}"
+    elif untrained is not None:
+        gain = value - untrained if higher_is_better(metric) else untrained - value
+        if gain < _LEAST_GAIN * abs(untrained):
+            return f"is hardly better than the untrained model, which scores {untrained:.4g}"
+    return ""
 
 
 def _spaces_by_method(over: dict[str, Any], method_options: dict[str, list[str]]) -> dict[str, dict[str, Any]]:

@@ -9,13 +9,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from torch import Tensor
-
 from experiments.config import schema, unused
 from experiments.config.command_line import is_recipe_file
 from experiments.config.network import describe_unshared_lines
+from experiments.data._chance import find_chance, is_at_chance
 from experiments.data.lengths import count_warmup_steps
-from experiments.data.protocols import CanHoldOut, HasTestLabels, model_of, supports
+from experiments.data.protocols import CanHoldOut, model_of, supports
 from experiments.record import tuned
 from experiments.record.description import name_task
 from experiments.record.effective import class_of
@@ -39,7 +38,6 @@ SETTINGS_THAT_LEARN = {
     "logistic(digits)": "optimizer.lr=5",
 }
 FEWEST_STEPS = 100  # a shorter run is not expected to learn
-CHANCE_MARGIN = 0.05  # as a share of the distance from chance to an accuracy of 1
 _NOT_FOR_TUNE = re.compile(
     r"[+~]*((seed|track|progress|resume\w*|checkpoint_\w+|evaluate_\w+|launch)[.=]|clock=live|clock\.(pace|consensus))"
 )
@@ -128,10 +126,9 @@ def find_result_notes(
     accuracy = last.get("eval/average/accuracy")
     if accuracy is None or setup.algorithm.personalizes or count_steps(config) < FEWEST_STEPS:
         return
-    labels = setup.task.get_test_labels() if supports(setup.task, HasTestLabels) else None
-    if isinstance(labels, Tensor) and labels.numel():
-        chance = int(labels.cpu().unique(return_counts=True)[1].max()) / labels.numel()
-    if chance is not None and accuracy < chance + CHANCE_MARGIN * (1 - chance):
+    if chance is None:
+        chance = find_chance(setup.task)
+    if chance is not None and is_at_chance(accuracy, chance):
         yield Note(
             f"the averaged model ended at chance: always predicting the most frequent class gives an accuracy of {chance:.2f}. "
             "Try another learning rate",

@@ -14,6 +14,7 @@ from experiments.config.swept_options import has_option
 from experiments.record.keys import higher_is_better
 from experiments.runners.building import check_parts
 from experiments.tuning import ranges, sampling
+from experiments.tuning._plan import Plan, spread_points
 from experiments.tuning.halving import Point, Trial, Tuner, lengths, words
 from experiments.tuning.local import choose_with_margin, search_locally
 from experiments.tuning.ranges import Values, is_number
@@ -42,9 +43,8 @@ def search(
         sampler: one of `SAMPLERS`. The trials of "local" always have full length.
         halving: whether only the best points reach the full length.
     """
-    for cached_function in (_read_length, _is_integer_option):  # files may have changed since the last search
-        cached_function.cache_clear()
-    rounds = count_rounds(tuple(method))
+    plan = _plan_search(tuner, method, space, trials, sampler, halving)
+    rounds = plan.rounds
     normalise = partial(normalise_point, method, space)
     if sampler == "local":
         results: list[Trial] = []
@@ -60,15 +60,14 @@ def search(
             chosen = choose_with_margin(results, space, higher_is_better(tuner.metric))
             results.sort(key=lambda trial: trial is not chosen)
     else:
-        former = has_former_points(tuner, method, space, trials)
-        if sampler == "optuna" and space:
+        distinct = plan.points
+        if distinct is None:
+            former = has_former_points(tuner, method, space, trials)
             shortest = lengths(trials, rounds)[0] if halving else rounds
             points = sampling.points(
                 space, trials, lambda new: tuner.costs(method, shortest, [*map(normalise, new)]), former=former
             )
-        else:
-            points = ranges.points(space, trials, former=former)
-        distinct = list({repr(point): point for point in map(normalise, points)}.values())
+            distinct = _normalise_all(method, space, points)
         if halving:
             results = tuner(method, distinct, rounds, trials if sampler == "optuna" else 0)
         else:
@@ -78,21 +77,65 @@ def search(
     return results
 
 
+def _plan_search(
+    tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int, sampler: str, halving: bool
+) -> Plan:
+    """Return what `search` will do with the same arguments."""
+    for cached_function in (_read_length, _is_integer_option):  # files may have changed since the last search
+        cached_function.cache_clear()
+    rounds = count_rounds(tuple(method))
+    if space and sampler != "even":
+        return Plan(space, None, trials, rounds, halving and sampler != "local")
+    if _keeps_stored_points(tuner, method, space, trials, sampler):
+        points = ranges.points(space, trials, former=True)
+    else:
+        points = spread_points(space, trials)
+    distinct = _normalise_all(method, space, points)
+    return Plan(space, distinct, len(distinct), rounds, halving)
+
+
+def _keeps_stored_points(
+    tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int, sampler: str
+) -> str:
+    """Return the release before which a search began if it continues with the points of that time, and else ""."""
+    if sampler != "local" and has_former_points(tuner, method, space, trials):
+        return "0.7.0"
+    if sampler == "even" and _has_more_stored(
+        tuner, method, space, ranges.points(space, trials), spread_points(space, trials)
+    ):
+        return "0.9.0"
+    return ""
+
+
+def _normalise_all(method: Sequence[str], space: Mapping[str, Values], points: Sequence[Point]) -> list[Point]:
+    """Return the distinct results of `normalise_point`."""
+    normal = (normalise_point(method, space, point) for point in points)
+    return list({repr(point): point for point in normal}.values())
+
+
 def has_former_points(tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int) -> bool:
     """Return whether a release before 0.7.0 began this search, so that it continues with the points of that release.
 
     The file of trials does not name its sampler, and the two samplers can share points after rounding to integers. So the
     sampler with more stored points is taken.
     """
+    former = ranges.points(space, trials, former=True)
+    return _has_more_stored(tuner, method, space, former, ranges.points(space, trials))
+
+
+def _has_more_stored(
+    tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], points: Sequence[Point], others: Sequence[Point]
+) -> bool:
+    """Return whether the file of trials has more of `points` than of `others`."""
     stored = {_drop_budget(options) for options in tuner.trials.list_options()}
-    if not stored:
+    if not stored or points == others:
         return False
 
-    def count_stored(former: bool) -> int:
-        points = [normalise_point(method, space, point) for point in ranges.points(space, trials, former=former)]
-        return len(stored & {_drop_budget([*method, *words(point)]) for point in points})
+    def count_stored(candidates: Sequence[Point]) -> int:
+        normal = _normalise_all(method, space, candidates)
+        return len(stored & {_drop_budget([*method, *words(point)]) for point in normal})
 
-    return count_stored(former=True) > count_stored(former=False)
+    return count_stored(points) > count_stored(others)
 
 
 def _drop_budget(options: Sequence[str]) -> tuple[str, ...]:

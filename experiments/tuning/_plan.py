@@ -1,0 +1,114 @@
+"""Chooses the points of a search with `sampler=even`, and describes a search before it starts."""
+
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from experiments.comparison.marks import join_labels
+from experiments.tuning import ranges
+from experiments.tuning.halving import THIRD, Point, lengths, words
+from experiments.tuning.ranges import Values
+
+_GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
+_UNEQUAL = 1.25  # the ratio between two methods' numbers of configurations that is unfair
+
+
+def spread_points(space: Mapping[str, Values], trials: int) -> list[dict[str, Any]]:
+    """Return the points of `ranges.points`, unless lists leave a range only its two ends.
+
+    In that case the range gets a value for each trial, and the combinations of the lists take turns.
+
+    >>> [(point["batch"], point["lr"]) for point in spread_points({"lr": (0.001, 1.0, True), "batch": [16, 32]}, 4)]
+    [(16, 0.001), (32, 0.01), (16, 0.1), (32, 1.0)]
+    """
+    lists = {key: values for key, values in space.items() if isinstance(values, list)}
+    spans = {key: values for key, values in space.items() if not isinstance(values, list)}
+    combinations = math.prod(map(len, lists.values()))
+    if len(spans) != 1 or combinations == 1 or trials // combinations > 2:
+        return ranges.points(space, trials)
+    ((key, span),) = spans.items()
+    from_lists = [dict(zip(lists, values)) for values in itertools.product(*lists.values())]
+    # With a stride near the golden section, every value of a list meets all parts of the range.
+    strides = (stride for stride in range(1, combinations) if math.gcd(stride, combinations) == 1)
+    stride = min(strides, key=lambda stride: abs(stride - combinations / _GOLDEN_RATIO))
+    count = max(trials, combinations, 3)
+    return [from_lists[k * stride % combinations] | {key: ranges.value_at(span, k / (count - 1))} for k in range(count)]
+
+
+class Plan(NamedTuple):
+    """The search for one method's options.
+
+    Attributes:
+        space: the options that the method tunes.
+        points: its configurations, or None if the sampler chooses them from the results.
+        count: the number of configurations, at most.
+        rounds: the length of a full trial.
+        halving: whether only the best configurations reach that length.
+    """
+
+    space: Mapping[str, Values]
+    points: Sequence[Point] | None
+    count: int
+    rounds: int
+    halving: bool
+
+    def describe(self) -> str:
+        rungs = lengths(self.count, self.rounds) if self.halving else [self.rounds]
+        text = f"{self.count} {'configuration' if self.count == 1 else 'configurations'} for {rungs[0]} rounds"
+        if self.points is None:
+            text = f"up to {text}"
+        count = self.count
+        for rung in rungs[1:]:
+            count = math.ceil(count / THIRD)
+            text += f", the best {count} for {rung}"
+        return "; ".join([text, *map(self._describe_option, self.space)])
+
+    def list_values(self, key: str) -> list[Any]:
+        """Return the distinct values that the points give to an option."""
+        return list({repr(point[key]): point[key] for point in self.points or () if key in point}.values())
+
+    def _describe_option(self, key: str) -> str:
+        values = self.space[key]
+        if isinstance(values, list):
+            return f"{key}: {join_labels([words({key: value})[0].partition('=')[2] for value in values])}"
+        if tried := self.list_values(key):
+            return f"{key}: {len(tried)} values from {min(tried):g} to {max(tried):g}"
+        return f"{key}: from {values[0]:g} to {values[1]:g}"
+
+
+def format_plans(plans: Mapping[str, Plan], metric: str, seeds: int) -> str:
+    """Describe the searches of all methods, with one line for those that have the same plan."""
+    methods: dict[str, list[str]] = {}
+    for name, plan in plans.items():
+        methods.setdefault(plan.describe(), []).append(name)
+    lines = [f"plan: choose by {metric}, with {seeds} {'seed' if seeds == 1 else 'seeds'} in each trial"]
+    for text, names in methods.items():
+        if len(methods) > 1:
+            text = f"{join_labels(names)}: {text}"
+        elif len(names) > 1:
+            text = f"each of {len(names)} methods: {text}"
+        lines.append(f"  {text}")
+    return "\n".join(lines)
+
+
+def find_weaknesses(plans: Mapping[str, Plan]) -> list[str]:
+    """Return warnings if the methods get unequal numbers of configurations, or a wide range gets only two values."""
+    warnings = []
+    counts = {name: plan.count for name, plan in plans.items()}
+    fewest = min(counts, key=counts.__getitem__)
+    most = max(counts, key=counts.__getitem__)
+    if counts[most] > _UNEQUAL * counts[fewest]:
+        warnings.append(
+            f"{most} gets {counts[most]} configurations and {fewest} only {counts[fewest]}, which is unfair. For equal "
+            f"numbers, give an option that all methods have a range, and pass trials={counts[most]} or more"
+        )
+    for plan in plans.values():
+        for key, values in plan.space.items():
+            tried = plan.list_values(key)
+            if isinstance(values, list) or len(tried) != 2:
+                continue
+            is_complete = all(type(value) is int for value in tried) and values[1] - values[0] < 2
+            if not is_complete:
+                warnings.append(f"the range of {key} gets only two values. Raise trials=")
+    return warnings
