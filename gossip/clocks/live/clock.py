@@ -110,7 +110,7 @@ class Live:
         restarts: how often this worker was restarted; a restarted worker begins with a neighbour's model, optimizer and
             scheduler, and continues its own count of steps.
         returning: workers that may be restarted, so that their edges are kept.
-        timeout: a neighbour from which not a byte arrives for this many seconds counts as lost.
+        timeout: a neighbour from which not even a heartbeat arrives for this many seconds counts as lost.
         answers: if True, reply to neighbours at once. If False, reply only from the first step, exchange or `finish` on, so that
             a checkpoint can be loaded first.
         common_start: whether all workers start with the same x. Then the public copies x̂ of CHOCO also start there, else at 0.
@@ -678,7 +678,8 @@ class Live:
         if kind in (MODEL, ANSWER):
             # The next exchange reuses the buffer, so the edge is not free until this worker's message has left. This waits
             # without the lock, as the neighbour may be paused.
-            edge.wait_until_sent()
+            if not edge.has_sent:
+                edge.wait_until_sent()
             with self.lock:
                 edge.sending = False
                 self._buffer_pool.take_back(edge.net)
@@ -803,6 +804,8 @@ class Live:
             edge.send(header)
         else:
             edge.send(header, body)
+        if kind == END:
+            edge.end_notes()
 
     def _refuse_to_send(self, part: Tensor) -> None:
         raise WorkerNotFinite(self.rank, int(self.step_counts[self.rank]), "")

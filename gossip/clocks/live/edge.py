@@ -4,17 +4,16 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gossip.clocks.live.liveness import compute_heartbeat_interval
+from gossip.clocks.live._link import MODELS, NOTES, Link, Silence
 from gossip.clocks.live.pair import PairNetwork
-from gossip.network.transports._tcp import Connection, connect_pair
-from gossip.network.transports.watched_store import Incidents, WatchedStore
+from gossip.network.transports.watched_store import Incidents
 from graphs import Topology, metropolis, slem
 
 MIX_BYTES = 1 << 22  # the final rounds send a model in pieces of this size
@@ -24,15 +23,11 @@ class EdgeClosed(Exception):
     """The connection to a neighbour is closed, or must be closed."""
 
 
-def _view_bytes(buffer: Tensor) -> memoryview:
-    """Return the bytes of a contiguous vector in main memory, without a copy."""
-    return memoryview(cast("Any", buffer.view(torch.uint8).numpy()))
-
-
 class Edge:
     """A live worker's connections to one neighbour, with the state of their current exchange and their per-edge tensors.
 
-    Notes have a connection of their own, so they pass a model that is in transit, or that the neighbour cannot take yet.
+    Each edge has its own process groups of two, so that the failure of a neighbour closes no other connection. Notes have a
+    group of their own, so they pass a model that is in transit, or that the neighbour cannot take yet.
 
     Attributes:
         open: whether the two workers are connected.
@@ -58,8 +53,7 @@ class Edge:
 
     def reset(self) -> None:
         """Drop the connection, and restore the counters and per-edge tensors to their initial values."""
-        self._models: Connection | None = None
-        self._notes: Connection | None = None
+        self._link: Link | None = None
         self._close_reason = ""
         self.open = self.pending = self.sending = False
         self.number = self.step = self.kind = 0
@@ -78,8 +72,8 @@ class Edge:
     @property
     def received(self) -> int:
         """The number of bytes that have arrived from the neighbour, without those of notes."""
-        models = self._models
-        return 0 if models is None else models.received
+        link = self._link
+        return 0 if link is None else link.count_received(MODELS)
 
     @property
     def moved(self) -> int:
@@ -89,104 +83,97 @@ class Edge:
     @property
     def heard(self) -> int:
         """The number of all bytes that have arrived from the neighbour."""
-        notes = self._notes
-        return self.received + (0 if notes is None else notes.received)
+        link = self._link
+        return self.received + (0 if link is None else link.count_received(NOTES))
 
     def connect(
         self, store: "dist.Store", restarts: str, timeout: float, has_died: Callable[[], bool] = lambda: False
     ) -> None:
-        """Connect to the neighbour. The keys in the store contain `restarts`, as a restarted worker has a new address.
+        """Connect to the neighbour. The groups' names contain `restarts`, as a restarted worker needs new ones.
 
         The wait ends at the timeout, or when the neighbour `has_died`.
         """
         store = dist.PrefixStore(f"{self.pair[0]}-{self.pair[1]}/{restarts}", store)
         self.timeout = timeout
-        self._patience = compute_heartbeat_interval(timeout)
-        # The store is polled, because a thread that blocks in it would keep the other threads from using it.
-        watched = WatchedStore(store, lambda: "it has died" if has_died() else "", timeout)
         try:
-            self._models, self._notes = connect_pair(watched, self.peer == self.pair[1], 2, self._patience)
-        except (RuntimeError, OSError) as error:
+            self._link = Link(
+                store, int(self.peer == self.pair[0]), timeout, lambda: "it has died" if has_died() else ""
+            )
+        except RuntimeError as error:
             raise EdgeClosed(str(error)) from error
 
     def send(self, *buffers: Tensor) -> None:
         """Start to send contiguous vectors, which must not change until `has_sent`. A failure shows in `receive`."""
-        self._send_on(self._models, buffers)
+        self._send_in(MODELS, *buffers)
 
     def send_note(self, header: Tensor) -> None:
         """Start to send a note, which may overtake earlier messages. Any thread may call this at any time."""
-        self._send_on(self._notes, (header,))
+        self._send_in(NOTES, header)
 
-    def _send_on(self, connection: Connection | None, buffers: tuple[Tensor, ...]) -> None:
+    def _send_in(self, lane: int, *buffers: Tensor) -> None:
         self.last_sent = time.monotonic()
-        if connection is not None:
-            connection.send(*map(_view_bytes, buffers))
+        if (link := self._link) is not None:
+            link.send(lane, *buffers)
+
+    def end_notes(self) -> None:
+        """Tell the neighbour that no more notes follow."""
+        if (link := self._link) is not None:
+            link.end_notes()
 
     @property
     def has_sent(self) -> bool:
         """Whether the buffers of `send` may be changed."""
-        return self._models is None or self._models.has_sent
+        return self._link is None or self._link.has_sent
 
     def wait_until_sent(self) -> None:
-        """Wait for `has_sent`. Raise `EdgeClosed` if the neighbour is silent for the timeout."""
-        if not self.has_sent:
-            self._wait_while_heard(cast("Connection", self._models).wait_until_sent)
+        """Wait until all messages of `send` have left. It raises as `receive` does."""
+        with self._using_link() as link:
+            link.wait_until_sent(lambda: self.timeout)
 
     def receive(self, buffer: Tensor) -> None:
-        """Wait until the neighbour's next bytes have filled the contiguous vector `buffer`.
+        """Wait until the neighbour's next vector has filled the contiguous vector `buffer`.
 
         Raises:
             EdgeClosed: the connection has ended, or the neighbour is silent for the timeout.
         """
-        models = cast("Connection", self._models)
-        missing = _view_bytes(buffer)
-
-        def receive_more() -> bool:
-            nonlocal missing
-            missing = missing[models.receive_some(missing) :]
-            return not missing
-
-        try:
-            self._wait_while_heard(receive_more)
-        except OSError as error:
-            raise EdgeClosed(self._close_reason or f"its connection has ended: {error}") from error
-
-    def _wait_while_heard(self, wait_a_while: Callable[[], bool]) -> None:
-        """Call `wait_a_while` until it returns True, or until no byte has arrived for the timeout.
-
-        The calls are counted instead of the seconds, so that a pause of this process is not blamed on the neighbour.
-        """
-        heard = self.heard
-        silent_calls = 0
-        while not wait_a_while():
-            silent_calls = silent_calls + 1 if self.heard == heard else 0
-            heard = self.heard
-            if silent_calls * self._patience >= self.timeout:
-                raise EdgeClosed(f"no message from it has arrived within the timeout of {self.timeout:g} s")
+        with self._using_link() as link:
+            link.receive(MODELS, buffer, lambda: self.timeout)
 
     def receive_note(self, header: Tensor) -> bool:
         """Wait for the neighbour's next note, and return False if none can follow. `receive` finds the reason."""
-        notes = self._notes
-        missing = _view_bytes(header)
-        with contextlib.suppress(OSError):
-            while missing and notes is not None:
-                missing = missing[notes.receive_some(missing) :]
-        return not missing
+        try:
+            with self._using_link() as link:
+                link.receive(NOTES, header, lambda: math.inf)
+        except EdgeClosed:
+            self.stop_receiving_notes()
+            return False
+        return True
+
+    @contextlib.contextmanager
+    def _using_link(self) -> Iterator[Link]:
+        """Yield the link, and re-raise a `RuntimeError`, by which it reports a lost neighbour, as `EdgeClosed`."""
+        if (link := self._link) is None:
+            raise EdgeClosed("it is not connected")
+        try:
+            yield link
+        except Silence:
+            raise EdgeClosed(f"no message from it has arrived within the timeout of {self.timeout:g} s") from None
+        except RuntimeError as error:
+            raise EdgeClosed(self._close_reason or f"its connection has ended: {error}") from error
 
     def stop_receiving_notes(self) -> None:
-        if (notes := self._notes) is not None:
-            notes.stop_receiving()
+        if (link := self._link) is not None:
+            link.stop_receiving_notes()
 
     def close(self, reason: str = "") -> None:
         """Close the connections, which ends the waits at both ends. Those at this end give the `reason`, if there is one."""
         self._close_reason = self._close_reason or reason
-        for connection in (self._models, self._notes):
-            if connection is not None:
-                connection.close()
+        if (link := self._link) is not None:
+            link.close()
 
     def release(self) -> None:
         """Free the connections and the memory of an edge whose clock has finished, without waiting for garbage collection."""
-        self._models = self._notes = self.net = cast("Any", None)
+        self._link = self.net = cast("Any", None)
         self.open = False
         self.memory = {}
         self._initial = {}
@@ -251,6 +238,7 @@ class EdgeThread(threading.Thread):
         try:
             while self._clock.next_message(edge):
                 pass
+            notes.join(edge.timeout)  # the neighbour ends its notes together with its messages
         finally:
             edge.stop_receiving_notes()
             notes.join()
@@ -269,7 +257,7 @@ class EdgeThread(threading.Thread):
         edge = self._edge
         clock = self._clock
         edge.restarts = self._read_restarts()
-        # Both ends must use the same keys, so the count of the lower rank comes first.
+        # Both ends must name the same groups, so the count of the lower rank comes first.
         restarts = (clock.restarts, edge.restarts) if clock.rank < edge.peer else (edge.restarts, clock.restarts)
         name = "{}-{}".format(*restarts)
         if restarts != (0, 0):

@@ -32,7 +32,7 @@ class Heartbeat(threading.Thread):
             del beat  # this thread must not keep the models alive while it waits
 
     def stop(self) -> None:
-        """End the thread, so that it is not inside torch when the interpreter exits."""
+        """End the thread, so that it is not inside gloo when the interpreter exits."""
         self._stopping.set()
         if self.is_alive():
             self.join(5.0)

@@ -1,8 +1,6 @@
 """The connections of a live edge: slow bytes count as life, and notes pass models and locks."""
 
 import gc
-import multiprocessing
-import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,19 +13,18 @@ import torch
 import torch.distributed as dist
 
 import graphs
+from gossip.clocks.live import _link
 from gossip.clocks.live.edge import Edge, EdgeClosed
-from gossip.network.transports import _tcp
 from tests.gossip.clocks.test_live import start, step_and_exchange, together
-from tests.support import PATIENCE, launch, until, values
+from tests.support import PATIENCE, until
 
-LARGE = 1 << 20  # float64 numbers, which are more than the system takes for a neighbour that does not read
+LARGE = 30_000  # float64 numbers, which take four pieces
 
 
 @pytest.fixture(autouse=True)
 def frequent_heartbeats(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    for module in ("edge", "liveness"):
-        monkeypatch.setattr(f"gossip.clocks.live.{module}.compute_heartbeat_interval", lambda timeout: 0.02)
+    monkeypatch.setattr("gossip.clocks.live.liveness.compute_heartbeat_interval", lambda timeout: 0.02)
 
 
 def connect(own, store):
@@ -42,38 +39,76 @@ def connect_both():
         return list(pool.map(connect, range(2), [dist.HashStore()] * 2))
 
 
-def test_message_may_take_longer_than_the_timeout_while_its_bytes_arrive():
+def get_group(edge):
+    return edge._link._lanes[_link.MODELS].channel.group
+
+
+def replace_send(edge, send):
+    group = get_group(edge)
+    edge._link._lanes[_link.MODELS].channel.group = SimpleNamespace(send=send, recv=group.recv)
+    return group
+
+
+def test_message_may_take_longer_than_the_timeout_while_its_pieces_arrive():
     sender, receiver = connect_both()
     receiver.timeout = 1.5
-    message = torch.arange(40, dtype=torch.uint8)
+    message = torch.arange(40 * _link.FRAME_BYTES // 8)
 
-    def trickle():
-        for byte in message.split(1):
-            sender.send(byte)
-            time.sleep(0.05)
+    def send_slowly(*arguments):
+        time.sleep(0.05)
+        return group.send(*arguments)
 
+    group = replace_send(sender, send_slowly)
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(trickle)
+        pool.submit(sender.send, message)
         receiver.receive(arrived := torch.empty_like(message))
     assert torch.equal(arrived, message)
     receiver.timeout = 0.1
     with pytest.raises(EdgeClosed, match=r"within the timeout of 0\.1 s"):
         receiver.receive(arrived)
+    receiver.close()
 
 
 def test_messages_behind_a_large_one_arrive_whole_and_in_order():
     sender, receiver = connect_both()
-    messages = [*start(2, LARGE), torch.arange(3), start(1, 5)[0].bfloat16()]
+    messages = [*start(2, _link.LARGE_BYTES // 8 + 1), torch.arange(3), start(1, 5)[0].bfloat16()]
     sender.send(*messages[:2])
     for message in messages[2:]:
         sender.send(message)
-    sender.timeout = 0.1
-    with pytest.raises(EdgeClosed, match="within the timeout"):  # the receiver neither reads nor sends
-        sender.wait_until_sent()
+    assert not sender.has_sent
     for message in messages:
         receiver.receive(arrived := torch.empty_like(message))
         assert torch.equal(arrived, message)
-    until(lambda: sender.has_sent)
+    sender.wait_until_sent()
+    assert sender.has_sent
+
+
+@pytest.mark.parametrize(("length", "operations"), [(100, 1), (LARGE, 2)])
+def test_message_on_a_fast_link_takes_one_operation_or_two_if_it_is_large(length, operations):
+    sender, receiver = connect_both()
+    receiver._link._piece_seconds = 10 * PATIENCE
+    header, body = torch.arange(9), start(1, length)[0]
+    posted = []
+    group = replace_send(sender, lambda *arguments: posted.append(arguments) or group.send(*arguments))
+    for _ in range(2):
+        posted.clear()
+        sender.send(header, body)
+        for part in (header, body):
+            receiver.receive(torch.empty_like(part))
+        receiver.send(header)
+        sender.receive(torch.empty_like(header))
+        assert sender.has_sent  # the answer says so
+        assert not sender._link._lanes[_link.MODELS].posted
+    assert len(posted) == operations
+
+
+@pytest.mark.parametrize("length", [3, LARGE])
+def test_message_of_another_length_closes_the_edge_instead_of_aborting_the_process(length):
+    sender, receiver = connect_both()
+    sender.send(torch.zeros(length, dtype=torch.float64))
+    with pytest.raises(EdgeClosed, match="expected 32 bytes"):
+        receiver.receive(torch.empty(4, dtype=torch.float64))
+    receiver.close()
 
 
 def test_counts_pass_a_model_in_transit_and_a_worker_whose_lock_is_taken():
@@ -108,62 +143,29 @@ def test_counts_pass_a_model_in_transit_and_a_worker_whose_lock_is_taken():
     torch.testing.assert_close(x[:2], before[:2].mean(0).expand(2, -1), rtol=0, atol=1e-12)
 
 
-def test_interrupted_send_closes_the_connection(monkeypatch):
+def test_interrupted_send_closes_the_connection():
     sender, receiver = connect_both()
 
-    def send_one_byte(sock, parts, *_):
-        sock.send(parts[0][:1])
-        raise KeyboardInterrupt
+    def send_only_the_frame(buffers, peer, tag):
+        if tag == _link._PIECE_TAG:
+            raise KeyboardInterrupt
+        return group.send(buffers, peer, tag)
 
-    with monkeypatch.context() as patched:
-        patched.setattr(_tcp._Socket, "sendmsg", send_one_byte)
-        with pytest.raises(KeyboardInterrupt):
-            sender.send(torch.zeros(2))
-    sender.send(torch.ones(2))
+    group = replace_send(sender, send_only_the_frame)
+    with pytest.raises(KeyboardInterrupt):
+        sender.send(torch.zeros(LARGE))
     with pytest.raises(EdgeClosed, match="its connection has ended"):
-        receiver.receive(torch.empty(2))
-
-
-def test_client_without_the_token_is_not_taken_for_the_neighbour():
-    store = dist.HashStore()
-    with ThreadPoolExecutor(1) as pool:
-        listening = pool.submit(connect, 0, store)
-        until(lambda: store.check(["0-1/0-0/address"]))
-        host, port, token = store.get("0-1/0-0/address").decode().split()
-        with socket.create_connection((host, int(port))) as stranger:
-            stranger.sendall(bytes(len(token) + 1) + b"not a model")
-            sender = connect(1, store)
-            receiver = listening.result()
-    sender.send(torch.tensor([5]))
-    receiver.receive(arrived := torch.tensor([0]))
-    assert arrived == 5
+        receiver.receive(torch.empty(LARGE))
 
 
 def test_finished_clocks_leave_no_thread_or_socket():
     def count():
         gc.collect()
-        return threading.active_count(), len(psutil.Process().net_connections("tcp"))
+        working = [thread for thread in threading.enumerate() if thread.name != "gossip waits"]  # those are reused
+        return len(working), len(psutil.Process().net_connections("tcp"))
 
     threads, sockets = count()
     together(graphs.ring(3), lambda worker: step_and_exchange(worker) or worker.finish())
     threads_after, sockets_after = count()
     assert threads_after <= threads
     assert sockets_after <= sockets
-
-
-def drop_edge_beside_a_child(rank, size, store):
-    multiprocessing.current_process().daemon = False  # a daemon may have no children
-    dying, surviving = connect_both()
-    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(10 * PATIENCE,), daemon=True)
-    child.start()
-    dying.release()  # closes the descriptors, as the end of a process does
-    try:
-        with pytest.raises(EdgeClosed, match="its connection has ended"):
-            surviving.receive(torch.empty(1))
-    finally:
-        child.kill()
-
-
-@pytest.mark.integration
-def test_forked_child_does_not_keep_a_connection_open(tmp_path):
-    values(launch(drop_edge_beside_a_child, 1, tmp_path))

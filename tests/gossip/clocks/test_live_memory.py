@@ -72,7 +72,7 @@ def test_neighbour_that_pauses_amid_its_exchange_holds_up_only_its_edge(used_buf
             served.set()
         return worker.finish(rounds=0)
 
-    before = start(3, 1 << 20)  # more than the system takes for a neighbour that does not read
+    before = start(3, 10_000)  # a smaller message would leave at once
     reports, x = together(graphs.star(3), act, before)
     assert reports[0]["answers"] == 11
     assert len(used_buffers[0]) == 2
