@@ -16,6 +16,8 @@ WALKS = {"RandomWalk", "Walkman", "APIBCD"}
 WITH_NEWER_MESSAGE_DTYPE = {"AllReduce"}
 # Before 0.6.0, some records of these classes have results that `experiments.record.corrections` keeps apart.
 SAMPLING_CLIENTS = {"FedAvg"}
+# These use only the edges of a graph, as asynchronous clocks do. Records before format 7 have the gap of the given weights.
+IGNORING_WEIGHTS = frozenset({"RelaySGD", "RelayGrad", "RobustGossip"})
 # Records before format 7 have no effective gap. For these methods it is the spectral gap.
 PLAIN_GOSSIP = frozenset({"DPSGD", "SGP"})
 GOSSIPING_BETWEEN_AVERAGES = {"SlowMo"}

@@ -87,7 +87,7 @@ halving=true   Successive halving: all configurations train briefly, then the be
 metric=…       The objective. The default is the accuracy of the averaged model, or its first metric if it has no accuracy.
                On a convex task with a known optimum, it is the suboptimality f(x) − f*.
                If any method is personalized, the default is that metric of each worker's model on the worker's own samples.
-               A search that you resume keeps the objective of its stored trials.
+               A search that a release with another default has begun keeps that default.
 validation=0.1 Holds out this fraction of the training samples, and tunes on it instead of the test set.
 seeds=1        The number of runs that each trial averages. Their seeds start at 1000, so they differ from your final runs.
 stress=1.3     Tests this multiple of the tuned learning rate in short runs on other seeds, and lowers the rate until these
@@ -147,14 +147,8 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     folder = Path(tune_options["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
     memory = folder / "trials.jsonl"
     if not tune_options["metric"]:
-        stored = Trials(memory).list_metrics(method_options.values())
-        stored = [each for each in stored if _is_usable(each, measured, personalized)]
-        if stored and metric not in stored:
-            say(
-                f"note: the search keeps the objective of its stored trials, {stored[-1]}. For the default of a new search, "
-                f"pass metric={metric} or a new folder as out="
-            )
-            metric = stored[-1]
+        former_default = tuning_metric(measured, personalized=personalized)
+        metric = _choose_continued_metric(Trials(memory), method_options.values(), metric, former_default, say)
     warnings = list(_find_use_of_test_set(metric, measured, first_config, task))
     warnings += _find_unequal_work(over, list(first_configs.values()))
     if personalized:
@@ -371,11 +365,23 @@ def _metric(asked: str, measured: Mapping[str, float], personalized: bool) -> st
     return asked
 
 
-def _is_usable(metric: str, measured: Collection[str], personalized: bool) -> bool:
-    """Return whether the objective of stored trials still suits the task and the methods, which may have changed since."""
-    if metric.startswith(AVERAGED):
-        return metric in measured and not personalized
-    return True
+def _choose_continued_metric(
+    trials: Trials, options: Collection[Sequence[str]], default: str, former_default: str, say: Callable[[str], None]
+) -> str:
+    """Return the objective of a search without `metric=`: the default, unless a release with another default has begun it."""
+    stored = trials.list_metrics(options)
+    if not stored or default in stored:
+        return default
+    if former_default in trials.list_metrics(options, only_unversioned=True):
+        say(
+            f"note: the search keeps the objective of its stored trials, {former_default}. For the default of a new search, "
+            f"pass metric={default} or a new folder as out="
+        )
+        return former_default
+    say(
+        f"note: the search has the default objective, {default}. To continue its stored trials, pass metric={stored[-1]}"
+    )
+    return default
 
 
 def methods(options: Sequence[str]) -> dict[str, list[str]]:

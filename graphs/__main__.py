@@ -130,8 +130,9 @@ def _describe_overruled_arguments(assignments: Sequence[str], args: argparse.Nam
     return messages
 
 
-def _print_warnings(messages: Sequence[str], as_json: bool) -> None:
-    _print_notes([f"warning: {message}" for message in messages], as_json)
+def _print_warnings(messages: Sequence[str]) -> None:
+    for message in messages:
+        print(f"warning: {message}", file=sys.stderr)
 
 
 def default_rule(topology: graphs.Topology) -> str:
@@ -142,10 +143,10 @@ def default_rule(topology: graphs.Topology) -> str:
 
 
 def mixing(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) -> graphs.Schedule:
-    """Turn a topology into a static schedule with one of the weight `RULES`. A schedule is returned unchanged."""
+    """Turn a topology into a schedule with one of the weight `RULES`. A schedule is returned unchanged."""
     if isinstance(graph, graphs.Schedule):
         return graph
-    return graphs.static(getattr(graphs, rule or default_rule(graph))(graph))
+    return graphs.as_schedule(getattr(graphs, rule or default_rule(graph))(graph))
 
 
 def describe_weights(
@@ -274,7 +275,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         assignments = [argument for argument in args.names if argument not in names]
         options = dict(map(_parse_option, assignments))
         given_keys = list(options)
-        _print_warnings(_describe_overruled_arguments(assignments, args), args.json)
+        _print_warnings(_describe_overruled_arguments(assignments, args))
         if names[:1] == ["design"]:
             return _run_design(names[1:], options, args)
         compare = names[:1] == ["compare"]
@@ -286,7 +287,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             raise ValueError(f"Unknown weight rule weights={rule}. Choose from {', '.join(RULES)}.")
         with delimited.reports() as notes:
             by_name = {name: make(name, options, strict=not compare) for name in names}
-        _print_warnings(_describe_unused_options(by_name, given_keys), args.json)
+        _print_warnings(_describe_unused_options(by_name, given_keys))
         rows = {name: sheet(graph, rule) for name, graph in by_name.items()}
         if args.json:
             print(json.dumps(rows if compare else next(iter(rows.values())), indent=2))
@@ -319,7 +320,7 @@ def _run_design(names: list[str], options: dict[str, Any], args: argparse.Namesp
     """Run `design`: compare the graphs that are made for given links."""
     on = options.pop("on", None)
     if on is not None and "links" in options:
-        _print_warnings([f"on={on} has no effect, because links= gives the network."], args.json)
+        _print_warnings([f"on={on} has no effect, because links= gives the network."])
     with delimited.reports() as notes:
         by_name, rows = command.designed(names, options, None if on is None else make(on, {}))
     _print_notes(notes, args.json)

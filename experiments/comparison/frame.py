@@ -8,6 +8,7 @@ import numpy as np
 
 from experiments.comparison import labels
 from experiments.comparison.runs import available, find
+from experiments.record.effective import with_graph_of_clients
 from experiments.record.files import write_atomically
 from experiments.record.records import Run
 from experiments.record.settings import extract_setting, flatten_config
@@ -56,7 +57,7 @@ def _repeat_per_evaluation(pd: Any, column: Any, counts: list[int]) -> Any:
 def _collect_config_columns(runs: list[Run]) -> dict[str, list[Any]]:
     """Return key → each run's value, for the config groups, `n`, `seed`, the options that differ, and the header fields."""
     chosen = labels.choices(runs)
-    configs = [extract_setting(run.effective, seeds=True) for run in runs]
+    configs = [extract_setting(with_graph_of_clients(run.effective, run.config), seeds=True) for run in runs]
     groups = dict.fromkeys(key for run in runs for key, value in run.config.items() if isinstance(value, dict))
     names = {
         key: [labels.name_of(key, extract_setting(config.get(key)), chosen) for config in configs] for key in groups

@@ -1,5 +1,6 @@
 """Decides whether the first row of a table is its header, by comparing each of its cells with the column below."""
 
+import logging
 import re
 import warnings
 from collections.abc import Collection, Iterable, Sequence
@@ -11,6 +12,7 @@ from experiments.data.completions import find_format
 from graphs.delimited import Sheet, fold
 from graphs.delimited.notation import is_missing, is_number, is_word, parse
 
+log = logging.getLogger(__name__)
 SAMPLED = 200  # the number of cells that show what a column holds
 
 
@@ -99,6 +101,18 @@ def warn_of_unclear_header(path: Path, row: Sequence[str]) -> None:
         f"data, {remedy}.",
         stacklevel=2,
     )
+
+
+def log_other_reading(sheet: Sheet, named: Collection[str]) -> None:
+    """Log if a column number of the user would name another column, were the row that is read as data a header."""
+    row = [cell.strip() for cell in sheet.names]
+    for name in named:
+        if name.isdecimal() and int(name) < len(row) and name in row and row[int(name)] != name:
+            log.warning(
+                f"{sheet.path}: the first row ({', '.join(row)!r:.80}) is read as data, so {name} is the position of a column, "
+                f"counted from 0. To select column {row.index(name)} instead, whose first cell is {name}, give that number. To "
+                "read the row as the header, set task.header=true. task.header=false confirms this reading."
+            )
 
 
 def warn_of_skipped_row(sheet: Sheet) -> None:

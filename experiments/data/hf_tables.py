@@ -11,6 +11,7 @@ from experiments.data.first_row import (
     FirstRow,
     judge_header,
     judge_row,
+    log_other_reading,
     warn_of_skipped_row,
     warn_of_unclear_header,
 )
@@ -133,6 +134,7 @@ def _read_sheet(
     recurs = _has_recurring_name(sheet, named, usual)
     if not recurs and judge_header(sheet, named, usual) is not FirstRow.DATA:
         return sheet
+    log_other_reading(sheet, named)
     if traits is not None and (not recurs or file.stat().st_size > LARGE):
         traits.append(NO_HEADER)
     return _read_sheet(file, {**options, "header": False}, named, usual)

@@ -4,6 +4,8 @@ import ast
 import hashlib
 import json
 import warnings
+from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,7 @@ from torch import Tensor
 from experiments.data.partition import Partition, checked
 from experiments.data.paths import existing
 from experiments.data.token_files import natural
+from experiments.data.traits import NO_HEADER
 from graphs.delimited import decode
 
 
@@ -23,12 +26,12 @@ def save(partition: Partition, path: str | Path) -> None:
     Path(path).write_text(json.dumps(data) + "\n", encoding="utf-8")
 
 
-def load(labels: Tensor, n: int, seed: int = 0, *, path: str, relabelled: bool = False) -> Partition:
+def load(labels: Tensor, n: int, seed: int = 0, *, path: str, relabelled: bool = False, hint: str = "") -> Partition:
     """Load a partition from a file, for partition=file. `seed` has no effect, and the hash of the labels is optional.
 
     The file may also map each client to its sample indices, in JSON or as a Python dict: {"0": [0, 4], "1": [1, 5]}. Worker i is
     the i-th client in numeric order. With `relabelled`, an earlier release read other labels from the same data, so that
-    another hash only causes a warning.
+    another hash only causes a warning. `hint` is added to the error for other data.
 
     >>> import tempfile; from experiments.data.partition import dirichlet
     >>> y, file = torch.arange(60) % 5, tempfile.mkdtemp() + "/split.json"
@@ -58,9 +61,17 @@ def load(labels: Tensor, n: int, seed: int = 0, *, path: str, relabelled: bool =
     elif count != len(y) or digest != _digest(y):
         raise ValueError(
             f"{path} was saved for different data: the labels or the number of samples differ ({count} in the file, "
-            f"{len(y)} here). Use the same data and split_seed, or save the partition again."
+            f"{len(y)} here). Use the same data and split_seed, or save the partition again. {hint}".rstrip()
         )
     return Partition(parts, y, f"from {path}")
+
+
+def with_traits(run: dict[str, Any], traits: Collection[str]) -> dict[str, Any]:
+    """Return a task's options, with a hint for `load` if the `traits` of its data may explain why a stored partition differs."""
+    if NO_HEADER not in traits or getattr(run.get("partition"), "func", None) is not load:
+        return run
+    hint = "The table's first row is read as data. If a release before 0.8.0 saved the partition, set task.header=true."
+    return run | {"partition": partial(run["partition"], hint=hint)}
 
 
 def _parse(text: str) -> dict[str, Any]:

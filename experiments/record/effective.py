@@ -56,6 +56,27 @@ def drop_unused_parts(config: Mapping[str, Any]) -> dict[str, Any]:
     return used
 
 
+def with_deciding_topology(used: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """Put the topology back into an effective config without a graph, if it is the physical network or decides the faults.
+
+    >>> ring = {"_target_": "graphs.ring"}
+    >>> with_deciding_topology({"topology": None}, {"topology": ring, "cost": {"links": {"topology": ring}}})
+    {'topology': {'_target_': 'graphs.ring'}}
+    """
+    topology = config.get("topology")
+    is_deciding = config.get("faults") or contains_part(config.get("cost"), topology)
+    if is_deciding and "topology" in used and used["topology"] is None:
+        return {**used, "topology": topology}
+    return dict(used)
+
+
+def with_graph_of_clients(used: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """Put the given graph back into the effective config of FedAvg, since scripts select its stored runs by topology."""
+    if class_of(config.get("algorithm")) not in SAMPLING_CLIENTS:
+        return dict(used)
+    return {**used, **{key: config[key] for key in GRAPH if key in config and used.get(key) is None}}
+
+
 def with_formulas(config: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a config in which the values derived from its budget are replaced by their formulas, which all seeds share.
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from experiments.record.keys import AVERAGED, OWN_TEST, OWN_VALIDATION, default_metric, personal_metric
-from experiments.record.live import BEFORE_FINAL_ROUNDS, describe_live_run
+from experiments.record.live import describe_live_run
 
 MOST_METRICS = 4  # the largest number of test metrics of the averaged model that are shown
 _IF_PRESENT = ("privacy/epsilon", "privacy/delta", "idle/mean", "nonfinite/workers", "nonfinite/left_out")
@@ -47,10 +47,5 @@ def format_summary(last: Mapping[str, Any], *, personalized: bool = False) -> st
         costs += f", {last['simulated']:.4g} simulated seconds"
     keys = choose_main_keys(last, personalized=personalized)
     width = max(map(len, keys), default=0)
-    lines = [costs]
-    for key in keys:
-        line = f"  {key:>{width}} {last[key]:.6g}"
-        if BEFORE_FINAL_ROUNDS + key in last:
-            line += f" ({last[BEFORE_FINAL_ROUNDS + key]:.6g} before the final rounds)"
-        lines.append(line)
-    return "\n".join([*lines, *describe_live_run(last)])
+    lines = [f"  {key:>{width}} {last[key]:.6g}" for key in keys]
+    return "\n".join([costs, *lines, *describe_live_run(last, keys)])

@@ -1,7 +1,7 @@
 """Stores the trials of the tuner and the studies in a file, with one JSON line [name, result] per trial.
 
-A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …}, which is the lookup key.
-Before 0.6.0, the list ended with the digests of the user's code instead.
+A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …, "format": 2}.
+The identity is the lookup key. The format is new in 0.9.0. Before 0.6.0, the list ended with the digests of the user's code.
 """
 
 import contextlib
@@ -15,6 +15,8 @@ from experiments.record.corrections import REVISION, describe_corrections, find_
 from experiments.record.data_traits import Traits
 from experiments.record.identity import compute_identity, find_origin
 from experiments.record.settings import dump, flatten_config
+
+FORMAT = 2
 
 
 def read_trials(path: Path) -> dict[str, Any]:
@@ -119,11 +121,13 @@ class Trials:
         firsts = [_parse_name(name)[0] for name in self.known]
         return [list(map(str, options)) for options in firsts if isinstance(options, list)]
 
-    def list_metrics(self, methods: Collection[Sequence[str]]) -> list[str]:
+    def list_metrics(self, methods: Collection[Sequence[str]], only_unversioned: bool = False) -> list[str]:
         """Return the metric of each stored trial of the tuner that has all options of one of `methods`, oldest first."""
         metrics = []
         for name in self.known:
             match _parse_name(name):
+                case [*_, {"format": _}] if only_unversioned:
+                    pass
                 case [list(options), _, _, str(metric), *_]:
                     if any(set(method) <= set(map(str, options)) for method in methods):
                         metrics.append(metric)
@@ -131,7 +135,7 @@ class Trials:
 
     def add(self, key: TrialKey, result: Any) -> None:
         """Store a result in memory, and append it to the file."""
-        name = json.dumps([*key.arguments, {"identity": key.identity}])
+        name = json.dumps([*key.arguments, {"identity": key.identity, "format": FORMAT}])
         self.known[name] = self._results[key.identity] = result
         self._identified.add(dump(key.arguments))
         add_trial(self.path, name, result)

@@ -7,7 +7,7 @@ from torch import Tensor
 from gossip.algorithms.dpsgd import DPSGD
 from graphs import static
 from graphs.analysis.moments import MAX_WORKERS
-from graphs.analysis.pair_averaging import contraction_in_turns, union_graph
+from graphs.analysis.pair_averaging import contraction_in_turns, sample_contraction_in_turns, union_graph
 
 
 @dataclass(frozen=True)
@@ -40,10 +40,15 @@ class ADPSGD(DPSGD):
     needs_asynchronous_clock = True
 
     def rate(self, W: Tensor) -> float | None:
-        """Return the factor per round of n exchanges on the edges of W, for equally fast workers. See `gossip.consensus_rate`."""
-        if self.get_message_dtype() is not None or len(W) > MAX_WORKERS:
+        """Return the factor per round of n exchanges on the edges of W, for equally fast workers. See `gossip.consensus_rate`.
+
+        It is exact up to 256 workers. Above that, it is estimated from seeded runs. For the factor of a synchronous round with
+        the weights W, use `graphs.slem(W)`.
+        """
+        if self.get_message_dtype() is not None:
             return None
-        return contraction_in_turns(union_graph(static(W)))
+        find_rate = contraction_in_turns if len(W) <= MAX_WORKERS else sample_contraction_in_turns
+        return find_rate(union_graph(static(W)))
 
     def _name_in_checkpoints(self) -> str:
         """Return "DPSGD" for this class too, so that either class can load the checkpoints of a live run."""

@@ -1,5 +1,6 @@
 """Finds the schedules and weights that a run cannot use. Workers that exchange in pairs use only the edges."""
 
+import logging
 from typing import Literal
 
 import graphs
@@ -7,8 +8,8 @@ from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous, choose_exchange_kind
 from graphs import Schedule
 from graphs.analysis.pair_averaging import union_graph
-from graphs.subclasses import warn_user
 
+log = logging.getLogger("gossip")
 Clock = Asynchronous | Literal["live", "lockstep"] | None
 
 
@@ -41,9 +42,9 @@ def describe_unused_mixing(algorithm: Algorithm, schedule: Schedule, clock: Cloc
 
 
 def warn_of_unused_mixing(algorithm: Algorithm, schedule: Schedule, clock: Clock) -> None:
-    """Issue the text of `describe_unused_mixing` as a warning."""
+    """Log the text of `describe_unused_mixing`. It is no Python warning, as the run is correct."""
     if text := describe_unused_mixing(algorithm, schedule, clock):
-        warn_user(f"{type(algorithm).__name__}: {text}.")
+        log.warning("%s: %s.", type(algorithm).__name__, text)
 
 
 def find_used_schedule(algorithm: Algorithm, schedule: Schedule, clock: Clock) -> Schedule:
@@ -62,6 +63,11 @@ def find_used_schedule(algorithm: Algorithm, schedule: Schedule, clock: Clock) -
         if bool((difference.coalesce().values().abs() < 1e-6).all()):
             return schedule
     return graphs.static(default)
+
+
+def is_synchronous(algorithm: Algorithm, clock: Clock) -> bool:
+    """Return whether a run has the lockstep clock, under which the algorithm checks the weights."""
+    return not isinstance(clock, Asynchronous) and _list_modes(algorithm, clock) == {"synchronous"}
 
 
 def _list_modes(algorithm: Algorithm, clock: Clock) -> set[str]:

@@ -8,8 +8,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from graphs.analysis.connectivity import fiedler_vector
 from graphs.analysis.moments import average_random_pair, mean_square_rate
 from graphs.analysis.spectral import slem
+from graphs.io.convert import join
 from graphs.mixing.schedules import Schedule
 from graphs.numbers import floats
 from graphs.properties import entries, from_edge_weights
@@ -18,6 +20,8 @@ from graphs.topology import Topology, undirected
 __all__ = ["adpsgd_rho"]
 
 Speeds = Sequence[float] | np.ndarray | Tensor
+_SAMPLED_WORKERS = 10_000  # of all runs together
+_SAMPLED_ROUNDS = 30  # are measured, after as many to settle
 
 
 def adpsgd_rho(topology: Topology, speeds: Speeds | None = None) -> float:
@@ -91,6 +95,45 @@ def contraction_in_turns(topology: Topology, loss: float = 0.0) -> float:
         return M
 
     return math.sqrt(mean_square_rate(take_turns, topology.n))
+
+
+def sample_contraction_in_turns(topology: Topology) -> float:
+    """Estimate `contraction_in_turns` from seeded runs, in time and memory that grow with n and not with n².
+
+    The runs start from the Fiedler vector, so a few rounds show the long-run rate even on a graph that mixes slowly.
+
+    >>> from graphs import ring
+    >>> [round(1 - find(ring(32)), 3) for find in (sample_contraction_in_turns, contraction_in_turns)]
+    [0.019, 0.019]
+    """
+    n = topology.n
+    links = join(n, topology.source, topology.target)
+    if n == 1 or not links.connected:
+        return float(n > 1)
+    generator = np.random.default_rng(0)
+    degrees = topology.out_degree.numpy()
+    workers = np.flatnonzero(degrees)
+    first_edges = (degrees.cumsum() - degrees)[workers]
+    targets = topology.target.numpy()
+    x = np.tile(fiedler_vector(links).numpy(), (math.ceil(_SAMPLED_WORKERS / n), 1))  # a row for each run
+    runs = np.arange(len(x))[:, None] * n
+    factors = []
+    for _ in range(2 * _SAMPLED_ROUNDS):
+        partners = targets[first_edges + generator.integers(degrees[workers], size=(len(x), len(workers)))]
+        values = x.ravel().tolist()
+        for i, j in zip((runs + workers).ravel().tolist(), (runs + partners).ravel().tolist()):
+            values[i] = values[j] = (values[i] + values[j]) / 2
+        x = np.reshape(values, x.shape)
+        x -= x.mean(1, keepdims=True)
+        squares = np.square(x).sum(1)
+        if not squares.any():
+            return 0.0
+        factors.append(squares.mean())
+        # The expectation is dominated by the runs that shrink least, so runs multiply in proportion to their size.
+        shares = np.cumsum(squares) / squares.sum()
+        kept = np.searchsorted(shares[:-1], (np.arange(len(x)) + generator.random()) / len(x))
+        x = x[kept] / np.sqrt(squares[kept, None])
+    return math.exp(np.log(factors[_SAMPLED_ROUNDS:]).mean() / 2)
 
 
 def union_graph(schedule: Schedule) -> Topology:

@@ -1,7 +1,7 @@
 """The classical graphs, one function for each: ring, star, torus, hypercube, exponential, trees, cliques, circulants."""
 
+import logging
 import math
-import warnings
 from collections.abc import Sequence
 
 import torch
@@ -27,6 +27,8 @@ __all__ = [
     "relay_tree",
     "tree",
 ]
+
+log = logging.getLogger(__name__)
 
 
 def ring(n: int, directed: bool = False) -> Topology:
@@ -125,10 +127,9 @@ def _shape(name: str, sides: tuple[int, ...], n: int | None, alternative: str) -
     if n is None:
         sides = tuple(whole(f"a side of the {name}", side, 1) for side in sides)
         if len(sides) == 1:
-            warnings.warn(
+            log.warning(
                 f"{name}({sides[0]}) has a single side, so it is a {alternative}. For two dimensions, pass the number of workers "
-                f"as in {name}(n=16), or both sides as in {name}(4, 4).",
-                stacklevel=3,
+                f"as in {name}(n=16), or both sides as in {name}(4, 4)."
             )
         return sides
     n = worker_count(n)

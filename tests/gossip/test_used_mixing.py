@@ -1,5 +1,9 @@
 """`simulate` and `wrap` warn of schedules and weights that they cannot use."""
 
+import re
+import warnings
+from unittest import TestCase
+
 import pytest
 import torch
 
@@ -17,31 +21,30 @@ def mix(mixing, algorithm=None, **options):
 
 
 @pytest.mark.parametrize("mixing", [graphs.lazy(W), graphs.every(8, W), graphs.drop(0.5, W)])
-def test_pairs_warn_that_they_use_only_the_edges(mixing):
-    with pytest.warns(UserWarning, match="only the.* edges") as caught:
-        x = mix(mixing)
-    assert [warning.filename for warning in caught] == [__file__]
+def test_pairs_warn_that_they_use_only_the_edges(mixing, caplog):
+    x = mix(mixing)
+    assert len(re.findall("only the.* edges", caplog.text)) == 1
     assert torch.equal(x, mix(W))
 
 
-def test_groups_warn_of_a_schedule_that_varies():
-    with pytest.warns(UserWarning, match="weights of its first round"):
-        mix(graphs.drop(0.5, W), gossip.DPSGD(), clock=gossip.Asynchronous(groups=2))
+def test_groups_warn_of_a_schedule_that_varies(caplog):
+    mix(graphs.drop(0.5, W), gossip.DPSGD(), clock=gossip.Asynchronous(groups=2))
+    assert "weights of its first round" in caplog.text
 
 
-def test_a_method_without_weights_warns_of_them():
-    with pytest.warns(UserWarning, match="RelaySGD: the mixing weights have no effect"):
-        x = mix(graphs.lazy(graphs.metropolis(graphs.path(6))), gossip.RelaySGD())
+def test_a_method_without_weights_warns_of_them(caplog):
+    x = mix(graphs.lazy(graphs.metropolis(graphs.path(6))), gossip.RelaySGD())
+    assert "RelaySGD: the mixing weights have no effect" in caplog.text
     assert torch.equal(x, mix(graphs.path(6), gossip.RelaySGD()))
 
 
 def wrap_with_lazy_weights(rank, size, store):
     transport = gossip.connect(rank, size, store)
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), lr=0.1)
-    with pytest.warns(UserWarning, match="the mixing weights have no effect") as caught:
+    with warnings.catch_warnings(action="error"), TestCase().assertLogs("gossip", "WARNING") as caught:
         gossip.wrap(optimizer, gossip.ADPSGD(), graphs.lazy(graphs.metropolis(graphs.path(2))), transport=transport)
     gossip.disconnect()
-    return len(caught)
+    return sum("the mixing weights have no effect" in line for line in caught.output)
 
 
 @pytest.mark.integration
@@ -49,8 +52,9 @@ def test_wrap_warns_of_unused_weights(tmp_path):
     assert values(launch(wrap_with_lazy_weights, 2, tmp_path)) == [1, 1]
 
 
-def test_default_and_used_weights_get_no_warning(recwarn):
+def test_default_and_used_weights_get_no_warning(recwarn, caplog):
     mix(graphs.metropolis(graphs.star(6)).float())
     mix(graphs.exponential(6), gossip.SGP(), clock=gossip.Asynchronous())
     mix(graphs.lazy(W), gossip.DPSGD(), clock=gossip.Asynchronous(groups=2))
     assert not recwarn
+    assert not caplog.records

@@ -22,7 +22,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from experiments.data import chat_template, completion_notes, completions, hf_splits, libraries, models, samples
+from experiments.data import (
+    chat_template,
+    completion_notes,
+    completions,
+    hf_splits,
+    libraries,
+    models,
+    samples,
+    split_file,
+)
 from experiments.data.augment import preprocessing
 from experiments.data.encoding import encode, in_blocks
 from experiments.data.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
@@ -103,6 +112,7 @@ def hf(
     table_options = {"separator": separator, "header": header, "encoding": encoding}
     traits: list[str] = []
     splits, sizes = _load(path, name, data_files, local, table_options, named, target, traits)
+    run = split_file.with_traits(run, traits)
     training = hf_splits.select_split(splits, train)
     form, inputs, target, pair = _infer(training, input_names, target, kind)
     if form != "image" and (standardise or augment):

@@ -8,8 +8,14 @@ from typing import Any
 
 import numpy as np
 
-from experiments.data import samples
-from experiments.data.first_row import FirstRow, judge_header, warn_of_skipped_row, warn_of_unclear_header
+from experiments.data import samples, split_file
+from experiments.data.first_row import (
+    FirstRow,
+    judge_header,
+    log_other_reading,
+    warn_of_skipped_row,
+    warn_of_unclear_header,
+)
 from experiments.data.paths import existing
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import notation
@@ -57,7 +63,8 @@ def csv(
     """
     form = {"separator": separator, "decimal": decimal, "header": header, "encoding": encoding}
     traits: list[str] = []
-    task = read(path, target, kind, test, drop, split_seed, traits=traits, **form).task(**run)
+    table = read(path, target, kind, test, drop, split_seed, traits=traits, **form)
+    task = table.task(**split_file.with_traits(run, traits))
     task.data_traits = frozenset(traits)
     return task
 
@@ -156,11 +163,13 @@ def load(path: str, drop: Collection[str] = (), target: str | None = None, **for
     if not sheet.width:
         raise ValueError(f"{path} cannot be read as a table, as it is empty. Export it again.")
     if form.get("header") is None:
-        first_row = judge_header(sheet, [*drop, target] if target else drop)
+        named = [*drop, target] if target else drop
+        first_row = judge_header(sheet, named)
         may_name_columns = not target and not any(map(is_word, sheet.names))  # as wavelengths do
         if first_row is not FirstRow.DATA or may_name_columns:
             _check_header_is_not_data(sheet)
         if first_row is FirstRow.DATA:
+            log_other_reading(sheet, named)
             table = load(path, drop, target, **form | {"header": False})
             table.attrs[NO_HEADER] = True
             return table

@@ -22,7 +22,7 @@ def test_final_rounds_count_in_the_bytes_and_earlier_metrics_are_kept(tmp_path):
     assert last["train/compression"] > 25
     summary = format_summary(last)
     assert "7 final gossip rounds" in summary
-    assert f"({last[f'{BEFORE}consensus/distance']:.6g} before the final rounds)" in summary
+    assert f"Before the final rounds: consensus distance {last[f'{BEFORE}consensus/distance']:.6g}" in summary
     assert describe_live_runs({"a": [SimpleNamespace(columns=Columns.of([last]))]})[0].startswith(
         "a: the last evaluation follows"
     )

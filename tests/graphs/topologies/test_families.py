@@ -72,12 +72,13 @@ def test_torus_degrees(a, b, c):
     assert torus(a, b).messages == a * b * (ends(a) + ends(b))
 
 
-def test_torus_is_the_product_of_rings():
+def test_torus_is_the_product_of_rings(caplog):
     product = nx.cartesian_product(nx.cycle_graph(3), nx.cycle_graph(5))
     names = {node: node[0] * 5 + node[1] for node in product}
     assert torus(3, 5) == from_networkx(nx.relabel_nodes(product, names))
-    with pytest.warns(UserWarning, match=r"is a ring.*torus\(n=16\)"):
-        assert torus(7) == ring(7)
+    assert torus(7) == ring(7)
+    assert "is a ring" in caplog.text
+    assert "torus(n=16)" in caplog.text
     assert torus(2, 2) == hypercube(2)
     assert torus(4, 4).diameter == 4
 
