@@ -22,6 +22,7 @@ from gossip.state.layout import Layout
 from gossip.state.optimizer import OptimizerFactory
 from gossip.traffic.message_sizes import measure_message_bytes
 from graphs import Incompatible, Schedule, slem
+from graphs.analysis.pair_averaging import union_graph
 from graphs.numbers import WHOLE
 from graphs.subclasses import InitSignature, adapt_subclass, shadowable
 
@@ -30,13 +31,19 @@ Gradient = Callable[[Tensor], Tensor]  # maps models (m, d) to stochastic gradie
 State = Any  # each algorithm's NamedTuple of tensors (m, …), None values and LocalOptimizers; it is updated in place
 
 REMEDIES = {
-    "doubly_stochastic": "Use graphs.metropolis(topology) weights, or an algorithm made for other weights (SGP)",
-    "column_stochastic": "Use graphs.uniform(topology) on a regular graph, or graphs.metropolis(topology)",
+    "doubly_stochastic": "Use graphs.metropolis(topology) weights, or SGP with graphs.push(topology) weights",
+    "column_stochastic": "Use graphs.push(topology) or graphs.metropolis(topology) weights",
     "row_stochastic": "Divide each row by its sum",
     "nonnegative": "Use graphs.metropolis(topology) weights",
     "symmetric": "Use an undirected topology with graphs.metropolis weights, or an algorithm for directed graphs (SGP)",
     "static": "Use one fixed W, graphs.static(W), or an algorithm without memory of past mixing (DPSGD, SGP)",
     "contractive": "Add edges until the graph is connected, or self weights if it is periodic",
+}
+_REMEDIES_IF_DIRECTED = {  # Metropolis weights need an undirected graph
+    "doubly_stochastic": "Use graphs.sinkhorn(topology) weights, or SGP with graphs.push(topology) weights",
+    "column_stochastic": "Use graphs.push(topology) weights",
+    "nonnegative": "Use graphs.sinkhorn(topology) weights",
+    "symmetric": "Use an undirected topology with graphs.metropolis weights, or SGP with graphs.push(topology) weights",
 }
 
 
@@ -512,8 +519,21 @@ def require(algorithm: Algorithm, schedule: Schedule, *properties: str) -> None:
         if violation is not None:
             raise Incompatible(
                 f"{type(algorithm).__name__} requires a schedule that is {name.replace('_', ' ')}, and {violation}. "
-                f"{REMEDIES[name]}."
+                f"{_choose_remedy(name, schedule)}."
             )
+
+
+def _choose_remedy(name: str, schedule: Schedule) -> str:
+    """Return advice for a missing property that works on the schedule's graph."""
+    if name not in _REMEDIES_IF_DIRECTED or schedule.period is None:
+        return REMEDIES[name]
+    graph = union_graph(schedule)
+    if not graph.connected:
+        first, second, *_ = graph.components
+        return (
+            f"No weights can help, as workers {first[0]} and {second[0]} do not reach each other both ways. Add edges"
+        )
+    return (_REMEDIES_IF_DIRECTED if graph.directed else REMEDIES)[name]
 
 
 def check(

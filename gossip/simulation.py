@@ -27,6 +27,7 @@ from gossip.multi_gossip import Momentum
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.oracle.buffers import WorkerBuffers, buffers_of
+from gossip.run._imported_weights import make_run_schedule
 from gossip.run.asynchronous_faults import inject_faults
 from gossip.run.budget import AnyRun, Budget, Fit, fit_budget, read_cost
 from gossip.run.lockstep import BITS, MESSAGES, LockstepRun
@@ -38,7 +39,7 @@ from gossip.state.buffers import should_mix
 from gossip.state.heap import keep_freed_memory
 from gossip.state.metrics import gather_metrics
 from gossip.step_size.search import prepare
-from graphs import Incompatible, Schedule, Topology, as_schedule
+from graphs import Incompatible, Schedule, Topology
 from graphs.limits import check_memory
 from graphs.numbers import whole
 from graphs.subclasses import shadowable
@@ -227,7 +228,8 @@ def simulate(
         attack=attack,
         faults=cast("Faults | None", faults),
     )
-    simulation = _Simulation(task, as_schedule(mixing), options, x0, force, clock, accumulate, label_smoothing)
+    schedule = make_run_schedule(cast("Algorithm", algorithm), mixing, clock, force)
+    simulation = _Simulation(task, schedule, options, x0, force, clock, accumulate, label_smoothing)
     round_cost = 0.0
     if budget is not None:
         budget = Budget.parse(budget)
@@ -280,7 +282,7 @@ def fit_rounds(
     >>> gossip.fit_rounds("simulated:60", model, gossip.DPSGD(), graphs.ring(8), cost=cost, local_steps=8)
     75
     """
-    schedule = as_schedule(mixing)
+    schedule = make_run_schedule(algorithm, mixing, options.get("clock"), options.get("force", False))
     if isinstance(task, nn.Module) and not hasattr(task, "gradient") and options.get("x0") is None:
         task = ModelWithoutData(task, schedule.n)
     simulation_keys = options.keys() & {"x0", "force", "clock", "accumulate", "label_smoothing"}
@@ -543,7 +545,7 @@ def consensus(
     >>> round(float(x[0]), 9), round(float(distance[-1]), 9)
     (6.787041271, 4.680283131)
     """
-    schedule = as_schedule(mixing)
+    schedule = make_run_schedule(DPSGD(), mixing, force=force)
     x = torch.as_tensor(x)
     rounds = whole("rounds", rounds, 0)
     if x.shape[:1] != (schedule.n,):

@@ -17,7 +17,7 @@ from graphs import delimited
 from graphs.io.edge_checks import check_cut_text
 from graphs.io.edge_ends import names_ends
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix
-from graphs.io.link_list import FIBRE, read_links
+from graphs.io.link_list import FIBRE, read_links, unfold_matrix
 from graphs.limits import check_memory
 from graphs.numbers import floats, whole, within
 from graphs.topology import Topology
@@ -263,6 +263,7 @@ def table(
     bandwidth: float | None = None,
     latency: float | None = None,
     physical: bool = False,
+    unit: str | None = None,
 ) -> Links:
     """Read links from a file. Each line has a source, a target, a latency in seconds and a bandwidth in bytes per second.
 
@@ -282,6 +283,8 @@ def table(
             are the travel times of light in glass.
         physical: whether the file describes physical cables, as for `routed`. A repeated line then gives a warning even if it is
             identical.
+        unit: for a square matrix of latencies, with a row for each source, their unit: "s", "ms" or "us". With "rtt_ms" and the
+            like, they are round trips, and are halved. An empty cell means that there is no link. A matrix needs `bandwidth`.
 
     If a link has several lines, the last one counts, with a warning if they differ.
 
@@ -311,6 +314,7 @@ def table(
     check_cut_text(sheet)
     lines: list[tuple[int, int, float, float]] = []
     if sheet.lines:
+        sheet = unfold_matrix(sheet, unit, header)
         lines, n = read_links(sheet, n, renumber, names, bandwidth, latency, physical)
     elif n is None:
         raise ValueError(f"{path.name} contains no links. Expected one per line: source, target, latency, bandwidth.")

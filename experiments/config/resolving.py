@@ -108,14 +108,18 @@ def _count_file_workers(config: DictConfig, given: Sequence[str]) -> int | None:
     keys = {override.lstrip("+").partition("=")[0] for override in given}
     if OmegaConf.select(config, "topology._target_") != "graphs.from_file" or keys & {"n", "topology.n"}:
         return None
-    if config.force:  # it lets workers without edges train
-        return None
-    import graphs  # here, as it imports torch, which --help does not need
+    from graphs.io.files import count_workers  # here, as it imports torch, which --help does not need
 
     node: Any = OmegaConf.to_container(config.topology, resolve=True, throw_on_missing=False)
     options = {key: value for key, value in node.items() if not key.startswith("_")}
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            return graphs.from_file(**options | {"n": None, "renumber": True}).n
-    except (ValueError, TypeError, OSError):  # the run reads the file again, and reports what is wrong
+
+    def count(**changed: Any) -> int | None:
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                return count_workers(**options | changed)
+        except (ValueError, TypeError, OSError):  # the run reads the file again, and reports what is wrong
+            return None
+
+    if config.force and count() == config.n:  # it lets workers without edges train
         return None
+    return count(n=None, renumber=True)

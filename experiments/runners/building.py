@@ -51,6 +51,7 @@ from gossip.faults import Kill, Pause
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.gradients import Compile
 from gossip.privacy import clipped_batch
+from gossip.run._imported_weights import make_run_schedule
 from gossip.run.options import RunOptions
 from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.simulation import check_rows
@@ -158,6 +159,7 @@ def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task
         topology = component("topology")
         schedule = component("schedule")
         algorithm = component("algorithm")
+    schedule = make_run_schedule(algorithm, schedule, clock, config["force"])
     if not isinstance(topology, graphs.Topology):
         topology = None
     faults = instantiate(_make_node(config, "faults")) if config["faults"] else None

@@ -14,11 +14,12 @@ from gossip.faults import Drop, Fault, Faults
 from gossip.rates.exact import compute_factor
 from gossip.rates.measured import count_affordable_rounds, measure_rate
 from gossip.rates.method import ConsensusRate, Method, explain_missing_rate
+from gossip.run._imported_weights import make_run_schedule
 from gossip.run.options import RunOptions
 from gossip.run.preparation import check_run
 from gossip.state.layout import Layout
 from gossip.step_size.search import prepare
-from graphs import Incompatible, Schedule, Topology, as_schedule
+from graphs import Incompatible, Schedule, Topology
 from graphs.analysis.spectral import DENSE
 from graphs.numbers import whole
 
@@ -84,7 +85,7 @@ def consensus_rate(
         clock = Asynchronous()
     if rounds is not None:
         rounds = whole("rounds", rounds, 4)
-    schedule = as_schedule(mixing)
+    schedule = make_run_schedule(algorithm, mixing, clock, force)
     layout = d if isinstance(d, Layout) else None
     drops = _check_only_drops(faults)
     method = Method(

@@ -16,6 +16,7 @@ from gossip.devices import host_as_default
 from gossip.network.transports.connecting import connect
 from gossip.network.transports.transport import Transport
 from gossip.privacy import warn_if_unclipped, with_clipped_examples
+from gossip.run._imported_weights import make_run_schedule
 from gossip.run.used_mixing import warn_of_unused_mixing
 from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.options import (
@@ -34,7 +35,7 @@ from gossip.wrapping.options import (
 )
 from gossip.wrapping.parameters import list_parameters, parameter_names
 from gossip.wrapping.rounds import GossipOptimizer
-from graphs import Incompatible, Schedule, Topology, as_schedule
+from graphs import Incompatible, Schedule, Topology
 from graphs.numbers import whole
 
 
@@ -177,7 +178,7 @@ def wrap(
         logging.getLogger(__name__).info("reweight=True changes nothing in lockstep, where all workers step together.")
         options["reweight"] = False
     check_values(options)
-    schedule = as_schedule(mixing)
+    schedule = make_run_schedule(algorithm, mixing, options["clock"], options["force"])
     check_algorithm(options, algorithm, schedule)
     transport = _choose_transport(options["transport"], options["process_group"], options["timeout"])
     check_transport(options, transport, schedule)

@@ -10,7 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from graphs.io._imported_weights import review_weights
 from graphs.limits import check_messages
+from graphs.mixing.given_weights import WeightsByRound, note_unread_weights
 from graphs.numbers import whole, worker_count
 from graphs.properties import entries, matrix, tensor
 from graphs.topology import Topology, indices
@@ -107,32 +109,61 @@ def _per_edge_tensor(values: Iterable[float] | None, name: str, edges: int) -> T
     return column
 
 
-def from_adjacency(A: Any, *, directed: bool | None = None) -> Topology:
+def from_adjacency(A: Any, *, directed: bool | None = None, threshold: float = 0.0) -> Topology:
     """Build a topology from an adjacency matrix (tensor, array, or scipy sparse): A[i, j] ≠ 0 means that i sends to j.
 
     The values are kept as `weights`, so `given` returns a mixing matrix unchanged. `directed=None` infers the direction from the
-    matrix; `directed=False` raises a `ValueError` if its non-zero pattern is not symmetric.
+    matrix; `directed=False` raises a `ValueError` if its non-zero pattern is not symmetric. A stack of matrices (k, n, n) gives
+    the union of their graphs, for which `given` returns the stack.
+
+    Entries that are smaller in size than `threshold` are dropped. If some of the others are negligible, as a solver's noise is, a
+    logged warning suggests a threshold.
 
     >>> from_adjacency([[0, 1, 0], [1, 0, 1], [0, 1, 0]]).degree.tolist()
     [1, 2, 1]
+    >>> from_adjacency([[0, 1, 1e-9], [1, 0, 1], [1e-9, 1, 0]], threshold=1e-6).degree.tolist()
+    [1, 2, 1]
     """
-    A = tensor(A, "an adjacency matrix")
-    if A.ndim != 2 or A.shape[0] != A.shape[1]:
-        raise ValueError(f"The adjacency matrix must be square, with one row per worker, got shape {tuple(A.shape)}")
-    row, column, value = entries(A)
-    if not bool(value.isfinite().all()):
-        bad = int(value.isfinite().logical_not().nonzero()[0])
-        raise ValueError(
-            f"A[{int(row[bad])}, {int(column[bad])}] is {value[bad].item()}. Every entry must be a finite number. Write 0 where "
-            "there is no edge."
-        )
-    topology = join(A.shape[0], row, column, directed=True, report=True, weights=_usable_weights(value, len(value)))
-    if topology.weights is not None:  # `join` indexes them by receiver, so transpose them back
-        topology = dataclasses.replace(topology, weights=topology.weights.t())
+    topology = review_weights(convert_matrices(A), threshold, is_matrix=True, source="The matrix")
     if directed is False and topology.directed:
         raise ValueError(
             "directed=False, but the non-zero pattern of the matrix is not symmetric. Pass directed=True, or A + A.T."
         )
+    return topology
+
+
+def convert_matrices(A: Any) -> Topology:
+    """Build the topology of a matrix or of a stack of matrices, with all their entries."""
+    A = tensor(A, "an adjacency matrix")
+    if A.ndim not in (2, 3) or A.shape[-2] != A.shape[-1] or (A.ndim == 3 and not len(A)):
+        raise ValueError(
+            f"The adjacency matrix must be square, with one row per worker, got shape {tuple(A.shape)}. A stack of k matrices "
+            "has the shape (k, n, n)."
+        )
+    if A.ndim == 2:
+        return _convert_matrix(A)
+    n = A.shape[-1]
+    rounds = [matrix(*_read_entries(each, f"A[{k}]"), n) for k, each in enumerate(A)]
+    sources, targets = torch.cat([W.indices() for W in rounds], 1)
+    return WeightsByRound.of(join(n, sources, targets, directed=True).edge_index, rounds)
+
+
+def _read_entries(A: Tensor, name: str) -> tuple[Tensor, Tensor, Tensor]:
+    row, column, value = entries(A)
+    if not bool(value.isfinite().all()):
+        bad = int(value.isfinite().logical_not().nonzero()[0])
+        raise ValueError(
+            f"{name}[{int(row[bad])}, {int(column[bad])}] is {value[bad].item()}. Every entry must be a finite number. Write 0 "
+            "where there is no edge."
+        )
+    return row, column, value
+
+
+def _convert_matrix(A: Tensor) -> Topology:
+    row, column, value = _read_entries(A, "A")
+    topology = join(A.shape[0], row, column, directed=True, report=True, weights=_usable_weights(value, len(value)))
+    if topology.weights is not None:  # `join` indexes them by receiver, so transpose them back
+        topology = dataclasses.replace(topology, weights=topology.weights.t())
     return topology
 
 
@@ -171,7 +202,19 @@ def from_networkx(graph: Any, *, length: str | None = "length", weight: str | No
     if names is None and all("name" in graph.nodes[node] for node in nodes):
         names = [graph.nodes[node]["name"] for node in nodes]
     weights = _usable_weights([data.get(weight) for _, _, data in edges], len(edges))
-    return join(n, source, target, graph.is_directed(), names, lengths, positions, report=True, weights=weights)
+    topology = join(n, source, target, graph.is_directed(), names, lengths, positions, report=True, weights=weights)
+    return topology if weights is not None else note_unread_weights(topology, describe_missing_weight(graph, weight))
+
+
+def describe_missing_weight(graph: Any, weight: str | None = "weight") -> str:
+    """Name the first edge of a networkx graph without a usable weight. Return "" if there is none, or if no edge has a weight."""
+    edges = [(a, b, data.get(weight)) for a, b, data in graph.edges(data=True)]
+    if any(value is not None for _, _, value in edges):
+        for a, b, value in edges:
+            if _usable_weights([value], 1) is None:
+                found = "missing" if value is None else f"{value!r:.40}"
+                return f"The {weight} of the edge {a}–{b} is {found}. Give every edge a finite number."
+    return ""
 
 
 def order_nodes(graph: Any) -> tuple[list[Any], list[Any] | None]:

@@ -13,6 +13,7 @@ from graphs.io.convert import from_edges
 from graphs.io.edge_checks import Check
 from graphs.io.edge_ends import ENDS, locate_ends, parse_id, read_labels, worker_numbers
 from graphs.io.edge_kinds import locate_ends_beside_kind
+from graphs.mixing.given_weights import note_unread_weights
 from graphs.topology import Topology
 
 _LENGTH = "(length|distance).*|(len|dist)(km|m|mi)?|km|kilomet(re|er)s|miles"
@@ -50,7 +51,8 @@ def read_edges(
     labels, ids = read_labels(sheet, columns)
     for check in checks:
         check(sheet, columns, labels)
-    values = _read_values(sheet, columns, labels)
+    weights, problem = _read_weights(sheet, columns)
+    values = _read_values(sheet, columns, labels, weights)
     sheet.notes += [f"{role} from column {sheet.name(k)}" for role, k in columns.items()]
     sheet.notes += [f"column {sheet.name(k)} is ignored" for k in sheet.remaining(columns.values())]
     linked = set(labels)
@@ -70,7 +72,9 @@ def read_edges(
         n = len(names)
     ends = numbers[: len(labels)]
     topology = from_edges(zip(ends[::2], ends[1::2]), n, directed=directed, **values)
-    return dataclasses.replace(topology, names=tuple(map(str, names))) if names else topology
+    if names:
+        topology = dataclasses.replace(topology, names=tuple(map(str, names)))
+    return note_unread_weights(topology, problem)
 
 
 def _drop_marker(sheet: Sheet) -> None:
@@ -146,10 +150,11 @@ def _locate_columns(sheet: Sheet, may_have_kinds: bool) -> dict[str, int]:
     return columns
 
 
-def _read_values(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> dict[str, Any]:
-    """Read the `lengths` and `weights` that the file has, and update `columns` in place to those that were used."""
+def _read_values(
+    sheet: Sheet, columns: dict[str, int], labels: list[str], weights: np.ndarray | None
+) -> dict[str, Any]:
+    """Return the `lengths` and `weights` that the file has, and update `columns` in place to those that were used."""
     lengths = _read_lengths(sheet, columns)
-    weights = _read_weights(sheet, columns)
     if lengths is not None and not sheet.named and not sheet.unit(columns["length"], LENGTH):
         on_loops = any(a == b and value for a, b, value in zip(labels[::2], labels[1::2], lengths))
         if weights is None and np.abs(lengths).max() <= 1:  # an unnamed column may hold lengths or weights
@@ -191,14 +196,17 @@ def _read_lengths(sheet: Sheet, columns: dict[str, int]) -> np.ndarray | None:
     return sheet.quantity(k, "length", LENGTH)
 
 
-def _read_weights(sheet: Sheet, columns: dict[str, int]) -> np.ndarray | None:
+def _read_weights(sheet: Sheet, columns: dict[str, int]) -> tuple[np.ndarray | None, str]:
     """Read each edge's weight from a column or from its attributes.
 
-    Missing or invalid weights give None instead of an error, because most uses of a graph do not need them.
+    A missing or invalid weight gives None and the reason, instead of an error, because most uses of a graph do not need them.
     """
     weights = None
     try:
         if "weight" in columns:
+            cells = sheet.column(columns["weight"])
+            if "" in cells:
+                raise ValueError(f"{sheet.where(cells.index(''))}: the weight is missing. Correct or remove the line.")
             weights = sheet.quantity(columns["weight"], "weight")
             if "%" in sheet.packed[columns["weight"]]:
                 weights = weights / 100
@@ -206,10 +214,19 @@ def _read_weights(sheet: Sheet, columns: dict[str, int]) -> np.ndarray | None:
             matches = [_ATTRIBUTE.search(sheet.attributes.get(row, "")) for row in range(len(sheet.lines))]
             if all(matches):
                 weights = np.array([float(match[1]) for match in matches if match])
+            elif any(matches):
+                raise ValueError(
+                    f"{sheet.where(matches.index(None))}: the weight is missing or not a number. Correct it."
+                )
+        if weights is not None and (infinite := ~np.isfinite(weights)).any():
+            raise ValueError(
+                f"{sheet.where(int(infinite.argmax()))}: the weight is infinite. Correct or remove the line."
+            )
     except ValueError as error:
         sheet.notes.append(f"weights are not read ({error})")
         columns.pop("weight", None)
-    return weights if weights is not None and np.isfinite(weights).all() else None
+        return None, str(error)
+    return weights, ""
 
 
 def _check_names(sheet: Sheet, labels: list[str], ids: list[int | None], header: bool | None) -> None:

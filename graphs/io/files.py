@@ -2,14 +2,17 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from graphs import delimited
-from graphs.delimited.sheet import is_reporting
+from graphs.delimited.sheet import add_report, is_reporting
 from graphs.io import edge_checks, notations
+from graphs.io._imported_weights import describe_sums, review_weights
 from graphs.io.edge_ends import names_ends
 from graphs.io.edge_list import read_edges
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix, read_graph
 from graphs.io.matrix_files import STORED, read_stored_matrix, read_text_matrix
+from graphs.mixing.given_weights import WeightsByRound
 from graphs.topology import Topology
 
 __all__ = ["from_file"]
@@ -30,13 +33,15 @@ def from_file(
     header: bool | None = None,
     encoding: str | None = None,
     columns: Sequence[str] | None = None,
+    threshold: float = 0.0,
+    key: str | None = None,
 ) -> Topology:
     """Read a topology from a file, in the format that its suffix indicates.
 
     | suffix | content |
     |---|---|
     | .graphml, .gml | read by networkx; direction, labels, coordinates, `length` and `weight` are kept |
-    | .npy, .npz, .mtx, .pt | a matrix (NumPy, SciPy, Matrix Market, PyTorch), see `from_adjacency` |
+    | .npy, .npz, .mtx, .pt, .json | a matrix (NumPy, SciPy, Matrix Market, PyTorch, lists) or a stack, see `from_adjacency` |
     | .csv, .tsv, .txt, .edges, .edgelist, also compressed | one edge a line, or a matrix |
     | .dot, .gv | Graphviz's DOT, parsed by pydot; nodes, edges, `dir` and `weight` are kept |
     | .adjlist | a worker and its neighbours in each line |
@@ -67,6 +72,9 @@ def from_file(
         matrix: whether text is an adjacency matrix; None decides by its shape.
         separator, decimal, header, encoding: see `graphs.delimited.read`; found from the file by default.
         columns: the names of a list's columns, such as ["source", "target", "weight"], instead of those in its header.
+        threshold: edges whose weight is smaller in size are dropped. If some of the others are negligible, as a solver's noise
+            is, a logged warning suggests a threshold.
+        key: the name of the matrix in a .json, .npz or .pt file that holds several.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -74,16 +82,61 @@ def from_file(
     ...     print(from_file(Path(folder) / "wheel.txt"))
     Topology: 3 workers, 3 undirected edges (6 messages a round), degree 2, connected
     """
+    form = {"separator": separator, "decimal": decimal, "header": header, "encoding": encoding, "columns": columns}
     path = Path(path).expanduser()
+    topology, is_matrix, sheet = _read(path, n, directed, renumber, matrix, key=key, **form)
+    topology = review_weights(topology, threshold, is_matrix, str(path))
+    if is_reporting():  # str(topology) computes the connected components, so avoid it otherwise
+        notes = [describe_sums(topology), f"read as {str(topology).removeprefix('Topology: ')}"]
+        if threshold:
+            notes.insert(0, f"weights below {threshold:g} are dropped")
+        if isinstance(topology, WeightsByRound):
+            notes.insert(0, f"a stack of {len(topology.rounds)} matrices")
+        if sheet is None:
+            add_report(f"{path}: {'; '.join(filter(None, notes))}")
+        else:
+            sheet.notes += filter(None, notes)
+            sheet.report()
+    return topology
+
+
+def count_workers(path: str | Path, threshold: float = 0.0, **options: Any) -> int:
+    """Return the n of `from_file` with these arguments, without logging or reporting. `threshold` does not change it."""
+    return _read(Path(path).expanduser(), **options).topology.n
+
+
+class _Content(NamedTuple):
+    topology: Topology
+    is_matrix: bool
+    sheet: delimited.Sheet | None = None
+
+
+def _read(
+    path: Path,
+    n: int | None = None,
+    directed: bool = False,
+    renumber: bool = False,
+    matrix: bool | None = None,
+    separator: str | None = None,
+    decimal: str | None = None,
+    header: bool | None = None,
+    encoding: str | None = None,
+    columns: Sequence[str] | None = None,
+    key: str | None = None,
+) -> _Content:
     if not path.is_file():
         raise ValueError(f"{str(path)!r} is not a file. Expected the path of an edge list, a GraphML file or a matrix.")
     suffix = find_suffix(path)
     if suffix not in SUFFIXES:
         raise ValueError(f"{path.name!r} has the unsupported suffix {suffix!r}. Use one of {', '.join(SUFFIXES)}.")
     if suffix in STORED:
-        return read_stored_matrix(path, suffix)
+        return _Content(read_stored_matrix(path, suffix, key, encoding), is_matrix=True)
+    if key is not None:
+        raise ValueError(
+            f"key={key} selects a matrix in a .json, .npz or .pt file, but {path.name} is none. Leave it out."
+        )
     if suffix not in _TEXT:
-        return read_graph(path, suffix, encoding)
+        return _Content(read_graph(path, suffix, encoding), is_matrix=False)
     parsed = None if separator else notations.read(path, suffix, encoding, columns)
     if parsed is None:
         format_options = {"separator": separator, "decimal": decimal, "encoding": encoding}
@@ -98,6 +151,7 @@ def from_file(
         header = False
     elif matrix or (matrix is None and columns is None):
         topology = read_text_matrix(sheet, bool(matrix), header)
+    is_matrix = topology is not None
     if topology is None:
         checks = _choose_checks(parsed.kind, directed, matrix, header) if columns is None else []
         may_have_kinds = columns is None and parsed.kind != notations.ARROWS
@@ -105,10 +159,7 @@ def from_file(
         topology = read_edges(
             sheet, n, directed, renumber, header, checks, parsed.workers, may_have_kinds=may_have_kinds
         )
-    if is_reporting():  # str(topology) computes the connected components, so avoid it otherwise
-        sheet.notes.append(f"read as {str(topology).removeprefix('Topology: ')}")
-    sheet.report()
-    return topology
+    return _Content(topology, is_matrix, sheet)
 
 
 def _choose_checks(kind: str, directed: bool, matrix: bool | None, header: bool | None) -> list[edge_checks.Check]:

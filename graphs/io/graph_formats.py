@@ -13,7 +13,8 @@ import torch
 from graphs import delimited
 from graphs.delimited.decoding import OPENERS
 from graphs.io import gml, maps
-from graphs.io.convert import from_networkx, order_nodes
+from graphs.io.convert import describe_missing_weight, from_networkx, order_nodes
+from graphs.mixing.given_weights import note_unread_weights
 from graphs.topology import Topology
 
 MAP_SUFFIXES = (".graphml", ".gml")
@@ -26,7 +27,9 @@ def find_suffix(path: Path) -> str:
 
 def read_graph(path: Path, suffix: str, encoding: str | None) -> Topology:
     """Read a .graphml or .gml file as a topology with one worker per node. It has lengths if those of all edges are known."""
-    return _convert(path, _parse(path, suffix, encoding))[0]
+    graph = _parse(path, suffix, encoding)
+    topology = _convert(path, graph)[0]
+    return topology if topology.weights is not None else note_unread_weights(topology, describe_missing_weight(graph))
 
 
 def read_network(

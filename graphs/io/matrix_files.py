@@ -1,8 +1,10 @@
-"""Adjacency and mixing matrices in files: as text, or as NumPy, SciPy, PyTorch and Matrix Market store them."""
+"""Adjacency and mixing matrices in files: as text, as JSON, or as NumPy, SciPy, PyTorch and Matrix Market store them."""
 
 import dataclasses
+import json
 import pickle
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 from zipfile import BadZipFile
@@ -10,14 +12,14 @@ from zipfile import BadZipFile
 import numpy as np
 import torch
 
-from graphs.delimited import Sheet, fold, notation
-from graphs.io.convert import from_adjacency
+from graphs.delimited import Sheet, decode, fold, notation
+from graphs.io.convert import convert_matrices
 from graphs.io.edge_ends import names_ends, parse_id
 from graphs.limits import check_memory, check_messages
 from graphs.numbers import worker_count
 from graphs.topology import Topology
 
-STORED = (".npy", ".npz", ".mtx", ".pt")
+STORED = (".npy", ".npz", ".mtx", ".pt", ".json")
 
 
 class Square(NamedTuple):
@@ -122,7 +124,7 @@ def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) ->
     sheet.notes.append("a matrix")
     has_row_names = square.row_labels and (square.has_similar_labels or not _are_consecutive(square.row_labels))
     names = square.row_labels if has_row_names else square.column_labels or square.row_labels
-    topology = from_adjacency(A)
+    topology = convert_matrices(A)
     if names in ([], [*map(str, range(len(A)))]):
         return topology
     return dataclasses.replace(topology, names=tuple(names))
@@ -182,12 +184,42 @@ def _is_matrix(square: Square, A: np.ndarray) -> bool:
     return zero_diagonal or are_weights or symmetric
 
 
-def read_stored_matrix(path: Path, suffix: str) -> Topology:
-    """Read a topology from an adjacency matrix in a .npy, .npz, .mtx or .pt file."""
+def read_stored_matrix(path: Path, suffix: str, key: str | None = None, encoding: str | None = None) -> Topology:
+    """Read a topology from an adjacency matrix, or a stack of them, in a file of one of the `STORED` formats."""
     try:
-        return from_adjacency(_load(path, suffix))
-    except (ValueError, EOFError, BadZipFile) as error:
+        content = json.loads(decode(path, encoding)[0]) if suffix == ".json" else _load(path, suffix)
+        if isinstance(content, Mapping):
+            content = _select_matrix(content, key)
+        elif key is not None:
+            raise ValueError(f"It has no names, so key={key} selects nothing. Leave that option out.")
+        if isinstance(content, list) and content and all(isinstance(each, torch.Tensor) for each in content):
+            content = [each.to_dense().tolist() for each in content]
+        return convert_matrices(content)
+    except (ValueError, EOFError, BadZipFile, RecursionError) as error:
         raise ValueError(f"{path.name} cannot be read as an adjacency matrix. {error}") from error
+
+
+def _select_matrix(content: Mapping[Any, Any], key: str | None) -> Any:
+    """Return the value under `key`, or else the only one that is a square matrix or a stack of them."""
+    by_name = {str(name): value for name, value in content.items()}
+    if str(key) in by_name:
+        return by_name[str(key)]
+    names = [name for name, value in by_name.items() if _is_square(value)]
+    if key is None and len(names) == 1:
+        return by_name[names[0]]
+    if not names:
+        raise ValueError(f"None of its entries ({', '.join(by_name):.200}) is a square matrix.")
+    raise ValueError(
+        f"It holds the matrices {', '.join(names):.200}. Choose one with the option key, as in key={names[0]}."
+    )
+
+
+def _is_square(value: Any) -> bool:
+    try:
+        shape = np.shape(value)
+    except ValueError:  # lists of different lengths
+        return False
+    return len(shape) in (2, 3) and shape[-2] == shape[-1]
 
 
 def _load(path: Path, suffix: str) -> Any:
@@ -204,10 +236,10 @@ def _load(path: Path, suffix: str) -> Any:
         from scipy.sparse import load_npz
 
         with np.load(path) as archive:
-            if len(archive.files) == 1:  # a dense array from numpy.savez
-                size = archive.zip.infolist()[0].file_size
+            if not {"format", "shape", "data"} <= set(archive.files):  # dense arrays from numpy.savez
+                size = sum(entry.file_size for entry in archive.zip.infolist())
                 check_memory(f"A matrix of {size:,} bytes", 2 * size, "Save it as a sparse matrix")
-                return archive[archive.files[0]]
+                return dict(archive)
         A = load_npz(path)
         worker_count(max(A.shape))
         return A

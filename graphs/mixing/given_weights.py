@@ -1,27 +1,70 @@
 """Builds a mixing matrix from the edge weights that a topology was loaded with."""
 
+import logging
 import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
+from graphs.mixing._balance import ROUNDING, balance_sums, measure_sums
 from graphs.properties import DUST, TOLERANCE, entries, matrix, without_drift
 from graphs.topology import Topology, checked_topology
 
 __all__ = ["given"]
 
-ROUNDING = 0.02  # how far a sum of printed weights may be from 1: 0.33 + 0.33 + 0.33
+log = logging.getLogger(__name__)
+_SINKHORN_TOLERANCE = 2e-3  # Sinkhorn's scaling usually ends with exact rows, and columns within 1e-3.
+_UNREAD = "_unread_weights"
 
 
-def given(topology: Topology) -> Tensor:
+@dataclass(frozen=True, eq=False, repr=False)
+class WeightsByRound(Topology):
+    """The union of the graphs in a stack of matrices. `rounds` holds the sparse matrices, and `weights` their mean."""
+
+    rounds: tuple[Tensor, ...] = field(kw_only=True)
+
+    @classmethod
+    def of(cls, edge_index: Tensor, rounds: Sequence[Tensor]) -> "WeightsByRound":
+        """Build it from the edges of all rounds, and the sparse matrix (n, n) of each."""
+        rows, columns, values = map(torch.cat, zip(*map(entries, rounds)))
+        n = len(rounds[0])
+        return cls(n, edge_index, weights=matrix(rows, columns, values / len(rounds), n), rounds=tuple(rounds))
+
+
+def list_stored_weights(topology: Topology) -> list[Tensor]:
+    """Return the matrices that a topology has kept from its source: none, one, or one for each round."""
+    if isinstance(topology, WeightsByRound):
+        return list(topology.rounds)
+    return [] if topology.weights is None else [topology.weights]
+
+
+def note_unread_weights(topology: Topology, reason: str) -> Topology:
+    """Make a new topology remember why the weights of its source were not read, for the error of `given`. Return it."""
+    if reason:
+        vars(topology)[_UNREAD] = reason
+    return topology
+
+
+def given(topology: Topology, *, balance: bool = True) -> Tensor:
     """Return the weights stored in `topology`, which come from a matrix or from weighted edges, as a mixing matrix.
 
     A matrix is read as W, so that x ← W x. The weight of an edge j → i is W_ij. Its rows or its columns must sum to 1. If the
-    source has no self weights, they complete the rows: W_ii = 1 − Σ_j W_ij. Sums that miss 1 by at most 0.02, as those of
-    printed weights do, are corrected on the diagonal with a warning.
+    source has no self weights, they complete the rows: W_ii = 1 − Σ_j W_ij.
+
+    Sums that miss 1 by at most 0.02, as those of printed weights do, are corrected with a warning. The correction goes to the
+    diagonal if that is enough, as for a symmetric W. Otherwise, if rows and columns are both that near 1, both are scaled to 1.
+
+    Weights whose columns sum to 1 exactly may be meant for push-sum, and are returned as they are. So are those with exact rows
+    whose columns are off by more than 0.002. A run balances them if its algorithm needs the other sums, too.
 
     Args:
         topology: a weighted graph from `from_file`, `from_adjacency`, `from_edges`, `from_networkx` or `from_data`.
+        balance: False corrects only the rows, on the diagonal, or the columns if only those are near 1.
+
+    Returns:
+        A sparse matrix (n, n), or (k, n, n) if the topology was read from a stack of k matrices, which a run uses in turn.
 
     Raises:
         ValueError: the topology has no weights, or they do not form a mixing matrix.
@@ -30,30 +73,70 @@ def given(topology: Topology) -> Tensor:
     >>> given(from_edges([(0, 1), (1, 2)], weights=[0.25, 0.5])).to_dense().tolist()
     [[0.75, 0.25, 0.0], [0.25, 0.25, 0.5], [0.0, 0.5, 0.5]]
     """
-    weights = checked_topology(topology, "given").weights
-    if weights is None:
+    stored = list_stored_weights(checked_topology(topology, "given"))
+    if not stored and _UNREAD in vars(topology):
+        raise ValueError(f"The weights of the topology could not be read. {vars(topology)[_UNREAD]}")
+    if not stored:
         raise ValueError(
             "The topology has no stored weights, or all of them are 1. Load it from a matrix, or from edges with a column or "
             "attribute named weight (edge_weight in PyG), or use a weight rule such as metropolis."
         )
-    W, error = _to_stochastic(weights)
-    if W is None:
-        raise ValueError(
-            f"The given weights do not form a mixing matrix: {_describe_worst_sum(weights)}. Rows or columns must sum to 1; "
-            "without self weights, rows may sum to less. Rescale the weights, or use a weight rule such as metropolis."
-        )
-    if error > TOLERANCE:
+    is_stack = isinstance(topology, WeightsByRound)
+    matrices = []
+    largest_error = 0.0
+    imbalance = 0.0
+    for k, weights in enumerate(stored):
+        W, error = _to_stochastic(weights)
+        if W is None:
+            rule = "sinkhorn or push" if topology.directed else "metropolis"
+            raise ValueError(
+                f"The given weights{f' of round {k}' if is_stack else ''} do not form a mixing matrix: "
+                f"{_describe_worst_sum(weights)}. Rows or columns must sum to 1; without self weights, rows may sum to less. "
+                f"Rescale the weights, or use a weight rule such as {rule}."
+            )
+        largest_error = max(largest_error, error)
+        if balance and (balanced := _balance(weights, W, error)) is not None:
+            imbalance = max(imbalance, measure_sums(W)[1])
+            W = balanced
+        matrices.append(W)
+    if largest_error > TOLERANCE:
         warnings.warn(
-            f"The sums of the given weights differ from 1 by up to {error:.2g}. The weights are assumed to be rounded, and "
-            "have been corrected.",
+            f"The sums of the given weights differ from 1 by up to {largest_error:.2g}. The weights are assumed to be rounded, "
+            f"and {_describe_correction(matrices, bool(imbalance))}",
             stacklevel=2,
         )
-    return W
+    elif imbalance:
+        log.warning(
+            "The columns of the given weights differ from 1 by up to %.2g. The weights are assumed to be rounded, and %s",
+            imbalance,
+            _describe_correction(matrices, True),
+        )
+    return torch.stack(matrices).coalesce() if is_stack else matrices[0]
+
+
+def _balance(weights: Tensor, W: Tensor, error: float) -> Tensor | None:
+    """Return the doubly stochastic matrix that `weights` were rounded from, or None to keep W, their correction by `error`."""
+    column_error = measure_sums(W)[1]
+    if column_error <= TOLERANCE or (error <= TOLERANCE and column_error > _SINKHORN_TOLERANCE):
+        return None
+    return balance_sums(weights if max(measure_sums(weights)) <= ROUNDING + DUST else W)
+
+
+def _describe_correction(matrices: list[Tensor], was_balanced: bool) -> str:
+    if was_balanced:
+        return (
+            "their rows and columns have been balanced. To keep the columns as they are, pass balance=False to given."
+        )
+    for name, errors in zip(("columns", "rows"), zip(*map(measure_sums, matrices))):
+        if max(errors) > TOLERANCE:
+            return f"have been corrected in their {name} only."
+    return "have been corrected."
 
 
 def can_mix(topology: Topology) -> bool:
     """Return whether the topology has stored weights that `given` can turn into a mixing matrix."""
-    return topology.weights is not None and _to_stochastic(topology.weights)[0] is not None
+    stored = list_stored_weights(topology)
+    return bool(stored) and all(_to_stochastic(weights)[0] is not None for weights in stored)
 
 
 def warn_of_unused_weights(topology: Topology, W: Tensor, rule: str) -> None:
@@ -63,7 +146,8 @@ def warn_of_unused_weights(topology: Topology, W: Tensor, rule: str) -> None:
     stored, _ = _to_stochastic(topology.weights)
     if stored is None and bool((topology.weights.values().abs() > 1).any()):  # counts, distances or a Laplacian
         return
-    if stored is not None and not bool(((stored - W).coalesce().values().abs() > TOLERANCE).any()):
+    is_stack = isinstance(topology, WeightsByRound)
+    if stored is not None and not is_stack and not bool(((stored - W).coalesce().values().abs() > TOLERANCE).any()):
         return
     if stored is None:
         advice = f"The stored weights do not form a mixing matrix: {_describe_worst_sum(topology.weights)}."

@@ -303,8 +303,8 @@ def as_schedule(mixing: Any) -> Schedule:
 
     An undirected topology gets Metropolis weights, and a directed regular one gets uniform weights. A directed irregular one
     raises `Incompatible`, because no weights suit every algorithm there. A matrix is checked (square, floating, finite) and used
-    in every round. If a topology has weights of its own, they are used only if it is directed and irregular. Otherwise a warning
-    points to `given`, which uses them.
+    in every round, and a stack (k, n, n) in turn. If a topology has weights of its own, they are used only if it is directed and
+    irregular. Otherwise a warning points to `given`, which uses them.
 
     >>> from graphs import exponential, ring
     >>> as_schedule(ring(5)).symmetric, as_schedule(exponential(6)).symmetric
@@ -314,6 +314,8 @@ def as_schedule(mixing: Any) -> Schedule:
         return mixing
     if not isinstance(mixing, Topology):
         if isinstance(mixing, (Tensor, np.ndarray, list, tuple)) or hasattr(mixing, "tocoo"):
+            if getattr(mixing, "ndim", 2) == 3:
+                return cycle(list(mixing))
             return static(mixing)
         raise ValueError(
             "mixing must be a Topology (such as graphs.ring(8) or from_networkx(…)), a square matrix or a Schedule, got "
@@ -326,7 +328,7 @@ def as_schedule(mixing: Any) -> Schedule:
         warn_of_unused_weights(mixing, W, rule.__name__)
         return static(W)
     if can_mix(mixing):
-        return static(given(mixing))
+        return as_schedule(given(mixing))
     in_degree = mixing.in_degree
     out_degree = mixing.out_degree
     raise Incompatible(

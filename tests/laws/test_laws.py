@@ -597,7 +597,7 @@ def test_law_9_incompatible_schedule_error_names_property_and_remedy(algorithm, 
     assert type(algorithm).__name__ in message
     assert name.replace("_", " ") in message
     assert schedule.offence(name) in message
-    assert gossip.algorithm.REMEDIES[name] in message
+    assert ("SGP with graphs.push(topology)" if name == "symmetric" else gossip.algorithm.REMEDIES[name]) in message
 
 
 GRAPH_DEPENDENT = [name for name, a in VARIANTS.items() if a.requires and a.unites]
@@ -628,7 +628,6 @@ def test_law_9_accepted_schedules_converge_to_the_average(name):
 
 
 @pytest.mark.parametrize("name", quick(GRAPH_DEPENDENT))
-@pytest.mark.filterwarnings("ignore:.*the mixing weights have no effect")
 def test_law_9_force_warns_and_runs(name):
     algorithm = VARIANTS[name]
     for property in algorithm.requires:

@@ -9,6 +9,7 @@ links:
   n: ${n}
   nic: .inf        # bytes per second of each host's card
   bandwidth: null  # bytes per second of every link, for a file that has only latencies
+  unit: null       # for a square matrix of latencies, their unit: s, ms or us, or rtt_ms and the like for round trips
   both_ways: true  # a row stands for both directions, unless the reverse direction has its own row
   renumber: false  # true: number the file's ids from 0. This also happens if the file has exactly n ids
   separator: null  # null: found from the file; or comma, semicolon, tab, space
