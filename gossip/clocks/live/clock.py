@@ -616,7 +616,7 @@ class Live:
         `staleness/gradient`: the number of exchanges between the snapshot of a gradient and its step; `staleness/exchange`: the
         number of own steps between `send` and `receive` of an exchange. `busy`: the exchanges that were skipped because another
         was in flight; `skipped`: their fraction of all attempts. `final rounds` and `final bits`: the gossip rounds of `finish`,
-        and their part of `bits`.
+        and their part of `bits`. `training bits`: the rest of `bits`.
         """
         report: dict[str, Any] = {
             "steps": int(self.step_counts[self.rank]),
@@ -624,6 +624,7 @@ class Live:
             "skipped": self.busy / max(1, self._attempts),
             "final rounds": self._final_rounds,
             "final bits": self._final_bits,
+            "training bits": self.bits - self._final_bits,
             "seconds waited": self.waited,
             "seconds per exchange": self._reply_seconds / max(1, self.exchanges),
         }

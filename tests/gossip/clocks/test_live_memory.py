@@ -154,6 +154,7 @@ def test_final_rounds_in_pieces_follow_metropolis_and_count_their_bits(monkeypat
     torch.testing.assert_close(x, W @ W @ start(3), rtol=0, atol=1e-12)
     for report, degree in zip(reports, (1, 2, 1)):
         assert report["bits"] == report["final bits"] == 2 * degree * 7 * 64
+        assert report["training bits"] == 0
 
 
 @pytest.mark.parametrize("needs_layout", [False, True])
