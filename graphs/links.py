@@ -284,7 +284,7 @@ def table(
         physical: whether the file describes physical cables, as for `routed`. A repeated line then gives a warning even if it is
             identical.
         unit: for a square matrix of latencies, with a row for each source, their unit: "s", "ms" or "us". With "rtt_ms" and the
-            like, they are round trips, and are halved. An empty cell means that there is no link. A matrix needs `bandwidth`.
+            like, they are round trips, and are halved. An empty cell counts as a missing line. A matrix needs `bandwidth`.
 
     If a link has several lines, the last one counts, with a warning if they differ.
 

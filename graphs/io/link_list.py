@@ -161,13 +161,16 @@ def unfold_matrix(sheet: Sheet, unit: str | None, header: bool | None) -> Sheet:
         [hosts[j] for _, j in pairs],
         ["0" if i == j else cells[j][i] for i, j in pairs],
     ]
+    note = f"a matrix of {len(hosts)} hosts, read as one link per entry"
+    if missing := len(hosts) ** 2 - len(pairs):
+        note += f", except for {missing} without a value"
     return dataclasses.replace(
         body,
         names=["source", "target", f"latency_{unit}"],
         units=[],
         lines=[body.lines[i] for i, _ in pairs],
         packed=["\0".join(column) for column in columns],
-        notes=[*body.notes, f"a matrix of {len(hosts)} hosts, read as one link per entry"],
+        notes=[*body.notes, note],
     )
 
 

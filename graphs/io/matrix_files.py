@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import logging
 import pickle
 import re
 from collections.abc import Mapping
@@ -19,6 +20,7 @@ from graphs.limits import check_memory, check_messages
 from graphs.numbers import worker_count
 from graphs.topology import Topology
 
+log = logging.getLogger(__name__)
 STORED = (".npy", ".npz", ".mtx", ".pt", ".json")
 
 
@@ -122,6 +124,12 @@ def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) ->
     if not certain and not _is_matrix(square, A):
         return None
     sheet.notes.append("a matrix")
+    if header is None and any(0 < (notation.parse(label) or 0) < 1 for label in square.row_labels):
+        log.warning(
+            "%s: the first row and column are read as labels, although they hold fractions. If they are weights, correct the "
+            "first cell, which is no number. header=True confirms the labels.",
+            sheet.path,
+        )
     has_row_names = square.row_labels and (square.has_similar_labels or not _are_consecutive(square.row_labels))
     names = square.row_labels if has_row_names else square.column_labels or square.row_labels
     topology = convert_matrices(A)

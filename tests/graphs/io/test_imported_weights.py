@@ -18,6 +18,7 @@ from experiments.runners.building import build
 from graphs import delimited
 from graphs.__main__ import main
 from graphs.mixing._balance import balance_sums, measure_sums
+from tests.support import launch, values
 
 DIRECTED = graphs.from_edges([(0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2), (3, 1)], directed=True)
 EXACT = graphs.sinkhorn(DIRECTED).to_dense().numpy()
@@ -80,6 +81,23 @@ def test_exact_columns_stay_for_push_sum_and_are_balanced_for_dpsgd(caplog):
     assert caplog.text.count("DPSGD does not allow") == 2
     config = make_config(["task=quadratic", "topology=file", "topology.path=W.npy", "weights=given"])
     np.testing.assert_allclose(build(config).schedule(0).to_dense(), EXACT, atol=1e-11)
+
+
+def step_under_wrap(rank, size, store):
+    transport = gossip.connect(rank, size, store)
+    x = torch.nn.Parameter(torch.tensor([float(rank)], dtype=torch.float64))
+    W = np.array([[0.75, 0.251], [0.25, 0.749]])
+    optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), gossip.DPSGD(), W, transport=transport, broadcast=False)
+    x.grad = torch.zeros_like(x)
+    optimizer.step()
+    gossip.disconnect()
+    return x.item()
+
+
+@pytest.mark.integration
+def test_wrap_balances_rounded_weights(tmp_path):
+    first, second = values(launch(step_under_wrap, 2, tmp_path))
+    assert (first, first + second) == (pytest.approx(0.2505, abs=1e-5), pytest.approx(1, abs=1e-12))
 
 
 def test_a_printed_symmetric_matrix_is_corrected_on_its_diagonal_only():
@@ -216,6 +234,12 @@ def test_a_stack_of_matrices_is_used_in_turn(name, capsys):
     out, err = capsys.readouterr()
     assert json.loads(out)["contraction a round"] == 0
     assert "a stack of 3 matrices; the weights' rows sum to 1 and columns sum to 1; read as 8 workers" in err
+
+
+def test_weights_that_a_bad_first_cell_turns_into_labels_are_named(caplog):
+    Path("W.csv").write_text(",0.25,0,0.125\n0,0.25,0.75,0\n0.125,0,0.25,0.5\n0.25,0.5,0,0.25\n")
+    assert graphs.from_file("W.csv").n == 3
+    assert "are read as labels, although they hold fractions" in caplog.text
 
 
 def test_a_round_that_cannot_mix_is_named():

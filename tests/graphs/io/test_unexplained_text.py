@@ -1,6 +1,5 @@
 """Text that the chosen format does not explain is refused, with its place and the option that settles it."""
 
-import pandas as pd
 import pytest
 
 import graphs
@@ -123,10 +122,8 @@ def test_bandwidth_option_applies_only_to_files_without_bandwidths(file):
 
 
 @pytest.mark.parametrize("text", [",e,w,n\ne,0,62,18\nw,62,0,70\nn,18,70,0\n", "0,62,18\n62,0,70\n18,70,0\n"])
-def test_a_matrix_of_latencies_is_refused_with_a_conversion_that_works(file, tmp_path, monkeypatch, text):
-    monkeypatch.chdir(tmp_path)
-    with pytest.raises(ValueError, match="matrix of 3 hosts") as error:
+def test_a_matrix_of_latencies_is_refused_with_advice_that_works(file, text):
+    with pytest.raises(ValueError, match=r"matrix of 3 hosts.*unit=ms"):
         graphs.links.table(file(text), bandwidth=1e6)
-    exec(str(error.value).partition("Convert it with ")[2].partition(". Then")[0], {"pandas": pd, "path": file(text)})
-    links = graphs.links.table("links.csv", columns=[*ENDS, "latency_ms"], bandwidth=1e6)
+    links = graphs.links.table(file(text), unit="ms", bandwidth=1e6)
     assert links.message(1, 2, 1e6) == pytest.approx(1.07)
