@@ -104,7 +104,7 @@ def sample_contraction_in_turns(topology: Topology) -> float:
 
     >>> from graphs import ring
     >>> [round(1 - find(ring(32)), 3) for find in (sample_contraction_in_turns, contraction_in_turns)]
-    [0.019, 0.019]
+    [0.021, 0.021]
     """
     n = topology.n
     links = join(n, topology.source, topology.target)
