@@ -73,10 +73,9 @@ class _Reader:
     def add(self, key: str, value: Any) -> None:
         """Add a top-level key and its options."""
         setting = self._describe(key, value)
-        name = setting.text
-        is_recipes_graph = key in GRAPH and name in self.recipe_choices.values()
+        is_recipes_graph = key in GRAPH and setting.text in self.recipe_choices.values()
         setting = setting._replace(is_problem=key in PROBLEM and not is_recipes_graph)
-        if self._belongs_to_method(key, name):
+        if self._belongs_to_method(key):
             setting = setting._replace(family=self.method, is_general=False)
         elif key == "optimizer" and has_tuned_rate(self.run.config):
             setting = setting._replace(family=(self.run.config["recipe"],), is_general=False)
@@ -93,9 +92,10 @@ class _Reader:
         if setting.is_component and not is_default_graph:
             self._add_options(key, value, setting)
 
-    def _belongs_to_method(self, key: str, name: str) -> bool:
+    def _belongs_to_method(self, key: str) -> bool:
         if key in ("algorithm", "compressor"):
-            return bool(self.recipe) and self.recipe_choices.get(key, name) == name
+            choice = self.recipe_choices.get(key)
+            return bool(self.recipe) and (not choice or class_of(_load_file(key, choice)) == class_of(self.config[key]))
         if key == "clock":
             return not self.config[key] or class_of(self.config.get("algorithm")).lower() == "adpsgd"
         return key == "code"

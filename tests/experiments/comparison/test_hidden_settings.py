@@ -13,7 +13,6 @@ from experiments.comparison.options import Options
 from experiments.comparison.table import best
 from experiments.record import records, writing
 from experiments.record.settings import flatten_config
-from experiments.record.upgrade import list_overridden_groups
 from experiments.run_config import GROUPS
 from tests.support.configs import config
 
@@ -42,8 +41,8 @@ def write_row(root, command, accuracy=0.8, seeds=5):
     overrides = command.split()
     given = dict(override.split("=", 1) for override in overrides)
     choices = DEFAULT_CHOICES | {key: value for key, value in given.items() if key in GROUPS}
-    if "recipe" in given:
-        choices |= list_overridden_groups(given["recipe"])
+    if "recipe" in given:  # as a run from Python, which records no choices
+        choices = {}
     for seed in range(seeds):
         folder = root / str(len(list(root.glob("*"))))
         write_run(folder, config(*overrides, f"seed={seed}"), choices, accuracy + seed / 100 + accuracy * seed**2 / 1e4)
