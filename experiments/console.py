@@ -4,6 +4,7 @@ import runpy
 import sys
 
 from experiments import __version__
+from experiments.config import _completion
 
 # subcommand: (module, summary)
 COMMANDS = {
@@ -41,6 +42,12 @@ def main() -> int:
     if name == "--version":
         print(f"gossip-sgd {__version__}")
         return 0
+    if name in _completion.FLAGS:  # the shell calls the program without a subcommand
+        if (words := _completion.complete_subcommand(sys.argv[2:], list(COMMANDS))) is not None:
+            print(*words)
+            return 0
+        name = "train"
+        sys.argv.insert(1, name)
     if name not in COMMANDS:
         print(f"error: {name!r} is not a command. Choose from {', '.join(COMMANDS)}.", file=sys.stderr)
         return 2

@@ -18,11 +18,13 @@ from pathlib import Path
 from typing import Any
 
 import hydra
+from hydra.errors import HydraException
 from omegaconf import DictConfig
 
-from experiments.config import command_line, hydra_support, restarts
+from experiments.config import _completion, _trying, command_line, hydra_support, restarts, sweep, swept_options
+from experiments.config.options import replace_config_dir
 from experiments.config.schema import CONF
-from experiments.record._catching import Caught, listen
+from experiments.record._catching import Caught, Listener, listen
 from experiments.record.settings import format_override
 from experiments.run_config import RunConfig
 from experiments.runners.outcome import under_torchrun
@@ -59,36 +61,47 @@ def cli() -> None:
     command_line.prepare_console()
     rank = os.environ["RANK"] if under_torchrun() else "0"
     with listen(prints=rank == "0") as listener:
-        _run_command(listener.caught)
+        _run_command(listener)
 
 
-def _run_command(printed: list[Caught]) -> None:
-    """Run the command. `printed` grows by each warning that is given outside of a job, such as one on a config file."""
-    arguments = [*command_line.name_recipe_file(sys.argv[1:]), *command_line.make_config_path_absolute(sys.argv[1:])]
-    sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(arguments, CONF))
+def _run_command(listener: Listener) -> None:
+    """Run the command. `listener` gets the warnings that are given outside of a job, such as those on config files."""
+    printed = listener.caught
+    if {*_completion.FLAGS, "--hydra-help"} & set(sys.argv):
+        hydra_support.check_version()
+        sys.argv[0] = _completion.PROGRAM  # the name for which Hydra installs the completion
+        _completion.remove_subcommand()
+    else:
+        arguments = [
+            *command_line.name_recipe_file(sys.argv[1:]),
+            *command_line.make_config_path_absolute(sys.argv[1:]),
+        ]
+        sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(arguments, CONF))
+    overrides = sys.argv[1:]
+    with contextlib.suppress(ValueError, HydraException):  # Hydra reports it
+        overrides = replace_config_dir(overrides)
     processes = contextlib.ExitStack()
-    if {"-m", "--multirun"} & set(sys.argv):
-        from experiments.config import sweep, swept_options
-
-        sweep.Sweep.processes = processes if _is_own_process() else None
-        sweep.Sweep._printed = printed
+    has_flag = bool({"-m", "--multirun"} & set(sys.argv))
+    sweep.Sweep._printed = printed
+    if has_flag or _trying.is_sweep(overrides):
+        may_use_pool = has_flag or "hydra/launcher=pool" in overrides
+        sweep.Sweep.processes = processes if may_use_pool and _is_own_process() else None
         sys.argv[1:] = swept_options.mark_swept_options(sys.argv[1:], CONF)
     rank = os.environ["RANK"] if under_torchrun() else "0"
+    listener.prints = rank == "0"  # under srun and mpirun, the rank is known only now
     if rank == "0":
         command_line.handle_signals()
     main = update_wrapper(partial(_main, earlier=printed), _main)  # a launcher sends the warnings along with it
     try:
         with (
             command_line._tolerate_closed_pipe(sys.argv[1:]),
-            command_line.exit_on_hydra_error(),
+            command_line.exit_on_hydra_error(overrides),
             command_line.use_own_loader(),
             hydra_support.use_own_parser(),
             processes,
         ):
             hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(main)()
     except KeyboardInterrupt as interrupt:
-        from experiments.config import sweep
-
         exit_code = command_line.find_exit_code(interrupt)
         if sweep.Sweep.folder is not None:
             print(f"\n{sweep.summarize_sweep(sweep.Sweep.folder, printed=printed)}", flush=True)

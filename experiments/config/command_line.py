@@ -1,7 +1,6 @@
 """Translates the arguments of `python -m experiments.train` for Hydra, and formats the command's errors."""
 
 import contextlib
-import difflib
 import io
 import logging
 import os
@@ -15,7 +14,6 @@ from typing import Any
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException, InstantiationException, MissingConfigException, OverrideParseException
-from omegaconf import OmegaConf
 from omegaconf.errors import (
     ConfigAttributeError,
     ConfigKeyError,
@@ -23,11 +21,10 @@ from omegaconf.errors import (
     OmegaConfBaseException,
 )
 
-from experiments.config import hydra_support, own_files, schema
+from experiments.config import _recipe_file, _trying, hydra_support, own_files, schema
 from experiments.config.secret import mask_option
 from experiments.record import settings
 from experiments.record.files import say
-from experiments.record.settings import flatten_config
 from experiments.record.warning_lines import WarningLine
 from experiments.run_config import SYNONYMS
 from experiments.runners import signals
@@ -44,6 +41,7 @@ INTEGER_KEYS = [name for name, hint in schema.TYPES.items() if hint in (int, int
 RECIPE_FILE = "recipe_file"  # a key in `hydra.runtime.choices`
 # With these arguments, the user's configs may define additional keys.
 _CUSTOM_CONFIGS = re.compile(r"^(--config-|-c[dnp]\b|hydra\.searchpath=|hydra\.job\.config_name=)|\$\{")
+_SEE_HELP = "`gossip-sgd train --help` lists the options."
 DISK_ERROR = r"(?:OSError|PermissionError|FileNotFoundError): (\[Errno \d+\] .*)"
 
 
@@ -73,11 +71,13 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
             _check_flag(argument)
         elif "=" in argument:
             _check_syntax(argument)
-            if check_keys:
-                _check_key_spelling(argument, conf)
     options, flags = _split_flags(normalized)
+    for option in options if check_keys else ():
+        if "=" in option:
+            _check_key_spelling(option, options, conf)
     options += keep_recipe_optimizer(options, conf)
     with exit_on_hydra_error():
+        options = own_files.choose_model(options)
         own_files.register_choices(options)
     if {"launch=workers", "launch=blocks"} & set(options):
         # This imports torch, which is slow, so the arguments are checked first.
@@ -145,7 +145,7 @@ def _expand_recipes(argument: str, conf: Path, check_keys: bool) -> list[str]:
     if not any(map(is_recipe_file, names)):
         return [argument]
     if len(names) == 1:
-        return _read_recipe(f"recipe={names[0]}")
+        return _recipe_file.read_overrides(names[0])
     for name in filter(is_recipe_file, names):
         with exit_on_hydra_error():
             overrides = translate_arguments([f"recipe={name}"], conf, check_keys=check_keys)
@@ -158,18 +158,12 @@ def _expand_recipes(argument: str, conf: Path, check_keys: bool) -> list[str]:
     return [f"recipe={','.join(settings.format_override('', name)[1:] for name in names)}"]
 
 
-def _read_recipe(argument: str) -> list[str]:
-    """Read the list of overrides in `recipe=FILE.yaml`, such as a file from `experiments.plan` or Hydra's overrides.yaml."""
-    path = Path(argument.removeprefix("recipe="))
-    try:
-        options = yaml.safe_load(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
-        raise SystemExit(f"error: {argument}: the file cannot be read ({' '.join(str(error).split())})") from None
-    if not isinstance(options, list) or not all(isinstance(option, str) and "=" in option for option in options):
-        raise SystemExit(
-            f"error: {argument}: the file must be a YAML list of overrides, with lines like '- optimizer.lr=0.1'"
-        )
-    return options
+def _expand_for_hint(override: str) -> list[str]:
+    """Return the overrides in a recipe file, or any other override alone."""
+    key, _, value = override.partition("=")
+    file = value.strip("'\"")
+    options = _recipe_file.read_overrides(file) if key == "recipe" and is_recipe_file(file) else [override]
+    return [normalize_option(option, schema.CONF) for option in options]
 
 
 def normalize_option(word: str, conf: Path) -> str:
@@ -218,12 +212,23 @@ def _check_syntax(override: str) -> None:
         )
 
 
-def _check_key_spelling(override: str, conf: Path) -> None:
+def _check_key_spelling(override: str, overrides: Sequence[str], conf: Path) -> None:
+    """Reject a key that resembles a built-in one. Any other may be a group in Hydra's store, which only the loader knows."""
     top = re.split("[./@=]", override.lstrip("+"))[0]
-    if top in SYNONYMS and override.startswith("+"):  # it may be a group in Hydra's store, which the loader knows
+    if top in SYNONYMS and override.startswith("+"):
         return
-    if top.isidentifier() and top not in (*schema.KEYS, "hydra") and (remedy := schema.suggest_key(top, conf)):
-        raise SystemExit(f"error: {override}: there is no key {top} in the config. {remedy}")
+    if top.isidentifier() and top not in (*schema.KEYS, "hydra") and schema.suggest_key(top, conf):
+        raise SystemExit(f"error: {_explain_unknown_key(override, overrides)}")
+
+
+def _explain_unknown_key(override: str, overrides: Sequence[str]) -> str:
+    """Return the error for an override that begins with an unknown top-level key."""
+    key, _, value = override.lstrip("+").partition("=")
+    top = re.split("[./@]", key)[0]
+    others = [each for each in overrides if each != override]
+    if remedy := _trying.suggest(f"{top}={value}", others, _expand_for_hint):
+        return f"{override}: there is no key {top} in the config. {remedy}"
+    return f"{override}: there is no such option. {_SEE_HELP}"
 
 
 def find_cause(error: BaseException) -> BaseException:
@@ -279,8 +284,8 @@ def format_error(error: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def exit_on_hydra_error() -> Iterator[None]:
-    """Exit with a one-line message if Hydra rejects the arguments. With HYDRA_FULL_ERROR=1, show the traceback instead."""
+def exit_on_hydra_error(overrides: Sequence[str] | None = None) -> Iterator[None]:
+    """Exit with a one-line message if Hydra rejects the `overrides`. With HYDRA_FULL_ERROR=1, show the traceback instead."""
     setting = os.environ.get("HYDRA_FULL_ERROR")
     os.environ["HYDRA_FULL_ERROR"] = "1"  # then Hydra raises errors instead of printing them
     try:
@@ -288,7 +293,7 @@ def exit_on_hydra_error() -> Iterator[None]:
     except (HydraException, OmegaConfBaseException, ValueError) as error:
         if setting == "1":
             raise
-        raise SystemExit(f"error: {explain_hydra_error(error)}") from None
+        raise SystemExit(f"error: {explain_hydra_error(error, overrides)}") from None
     finally:
         if setting is None:
             os.environ.pop("HYDRA_FULL_ERROR", None)
@@ -296,8 +301,11 @@ def exit_on_hydra_error() -> Iterator[None]:
             os.environ["HYDRA_FULL_ERROR"] = setting
 
 
-def explain_hydra_error(error: Exception) -> str:
-    """Rewrite an error from Hydra as one line that names the invalid argument and the valid alternatives."""
+def explain_hydra_error(error: Exception, overrides: Sequence[str] | None = None) -> str:
+    """Rewrite an error from Hydra as one line that names the invalid argument and the valid alternatives.
+
+    A hint on an unknown key comes from the config that the command's `overrides` compose, and is tried with them.
+    """
     cause: Any = error.__cause__
     if isinstance(error, MissingConfigException) and error.options:
         group, _, name = str(error.missing_cfg_file).rpartition("/")
@@ -309,25 +317,11 @@ def explain_hydra_error(error: Exception) -> str:
             f"'task.model.hidden=[64,32]', and two pairs of quotes around text with special characters: '{key}=\"{value}\"'"
         )
     if isinstance(cause, ConfigKeyError | ConfigAttributeError) and cause.parent_node is not None:
-        override = str(error).rpartition("To append to your config use +")[2] or cause.full_key
-        if cause.full_key == cause.key and (remedy := schema.suggest_key(str(cause.key), schema.CONF)):
-            return f"{override}: there is no key {cause.key} in the config. {remedy}"
-        options = flatten_config(OmegaConf.to_container(cause.parent_node, resolve=False))  # pyrefly: ignore
-        names = {path.rpartition(".")[2]: path for path in options if "._" not in f".{path}"}
-        similar = difflib.get_close_matches(str(cause.key), names, 1)
-        group = str(cause.full_key).removesuffix(str(cause.key))
-        if similar:
-            remedy = f"Did you mean {group}{names[similar[0]]}?"
-        elif not group:  # the whole config has too many options to list
-            remedy = "`gossip-sgd train --help` lists the options."
-        elif names:
-            remedy = f"Choose from {', '.join(names.values())}."
-        else:
-            remedy = (
-                f"The config file of this {group.rstrip('.')} lists no options. "
-                f"If its class has this field, write ++{override}."
-            )
-        return f"{override}: there is no such option. {remedy}"
+        override = str(error).partition("To append to your config use +")[2] or str(cause.full_key)
+        if cause.full_key == cause.key:
+            return _explain_unknown_key(override, overrides or ())
+        remedy = "" if overrides is None else _trying.suggest(override, overrides, _expand_for_hint)
+        return f"{override}: there is no such option. {remedy or _SEE_HELP}"
     if reason := schema.explain_wrong_type(cause):
         return reason
     if group := re.match(r"Could not override '(.*?)'\. No match", str(error)):

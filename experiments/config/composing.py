@@ -17,7 +17,7 @@ from hydra.errors import HydraException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments.config import command_line, epochs, reusing
+from experiments.config import command_line, epochs, own_files, reusing
 from experiments.config.loading import Loader
 from experiments.config.schema import CONF
 
@@ -54,6 +54,10 @@ class Composer(Loader):
         parser = OverridesParser.create()
         given = parser.parse_overrides(list(sweep_overrides))
         overrides = [option for override in given for option in self._expand_override(override, parser)]
+        lines = [str(override.input_line) for override in overrides]
+        if (chosen := own_files.choose_model(lines)) != lines:  # a recipe file or a grid has the model or its options
+            own_files.register_choices(chosen)
+            overrides = parser.parse_overrides(chosen)
         self._update_search_path(
             master_config, [str(override.input_line) for override in overrides if override.is_hydra_override()]
         )

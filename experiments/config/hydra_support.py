@@ -1,14 +1,20 @@
-"""Checks the version of Hydra, and lets Hydra 1.3 parse a command line on Python 3.14."""
+"""Checks the version of Hydra, isolates its global state, and lets Hydra 1.3 parse a command line on Python 3.14."""
 
 import argparse
 import contextlib
 import importlib
 import sys
 from collections.abc import Iterator
+from threading import Lock
 
 import hydra
+from hydra import version
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.utils import JobRuntime
+from omegaconf.basecontainer import BaseContainer
 
 SUPPORTED_VERSION = "1.3"
+_LOCK = Lock()  # Hydra has one state for all threads
 
 
 def check_version() -> None:
@@ -18,6 +24,25 @@ def check_version() -> None:
             f"error: expected Hydra {SUPPORTED_VERSION}, but found hydra-core {hydra.__version__}. "
             f"Run `pip install 'hydra-core=={SUPPORTED_VERSION}.*'`."
         )
+
+
+@contextlib.contextmanager
+def _isolate() -> Iterator[None]:
+    """Lock and clear Hydra's global state, and restore the application, job name, version base and resolvers on exit."""
+    with _LOCK:
+        application = GlobalHydra.instance().hydra
+        job_name = JobRuntime().get("name")
+        version_base = version.getbase()
+        registry = getattr(BaseContainer, "_resolvers", {})  # OmegaConf has no public way to read it
+        resolvers = dict(registry)
+        GlobalHydra.instance().clear()
+        try:
+            yield
+        finally:
+            GlobalHydra.instance().hydra = application  # another instance
+            JobRuntime().set("name", job_name)
+            version.VersionBase.instance().version_base = version_base
+            registry.update(resolvers)
 
 
 def make_parser() -> argparse.ArgumentParser:

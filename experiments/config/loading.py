@@ -12,7 +12,7 @@ from hydra.errors import ConfigCompositionException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from experiments.config import own_configs, schema
+from experiments.config import _hints, own_configs, own_files, schema
 from experiments.config.helper_keys import HELPERS, find_references
 from experiments.config.schema import CONF
 
@@ -74,6 +74,7 @@ class Loader(ConfigLoaderImpl):
                 raise ConfigCompositionException(f"In {self._latest_file}: {reason}") from None
             raise
         schema.admit_optimizer_options(config, self._overrides)
+        own_files.admit_model_options(config, self._overrides)
         return config
 
     def _mark_helper_keys(self, config: DictConfig, overrides: list[str]) -> None:
@@ -88,11 +89,11 @@ class Loader(ConfigLoaderImpl):
         for name in names:
             is_label = name in choices and plain.get(name) in (choices[name], {})
             if name not in used and not is_label and not name.startswith("_"):
-                raise ConfigCompositionException(self._explain_unused(name, choices.get(name), overrides))
+                raise ConfigCompositionException(self._explain_unused(name, choices.get(name), overrides, plain))
         with open_dict(config):
             config[HELPERS] = names
 
-    def _explain_unused(self, name: str, choice: str | None, overrides: list[str]) -> str:
+    def _explain_unused(self, name: str, choice: str | None, overrides: list[str], config: dict[str, Any]) -> str:
         files = [file for file, content in self._own_files.items() if name in content]
         if f"{name}/{choice}.yaml" in files:
             return (
@@ -104,7 +105,8 @@ class Loader(ConfigLoaderImpl):
         if files:
             place = f"In {files[-1]}"
         remedy = (
-            schema.suggest_key(name, CONF) or f"A custom key must be referenced by another key, as in n=${{{name}}}."
+            _hints.suggest_option(name, config)
+            or f"A custom key must be referenced by another key, as in n=${{{name}}}."
         )
         return f"{place}: there is no key {name} in the config. {remedy}"
 

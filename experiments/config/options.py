@@ -6,19 +6,15 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from threading import Lock
 from typing import Any
 
-from hydra import compose, initialize_config_dir, version
-from hydra.core.global_hydra import GlobalHydra
+from hydra import compose, initialize_config_dir
 from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.core.utils import JobRuntime
 from hydra.errors import HydraException
 from omegaconf import DictConfig
-from omegaconf.basecontainer import BaseContainer
 from omegaconf.errors import OmegaConfBaseException
 
-from experiments.config import command_line, own_files, reusing, schema
+from experiments.config import command_line, hydra_support, own_files, reusing, schema
 from experiments.config.resolving import resolve_config
 from experiments.config.schema import CONF
 from experiments.record import settings
@@ -31,10 +27,10 @@ _CONFIG_FLAGS = _SHORT_FLAGS | {flag: flag for flag in _SHORT_FLAGS.values()}
 
 
 @contextlib.contextmanager
-def raise_as_value_error() -> Iterator[None]:
-    """Turn an error that would exit the command into a ValueError with the same message."""
+def raise_as_value_error(overrides: Sequence[str] | None = None) -> Iterator[None]:
+    """Turn an error that would exit the command into a ValueError with the same message. `overrides` serve its hints."""
     try:
-        with command_line.exit_on_hydra_error():
+        with command_line.exit_on_hydra_error(overrides):
             yield
     except SystemExit as error:
         raise ValueError(str(error).removeprefix("error: ")) from None
@@ -46,38 +42,20 @@ def compose_config(options: Sequence[str], hydra: bool = False) -> DictConfig:
     With `hydra`, the config includes the `hydra` node, whose `runtime.choices` lists the chosen files.
     """
     with raise_as_value_error():
-        return _compose(command_line.translate_arguments(options, CONF), hydra)
+        overrides = command_line.translate_arguments(options, CONF)
+    with raise_as_value_error(overrides):
+        return _compose(overrides, hydra)
 
 
 def _compose(overrides: Sequence[str], hydra: bool) -> DictConfig:
     with (
-        _LOCK,
-        _isolated_hydra(),
+        hydra_support._isolate(),
         command_line.use_own_loader(),
         initialize_config_dir(str(CONF), version_base="1.3"),
     ):
         return compose("train", list(overrides), return_hydra_config=hydra)
 
 
-@contextlib.contextmanager
-def _isolated_hydra() -> Iterator[None]:
-    """Clear Hydra's global state, and restore the application, job name, version base and resolvers on exit."""
-    application = GlobalHydra.instance().hydra
-    job_name = JobRuntime().get("name")
-    version_base = version.getbase()
-    registry = getattr(BaseContainer, "_resolvers", {})  # OmegaConf has no public way to read it
-    resolvers = dict(registry)
-    GlobalHydra.instance().clear()
-    try:
-        yield
-    finally:
-        GlobalHydra.instance().hydra = application  # another instance
-        JobRuntime().set("name", job_name)
-        version.VersionBase.instance().version_base = version_base
-        registry.update(resolvers)
-
-
-_LOCK = Lock()  # Hydra has one state for all threads
 _CACHE = reusing.CompositionCache(max_size=64)
 
 
@@ -88,6 +66,7 @@ def compose_cached(options: tuple[str, ...], hydra: bool = False) -> DictConfig:
     """
     with raise_as_value_error():
         overrides = command_line.translate_arguments(options, CONF)
+    with raise_as_value_error(overrides):
         # The folders of a search path may hold too many files to check for changes.
         if not any("hydra.searchpath" in override for override in overrides):
             # Hydra reports an invalid override below. The last two errors mean that its internals have changed.

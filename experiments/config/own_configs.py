@@ -3,6 +3,14 @@
 - A study, a recipe or an experiment applies at the top level, also without the header `# @package _global_`.
 - `algorithm: choco` chooses a file of the group, and `optimizer.lr: 0.1` sets a nested option, as on the command line.
 - A primary config that only changes options builds on `train.yaml`.
+
+The user gets a warning in these cases:
+
+- A built-in file has the same group and name as the user's. Hydra then uses the built-in one.
+- A file sets an option of a choice that is replaced. With `study=benchmark task/model=cnn`, the study's `task.model.hidden` is
+  left out, because only the MLP has it. See `schema.remove_replaced_options`.
+- A line `study: NAME` or `recipe: NAME` names an existing file. That file is loaded, whereas any other name only labels the run.
+  `override /study: NAME` in the defaults list loads it without a warning.
 """
 
 import copy
@@ -86,8 +94,12 @@ class Repository(ConfigRepository):
             result.config = _nest_dotted_keys(options)
             result.defaults_list = defaults
         for default in defaults:
-            if isinstance(default, GroupDefault) and isinstance(default.value, str) and ".py:" in default.value:
-                own_files.register_choices([f"{str(default.group).lstrip('/')}={default.value}"])
+            if isinstance(default, GroupDefault) and isinstance(default.value, str):
+                chosen_group = str(default.group).lstrip("/")
+                if ".py:" in default.value or (
+                    chosen_group == own_files.MODEL and own_files.is_own_model(default.value)
+                ):
+                    own_files.register_choices([f"{chosen_group}={default.value}"])
 
     def _pop_choices(self, options: dict[Any, Any], group: str, name: str) -> dict[str, str]:
         """Remove the keys that choose a file, such as `algorithm: choco`, from a file of `group`, and return them."""
@@ -110,6 +122,9 @@ class Repository(ConfigRepository):
                     f"In {name}: {key}={value} is not a valid choice. A config group takes the name of one of its files. "
                     "--help lists them."
                 )
+            elif path == own_files.MODEL and own_files.is_own_model(value):
+                if key == path or any(str(other).startswith("task.model.") for other in options):
+                    choices[path] = options.pop(key)
             elif "/" in path and self._is_choice(path, value):
                 choices[path] = options.pop(key)
         return choices

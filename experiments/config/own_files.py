@@ -2,10 +2,15 @@
 
 Such a choice becomes a config in Hydra's store, whose keys are the arguments of the class or function. It also has a digest of
 the file, so that runs of different versions are neither averaged nor resumed as one.
+
+A model may also be chosen by its dotted name. `task.model=NAME` stays a plain name in the config, which stored runs have, unless
+one of its arguments is set. Then it stands for the choice `task/model=NAME`.
 """
 
+import contextlib
 import hashlib
 import inspect
+import pkgutil
 import re
 import tokenize
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
+from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.data import histograms
 from experiments.run_config import resolve_target
@@ -32,7 +39,12 @@ LINKED = {
     "weights": ("n", "topology", "seed"),
     "partition": (),
     "attack": (),
+    "task/model": (),
 }
+MODEL = "task/model"
+# The arguments that every task gives its model, and those that only some do, see `own_model.maker`.
+MODEL_INPUTS = ("inputs", "in_features", "shape", "classes", "outputs", "out_features", "num_classes")
+_FROM_SOME_TASKS = ("context", "vocabulary", "padding", "users", "items")
 _GRAPH_GROUPS = ("topology", "weights", "schedule")  # they may ask for the label histograms
 _FROM_TASK = ("seed", "inputs", "columns")  # the arguments that a task gives its partition, after the labels and n
 _versions: dict[tuple[str, str], tuple[Any, str]] = {}  # (FILE.py:NAME, digest) → the class or function, and the source
@@ -42,11 +54,67 @@ def register_choices(words: Sequence[str]) -> tuple[str, ...]:
     """Register the FILE.py:NAME choices in these overrides with Hydra, and return their digests. This executes the files."""
     digests = []
     for group, choice in _find_choices(words):
-        node = _make_node(group, choice)
+        if (node := _make_model_node(choice) if group == MODEL else _make_node(group, choice)) is None:
+            continue
         *folders, name = filter(None, choice.split("/"))
-        ConfigStore.instance().store(name, node, "/".join([group, *folders]), package=group, provider=__name__)
-        digests.append(node["_digest_"])
+        package = group.replace("/", ".")
+        ConfigStore.instance().store(name, node, "/".join([group, *folders]), package=package, provider=__name__)
+        digests.append(node.get("_digest_") or repr(node))
     return tuple(digests)
+
+
+def is_own_model(name: object) -> bool:
+    """Return whether the value of `task.model` is FILE.py:NAME or a dotted name, and not a library's or a built-in model."""
+    if not isinstance(name, str) or re.match(r"(torchvision|timm|transformers):", name):
+        return False
+    return re.fullmatch(r".+\.py(:\w*)?|\w+([.:]\w+)+", name) is not None
+
+
+def list_model_options(name: str) -> list[str]:
+    """Return the options of the model `task.model=name`. It has none unless it is the user's and can be loaded."""
+    with contextlib.suppress(ValueError):
+        if is_own_model(name) and (node := _make_model_node(name)):
+            return [key for key in node if not key.startswith("_")]
+    return []
+
+
+def choose_model(overrides: Sequence[str]) -> list[str]:
+    """Replace the last `task.model=NAME` by the choice `task/model=NAME` if other overrides set arguments of a user's model."""
+    keys = [override.partition("=")[0].lstrip("+") for override in overrides]
+    if "task.model" not in keys or not any(key.startswith("task.model.") for key in keys):
+        return list(overrides)
+    last = max(index for index, key in enumerate(keys) if key == "task.model")
+    try:
+        names = _list_values(overrides[last])
+    except HydraException:  # it is reported with the other overrides
+        return list(overrides)
+    earlier, later = (
+        {key.split(".")[2] for key in part if key.startswith("task.model.")} for part in (keys[:last], keys[last:])
+    )
+    own = list(filter(is_own_model, names))
+    if not own or not all(name in own or name.isidentifier() for name in names):
+        return list(overrides)
+    # The name replaces earlier options that belong to another model, such as those of a recipe.
+    replaced = earlier - {option for name in own for option in list_model_options(name)}
+    if not later and replaced == earlier:
+        return list(overrides)
+    chosen = []
+    for index, (key, override) in enumerate(zip(keys, overrides)):
+        is_replaced = key in ("task.model", MODEL) or (key.startswith("task.model.") and key.split(".")[2] in replaced)
+        if index == last:
+            chosen.append(f"{MODEL}={override.partition('=')[2]}")
+        elif index > last or not is_replaced:
+            chosen.append(override)
+    return chosen
+
+
+def admit_model_options(config: DictConfig, overrides: Sequence[str]) -> None:
+    """Give a user's model that a config file has named its options, if `overrides` set one of them."""
+    if any(override.lstrip("+").startswith("task.model.") for override in overrides):
+        name = OmegaConf.select(config, "task.model", throw_on_resolution_failure=False)
+        if is_own_model(name) and (node := _make_model_node(name)):
+            with flag_override(config, "struct", False):
+                config.task.model = node
 
 
 def make(_file_: str, _digest_: str, **options: Any) -> Any:
@@ -64,7 +132,7 @@ def make_schedule(_file_: str, _digest_: str, **options: Any) -> Any:
 
 
 def make_optimizer(_file_: str, _digest_: str, **options: Any) -> partial[Any]:
-    """Return the class or function of a FILE.py:NAME choice with its options bound, as optimizers and partitions need it."""
+    """Return the class or function of a FILE.py:NAME choice with its options bound, for optimizers, partitions and models."""
     target, _ = _load_version(_file_, _digest_)
     tuples = {p.name for p in inspect.signature(target).parameters.values() if isinstance(p.default, tuple)}
     for key, value in options.items():
@@ -112,17 +180,37 @@ def list_options(group: str) -> set[str]:
             return {key for inner in entry.values() for key in keys(inner)}
         return set(entry.node) if entry.provider == __name__ else set()
 
-    return keys(ConfigStore.instance().repo.get(group, {}))
+    entries = ConfigStore.instance().repo
+    for name in group.split("/"):
+        entries = entries.get(name, {})
+    return keys(entries)
 
 
 def _find_choices(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
     for argument in arguments:
         group, _, value = argument.partition("=")
-        if group in LINKED and ".py" in value:
-            override = OverridesParser.create().parse_override(argument)
-            values = override.sweep_iterator() if override.is_sweep_override() else [override.value()]
-            texts = (str(getattr(value, "text", value)) for value in values)  # without quotes
-            yield from ((group, text) for text in texts if re.search(r"\.py(:|$)", text))
+        if group == MODEL and re.search("[.:]", value):
+            yield from ((group, text) for text in _list_values(argument) if is_own_model(text))
+        elif group in LINKED and ".py" in value:
+            yield from ((group, text) for text in _list_values(argument) if re.search(r"\.py(:|$)", text))
+
+
+def _list_values(argument: str) -> list[str]:
+    override = OverridesParser.create().parse_override(argument)
+    values = override.sweep_iterator() if override.is_sweep_override() else [override.value()]
+    return [str(getattr(value, "text", value)) for value in values]  # without quotes
+
+
+def _make_model_node(choice: str) -> dict[str, Any] | None:
+    """Return a user's model as a config, or None for a dotted name that cannot be imported, such as a YAML file's."""
+    if re.search(r"\.py(:|$)", choice):
+        return _make_node(MODEL, choice)
+    try:
+        parameters = list(inspect.signature(pkgutil.resolve_name(choice)).parameters.items())
+    except (ImportError, AttributeError, TypeError, ValueError):
+        return None
+    node = {"_target_": choice.replace(":", "."), "_partial_": True, "_convert_": "partial"}
+    return node | _list_arguments(MODEL, parameters)
 
 
 def _make_node(group: str, choice: str) -> dict[str, Any]:
@@ -159,14 +247,23 @@ def _make_node(group: str, choice: str) -> dict[str, Any]:
                 "as its first arguments, and return the sample indices of each worker."
             )
         parameters = [(name, p) for name, p in parameters[2:] if name not in _FROM_TASK]
-    maker = {"schedule": make_schedule, "optimizer": make_optimizer, "partition": make_optimizer}.get(group, make)
+    makers = {"schedule": make_schedule, **dict.fromkeys(("optimizer", "partition", MODEL), make_optimizer)}
+    maker = makers.get(group, make)
     node: dict[str, Any] = {
         "_target_": f"{__name__}.{maker.__name__}",
         "_convert_": "partial",
         "_file_": choice,
         "_digest_": digest,
     }
+    return node | _list_arguments(group, parameters)
+
+
+def _list_arguments(group: str, parameters: Sequence[tuple[str, inspect.Parameter]]) -> dict[str, Any]:
+    """Return the config keys for the parameters of a choice, with their defaults."""
+    node: dict[str, Any] = {}
     for name, p in parameters:
+        if group == MODEL and (name in MODEL_INPUTS or (name in _FROM_SOME_TASKS and p.default is p.empty)):
+            continue
         if name in LINKED[group]:
             node[name] = f"${{{name}}}"
         elif p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD):

@@ -54,7 +54,9 @@ def _apply_values(config: DictConfig, values: Sequence[Override]) -> None:
     # Imported here, so that a caller can compose without the cache if Hydra's internals change.
     from hydra._internal.config_loader_impl import ConfigLoaderImpl
 
-    admit_optimizer_options(config, [str(value.input_line) for value in values])
+    overrides = [str(value.input_line) for value in values]
+    admit_optimizer_options(config, overrides)
+    own_files.admit_model_options(config, overrides)
     ConfigLoaderImpl._apply_overrides_to_config(list(values), config)
 
 

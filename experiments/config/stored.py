@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
-from experiments.config import command_line
+from experiments.config import command_line, own_files
 from experiments.config.options import compose_config, raise_as_value_error
 from experiments.config.schema import CONF
+from experiments.record.effective import class_of
 from experiments.record.settings import flatten_config, format_override
 from experiments.run_config import GROUPS
 
@@ -44,6 +45,7 @@ def apply_options(stored: Mapping[str, Any], options: Sequence[str]) -> ChangedC
         overrides = OverridesParser.create().parse_overrides(
             command_line.translate_arguments(options, CONF) if options else []
         )
+    confirmed = _confirm_model(config["task"].get("model"), overrides)
     choices = [
         override
         for override in overrides
@@ -62,7 +64,7 @@ def apply_options(stored: Mapping[str, Any], options: Sequence[str]) -> ChangedC
         config["task"]["model"] = composed["task"]["model"]
     if "partition" in chosen and _targets_differ(config.get("partition"), composed["partition"]):
         config["partition"] = composed["partition"]
-    trusted = flatten_config(composed)
+    trusted = flatten_config(composed) | confirmed
     for override in overrides:
         if override not in choices:
             _set_value(config, override)
@@ -76,6 +78,24 @@ def apply_options(stored: Mapping[str, Any], options: Sequence[str]) -> ChangedC
         config["task"]["device"] = "cpu"
     unlinked = {key: value for key, value in config["task"].items() if key != "partition" or key not in links}
     return ChangedConfig(config, list(_find_code({"task": unlinked}, trusted)))
+
+
+def _confirm_model(model: Any, overrides: list[Any]) -> dict[str, Any]:
+    """Let an override that names the user's model keep its stored options. Remove the override, and return what it confirms.
+
+    The model's file may have been moved or edited since the run.
+    """
+    if not isinstance(model, dict):
+        return {}
+    for override in overrides:
+        name = override.value() if override.key_or_group in ("task.model", own_files.MODEL) else None
+        node = own_files._make_model_node(name) if own_files.is_own_model(name) else None
+        if node is not None and class_of(node) == class_of(model) and node["_target_"] == model.get("_target_"):
+            overrides.remove(override)
+            code = {key: value for key, value in node.items() if key.startswith("_")}
+            model.update(code)
+            return flatten_config(code, "task.model.")
+    return {}
 
 
 def _targets_differ(stored: Any, chosen: Mapping[str, Any]) -> bool:
@@ -105,6 +125,9 @@ def _set_value(config: dict[str, Any], override: Any) -> None:
 def _find_code(config: Mapping[str, Any], trusted: Mapping[str, Any]) -> Iterator[str]:
     """Yield the options that would run code from outside this package, except those in `trusted`."""
     flat = flatten_config(config)
+    if (file := flat.get("task.model._file_")) and trusted.get("task.model._file_") != file:
+        yield format_override("task.model", file)
+        flat = {key: value for key, value in flat.items() if key not in ("task.model._file_", "task.model._target_")}
     runs_file = flat.get("task._target_") == "experiments.data.tasks.own.python"
     for key, value in flat.items():
         name = key.rpartition(".")[2]

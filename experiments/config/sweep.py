@@ -19,6 +19,7 @@ from omegaconf.errors import OmegaConfBaseException
 from tqdm import tqdm
 
 from experiments.config import command_line, extending, former_defaults, grids, own_files, schema, secret, varied
+from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
 from experiments.record._catching import Caught
@@ -200,7 +201,8 @@ def _check_first_job(config: DictConfig, loader: Any, overrides: list[str]) -> N
         try:
             loader.load_sweep_config(config, list(job))
         except (HydraException, OmegaConfBaseException) as error:
-            raise ValueError(command_line.explain_hydra_error(error)) from error
+            given = list_given(config.hydra, overrides, {}, ())
+            raise ValueError(command_line.explain_hydra_error(error, given)) from error
 
 
 def _read_recipes(overrides: list[str], loader: Any) -> dict[str, list[str]]:

@@ -4,6 +4,7 @@ import copy
 import hashlib
 import importlib.util
 import inspect
+import logging
 import math
 import pkgutil
 import sys
@@ -19,6 +20,7 @@ from experiments.data import libraries, models
 from experiments.data.paths import existing
 from graphs.pyg import explain_failed_import
 
+log = logging.getLogger(__name__)
 OUTPUTS = ("classes", "outputs", "out_features", "num_classes")  # parameter names that receive the number of outputs
 
 
@@ -47,10 +49,22 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     if missing := [name for name in required if name not in arguments]:
         raise ValueError(
             f"the model {_name(model)} requires the arguments {', '.join(missing)}, but this task can pass only "
-            f"{', '.join(('inputs', 'shape', 'classes', *more))}. Add default values for the other parameters."
+            f"{', '.join(('inputs', 'shape', 'classes', *more))}. "
+            f"Add default values for the others, or set them, as in task.model.{missing[0]}=…."
         )
     accepted = {name: value for name, value in arguments.items() if name in parameters}
+    if isinstance(make, partial):
+        _warn_of_replaced(make, more)
     return partial(_module, make, _name(model), accepted)
+
+
+def _warn_of_replaced(make: partial[Any], from_task: dict[str, int]) -> None:
+    """Warn if the task replaces an argument that the user has set, such as `task.model.context`."""
+    defaults = {name: p.default for name, p in inspect.signature(make.func).parameters.items()}
+    for name in sorted(make.keywords.keys() & from_task.keys() & defaults.keys()):
+        value = make.keywords[name]
+        if value not in (from_task[name], defaults[name]):
+            log.warning("The model's %s=%r is not used, because the task sets it to %r.", name, value, from_task[name])
 
 
 def find_outputs(make: Any) -> int | None:

@@ -5,7 +5,8 @@ that appears in such a folder before the watch ends counts as added, also for jo
 The run touches its watch file regularly. If it is killed, the last touch separates its files from those the user adds later.
 
 An added file is remembered by a stamp of its name, inode, size and time of modification. So it stays an added file if the
-folder is renamed, and it becomes data if it is edited between runs. Nothing is written into the user's folder.
+folder is renamed, and it becomes data if it is edited between runs, or in a copy of the folder. Nothing is written
+into the user's folder.
 """
 
 import contextlib

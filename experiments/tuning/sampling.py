@@ -14,13 +14,18 @@ BATCH = 4  # trials that run at once
 
 
 def check() -> None:
-    """Raise ValueError if Optuna is not installed. Otherwise limit its logging to warnings."""
+    """Raise ValueError if Optuna is not installed, or is too old. Otherwise limit its logging to warnings."""
     try:
         import optuna  # pyrefly: ignore
     except ImportError:
         raise ValueError(
             "sampler=optuna needs Optuna, which is not installed. Run pip install '.[tune]' in the clone"
         ) from None
+    if int(optuna.__version__.partition(".")[0]) < 3:  # the extra asks for 4, the oldest that is tested
+        raise ValueError(
+            f"sampler=optuna needs Optuna 4 or newer, but found {optuna.__version__}. Run pip install '.[tune]' in the clone. "
+            "hydra-optuna-sweeper needs Optuna 2, so give it an environment of its own"
+        )
     optuna.logging.set_verbosity(optuna.logging.WARNING)
 
 

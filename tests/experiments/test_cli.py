@@ -481,7 +481,7 @@ def test_config_error_is_printed_without_traceback_and_recorded(here, tmp_path, 
     [
         ("compresor.ratio=0.1", "there is no key compresor in the config. Did you mean compressor?"),
         ("algoritm=choco", "there is no key algoritm in the config. Did you mean algorithm?"),
-        ("gamma=0.3", "there is no key gamma in the config. Did you mean algorithm.gamma?"),
+        ("gamma=0.3", "there is no key gamma in the config. Only other choices have it: algorithm.gamma with"),
         ("+lr=0.3", "there is no key lr in the config. Did you mean optimizer.lr?"),
         ("partition=null", "A config group takes the name of one of its files"),
         ("task/model=mpl", "there is no such choice. Did you mean mlp?"),
