@@ -7,14 +7,18 @@ export OMP_NUM_THREADS ?= 1
 # Tests start many interpreters, which are faster with bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 # One more than the two cores that the suite is measured on: some tests wait. Neighbours in a file share what they have started.
-AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0
+AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0 --durations 20
+# The test files that use a mark. Collecting only these saves time, and tests/support/tiers.py refuses a test that this would miss.
+files_with = $$(grep -rlF --include='test_*.py' mark.$(1) tests | sort)
 
 .PHONY: demo test test-integration test-quick test-gpu test-data test-all test-oldest test-newest verify lint bench docs data clean
 
+# Pip would compile the bytecode on one core. Like pip, ignore the few files that are written for another version of Python.
 $(VENV)/.installed: pyproject.toml constraints.txt
-	$(PYTHON) -m venv $(VENV)
-	$(RUN) -m pip install -q -c constraints.txt torch
-	$(RUN) -m pip install -q -c constraints.txt -e '.[dev,data,hf,lightning,transformers]'
+	test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
+	$(RUN) -m pip install -q --no-compile -c constraints.txt torch
+	$(RUN) -m pip install -q --no-compile -c constraints.txt -e '.[dev,data,hf,lightning,transformers]'
+	$(RUN) -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
 	touch $@
 
 demo: $(VENV)/.installed
@@ -25,12 +29,14 @@ lint: $(VENV)/.installed
 	$(RUN) -m ruff format --check .
 	$(RUN) -m pyrefly check
 
+# Each test that is not slow belongs to exactly one of test, test-integration and test-data.
 test: lint
-	$(RUN) -m pytest -m "not slow and not integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
+	$(RUN) -m pytest -m "not slow and not data and not integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
 
 # Most of the tests that start processes or record whole runs, and the longest of the others. `.ci/run` runs them after `make test`.
 test-integration: $(VENV)/.installed
-	$(RUN) -m pytest -m "not slow and integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
+	$(RUN) -m pytest -m "not slow and not data and integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE) \
+		$(call files_with,integration)
 
 # The doctests, the formulas of the algorithms, compressors and mixing matrices, and the laws. A test that would start a process skips.
 QUICK := graphs gossip experiments tests/gossip/algorithms tests/gossip/compress tests/graphs/mixing \
@@ -40,9 +46,9 @@ test-quick: lint
 
 # The tests that need data sets from outside: those of `make data`, and those in $GOSSIP_DATA.
 test-data: $(VENV)/.installed
-	$(RUN) -m pytest -m "data and not slow" -rs -n 2 --dist worksteal $$(grep -rl --include='test_*.py' mark.data tests)
+	$(RUN) -m pytest -m "not slow and data" -rfEs -n 2 --dist worksteal $(call files_with,data)
 
-# Computes every simulated table of the manual again. `make test-integration` does so for a row of each. Rows without their data set skip.
+# Computes every simulated table of the manual again. `.ci/run` does so for a row of each. Rows without their data set skip.
 verify: $(VENV)/.installed
 	$(RUN) -m pytest tests/results -rfEs $(AT_ONCE)
 
@@ -52,7 +58,7 @@ test-gpu: $(VENV)/.installed
 
 # All tests but the slow rows of `make verify`.
 test-all: lint
-	GOSSIP_EXAMPLES=200 $(RUN) -m pytest -m "not verify" -rfE --durations=30 $(AT_ONCE)
+	GOSSIP_EXAMPLES=200 $(RUN) -m pytest -m "not verify" -rfE $(AT_ONCE)
 
 # The doctests, and the tests that are closest to other libraries.
 NEAR_LIBRARIES := graphs gossip experiments tests/releases tests/test_install.py tests/graphs/test_topology.py tests/graphs/test_pyg.py \

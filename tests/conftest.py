@@ -16,6 +16,7 @@ from tests.support.cluster import hide_cluster
 from tests.support.command import here  # noqa: F401  (a fixture)
 from tests.support.preloaded import always_preload
 from tests.support.quick import NoProcesses
+from tests.support.tiers import check_marks
 from tests.support.wandb_settings import confine
 
 EXAMPLES = int(os.environ.get("GOSSIP_EXAMPLES", 25))  # for each property; `make test-all` uses more
@@ -41,6 +42,11 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if config.getoption("--no-processes", False):
         config.pluginmanager.register(NoProcesses())
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m deselects any
+def pytest_collection_modifyitems(items):
+    check_marks(items)
 
 
 @pytest.hookimpl(tryfirst=True)

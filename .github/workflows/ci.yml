@@ -11,19 +11,20 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
+        tier: [test, test-integration, test-data]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: sudo apt-get update && sudo apt-get install -y dataset-fashion-mnist
-      - name: make test, make test-integration and make test-data
-        run: bash .ci/run
+      - if: matrix.tier == 'test-data'
+        run: sudo apt-get update && sudo apt-get install -y dataset-fashion-mnist
+      - run: bash .ci/run ${{ matrix.tier }}
 
   test-oldest:
     runs-on: ubuntu-latest

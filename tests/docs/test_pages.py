@@ -9,7 +9,7 @@ block changes how it is tested:
     <!-- output -->            requires that the previous block printed these lines
     <!-- skip: reason -->      checks only the syntax
 
-A line `<!-- mark: slow -->` or `<!-- mark: data -->` gives the page's examples that pytest mark.
+A line such as `<!-- mark: slow -->` gives the page's examples one of the `MARKS` of pytest.
 """
 
 import os
@@ -32,6 +32,8 @@ from tests.tables import filled
 # A Python block runs in an empty namespace, unless this first line tells the reader to paste it after the previous one.
 CONTINUED = "# continued\n"
 
+MARKS = {"slow": pytest.mark.slow, "integration": pytest.mark.integration, "data": pytest.mark.data}
+
 # The commands of this interpreter and this checkout, whatever is on PATH.
 PRELUDE = """set -eo pipefail
 python() { "$PYTHON" "$@"; }
@@ -50,7 +52,7 @@ def runs(block):
 
 def marked(path):
     marks = re.findall(r"^<!-- mark: (\w+) -->$", page(path), re.MULTILINE)
-    return pytest.param(path, id=name(path), marks=[getattr(pytest.mark, mark) for mark in marks])
+    return pytest.param(path, id=name(path), marks=[MARKS[mark] for mark in marks])
 
 
 def shell(script):
