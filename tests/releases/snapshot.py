@@ -89,6 +89,12 @@ def api() -> dict[str, str | None]:
     return found | {f"{name.partition(':')[0]}:": None for name in found}
 
 
+def list_modules() -> list[str]:
+    """The names of all modules and packages of the source, public or not."""
+    files = (file.relative_to(ROOT) for package in PACKAGES for file in (ROOT / package).rglob("*.py"))
+    return sorted(".".join(file.with_suffix("").parts).removesuffix(".__init__") for file in files)
+
+
 def list_used_names(root: Path) -> set[str]:
     """The attributes that the code in a checkout reads, by a dot or by `getattr`. Code for former names does not count."""
     files = (file for package in PACKAGES for file in (root / package).rglob("*.py"))
@@ -197,6 +203,7 @@ def main(folder: Path) -> None:
         lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(table[key])}" for key in sorted(table))
         (folder / f"{name}.json").write_text(f"{{\n{lines}\n}}\n")
     (folder / "called.txt").write_text("\n".join(called_methods(ROOT, tables["api"])) + "\n")
+    (folder / "modules.txt").write_text("\n".join(list_modules()) + "\n")
     with contextlib.chdir(folder):
         write_files()
         write_tokens()
