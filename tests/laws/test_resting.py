@@ -18,6 +18,7 @@ from torch import nn
 import gossip
 import graphs
 from tests.support import slow_unless
+from tests.support.pairwise import choose_sample
 from tests.support.placed import needed
 from tests.support.variants import ALGORITHMS, accepts, fields, stood
 from tests.support.wrapped_threads import wrapped_in_threads
@@ -57,10 +58,18 @@ SETTINGS = {
     (2, True): [name for name, algorithm in VARIANTS.items() if algorithm.overlaps],
     (3, False): list(VARIANTS),
 }
-each_run = pytest.mark.parametrize(
-    ("size", "overlap", "name"),
-    [slow_unless(size == 2, size, overlap, name) for (size, overlap), names in SETTINGS.items() for name in names],
-)
+RUNS = [(size, overlap, name) for (size, overlap), names in SETTINGS.items() for name in names]
+
+
+def options_of(run):
+    """The quick suite has each class, with a compressor if it takes one, and each of the `OPTIONS` with and without overlap."""
+    _, overlap, name = run
+    cls, _, option = name.partition("(")
+    return cls, name in COMPRESSED and cls, (option, overlap)
+
+
+QUICK = choose_sample([run for run in RUNS if run[0] == 2], options_of)
+each_run = pytest.mark.parametrize(("size", "overlap", "name"), [slow_unless(run in QUICK, *run) for run in RUNS])
 
 
 class Routed(nn.Module):

@@ -24,6 +24,7 @@ from gossip.wrapping.progress import FollowingScheduler
 from tests.docs.tables_algorithms import ALGORITHMS, asynchronous, live, made
 from tests.support import PATIENCE, launch, until, values
 from tests.support.configs import config
+from tests.support.pairwise import sampled
 from tests.support.variants import adaptive
 
 B = torch.tensor([4.0, 0.0, 0.0, 0.0]).double()
@@ -55,8 +56,10 @@ def final_mean(algorithm, local_steps=1, **options):
     return float(last.x.mean())
 
 
-@pytest.mark.parametrize("reweight", [False, True])
-@pytest.mark.parametrize("cls", [cls for cls in ALGORITHMS if asynchronous(made(cls))], ids=lambda cls: cls.__name__)
+ASYNCHRONOUS = [(cls, reweight) for cls in ALGORITHMS if asynchronous(made(cls)) for reweight in (False, True)]
+
+
+@pytest.mark.parametrize(("cls", "reweight"), sampled(ASYNCHRONOUS))
 def test_asynchronous_straggler_bias_matches_theory(cls, reweight):
     algorithm = made(cls)
     mean = final_mean(algorithm, reweight=reweight)

@@ -26,8 +26,10 @@ def test_every_stored_pickle_has_a_test_case():
 def test_a_pickle_of_each_release_works(expression):
     use = CASES[expression]
     expected = use(pickles.make(expression))
+    loaded = set()  # most releases wrote the same bytes as the one before
     for release, stored in STORED.items():
-        if expression in stored:
+        if expression in stored and stored[expression] not in loaded:
+            loaded.add(stored[expression])
             if b"numpy._core" in stored[expression]:
                 pytest.importorskip("numpy._core", reason="NumPy reads the pickles of NumPy 2 only from 1.26.1 on")
             result = use(pickle.loads(stored[expression]))

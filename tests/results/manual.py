@@ -1,7 +1,7 @@
 """The simulated results of the README and the manual, each with the code that computes it anew.
 
 The scores that studies store have rows too, because their commands print them beside new results.
-`make test-integration` reruns the quick rows, and `make verify` all. A row that needs a data set skips without it.
+`.ci/run` reruns the quick rows, and `make verify` all. A row that needs a data set skips without it.
 """
 
 import math
@@ -246,6 +246,7 @@ def of_benchmark():
                     key for key in ("allreduce", "compressed_allreduce", "diloco") if key in scenario.entries
                 )
                 quick = result.key == ("demuon" if name == "images_8" else cheapest)
+                quick = quick and name != "ring_16_cnn"  # it takes longer than all other quick rows together
                 section = "benchmark_rings" if name in RINGS else f"benchmark_{name}"
                 label = f"{name}, {result.name}" if name in RINGS else result.name
                 yield Row("benchmark", section, label, compute, quick, data, stored.copy)

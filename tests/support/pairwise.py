@@ -1,9 +1,12 @@
-"""Chooses among the combinations of options a few in which every pair of values occurs."""
+"""Chooses among the combinations of options a few in which every value, or every pair of values, occurs."""
 
 import heapq
 import itertools
 import random
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
+
+from tests.support import slow_unless
 
 
 def pairs_of(options: Mapping[str, Hashable]) -> frozenset:
@@ -36,3 +39,31 @@ def cover(cases: Iterable, options_of: Callable[..., Mapping[str, Hashable]], gi
         elif new:
             heapq.heappush(queue, (-new, tie, i))
     return [cases[i] for i in sorted(chosen)]
+
+
+def choose_sample(cases: Iterable, options_of: Callable[..., Iterable[Hashable]] = tuple) -> list:
+    """Return a few of the cases, in which every value of every option occurs, and all about equally often.
+
+    >>> choose_sample(itertools.product("abcd", (0, 1)))
+    [('a', 0), ('b', 1), ('c', 0), ('d', 1)]
+    """
+    cases = list(cases)
+    values = [list(enumerate(options_of(case))) for case in cases]
+    missing = set().union(*values)
+    uses = Counter()
+    chosen = []
+    while missing:
+        best = min(
+            range(len(cases)), key=lambda i: (-len(missing.intersection(values[i])), sum(uses[v] for v in values[i]))
+        )
+        chosen.append(best)
+        uses.update(values[best])
+        missing.difference_update(values[best])
+    return [cases[i] for i in sorted(chosen)]
+
+
+def sampled(cases: Iterable[tuple], options_of: Callable[..., Iterable[Hashable]] = tuple) -> list:
+    """Return all cases as a test's parameters. Those outside `choose_sample` are slow, so only `make test-all` runs them."""
+    cases = list(cases)
+    sample = choose_sample(cases, options_of)
+    return [slow_unless(case in sample, *case) for case in cases]

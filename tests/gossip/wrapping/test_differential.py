@@ -7,7 +7,7 @@ import copy
 import random
 import re
 from collections import defaultdict
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 import pytest
@@ -16,9 +16,10 @@ from torch import nn, optim
 
 import gossip
 import graphs
-from tests.support import launch, made_once, values
+from tests.support import launch, made_once, slow_unless, values
 
 N, STEPS, LATE, SEEDS = 3, 14, 11, 120
+QUICK_SEEDS = 40  # the others are slow
 W = graphs.metropolis(graphs.path(N)).to_dense()
 
 
@@ -187,22 +188,28 @@ def loop(case, model, optimizer, worker):
             practise(AFTER, case, model, optimizer, step)
 
 
-def _all(rank, size, store):
+def _all(rank, size, store, seeds):
     transport = gossip.connect(rank, size, store)
-    return [wrapped(drawn(seed), seed, transport) for seed in range(SEEDS)]
+    return [wrapped(drawn(seed), seed, transport) for seed in seeds]
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("differential")
-    return list(zip(*made_once(tmp_path_factory, __name__, lambda: values(launch(_all, N, folder)))))
+def results_of(tmp_path_factory):
+    """A function that returns a seed's results by rank. The quick seeds share one launch, and the slow ones another."""
+
+    @cache
+    def results(seeds):
+        run = partial(launch, _all, N, tmp_path_factory.mktemp("differential"), seeds)
+        return dict(zip(seeds, zip(*values(made_once(tmp_path_factory, f"{__name__} {seeds}", run)))))
+
+    return lambda seed: results(range(QUICK_SEEDS) if seed < QUICK_SEEDS else range(QUICK_SEEDS, SEEDS))[seed]
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("seed", range(SEEDS))
-def test_wrap_matches_reference_loop_or_raises_expected_error(results, seed):
+@pytest.mark.parametrize("seed", [slow_unless(seed < QUICK_SEEDS, seed) for seed in range(SEEDS)])
+def test_wrap_matches_reference_loop_or_raises_expected_error(results_of, seed):
     case = drawn(seed)
-    for found, expected in zip(results[seed], plain(case, seed)):
+    for found, expected in zip(results_of(seed), plain(case, seed)):
         if isinstance(found, str):
             assert any(re.search(pattern, found) for pattern in announced(case)), f"{case}: {found}"
         else:
@@ -211,7 +218,7 @@ def test_wrap_matches_reference_loop_or_raises_expected_error(results, seed):
 
 
 @pytest.mark.integration
-def test_random_cases_cover_all_loop_patterns_and_optimizers(results):
-    compared = [drawn(seed) for seed, found in enumerate(results) if not isinstance(found[0], str)]
+def test_random_cases_cover_all_loop_patterns_and_optimizers(results_of):
+    compared = [drawn(seed) for seed in range(QUICK_SEEDS) if not isinstance(results_of(seed)[0], str)]
     assert {name for case in compared for name in case.habits} == {*BEFORE, *AFTER}
     assert {case.optimizer for case in compared} == OPTIMIZERS.keys() - {"kept memory"}

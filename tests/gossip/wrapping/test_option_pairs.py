@@ -17,7 +17,7 @@ from gossip.network.transports.connecting import abort_connections
 from gossip.run.support import CONFLICTS, FEATURES
 from gossip.wrapping.base import get_manager
 from gossip.wrapping.options import WrapKeywords
-from tests.support import launch, values
+from tests.support import launch, made_once, values
 
 N, STEPS, SPOILT, LOST = 3, 8, 1, 4  # worker 0 has a gradient of NaN in step 1, and worker 2 is lost before step 4
 SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.5)
@@ -119,7 +119,8 @@ def _train_all(rank, size, store, pairs):
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
-    by_rank = values(launch(_train_all, N, tmp_path_factory.mktemp("pairs"), ALLOWED, timeout=400))
+    run = partial(launch, _train_all, N, tmp_path_factory.mktemp("pairs"), ALLOWED, timeout=400)
+    by_rank = values(made_once(tmp_path_factory, __name__, run))
     return {pair: [result for result in each if result is not None] for pair, each in zip(ALLOWED, zip(*by_rank))}
 
 

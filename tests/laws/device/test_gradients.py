@@ -20,7 +20,7 @@ from gossip.oracle.dense import Dense
 from gossip.oracle.halving import Halving
 from gossip.oracle.paths import GradientPath
 from gossip.oracle.precision import Casts
-from tests.support import launch, values
+from tests.support import launch, made_once, values
 from tests.support.accelerator import failure, launch_on_accelerator
 
 M = 5
@@ -227,7 +227,8 @@ def run_cases(rank, size, store, kind):
 
 @pytest.fixture(scope="module")
 def failures(tmp_path_factory):
-    return values(launch_on_accelerator(run_cases, 1, tmp_path_factory.mktemp("gradients")))[0]
+    folder = tmp_path_factory.mktemp("gradients")
+    return values(made_once(tmp_path_factory, __name__, lambda: launch_on_accelerator(run_cases, 1, folder)))[0]
 
 
 @pytest.mark.integration

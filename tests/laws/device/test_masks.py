@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 import gossip
 from gossip import rng
-from tests.support import values
+from tests.support import made_once, values
 from tests.support.accelerator import failure, launch_on_accelerator
 
 WORKERS = 4
@@ -244,7 +244,8 @@ def run_cases(rank, size, store, kind):
 
 @pytest.fixture(scope="module")
 def failures(tmp_path_factory):
-    return values(launch_on_accelerator(run_cases, 1, tmp_path_factory.mktemp("masks")))[0]
+    folder = tmp_path_factory.mktemp("masks")
+    return values(made_once(tmp_path_factory, __name__, lambda: launch_on_accelerator(run_cases, 1, folder)))[0]
 
 
 @pytest.mark.integration

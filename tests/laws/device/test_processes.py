@@ -14,6 +14,7 @@ from gossip.network.transports.connecting import BEFORE_DISCONNECT, abort_connec
 from gossip.wrapping.options import WrapOptions
 from tests.support import launch, made_once, slow_unless, until, values
 from tests.support.accelerator import (
+    ONLY,
     REAL,
     assert_equal,
     attach,
@@ -259,6 +260,10 @@ KINDS |= {
     "compressor Threshold",
     "compressor QSGD",
 }
+# One of the other cases for each way in which gloo carries a device's tensors through the host.
+THROUGH_THE_HOST = {f"option: {name}" for name in ("overlap", "buckets", "integrity", "clock", "on_loss")}
+THROUGH_THE_HOST |= {"a loop sums", "the README's example", "a large average", "a direct average in flight"}
+THROUGH_THE_HOST |= {"blocks with overlap", "one row in several chunks"}
 
 
 def is_quick(setting, name):
@@ -266,7 +271,7 @@ def is_quick(setting, name):
     family, _, method = name.partition(": ")
     if method in METHODS:
         return method in KINDS and setting == ("gloo" if family == "blocks" else "nccl")
-    return setting != "no float64"
+    return setting == "nccl" or (setting == "gloo" and name in THROUGH_THE_HOST)
 
 
 def options_of(run):
@@ -370,3 +375,4 @@ def test_all_ranks_agree_on_a_plan_from_measurements_on_their_devices(tmp_path):
 def test_every_option_of_wrap_has_a_case():
     assert set(OPTIONS) == set(WrapOptions.__annotations__) - {"model", "transport", "process_group", "timeout"}
     assert METHODS.keys() >= KINDS
+    assert ONLY or CASES.keys() >= THROUGH_THE_HOST

@@ -115,8 +115,12 @@ CASES = selected(
 )
 
 
-# The device without float64 has every case. On the other, `METHODS` stand for each algorithm and each compressor.
+# The device without float64 has every case. On the other, and in the quick suite, `METHODS` stand for the `VARIANTS`.
 NAMES = {"device": [name for name in CASES if REAL or name not in VARIANTS], "no float64": [] if REAL else list(CASES)}
+
+
+def is_quick(setting, name):
+    return REAL or (setting == "no float64" and name not in VARIANTS)
 
 
 def run_cases(rank, size, store, kind, names):
@@ -127,18 +131,19 @@ def run_cases(rank, size, store, kind, names):
 @pytest.fixture(scope="module")
 def failures_with(tmp_path_factory):
     @cache
-    def failures(setting):
+    def failures(setting, quick):
         folder = tmp_path_factory.mktemp("device")
-        run = partial(launch_on_accelerator, run_cases, 1, folder, NAMES[setting], float64=setting == "device")
-        return values(made_once(tmp_path_factory, f"simulated on {setting}", run))[0]
+        names = [name for name in NAMES[setting] if is_quick(setting, name) == quick]
+        run = partial(launch_on_accelerator, run_cases, 1, folder, names, float64=setting == "device")
+        return values(made_once(tmp_path_factory, f"simulated on {setting}, {quick=}", run))[0]
 
     return failures
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("setting", "name"), [slow_unless(REAL or s == "no float64", s, name) for s in NAMES for name in NAMES[s]]
+    ("setting", "name"), [slow_unless(is_quick(s, name), s, name) for s in NAMES for name in NAMES[s]]
 )
 def test_simulated_results_on_device_match_cpu(failures_with, setting, name):
-    text = failures_with(setting)[name]
+    text = failures_with(setting, is_quick(setting, name))[name]
     assert not text, text

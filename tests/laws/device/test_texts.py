@@ -10,7 +10,7 @@ from torch.testing import assert_close
 from experiments.config.options import make_config
 from experiments.data.text_classification import TAKE_4D_MASKS
 from experiments.runners.building import build
-from tests.support import values
+from tests.support import made_once, values
 from tests.support.accelerator import failure, launch_on_accelerator, selected
 
 pytestmark = pytest.mark.integration
@@ -80,7 +80,7 @@ def failures(tmp_path_factory):
     pytest.importorskip("datasets")
     pytest.importorskip("peft")
     folder = tmp_path_factory.mktemp("texts")
-    return values(launch_on_accelerator(run_cases, 1, folder, folder))[0]
+    return values(made_once(tmp_path_factory, __name__, lambda: launch_on_accelerator(run_cases, 1, folder, folder)))[0]
 
 
 @pytest.mark.parametrize("name", selected(CASES))
