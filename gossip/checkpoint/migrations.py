@@ -28,6 +28,10 @@ template if the run added one. Checkpoints before version 6 lack it, so their ex
 
 Version 7 added two optional fields: `loader_position` in a wrapped optimizer's first parameter group, and `model_weights` for an
 asynchronous simulation with absent workers.
+
+Version 8 added two optional fields for each wrapped worker. A live one has `run_progress`: the graph's n, and what the run's
+total of steps has beyond those of the saved workers. In a loop over `epochs`, `loop` holds the epoch, the registered objects that
+are no modules, and the state of a loader that has one.
 """
 
 import math
@@ -41,7 +45,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 7
+VERSION = 8
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:

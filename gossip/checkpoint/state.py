@@ -17,7 +17,17 @@ from gossip.checkpoint.schema import CheckpointError
 
 _KEYS = {"leaves": "gossip", "version": "gossip_version"}  # fields whose key in a state dict is not their name
 # Further keys of a saved worker that do not belong to the inner optimizer.
-_OTHER_KEYS = {"live", "shadowed", "random", "extra", "wire_bytes", "is_trainer", "other_optimizers"}
+_OTHER_KEYS = {
+    "live",
+    "shadowed",
+    "random",
+    "extra",
+    "wire_bytes",
+    "is_trainer",
+    "other_optimizers",
+    "run_progress",
+    "loop",
+}
 # An entry of the first parameter group. Unlike the other keys of a state dict, it survives a load into a plain optimizer.
 WRAPPED_MARK = "gossip_wrapped"
 

@@ -1,6 +1,7 @@
 """An elastic run under the live clock. Workers synchronize only when the members change, each at its own next step."""
 
 import time
+from collections.abc import Callable
 from typing import Any, Protocol, cast
 
 from torch import Tensor
@@ -42,8 +43,6 @@ class LiveMember(Member):
         super().__init__(worker, transport.rank, live.algorithm, schedule, transport)
         self.live = live
         self._owner = worker
-        # The members' steps plus this offset give the run's total, which includes lost workers and excludes inherited steps.
-        self._step_offset = 0
         self._seed = live.seed
         self._step_counts: list[tuple[int, int]] = []  # each member's own steps, and the total that it knows
         self._average_model: Tensor | None = None
@@ -53,7 +52,7 @@ class LiveMember(Member):
     @property
     def total(self) -> int:
         """The local steps that all workers have taken so far, as far as this one knows."""
-        return self.live.total + self._step_offset
+        return self.live._run_total
 
     def before_step(self) -> None:
         """Carry out a change, once all members have answered its request."""
@@ -78,12 +77,16 @@ class LiveMember(Member):
                 "seems cut off. Check its network, and start this worker again."
             )
 
-    def finish(self, average: bool) -> None:
-        """Keep serving exchanges and changes until all workers have finished. With `average`, then average the models exactly."""
+    def finish(self, average: bool, wait: Callable[[], None] = lambda: None) -> None:
+        """Keep serving exchanges and changes until all workers have finished. With `average`, then average the models exactly.
+
+        `wait` is called in each view before its clock ends, and may attend the meetings of the workers that still train.
+        """
         self.transport.begin_step()
         self.await_background_save()  # regrouping would interrupt it
         changes = cast("PlannedChanges", self.changes)
         while not self._finished:
+            wait()
             self.live.finish(rounds=0)
             if changes.sigterm.received is not None and changes.sigterm.saved is None:
                 self._leave()
@@ -161,7 +164,7 @@ class LiveMember(Member):
         )
         self.live = live
         live.continue_from(old, view.workers, [steps for steps, _ in self._step_counts])
-        self._step_offset = max(total for _, total in self._step_counts) - live.total
+        live._other_steps = max(total for _, total in self._step_counts) - live.total
         self._average_model = None
         self._entered = True
         cast("PlannedChanges", self.changes).is_needed = lambda: bool(live.lost)

@@ -25,12 +25,14 @@ class Sigterm:
 
     Attributes:
         received: the time of the first signal, or None.
+        grace: the seconds without progress after which the process exits, if they are not `GRACE`.
         saved: the step of the last checkpoint that was saved after the signal, or None.
     """
 
     def __init__(self, chain: bool = True) -> None:
         self.received: float | None = None
         self.saved: int | None = None
+        self.grace: float | None = None
         self._chain = chain
         self._pid = os.getpid()
         self._in_user_handler = False
@@ -50,11 +52,11 @@ class Sigterm:
             tell_loaders(ParentState.DEFERRING if self.received is None else ParentState.SIGNALLED)
 
     def postpone(self, seconds: float | None = None) -> None:
-        """If the signal has arrived, restart the countdown to the exit at `seconds`, or by default at `GRACE`."""
+        """If the signal has arrived, restart the countdown to the exit at `seconds`, or by default at the grace."""
         if self._deadline is not None:
             self._deadline.cancel()
         if self.received is not None:
-            self._deadline = threading.Timer(seconds or GRACE, _exit_after_grace)
+            self._deadline = threading.Timer(seconds or self.grace or GRACE, _exit_after_grace)
             self._deadline.daemon = True
             self._deadline.start()
 

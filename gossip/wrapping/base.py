@@ -81,7 +81,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         return self._count_mean_steps()
 
     def _count_mean_steps(self) -> int:
-        return self._manager.steps
+        return self._manager.mean_steps
 
     def _read_progress(self) -> int:
         """Return `mean_steps`. A subclass's property of that name is respected, but a plain attribute of that name is not."""
@@ -98,6 +98,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """Iterate until `mean_steps` reaches `steps`, so that the loops of all workers end together.
 
         Live workers take different numbers of steps in this loop, so it must not contain a collective such as `all_reduce`.
+        It waits for no other worker, and does not end in the middle of a gradient accumulation.
 
         A plain list loses its place if you use another loader in between.
 
@@ -117,9 +118,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
         steps = whole("steps", steps, 0)
         manager = self._manager
         stream = None
+        counts = manager.count_until(steps, self._read_progress)
         try:
-            while (done := self._read_progress()) < steps:
-                manager.until_at = done
+            for done in counts:
                 if batches is None:
                     yield done
                     continue
@@ -129,7 +130,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
                 manager.loaders.record(stream)
                 yield batch
         finally:
-            manager.until_at = None
+            counts.close()
             if stream is not None:
                 stream.pause()
 
@@ -170,7 +171,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """Make these objects part of the worker's state, as in `register_state(ema=ema, scheduler=scheduler)`.
 
         Each `nn.Module` among them is saved and loaded with the optimizer, for each worker, and `gossip.export(path,
-        module="ema")` returns its average. Pass the state of other objects to `gossip.save` as extras.
+        module="ema")` returns its average. A loop over `epochs` saves the other objects too. In any other loop, pass their
+        state to `gossip.save` as extras.
 
         A worker that joins an elastic run gets the state of all of them from a neighbour.
 
@@ -192,14 +194,16 @@ class WrappedOptimizer(torch.optim.Optimizer):
         ends the process at once; a handler of your own is still called.
 
         In lockstep it costs one small all-reduce about every second, and at most one per step. Under the live clock it polls the
-        store, and the loop must have no other collectives than `gossip.save`.
+        store. If the other workers have left the loop over `until` by then, the save waits for the next place where all can
+        make it. `epochs` makes these calls for you.
 
         The worker processes of a `DataLoader` survive the signal if they were started by `fork`, after `wrap`. They do not if
         they were started by `spawn` or `forkserver`, the defaults on macOS and in Python 3.14. On Linux, pass
         `multiprocessing_context="fork"`. Subprocesses that your `Dataset` starts are not protected.
         """
         self._manager.refuse_inside_join("preempted()")
-        return self._manager.preemption.should_save(self._manager)
+        preemption = self._manager.preemption
+        return not preemption.by_epochs and preemption.should_save(self._manager)
 
     def worker_state(self) -> WorkerState:
         """Return everything that this worker needs to resume. Nothing is communicated, and the tensors are views."""

@@ -268,11 +268,11 @@ class SameGradientGuard:
         self._digest: dict[str, str] = {}
 
     def record_gradient(self, params: list[Tensor]) -> None:
-        """Store a digest of the parameters' gradients, unless an earlier step has done so."""
+        """Store a digest of the parameters' gradients, unless an earlier step has done so, or they have overflowed."""
         if self.compared or self._digest:
             return
         grads = [local_shard(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in params if p.grad is not None]
-        if grads:
+        if grads and all(bool(grad.isfinite().all()) for grad in grads):
             self._digest = compute_seal(grads)
 
     def compare_gradients(self, transport: Transport) -> None:

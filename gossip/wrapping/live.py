@@ -12,8 +12,10 @@ from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.devices import host_as_default
+from gossip.membership.group import View
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
-from gossip.network.transports.transport import Transport
+from gossip.network.transports.transport import Transport, check_timeout
+from gossip.wrapping._epochs import epochs
 from gossip.wrapping.base import WrappedOptimizer, manager_attribute
 from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.live_manager import LiveManager
@@ -32,9 +34,13 @@ class LiveOptimizer(WrappedOptimizer):
 
     .. math:: x_i ← x_i − η g_i(z_i), \\quad z_i ← x_i
 
-    Workers take different numbers of steps, so the progress of the run is their mean, `mean_steps`. Loop over `until`, and pass
-    your scheduler through `follow`. If each worker took a fixed number of steps, the slowest one would finish alone, and its data
-    would dominate the model. Validate, save and sum metrics between two calls of `until`, never inside its loop.
+    Workers take different numbers of steps, so the progress of the run is their mean, `mean_steps`. Loop over `epochs` or
+    `until`, and pass your scheduler through `follow`. If each worker took a fixed number of steps, the slowest one would finish
+    alone, and its data would dominate the model. Validate, save and sum metrics between two loops of steps, never inside one.
+
+    `average_model`, `consensus_distance`, `gossip.save`, `gossip.load` and `gossip.average_` are meetings of all workers. After
+    one, a worker answers no exchange until its next step or loop, so weights that all ranks load there are those from which
+    training continues. If the ranks make different calls, each gets an error that names them.
 
     Call `finish` on every rank at the end. It keeps exchanging with the other workers until all have finished, and then gives all
     of them the same model. If you do not call it, `gossip.disconnect` does. If a process ends before that, for example by an
@@ -58,7 +64,8 @@ class LiveOptimizer(WrappedOptimizer):
         nonfinite, integrity: see `Live`.
 
     Attributes:
-        live: the `Live` object that runs this worker's exchanges. `live.report()` returns their measurements.
+        live: the `Live` object that runs this worker's exchanges. `live.report()` returns their measurements. It is replaced
+            when the members change, and when a meeting connects workers again that had lost each other.
 
     >>> import gossip, graphs, tempfile                 # a single worker; under torchrun `connect()` needs no arguments
     >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")
@@ -83,6 +90,7 @@ class LiveOptimizer(WrappedOptimizer):
     local_steps: int = manager_attribute("local_steps")
     reweight: bool = manager_attribute("reweight")
     _manager: LiveManager  # pyrefly: ignore[bad-override]
+    epochs = epochs
 
     @show_options(LiveKeywords)
     def __init__(
@@ -109,20 +117,12 @@ class LiveOptimizer(WrappedOptimizer):
     @property
     def total(self) -> int:
         """The total number of local steps of all workers, as far as this worker knows."""
-        member = self._manager.member
-        return self.live.total if member is None else member.total
+        return self.live._run_total
 
     @property
     def steps(self) -> int:
         """The number of local steps of this worker."""
         return self._manager.steps
-
-    def _count_mean_steps(self) -> int:
-        # A joining worker must enter the call of `until` that the others are in, even if they have spent its steps by now.
-        # Otherwise it would miss the collectives after that call.
-        if self._manager.joined_at is not None:
-            return self._manager.joined_at
-        return self.total // self._manager.schedule.n
 
     @shadowable
     def most_steps(self) -> int:
@@ -147,21 +147,28 @@ class LiveOptimizer(WrappedOptimizer):
     @host_as_default()
     def consensus_distance(self) -> float:
         """Return the current consensus distance (1/n) Σ_i ‖x_i − x̄‖² over all workers. Every rank must call it."""
-        self._manager.meet("consensus_distance")
+        self._manager.meet("consensus_distance()")
         with self.live.hold() as x:
             snapshot = x.clone()
         return self._manager.measure_distance(snapshot)
 
     @host_as_default()
     @torch.no_grad()
-    def finish(self, rounds: int | None = None) -> dict[str, Any]:
+    def finish(self, rounds: int | None = None, *, timeout: float | None = None) -> dict[str, Any]:
         """Stop all workers together, and replace every model by the exact average of all (see `Live.finish`).
 
         If a worker was lost, the others approximate their average by some rounds of gossip. In an elastic run, they average
-        exactly.
+        exactly. If another rank calls `average_model` or `gossip.save` meanwhile, that call raises at once.
+
+        Args:
+            rounds: the number of gossip rounds before the average. With 0, the models stay different.
+            timeout: the seconds without a step of any worker, after which those that have not finished count as lost. By default
+                it is five times the timeout of `connect`.
         """
+        if timeout is not None:
+            check_timeout(timeout)
         BEFORE_DISCONNECT.pop(id(self), None)
-        return self._manager.finish(rounds)
+        return self._manager.finish(rounds, timeout)
 
     @contextlib.contextmanager
     def average_model(
@@ -205,6 +212,13 @@ class _LiveWorker(WrappedWorker):
     def __init__(self, optimizer: LiveOptimizer, manager: LiveManager) -> None:
         super().__init__(optimizer)
         self._live_manager = manager
+
+    def adopt(self, view: View) -> None:
+        manager = self._live_manager
+        manager.members = view.workers
+        # The snapshot may be older than the row anyway, so it stays if it holds the average or weights that the loop has loaded.
+        if not manager.is_inside_average and manager.row.weights.find_pending_write() is None:
+            manager.refresh_model()
 
     def use_clock(self, live: Live) -> None:
         self._live_manager.replace_clock(live)

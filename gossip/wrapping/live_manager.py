@@ -4,36 +4,39 @@ import contextlib
 import logging
 import math
 import os
+import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
-from torch.nn.parameter import is_lazy
 
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import is_finite
+from gossip.clocks.live._meeting import FINISH, Arrival, Verdict, attend, close_edges
 from gossip.clocks.live.clock import Live
 from gossip.devices import host_as_default
 from gossip.membership.live import LiveMember, LiveWorker
-from gossip.network.transports.transport import PeerError, Transport
-from gossip.state.buffers import find_mixable, get_writable_view, reset_nonfinite_statistics
+from gossip.network.transports.transport import OutOfStep, PeerError, Transport
+from gossip.state.buffers import reset_nonfinite_statistics
 from gossip.state.metrics import average_metrics, has_state_metrics, read_metrics
 from gossip.step_size.search import prepare
-from gossip.wrapping.changes import compute_checksum
+from gossip.wrapping._final_buffers import FinalBuffers
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.lateness import LateSteps
 from gossip.wrapping.manager import Forward, Manager, RunFacts, has_overflow
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.options import LiveKeywords
+from gossip.wrapping.preemption import Signal
 from gossip.wrapping.row_state import restoring_buffers
-from gossip.wrapping.writes import Write, apply_write
+from gossip.wrapping.writes import Write, apply_write, distance, sketch
 from graphs import Schedule, Topology, complete
 
 log = logging.getLogger("gossip")
 T = TypeVar("T")
+MEET = "meet the other workers"  # names the collectives of every meeting, whatever its reasons
 USE_UNTIL = (
     "Let all loops end together, by `for batch in optimizer.until(steps, loader)`, and let the schedule follow the run, by "
     "`scheduler = optimizer.follow(scheduler)`."
@@ -50,6 +53,9 @@ class LiveManager(Manager):
 
     The threads of the clock change x at any time, unless `live.hold()` stops them. So the model shows a snapshot z, which only
     the loop's thread touches.
+
+    What the loop writes to z is taken over into x at the next step. A write that belongs to a step, such as a clamp, is added to
+    x. Weights that are written between two loops or after a meeting are loaded ones, and replace those of x.
 
     Attributes:
         live: the clock; an elastic run gets a new one when its members change.
@@ -78,10 +84,13 @@ class LiveManager(Manager):
         self.finished = False
         self._dropped = 0  # gradients after `final_step`
         self._warned_of_lateness = False
+        self._has_warned_of_overshoot = False
         self._refuses_steps = False
         self._written_at: int | None = None  # the step count at the last accepted write
-        self._final_buffers: dict[str, Tensor] = {}  # the averages at `finish` that differ from this worker's buffers
-        self._final_checksums: dict[str, Any] = {}  # of this worker's buffers at that time
+        self._has_left_loop = False  # whether a loop of steps has ended, and no step or loop has begun since
+        self._met_with: Tensor | None = None  # a sketch of the weights at the first meeting since then
+        self._last_budget: int | None = None  # of the latest loop, unless a step has followed it
+        self._final_buffers = FinalBuffers(row)
         self._seed = options["seed"]
         self._interval = options["interval"] or 0.0
         self._last_exchange = time.perf_counter()
@@ -98,16 +107,16 @@ class LiveManager(Manager):
         if self.is_elastic:  # The worker is alone until it has entered the run.
             topology = complete(1)
             rank = 0
-            token = "alone"
+            store = transport.store("live-alone")
         else:
             rank = transport.rank
-            token = transport.gather(os.urandom(8).hex())[0]
+            store = self._open_store()
         self.live = Live(
             algorithm,
             row.x,
             topology,
             rank,
-            transport.store(f"live-{token}"),
+            store,
             start=lambda net: row.init_state(algorithm, net),
             seed=options["seed"],
             timeout=transport.timeout,
@@ -136,6 +145,14 @@ class LiveManager(Manager):
         return int(self.live.step_counts[self.live.rank])
 
     @property
+    def mean_steps(self) -> int:
+        # A joining worker must enter the call of `until` that the others are in, even if they have spent its steps by now.
+        # Otherwise it would miss the collectives after that call.
+        if self.joined_at is not None:
+            return self.joined_at
+        return self.live._run_total // self.schedule.n
+
+    @property
     def most_steps(self) -> int:
         """The number of local steps of the fastest worker, as far as this worker knows."""
         return int(self.live.step_counts.max())
@@ -161,7 +178,11 @@ class LiveManager(Manager):
                 "step() was called inside average_model(). It updates this worker's own weights, and the model shows those "
                 "for the rest of the block. Leave the block first."
             )
+        if self.until_at is None:
+            self._last_budget = None
+            self._warn_of_unguarded_write()
         evaluated = self._begin_step(closure)  # without the lock, so that neighbours get answers during the closure
+        self._forget_pause()
         if self.member is not None:
             self.member.before_step()
         live = self.live  # only now, as the member may have replaced it
@@ -177,7 +198,6 @@ class LiveManager(Manager):
                 self._dropped += 1
             elif self.until_at is None:
                 self._late_steps.record_step()
-        self.may_be_apart = self.until_at is None
         self._warn_of_lateness(at_end=False)
         self.row.weights.refresh()
         self.row.weights.end_step()
@@ -197,29 +217,200 @@ class LiveManager(Manager):
             self._repairs = repairs
             reset_nonfinite_statistics(self.row.model)
 
+    # -- loops of steps ----------------------------------------------------------------------------------------------
+
+    def count_until(self, steps: int, read_progress: Callable[[], int]) -> Generator[int, None, None]:
+        if (done := read_progress()) >= steps:
+            self._warn_of_overshoot(steps, done)
+            return
+        self.begin_loop()
+        self._last_budget = steps
+        may_end = True
+        with self.stepping_until(steps):
+            while (done := read_progress()) < steps or not may_end:
+                self.until_at = min(done, steps - 1)
+                yield self.until_at
+                may_end = self.end_batch()
+        self.end_loop()
+
+    def begin_loop(self) -> None:
+        super().begin_loop()
+        self._warn_of_unguarded_write()
+        self._wake()
+
+    def end_batch(self) -> bool:
+        live = self.live
+        if not live._answering:  # A worker that skips its steps must hear of the others' too.
+            self._wake()
+            live._start_answering()
+        if self.budget is not None:
+            live._share_steps(remaining=self.budget - self.mean_steps)
+        return super().end_batch()
+
+    def end_loop(self) -> None:
+        """Take over the last step's write, so that a later one counts as loaded weights."""
+        with host_as_default(), torch.no_grad():
+            self.accept_writes()
+        self._has_left_loop = True
+
+    def is_meeting_due(self) -> bool:
+        """Return whether a worker that steps in an epoch should come to a meeting now.
+
+        That is so if another worker waits in one, or if one has finished or is lost and the run cannot continue without it.
+        """
+        progress = self.live.progress
+        return progress.is_called(urgently=True) or (self.member is None and not progress.all_working)
+
+    @host_as_default()
+    @torch.no_grad()
+    def pause_loop(self, arrival: Arrival) -> tuple[int, bool]:
+        """Meet the others in a loop over `epochs`, and show this worker's current row in the model.
+
+        Returns:
+            The agreed `mean_steps`, and whether this worker has given way to a call of the others.
+        """
+        if self.member is not None:  # A worker that has just joined takes part, even if it has skipped its step.
+            self.member.transport.begin_step()
+            self.joined_at = None
+        verdict = self.hold_meeting(arrival)
+        self.end_loop()  # only now, so that no exchange follows loaded weights
+        with self.live.hold():
+            self.refresh_model()
+        if verdict is None:
+            return self.mean_steps, False
+        return verdict.total // self.schedule.n, bool(verdict.giving_way)
+
+    def _wake(self) -> None:
+        """Take over the loop's writes, and answer exchanges again if this worker rests after a meeting."""
+        with host_as_default(), torch.no_grad():
+            self.accept_writes()
+        self._forget_pause()
+        self.live._wake()
+
+    def _forget_pause(self) -> None:
+        self._has_left_loop = False
+        self._met_with = None
+
+    def _warn_of_unguarded_write(self) -> None:
+        if self._has_left_loop and self.may_be_apart and self.row.weights.find_pending_write() is not None:
+            self.row.warn_once(
+                "The loop has written to the weights after a loop over until, while other workers could still average with the "
+                "former ones. If every rank loads weights, call gossip.average_(optimizer) afterwards, or load them directly "
+                "after average_model()."
+            )
+
+    def _warn_of_overshoot(self, steps: int, done: int) -> None:
+        if self._last_budget is not None and self._last_budget < steps and not self._has_warned_of_overshoot:
+            self._has_warned_of_overshoot = True
+            log.warning(
+                "Worker %d gets no batch from until for the steps up to %d: the run has overshot the previous budget of %d, and "
+                "is at %d. Steps are counted late if messages or a worker are slow. Take more steps in each call, or loop over "
+                "optimizer.epochs, where no epoch is empty.",
+                *(self.worker, steps, self._last_budget, done),
+            )
+
     # -- meetings ----------------------------------------------------------------------------------------------------
 
-    def meet(self, call: str, transport: Transport | None = None) -> None:
-        """Wait for all workers, and complete their exchanges.
+    @property
+    def may_be_apart(self) -> bool:
+        live = self.live
+        return live._answering and not live._resting and not self.finished and bool(live.edges)
+
+    def meet(self, call: str, optional: bool = False) -> bool:
+        """Wait for all workers, and complete their exchanges. Then this worker answers none until its next step or loop.
 
         The snapshot stays as it is: a loop that swaps in other weights for an evaluation will put that snapshot back.
         """
-        if self.finished:
-            return
-        if transport is None:
-            self.run_collective(partial(self.meet, call))
-            return
-        try:
-            with host_as_default(), self.live.meet(transport, f"meet for {call}"):
-                self._late_steps.record_meeting()
-        except PeerError as error:
-            if self.member is None:
-                error.add_note(
-                    f"{call} needs all workers, each outside the loop over until(). After a worker is lost, the others can "
-                    "still train and finish(). To also average and save then, use gossip.connect(elastic=True)."
+        verdict = self.hold_meeting(Arrival(call, inside=self.until_at is not None, optional=optional))
+        return verdict is None or not verdict.giving_way
+
+    def hold_meeting(self, arrival: Arrival) -> Verdict | None:
+        """Attend meetings until all workers have come for the same reason, or this one gives way.
+
+        Returns:
+            The last verdict; None if the run has finished, or if this worker has just joined and not stepped yet.
+
+        Raises:
+            PeerError: a worker is lost or has called `finish`, or the sum of the models is no longer exact.
+            OutOfStep: the ranks make different calls.
+        """
+        while not self.finished:
+            try:
+                verdict = self._attend(arrival)
+            except PeerError as error:
+                if self.member is None:
+                    error.add_note(
+                        f"All workers must come to {arrival.call}. After a worker is lost, the others can still train and "
+                        "finish(). To also average and save then, use gossip.connect(elastic=True)."
+                    )
+                raise
+            if verdict is None:
+                break
+            if verdict.conflict:
+                kind = PeerError if any(each.call == FINISH for each in verdict.arrivals) else OutOfStep
+                raise kind(
+                    f"The workers have met for different reasons: {verdict.conflict}. Every rank must make the same calls in "
+                    "the same order, and outside the loop over until() or over an epoch."
                 )
-            raise
-        self.may_be_apart = False
+            if not verdict.giving_way or verdict.rank in verdict.giving_way:
+                return verdict
+        return None
+
+    def _attend(self, arrival: Arrival) -> Verdict | None:
+        """Attend one meeting, which is repeated if an elastic run loses a worker meanwhile."""
+        arrival = arrival._replace(signal=tuple(self.preemption.describe_signal()))
+
+        def attend_once(transport: Transport) -> Verdict:
+            live = self.live  # only now, as the member may have replaced it
+            verdict = attend(live, transport, arrival, MEET, self._wake)
+            if self.member is None:  # A member's collectives end with a barrier.
+                transport.barrier(MEET)
+            return verdict
+
+        with host_as_default():
+            verdict = self.run_collective(attend_once)
+            if verdict is None:
+                return None
+            self._late_steps.record_meeting()
+            watcher = self.row.weights.watcher
+            if self._met_with is None and watcher is not None:
+                self._met_with = sketch(self.row.weights.read_weights())
+            self.preemption.hear([Signal(*each.signal) for each in verdict.arrivals], verdict.rank)
+            if verdict.has_lost_edges and self.member is None:  # Elastic runs regroup at their next step.
+                self._reopen_edges()
+        return verdict
+
+    def _reopen_edges(self) -> None:
+        """Connect the workers again that gave each other up, as after a pause of the whole job. Every rank must call it."""
+        former = self.live
+        torn = close_edges(former, self.transport)
+        self.replace_clock(former._reopen(self._open_store()))
+        self.transport.barrier(MEET)
+        if torn:
+            raise PeerError(
+                f"Ranks {torn[0][0]} and {torn[0][1]} lost each other in the middle of an exchange, so the sum of the models is "
+                "no longer exact. Resume from the last checkpoint, and raise the timeout if workers pause for that long."
+            )
+        if self.worker == 0:
+            log.warning("Workers that had lost each other have all come to a meeting, and are connected again.")
+
+    def _open_store(self) -> Any:
+        """Return a view of the store that no other clock has used. Every rank must call it."""
+        return self.transport.store(f"live-{self.transport.gather(os.urandom(8).hex())[0]}")
+
+    @host_as_default()
+    @torch.no_grad()
+    def restart_at_average(self) -> None:
+        """Continue from the exact average of all models. See `gossip.average_`."""
+        self.refuse_inside_average("average_")
+        self.meet("gossip.average_")
+        self.accept_writes()
+        mean = self.average_over_model(self.live.x.clone(), "average_: average")
+        with self.live.hold():
+            apply_write(self.live.algorithm, self.live.state, Write(mean))
+            if not self.finished:
+                self.live._restart_edges()
+            self.refresh_model()
 
     def _copy_current_weights(self) -> Tensor:
         write = self.row.weights.find_pending_write()
@@ -227,7 +418,7 @@ class LiveManager(Manager):
             if write is None:
                 return x.clone()
             # A write after every step, such as a clamp, belongs to the step. A single one has swapped in other weights.
-            if self._written_at != self.steps - 1:
+            if self._written_at != self.steps - 1 or self._is_loaded(write):
                 write = write._replace(before=None)
             return _merge_write(x, write)
 
@@ -253,17 +444,14 @@ class LiveManager(Manager):
     def show_final_average(self, batches: Iterable[Any] | None, forward: Forward | None) -> Iterator[None]:
         """Within this context, show the buffers that `finish` has averaged, unless they have changed since. Nothing is sent."""
         with restoring_buffers(self.row):
-            if self._final_buffers and self._checksum_buffers() == self._final_checksums:
-                buffers = self._get_mixable_buffers()
-                for name, average in self._final_buffers.items():
-                    buffers[name].copy_(average)
+            self._final_buffers.show()
             if batches is not None:
                 self.estimate_batchnorm(batches, forward)
             yield
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
-    def finish(self, rounds: int | None) -> dict[str, Any]:
+    def finish(self, rounds: int | None, timeout: float | None = None) -> dict[str, Any]:
         """End the run together with the other workers, and return the report. See `LiveOptimizer.finish`."""
         may_warn = not self.finished
 
@@ -273,12 +461,13 @@ class LiveManager(Manager):
             may_warn = not any(late[: self.transport.rank])  # Only the first late worker warns.
             return self.transport.sum_(x.clone(), "average").div_(self.transport.size)
 
-        self.accept_writes()
+        wait = partial(self._await_finish, self._take_over_last_write(), timeout)
         if self.member is not None:
-            self.member.finish(average=rounds != 0 and not self.finished)
+            self.member.finish(average=rounds != 0 and not self.finished, wait=wait)
             report = self.report() | {"averaged": rounds != 0}
         else:
             try:
+                wait()
                 report = self.live.finish(rounds, average)
             finally:
                 self.transport.ends_with_barrier = self.live.all_finished
@@ -289,42 +478,36 @@ class LiveManager(Manager):
         if not self.finished:
             self._warn_of_dropped_gradients()
             if report["averaged"]:
-                self._average_final_buffers()
+                self._final_buffers.compute(self.transport, partial(self._average_buffers, None, None))
         self.loaders.close()
-        self.may_be_apart = False
         self.finished = True
         return report
 
-    def _average_final_buffers(self) -> None:
-        """Compute the average of the buffers for `show_final_average`. Every rank must call it."""
-        checksums = self._checksum_buffers()
-        shapes = {name: shape for name, (shape, _, _) in checksums.items()}
-        try:
-            if any(other != shapes for other in self.transport.gather(shapes, "finish: compare the buffers")):
-                self.row.warn_once("The workers' buffers differ in their names or shapes, so they are not averaged.")
-                return
-            if not shapes:
-                return
-            with restoring_buffers(self.row):
-                self._average_buffers(None, None)
-                for name, average in self._get_mixable_buffers().items():
-                    if compute_checksum(average) != checksums.get(name):
-                        self._final_buffers[name] = average.clone()
-        except PeerError as error:
-            log.warning("finish() could not average the buffers, so this worker keeps its own. %s", error)
-        self._final_checksums = checksums
+    def _take_over_last_write(self) -> Write | None:
+        """Apply the loop's pending write, and return it if it has loaded weights."""
+        write = self.row.weights.find_pending_write()
+        is_loaded = write is not None and self._is_loaded(write)
+        self.accept_writes()
+        return write if is_loaded else None
 
-    def _get_mixable_buffers(self) -> dict[str, Tensor]:
-        model = self.row.model
-        if model is None:
-            return {}
-        if any(is_lazy(buffer) or buffer.is_meta for buffer in model.buffers()):
-            self.row.warn_once("A buffer is uninitialized or on the meta device, so the buffers are not averaged.")
-            return {}
-        return {name: get_writable_view(model.get_buffer(name)).detach() for name in find_mixable(model)}
-
-    def _checksum_buffers(self) -> dict[str, Any]:
-        return {name: compute_checksum(buffer) for name, buffer in self._get_mixable_buffers().items()}
+    def _await_finish(self, loaded: Write | None, timeout: float | None) -> None:
+        """Wait until all workers have finished. Attend the meetings that others call meanwhile, so that they need not wait."""
+        if self.live.ending:
+            return
+        error = sys.exc_info()[1]
+        arrival = Arrival(FINISH)
+        if isinstance(error, Exception) and self.transport.size > 1:
+            arrival = arrival._replace(error=f"{type(error).__name__}: {error}".partition("\n")[0][:200])
+            self.row.warn_once(f"Rank {self.worker} waits in finish() for the other ranks, after {arrival.error}")
+        while not self.live._await_finish(timeout, attends=True):
+            try:
+                self._attend(arrival)
+            except (PeerError, OutOfStep) as failure:
+                if self.member is not None:  # it has been left out of the run
+                    raise
+                log.info("%s", failure)  # The caller of that meeting raises it.
+        if loaded is not None:  # again, as slower workers have averaged with it before they loaded theirs
+            self.apply_write(self.live.state, loaded)
 
     def _is_late_at_end(self) -> bool:
         """Return whether this worker took many steps while others waited. Call it when all have finished."""
@@ -367,12 +550,21 @@ class LiveManager(Manager):
     def apply_write(self, state: State, write: Write) -> str:
         watcher = self.row.weights.watcher
         assert watcher is not None
+        is_loaded = self._is_loaded(write)
+        if is_loaded:
+            write = write._replace(before=None)
         with self.live.hold():
             weights = _merge_write(self.live.algorithm.params(state), write)
-            if state is self.live.state and not self.finished:
+            if state is self.live.state and not self.finished and not is_loaded:
                 watcher.keep_copies()
                 self._written_at = self.steps
             return apply_write(self.live.algorithm, state, write._replace(weights=weights))
+
+    def _is_loaded(self, write: Write) -> bool:
+        """Return whether the loop has made this write after the end of its steps, so that it belongs to none of them."""
+        if self._has_left_loop:
+            return True
+        return self._met_with is not None and bool(distance(sketch(write.weights), self._met_with))
 
     def call_on_row(self, method: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         with self.live.hold(), torch.no_grad():
@@ -386,7 +578,7 @@ class LiveManager(Manager):
 def _merge_write(x: Tensor, write: Write) -> Tensor:
     """Return the written weights plus what exchanges have added to x since the snapshot was taken.
 
-    At the first write there is no copy of the snapshot yet, so the written columns simply replace those of x.
+    Without a copy of the snapshot, as at the first write and for loaded weights, the written columns replace those of x.
     """
     assert write.columns is not None
     if write.before is None:

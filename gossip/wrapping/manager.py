@@ -8,8 +8,9 @@ import contextlib
 import itertools
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ClassVar, NamedTuple, TypeVar, cast
+from collections.abc import Callable, Generator, Iterable, Iterator
+from pathlib import Path
+from typing import Any, ClassVar, NamedTuple, Protocol, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +27,7 @@ from gossip.state import tree
 from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import MixedBuffers, find_mixable
 from gossip.state.optimizer import RowOptimizer
+from gossip.wrapping._accumulation import Accumulation
 from gossip.wrapping.batches import LoaderPositions
 from gossip.wrapping.extra_modules import averaged_modules
 from gossip.wrapping.gradient import Closure
@@ -55,6 +57,25 @@ class RunFacts(NamedTuple):
     meter: Meter
 
 
+class EpochPosition(NamedTuple):
+    """The epoch whose steps are not complete yet. It has the `number`, and lasts from `mean_steps` = `start` for `steps`."""
+
+    number: int
+    start: int
+    steps: int
+
+    @property
+    def end(self) -> int:
+        return self.start + self.steps
+
+
+class SavedLoop(Protocol):
+    """What a checkpoint holds of a loop over `epochs`, beside its position and the registered objects."""
+
+    def capture_loader(self) -> dict[str, Any] | None: ...
+    def restore_loader(self, saved: dict[str, Any] | None) -> None: ...
+
+
 class Manager(ABC):
     """Runs an algorithm on the row of one worker, and keeps the user's model in sync with that row.
 
@@ -71,9 +92,12 @@ class Manager(ABC):
         registered: the objects of `register_state`, which are sent to joining workers and saved in checkpoints.
         followers: the number of schedulers that follow the run.
         loaders: where `until` has left its loaders.
-        until_at: the value of `mean_steps` at which the current iteration of `until` began, or None outside that loop.
+        budget: the value of `mean_steps` at which the current loop over `until` or an epoch ends, or None outside such a loop.
+        until_at: the value of `mean_steps` at which the current iteration of that loop began, or None outside it.
         joined_at: `until_at` of the worker whose state this one got when it joined, until its own first step.
-        may_be_apart: whether live workers have stepped outside `until` since they last met.
+        loop: the running loop over `epochs`, whose state is saved with the worker's.
+        epoch_position: where that loop is; None if it must be derived from the steps.
+        epochs_checkpoint: the file of the latest such loop. This worker is not behind it, so a later loop need not load it.
     """
 
     clock: ClassVar[str]
@@ -89,9 +113,13 @@ class Manager(ABC):
         self.registered = RegisteredState()
         self.followers = 0
         self.loaders = LoaderPositions()
+        self.budget: int | None = None
         self.until_at: int | None = None
         self.joined_at: int | None = None
-        self.may_be_apart = False
+        self.loop: SavedLoop | None = None
+        self.epochs_checkpoint: Path | None = None
+        self.epoch_position: EpochPosition | None = None
+        self._accumulation = Accumulation()
         self.gradient_guard = SameGradientGuard()
         self._broadcasts = broadcast
         self._common_facts: dict[str, Any] = {}
@@ -108,6 +136,16 @@ class Manager(ABC):
     @abstractmethod
     def steps(self) -> int:
         """The number of local steps that this worker has taken."""
+
+    @property
+    def mean_steps(self) -> int:
+        """The run's progress."""
+        return self.steps
+
+    @property
+    def may_be_apart(self) -> bool:
+        """Whether other workers may still step and average with this one, which they cannot directly after a meeting."""
+        return False
 
     @abstractmethod
     def describe_run(self) -> RunFacts:
@@ -131,6 +169,10 @@ class Manager(ABC):
         See `gossip.wrapping.writes.apply_write`.
         """
 
+    @abstractmethod
+    def restart_at_average(self) -> None:
+        """Restart the algorithm at the exact average of all models. See `gossip.average_`."""
+
     def start_from_written_weights(self) -> bool:
         """Reinitialize the algorithm if the loop has written to the weights before the first step. Every rank must call it.
 
@@ -139,12 +181,13 @@ class Manager(ABC):
         """
         return False
 
-    def meet(self, call: str, transport: Transport | None = None) -> None:
+    def meet(self, call: str, optional: bool = False) -> bool:
         """Make the workers' states belong to one moment, as they always do in lockstep. Every rank must call it.
 
-        That lasts until a rank steps, so read the state before the next collective. Inside `run_collective`, pass its transport.
+        Returns:
+            False if the call is `optional`, and must be dropped because the other ranks are at another place of the loop.
         """
-        return
+        return True
 
     def _copy_current_weights(self) -> Tensor:
         """Return this worker's contribution (1, d) to the average model, with the loop's pending writes."""
@@ -275,6 +318,32 @@ class Manager(ABC):
         optimizers = tree.optimizers(self.describe_run().state)
         return {name: optimizer for name, optimizer in optimizers.items() if optimizer is not self.row}
 
+    # -- loops of steps ----------------------------------------------------------------------------------------------
+
+    def count_until(self, steps: int, read_progress: Callable[[], int]) -> Generator[int, None, None]:
+        """Yield the run's progress before each batch of a loop that ends when that reaches `steps`."""
+        with self.stepping_until(steps):
+            while (done := read_progress()) < steps:
+                self.until_at = done
+                yield done
+
+    @contextlib.contextmanager
+    def stepping_until(self, steps: int) -> Iterator[None]:
+        """Within this context, the loop steps until `mean_steps` reaches `steps`."""
+        self.budget = steps
+        try:
+            yield
+        finally:
+            self.budget = self.until_at = None
+
+    def begin_loop(self) -> None:
+        """Prepare for the first batch of a loop."""
+        self._accumulation.begin(self.steps)
+
+    def end_batch(self) -> bool:
+        """Record that the loop has used a batch. Return False if it is in the middle of a gradient accumulation."""
+        return self._accumulation.count_batch(self.steps, self.row.params)
+
     # -- collectives -------------------------------------------------------------------------------------------------
 
     def run_collective(self, action: Callable[[Transport], T]) -> T | None:
@@ -364,7 +433,7 @@ class Manager(ABC):
         Writes inside the context do not reach the algorithm, so a loop may swap in other weights for an evaluation.
         """
         self.refuse_inside_average("another average_model()")
-        self.meet("average_model")
+        self.meet("average_model()")
         weights = self.row.weights
         with restoring_buffers(self.row):
             mean = self.average_over_model(self._copy_current_weights(), "average_model: average")
@@ -433,6 +502,10 @@ class Manager(ABC):
                 raise
 
         estimate_statistics(model, itertools.chain([first], stream), pass_first_item if forward is None else forward)
+
+    @property
+    def is_inside_average(self) -> bool:
+        return self._inside_average
 
     def refuse_inside_average(self, call: str) -> None:
         """Raise `RuntimeError` inside `average_model()`, because `call` needs the worker's local model."""

@@ -1,17 +1,20 @@
-"""Implements `optimizer.preempted()`: the workers agree that SIGTERM has arrived, save, and exit in their next step.
+"""Handles SIGTERM under `wrap`: the workers agree that it has arrived, save, and exit in their next step.
 
-The three calls come in this order: `should_save` after a step, `before_save` if the loop saves, and `before_step`, which exits.
+`should_save` tells the loop to save, and `before_step` exits. In lockstep, the workers agree in a small sum after a step. Live
+workers agree in a meeting: `epochs` calls one, and a loop over `preempted()` comes to that of `gossip.save`.
 """
 
+import contextlib
 import logging
 import signal
 import time
-from typing import ClassVar, Protocol
+from collections.abc import Iterator
+from typing import ClassVar, NamedTuple, Protocol
 
 from gossip.membership.changes import PlannedChanges
 from gossip.membership.loaders import shield_loaders
 from gossip.membership.member import Member
-from gossip.membership.sigterm import SignalPoll, Sigterm
+from gossip.membership.sigterm import GRACE, SignalPoll, Sigterm
 from gossip.network.transports.connecting import AFTER_DISCONNECT, connect, disconnect
 from gossip.network.transports.transport import Transport
 
@@ -25,10 +28,28 @@ class Preemptible(Protocol):
     clock: ClassVar[str]
     worker: int
     transport: Transport
-    member: Member | None
+    budget: int | None
 
     @property
+    def member(self) -> Member | None: ...
+    @property
+    def mean_steps(self) -> int: ...
+    @property
     def steps(self) -> int: ...
+
+
+class Signal(NamedTuple):
+    """What a live worker brings to a meeting.
+
+    Attributes:
+        received: whether it has received SIGTERM.
+        is_new: whether it has not been told to save since.
+        requested_save: the number of the save that it knows to be requested, or 0.
+    """
+
+    received: bool
+    is_new: bool
+    requested_save: int
 
 
 class Preemption:
@@ -36,13 +57,15 @@ class Preemption:
 
     Attributes:
         poll: under the lockstep clock, decides at which steps the workers count their signals, and counts them.
-        saves: the number of `gossip.save` calls so far, the same at all workers. Live workers agree on the number of a save
-            instead of a step.
+        saves: the number of checkpoints so far. `preempted()` waits for no live worker, and nor does a background save, so a
+            request names the save by this number. The meeting of that save decides whether it takes place.
+        by_epochs: whether a loop over `epochs` saves on the signal, so that `preempted()` has nothing to report.
     """
 
     def __init__(self) -> None:
         self.poll = SignalPoll()
         self.saves = 0
+        self.by_epochs = False
         self._sigterm: Sigterm | None = None
         self._world: Transport | None = None  # all processes, if a worker has several
         self._told_at: int | None = None  # the step at which the loop was last told to save
@@ -50,18 +73,22 @@ class Preemption:
         self._all_signalled = False
         self._requested_save = 0  # live: the number of the save that a worker has asked for
         self._polled_at = 0.0  # live: when that was read
+        self._has_given_way = False  # live: whether the other workers wait in a call that this one has yet to reach
+        self._signals: list[Signal] = []  # live: those of the last meeting
+        self._brought_signal = False
         shield_loaders(AFTER_DISCONNECT)  # This cannot wait: the loop starts its loader before it calls `preempted()`.
 
     def should_save(self, manager: Preemptible) -> bool:
         """Return whether the loop should save now. See `WrappedOptimizer.preempted`."""
         transport = manager.transport
-        sigterm = self._install_handler(manager)
+        self._install_handler(manager)
         if getattr(transport, "alone", False):
             return False
-        signalled = sigterm.received is not None
-        is_new_signal = signalled and not self._covers_own_signal
+        signalled, is_new_signal, _ = self.describe_signal()
         if manager.clock == "live":
-            due = self._is_save_requested(manager, is_new_signal)
+            # Once the budget of `until` is spent, the others have left its loop, and would not save at this place.
+            is_behind = self._has_given_way or (manager.budget is not None and manager.mean_steps >= manager.budget)
+            due = self._is_save_requested(manager, is_new_signal) and not is_behind
         elif manager.steps >= self.poll.next:
             group = self._world or transport
             new_signals, signals = self.poll.count(group, manager.steps, is_new_signal, signalled)
@@ -70,14 +97,75 @@ class Preemption:
         else:
             return self._told_at == manager.steps
         if due:
-            self._told_at = manager.steps
-            self._covers_own_signal = signalled
-            sigterm.postpone(transport.timeout)
+            self._tell_to_save(manager, signalled)
         return due
 
+    def _tell_to_save(self, manager: Preemptible, signalled: bool) -> None:
+        self._told_at = manager.steps
+        self._covers_own_signal = signalled
+        self._install_handler(manager).postpone(manager.transport.timeout)
+
+    # -- meetings of live workers ------------------------------------------------------------------------------------
+
+    @property
+    def may_drop_save(self) -> bool:
+        """Whether the next save is one that `preempted()` has asked for, and that other workers may not make at this place."""
+        return self._told_at is not None and self._requested_save > self.saves
+
+    def describe_signal(self) -> Signal:
+        received = self._sigterm is not None and self._sigterm.received is not None
+        return Signal(received, received and not self._covers_own_signal, self._requested_save)
+
+    def hear(self, signals: list[Signal], rank: int) -> None:
+        """Record what all workers have brought to a meeting, in which this one had the given rank."""
+        self._signals = signals
+        self._brought_signal = signals[rank].received
+        self._requested_save = max(each.requested_save for each in signals)
+        self._has_given_way = False
+
+    def drop_save(self) -> None:
+        """Take back the request to save, until this worker has reached the call in which the others wait."""
+        self._has_given_way = True
+        self._told_at = None
+        self._covers_own_signal = False
+
+    def should_save_after_meeting(self, manager: Preemptible) -> bool:
+        """Return whether a worker has brought a new signal to the last meeting."""
+        if not any(each.is_new for each in self._signals):
+            return False
+        self._all_signalled = all(each.received for each in self._signals)
+        self._tell_to_save(manager, self._brought_signal)
+        return True
+
+    # -- saving and leaving ------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def handled_by_epochs(self, manager: Preemptible) -> Iterator[None]:
+        """Within this context, defer SIGTERM for up to the timeout, as a validation may come before the next save."""
+        was_installed = self._sigterm is not None
+        sigterm = self._install_handler(manager)
+        sigterm.grace = max(GRACE, manager.transport.timeout)
+        self.by_epochs = True
+        try:
+            yield
+        finally:
+            self.by_epochs = False
+            sigterm.grace = None
+            if not was_installed:
+                self._remove_handler(manager, sigterm)
+
+    def _remove_handler(self, manager: Preemptible, sigterm: Sigterm) -> None:
+        if (changes := _planned_changes(manager)) is not None:
+            changes.awaits_save = False
+            changes.waits_for_handler = True
+        elif sigterm.received is None:
+            sigterm.close()
+        else:  # The countdown to the exit goes on.
+            return
+        self._sigterm = None
+
     def before_save(self, manager: Preemptible) -> None:
-        """Count a save. After SIGTERM, also postpone the forced exit, as the save may outlast the grace period."""
-        self.saves += 1
+        """After SIGTERM, postpone the forced exit, as the save may outlast the grace period."""
         sigterm = self._sigterm
         changes = _planned_changes(manager)
         if sigterm is None and changes is not None:

@@ -81,6 +81,21 @@ class RegisteredState:
     def _modules(self) -> dict[str, nn.Module]:
         return {name: each for name, each in self._objects.items() if isinstance(each, nn.Module)}
 
+    def list_objects(self) -> list[Any]:
+        return list(self._objects.values())
+
+    def capture_objects(self, skipped: type) -> dict[str, Any]:
+        """Return the state dicts of the objects that are neither modules nor of the type `skipped`, by name."""
+        objects = self._objects.items()
+        return {name: each.state_dict() for name, each in objects if not isinstance(each, (nn.Module, skipped))}
+
+    def load_objects(self, saved: dict[str, Any], groups: list[dict[str, Any]]) -> None:
+        """Load the result of `capture_objects`. Objects that are not registered yet get their state when they are."""
+        for name in saved.keys() & self._objects.keys():
+            self._objects[name].load_state_dict(saved[name])
+        if later := {name: state for name, state in saved.items() if name not in self._objects}:
+            self.receive_values(later, groups)
+
     def capture_modules(self) -> dict[str, dict[str, Any]]:
         """Return the state dict of each registered or loaded module, by name. The tensors are views."""
         states = dict(self._loaded)

@@ -15,6 +15,7 @@ from gossip.network.network import Network
 from gossip.network.skipping import SkippingNetwork
 from gossip.network.transports.transport import Transport
 from gossip.state.metrics import average_metrics, read_metrics
+from gossip.wrapping._epochs import epochs
 from gossip.wrapping.base import WrappedOptimizer, get_manager, manager_attribute
 from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.frozen_parameters import ModelRounds
@@ -44,6 +45,7 @@ class GossipOptimizer(WrappedOptimizer):
     run: ModelRounds = manager_attribute("run")
     skipped: int = manager_attribute("skipped")
     _manager: LockstepManager  # pyrefly: ignore[bad-override]
+    epochs = epochs
 
     @show_options(LockstepKeywords)
     def __init__(
@@ -246,7 +248,7 @@ def average_(optimizer: WrappedOptimizer) -> None:
     without changing the models, use `optimizer.average_model()`.
 
     Args:
-        optimizer: the result of `wrap` under the lockstep clock. (Under the live clock, `finish` averages.)
+        optimizer: the result of `wrap`.
 
     Raises:
         TypeError: the optimizer is of another kind.
@@ -254,13 +256,11 @@ def average_(optimizer: WrappedOptimizer) -> None:
     >>> gossip_optimizer = None
     >>> average_(gossip_optimizer)
     Traceback (most recent call last):
-    TypeError: average_ got a NoneType, but expects what gossip.wrap returned under the lockstep clock.
+    TypeError: average_ got a NoneType, but expects what gossip.wrap returned.
     """
-    if not isinstance(optimizer, GossipOptimizer):
-        raise TypeError(
-            f"average_ got a {type(optimizer).__name__}, but expects what gossip.wrap returned under the lockstep clock."
-        )
-    get_lockstep_manager(optimizer).restart_at_average()
+    if not isinstance(optimizer, WrappedOptimizer):
+        raise TypeError(f"average_ got a {type(optimizer).__name__}, but expects what gossip.wrap returned.")
+    get_manager(optimizer).restart_at_average()
 
 
 def is_active(optimizer: WrappedOptimizer) -> bool:

@@ -1,5 +1,6 @@
 """`save` and `load`: after a crash, a run in your own training loop continues exactly where it was saved."""
 
+import logging
 import re
 import weakref
 from collections import OrderedDict
@@ -34,12 +35,14 @@ from gossip.devices import host_as_default
 from gossip.network.transports.transport import Transport
 from gossip.state import tree
 from gossip.wrapping.base import WrappedOptimizer, get_manager, get_state_manager
-from gossip.wrapping.manager import Manager
+from gossip.wrapping.live_manager import LiveManager
+from gossip.wrapping.manager import EpochPosition, Manager
 from gossip.wrapping.parameters import local_shard, mesh_coordinates
 from gossip.wrapping.row_state import describe_layout
 from gossip.wrapping.several import find_model_owners, order_like_rows, saving_parameters_once
 from graphs.numbers import whole
 
+log = logging.getLogger("gossip")
 FLAGS = ("sharded", "background")
 _LAST_SAVED: "weakref.WeakValueDictionary[Path, Manager]" = weakref.WeakValueDictionary()  # by path
 
@@ -94,7 +97,8 @@ def save(
     holds the modules of `register_state`.
 
     Live workers first wait for each other and complete their exchanges, so that the checkpoint holds every step. With
-    `background` they do not, unless the run is elastic.
+    `background` they do not, unless the run is elastic. Such a save is exact only directly after `average_model()` or another
+    meeting of all workers, and logs a warning anywhere else.
 
     If two jobs save to one path, the last save to end wins; without file locks, the other may get an `OSError`.
 
@@ -162,15 +166,6 @@ def save(
         if ranks is None and transport.group is not None:
             _, error = catch_error(lambda: _claim_file(path, transport))
             raise_together(transport, error, "save: claim the file")
-        if not background or member is not None:  # The members of an elastic run wait for each other in any save.
-            for each in managers:
-                each.meet("gossip.save", transport)
-        elif transport.size > 1 and all(each.may_be_apart for each in managers):
-            manager.row.warn_once(
-                "A background save does not wait for the other live workers, so it loses part of the steps that slower ones "
-                "take before they save. Save directly after a loop over until() or after average_model(), or set "
-                "background=False."
-            )
         part = _capture_optimizers(optimizers, transport, extra)
         options: dict[str, Any] = {"keep": keep, "sharded": sharded, "background": background}
         if member is not None:
@@ -180,13 +175,41 @@ def save(
             return BackgroundSave(lambda: None)
         return pending
 
-    if member is None or not member.transport.alone:
-        for each in managers:
-            each.preemption.before_save(each)
-    pending = manager.run_collective(write)
-    if background and pending is None:  # A worker that has just joined took no part in the save.
+    pending = None
+    has_just_joined = member is not None and member.transport.alone
+    # The members of an elastic run wait for each other in any save.
+    if not has_just_joined and _begin_save(managers, waits=not background or member is not None):
+        pending = manager.run_collective(write)
+    if background and pending is None:  # This worker took no part in a save.
         return BackgroundSave(None)
     return pending
+
+
+def _begin_save(managers: list[Manager], waits: bool) -> bool:
+    """Meet the other workers if the save `waits`. Return False if it is put off, as they are at another place of the loop."""
+    for manager in managers:
+        manager.preemption.before_save(manager)
+    if waits:
+        first, *others = managers
+        if not first.meet("gossip.save", optional=any(manager.preemption.may_drop_save for manager in managers)):
+            for manager in managers:
+                manager.preemption.drop_save()
+            log.warning(
+                "Worker %d puts off its save on SIGTERM, because other workers have left the loop of steps. All will save at "
+                "their next common place.",
+                first.worker,
+            )
+            return False
+        for manager in others:
+            manager.meet("gossip.save")
+    elif any(manager.may_be_apart for manager in managers):
+        managers[0].row.warn_once(
+            "A background save does not wait for the other live workers, so it misses some steps and holds others twice. For an "
+            "exact checkpoint, save directly after average_model(), or set background=False."
+        )
+    for manager in managers:
+        manager.preemption.saves += 1
+    return True
 
 
 @host_as_default()
@@ -226,8 +249,6 @@ def load(
 
     def read(transport: Transport) -> list[tuple[dict[str, Any], WorkerState, list[int]]] | None:
         """Return (this rank's part, its fitted state, all ranks' steps) for each optimizer. An error is raised at all ranks."""
-        for manager in managers:
-            manager.meet("gossip.load", transport)
         ranks = _gather_shard_ranks(managers[0], transport)
         everyone: Any = transport if ranks is None else StoreGroup(transport, ranks)
         parts, error = catch_error(lambda: _receive_own_parts(Path(path), managers, transport, optional, average))
@@ -241,6 +262,8 @@ def load(
                 found.append((part, state, steps))
         return found
 
+    for manager in managers:
+        manager.meet("gossip.load")
     found = managers[0].run_collective(read)
     if not found:
         return None
@@ -252,8 +275,9 @@ def load(
             manager.preemption.poll.next = 0
             if "is_trainer" in part:
                 manager.note_last_step(bool(part["is_trainer"]))
-            state_manager.load_counts(steps, part["wire_bytes"])
+            state_manager.load_counts(steps, part["wire_bytes"], part.get("run_progress"))
         main_part, state, _ = next(each for each in found if "extra" in each[0])
+        _load_loop(main_part.get("loop") or {}, optimizers[0], keeps_loader=not average)
         if main_part["random"] is not None:
             checkpoint.set_random_state(main_part["random"])
         extra = decode_objects(main_part["extra"])
@@ -262,6 +286,15 @@ def load(
     for manager in managers:  # so that no live worker averages with one that has yet to load
         manager.meet("gossip.load")
     return _Extras(extra) if has_flags else extra
+
+
+def _load_loop(saved: dict[str, Any], optimizer: WrappedOptimizer, keeps_loader: bool) -> None:
+    """Load what a checkpoint holds of a loop over `epochs`, which is nothing if it was saved in another loop."""
+    manager = get_manager(optimizer)
+    manager.epoch_position = EpochPosition(*saved["epoch"]) if saved.get("epoch") else None
+    manager.registered.load_objects(saved.get("objects", {}), optimizer.param_groups)
+    if manager.loop is not None:
+        manager.loop.restore_loader(saved.get("loader") if keeps_loader else None)
 
 
 def _fit_on_all_ranks(
@@ -368,6 +401,11 @@ def _capture_optimizers(
             part["workers"][0]["layout"]["parameters"] = describe_layout(row, model)["parameters"]
     first, *others = parts
     first["workers"][0] |= {"random": checkpoint.random_state(), "extra": extra}
+    manager = get_manager(optimizers[0])
+    if manager.loop is not None:
+        objects = manager.registered.capture_objects(skipped=WrappedOptimizer)
+        position = manager.epoch_position and list(manager.epoch_position)
+        first["workers"][0]["loop"] = {"epoch": position, "objects": objects, "loader": manager.loop.capture_loader()}
     if others:
         first["workers"][0]["other_optimizers"] = others
     return first
@@ -396,6 +434,8 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport) -> dict[str
         "personalized": run.algorithm.personalizes,
         "shard": mesh_coordinates(manager.row.params),
     } | state.to_part(transport.rank, run.meter.wire_bytes)
+    if isinstance(manager, LiveManager):
+        part["workers"][0]["run_progress"] = {"other_steps": manager.live._other_steps, "n": manager.schedule.n}
     weight = manager.find_model_weight()
     if weight is None and has_idle_workers(run.algorithm):
         weight = 1.0
@@ -539,7 +579,10 @@ def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[di
         steps=sum(state.steps for state in states) // len(states),
     )
     first = table["workers"][0]
-    further_fields = {key: first[key] for key in ("extra", "wire_bytes") if key in first} | {"random": None}
+    further_fields = {key: first[key] for key in ("extra", "wire_bytes", "loop") if key in first} | {"random": None}
+    if progress := first.get("run_progress"):  # The run's total stays, although the workers' own steps change.
+        other_steps = progress["other_steps"] + sum(state.steps for state in states) - n * common.steps
+        further_fields["run_progress"] = progress | {"other_steps": other_steps}
     x = average_row(table)[None]
     warn_of_average(table, n, manager.describe_run().algorithm, manager.leaves)
     return [

@@ -208,8 +208,12 @@ class StateManager(ABC, Generic[ClockManager]):
         for hook in self._hooks.after_load.values():
             hook(self._optimizer)
 
-    def load_counts(self, steps: list[int], wire_bytes: int) -> None:
-        """Load the counters that only a checkpoint of all workers has: each worker's steps, and the bytes this worker sent."""
+    def load_counts(self, steps: list[int], wire_bytes: int, progress: dict[str, int] | None) -> None:
+        """Load the counters that only a checkpoint of all workers has.
+
+        These are each worker's steps, the bytes that this worker sent, and a live run's `run_progress`: its n, and what its total
+        of steps has beyond those of the saved workers.
+        """
         self._manager.describe_run().meter.wire_bytes = wire_bytes
 
     @abstractmethod
@@ -308,8 +312,11 @@ class LiveStateManager(StateManager[LiveManager]):
                 live.meter.load_state_dict(map_tensors(Tensor.cpu, state.meter), torch.tensor([live.rank]))
             self._manager.refresh_model()
 
-    def load_counts(self, steps: list[int], wire_bytes: int) -> None:
+    def load_counts(self, steps: list[int], wire_bytes: int, progress: dict[str, int] | None) -> None:
         live = self._manager.live
         with live.hold():
-            super().load_counts(steps, wire_bytes)
+            super().load_counts(steps, wire_bytes, progress)
             live.step_counts.copy_(torch.tensor(steps))
+            if progress is not None:  # `mean_steps` stays, also on a graph of another size
+                total = (sum(steps) + progress["other_steps"]) * self._manager.schedule.n // progress["n"]
+                live._other_steps = total - sum(steps)

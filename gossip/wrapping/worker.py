@@ -5,6 +5,7 @@ import dataclasses
 from gossip.checkpoint.newcomer import Handover
 from gossip.membership.group import View
 from gossip.wrapping.base import WrappedOptimizer, get_manager
+from gossip.wrapping.manager import EpochPosition
 from gossip.wrapping.row_state import untrained_parameters
 
 
@@ -27,6 +28,7 @@ class WrappedWorker:
             "registered": manager.registered.capture_values(),
             "compared": manager.gradient_guard.compared,
             "preemption": [manager.preemption.poll.next, manager.preemption.saves],
+            "epoch": manager.epoch_position and list(manager.epoch_position),
             "until_at": manager.until_at if manager.joined_at is None else manager.joined_at,
         }
         state = self._optimizer.worker_state().for_newcomer()
@@ -42,6 +44,7 @@ class WrappedWorker:
         manager.gradient_guard.compared = extra["compared"]
         manager.preemption.poll.next, manager.preemption.saves = extra["preemption"]
         manager.joined_at = extra.get("until_at")
+        manager.epoch_position = EpochPosition(*extra["epoch"]) if extra.get("epoch") else None
 
     def adopt(self, view: View) -> None:
         self._manager.members = view.workers

@@ -7,7 +7,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -18,7 +18,7 @@ from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import drop_former_scratch
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.finite import WorkerNotFinite, is_finite
-from gossip.clocks.live import _rules
+from gossip.clocks.live import _meeting, _rules
 from gossip.clocks.live.buffers import BufferPool
 from gossip.clocks.live.checks import check_arguments
 from gossip.clocks.live.edge import Edge, EdgeClosed, EdgeThread, count_last_rounds, mix_last_rounds
@@ -37,7 +37,6 @@ from gossip.network.transports.watched_store import Incidents
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 from graphs import Topology
-from graphs.subclasses import warn_user
 
 log = logging.getLogger("gossip")
 SENDS_PER_EXCHANGE = 4  # an exchange takes about as much processor time as building this many messages
@@ -201,6 +200,10 @@ class Live:
         self._has_left = False
         self._final_rounds = self._final_bits = 0
         self._answering = answers
+        self._resting = False  # after a meeting, when it follows notes but answers no exchange
+        self._other_steps = 0  # the run's total beyond these workers' steps, such as absent ones'
+        self._shared_steps = 0  # this worker's steps at the last note of `_share_steps`
+        self._interrupted: set[int] = set()  # the lost neighbours whose last exchange this worker has not applied
         self._handover_requests: list[Edge] = []  # restarted neighbours that wait for a copy of this worker's state
         self.extra: dict[str, Any] = {}
         self.capture_extra: Callable[[], dict[str, Any]] = lambda: self.extra
@@ -393,7 +396,8 @@ class Live:
             return None
         cut = self.cut()
         free = [e for e in self.edges.values() if e.free and e.pair not in cut]
-        if not self._buffer_pool.is_small:  # each unanswered exchange would occupy a set of buffers
+        # An unanswered exchange would occupy a set of large buffers, or wait for a neighbour that rests after a meeting.
+        if not self._buffer_pool.is_small or self.progress.meetings:
             free = [e for e in free if e.peer_answers]
         if not free:
             return None
@@ -416,6 +420,11 @@ class Live:
         return int(self.step_counts.sum())
 
     @property
+    def _run_total(self) -> int:
+        """The steps of the whole run, as far as this worker knows. They define its progress."""
+        return self.total + self._other_steps
+
+    @property
     def share(self) -> list[float]:
         """Each worker's fraction (n,) of all local steps. AD-PSGD favours the data of workers with many steps."""
         return (self.step_counts.double() / max(1, self.total)).tolist()
@@ -435,7 +444,7 @@ class Live:
         Inside it no exchange is in flight, so Σ x holds every step exactly once, and `step_counts` are exact. No worker leaves
         before all have reached its end. Begin no exchange in it.
 
-        A worker cannot answer inside `hold()`. If one enters the meeting there, it warns, and the exchanges stay in flight.
+        A worker cannot answer inside `hold()`. If one enters the meeting there, it logs a warning, and exchanges stay in flight.
 
         Args:
             transport: connects the same workers, with the same ranks.
@@ -444,33 +453,50 @@ class Live:
         Raises:
             PeerError: a worker is lost, or has not come within the transport's timeout.
         """
-        is_holding = _is_held(self.lock)
-        with self.lock:
-            was_answering = self._answering
-            self._start_answering()
-            self._post_notes()  # so that a slow neighbour learns now that a shared budget of steps is spent
-        steps, holding = zip(*transport.gather([int(self.step_counts[self.rank]), is_holding], what))
-        if not any(holding):
-            self._complete_pending()
+        _meeting.attend(self, transport, _meeting.Arrival(what), what)
         transport.barrier(what)
-        with self.hold() as x:  # A thread that has sent an answer keeps the lock until it has updated the model.
-            self.progress.agree_on_steps(list(steps))
-            self._answering = was_answering
-        yield x
+        yield self.x
         transport.barrier(what)
-        if is_holding:
-            warn_user(
-                f"The workers {what} inside hold(), where exchanges cannot complete, so the average of their models may be "
-                "slightly off. Make this call outside hold()."
-            )
 
-    def _complete_pending(self) -> None:
-        """Wait for the answers to this worker's exchanges. A neighbour that does not answer within the timeout is lost."""
-        with self.lock:
-            self._wait_for(lambda: not any(e.pending for e in self.edges.values()), self.timeout)
-            for edge in self.edges.values():
-                if edge.pending:
-                    self.lose(edge, "it did not answer")
+    def _reopen(self, store: Any) -> "Live":
+        """Return a clock that continues from this one's state on new edges. Every rank must call it, after `leave`."""
+        live = Live(
+            self.algorithm,
+            self.x,
+            self.topology,
+            self.rank,
+            store,
+            start=lambda net: self.state,
+            seed=self.seed + (1 << 32),  # so that it does not repeat this clock's random numbers
+            timeout=self.timeout,
+            answers=False,
+            nonfinite=self.nonfinite,
+            integrity=self.integrity,
+        )
+        live.continue_from(self, tuple(self.meter.ids), self.step_counts.tolist())
+        live._other_steps = self._other_steps
+        for edge in self.edges.values():
+            edge.release()
+        return live
+
+    def _restart_edges(self) -> None:
+        """Reset the memory of the edges, as if all workers had started at this model. Call it in a meeting, inside `hold()`."""
+        if not self.algorithm.memory:
+            return
+        former_start, self._common_start = self._common_start, self.x.clone()
+        fresh = tree.nodes(self.algorithm.init(self.x.clone(), self._make_network(-1, Meter(self.topology.n))))
+        self._common_start = former_start
+        for edge in self.edges.values():
+            for name, leaf in edge.memory.items():
+                leaf.copy_(cast("Tensor", fresh[name]))
+
+    def _share_steps(self, remaining: int) -> None:
+        """Send notes so often that the neighbours miss at most a quarter of the `remaining` steps of a shared budget."""
+        steps = int(self.step_counts[self.rank])
+        if not 0 <= 4 * (steps - self._shared_steps) < max(1, remaining):
+            self._shared_steps = steps
+            with self.lock:
+                self._post_notes()
 
     def _post_notes(self) -> None:
         """Send the step counts and the status of all workers to every neighbour."""
@@ -494,49 +520,48 @@ class Live:
         average: Callable[[Tensor], Tensor] | None = None,
         *,
         before_rounds: Callable[[], None] | None = None,
+        timeout: float | None = None,
     ) -> dict[str, Any]:
         """Keep replying to neighbours until all workers have finished. Then average the models, and return the report.
 
-        If no worker takes a step for five timeouts, those that have not finished count as lost. A second call changes nothing.
+        A second call changes nothing.
 
         Args:
-            rounds: the number of final synchronous gossip rounds, with Metropolis weights on the remaining edges. None takes as
-                many as reduce the disagreement to 1 %. With 0, the models stay different.
-            average: returns the exact average of all workers' models (a collective operation). It follows the rounds, unless
-                these are 0 or a worker was lost. The report's `averaged` is True if it has succeeded.
+            rounds: the number of final synchronous gossip rounds, with Metropolis weights on the remaining edges. None takes
+                none if `average` succeeds, and otherwise as many as reduce the disagreement to 1 %. With 0, the models stay
+                different.
+            average: returns the exact average of all workers' models (a collective operation). It is called unless `rounds` is 0
+                or a worker was lost. The report's `averaged` is True if it has succeeded.
             before_rounds: called after the last exchange, if gossip rounds follow.
+            timeout: the seconds without a step of any worker, after which those that have not finished count as lost. By default
+                it is five times the clock's timeout.
 
         Raises:
             WorkerNotFinite: this worker's model is not finite. The worker leaves, and the others count it as lost.
         """
         if self.ending:
             return self.report() | {"averaged": self._averaged}
+        self._await_finish(timeout)
         begun = time.perf_counter()
-        with self.lock:
-            self._shared_stream.lead()
-        if self.nonfinite == "skip":
-            self._repair_model()
-        if not is_finite(self.x):
-            self.leave()
-            self._refuse_to_send(self.x)
-        self._end_exchanges()
+        self._end_threads()
         self.waited += time.perf_counter() - begun
         # The threads have ended, so the edges and the model belong to this thread alone.
-        x = self.x
-        self._final_model = x
+        self._final_model = self.x
+        if rounds is None and average is not None and self._try_average(average):
+            # A neighbour whose average has failed must not wait for this worker's rounds.
+            for edge in self.edges.values():
+                edge.close()
+            return self.report() | {"averaged": True}
+        may_average = rounds is not None
         if rounds is None:
             rounds = count_last_rounds(self.topology)
         if rounds and before_rounds is not None:
             before_rounds()
         bits = self.bits
-        mix_last_rounds(x, list(self.edges.values()), rounds, self._lock_and_lose)
+        mix_last_rounds(self.x, list(self.edges.values()), rounds, self._lock_and_lose)
         self._final_rounds = rounds
         self._final_bits = self.bits - bits
-        if rounds and self.all_finished and average is not None:
-            with contextlib.suppress(PeerError):  # a worker was lost just now: keep the result of the rounds
-                x.copy_(average(x))
-                self._averaged = True
-        if rounds and average is not None and not self._averaged:
+        if rounds and average is not None and not (may_average and self._try_average(average)):
             log.warning(
                 "After finish(), the model of rank %d is not the average of all workers, because the run has lost %s. It is "
                 "the result of %d gossip rounds among the workers that this rank still reaches.",
@@ -546,20 +571,35 @@ class Live:
             )
         return self.report() | {"averaged": self._averaged}
 
-    def _end_exchanges(self) -> None:
-        """Wait until all workers have finished, and end the threads.
+    def _try_average(self, average: Callable[[Tensor], Tensor]) -> bool:
+        if self.all_finished:
+            with contextlib.suppress(PeerError):  # a worker was lost just now
+                self.x.copy_(average(self.x))
+                self._averaged = True
+        return self._averaged
 
-        A worker says that it has finished only when its own exchanges are complete. So once all have said it, no exchange is in
-        flight, and END can be the last message on every edge. A thread ends when it gets the neighbour's END.
-        """
-        self._start_answering()
+    def _await_finish(self, timeout: float | None, attends: bool = False) -> bool:
+        """Wait until all workers have finished, and return True. With `attends`, return False once a meeting is called."""
+        begun = time.perf_counter()
         with self.lock:
-            watch = StallWatch(self.meter.ids[self.rank], self.timeout)
-            self._wait_for_workers(lambda: [p for p, e in self.edges.items() if e.pending], watch)
-            self.progress.mark_finished()
-            self._wait_for_workers(self._find_unfinished, watch)
-            if watch.seconds > self.timeout:  # another worker may have given up on a common neighbour first
-                self._give_up_on(self.progress.lost, watch)
+            self._shared_stream.lead()
+        if not self.progress.finished[self.rank]:
+            if self.nonfinite == "skip":
+                self._repair_model()
+            if not is_finite(self.x):
+                self.leave()
+                self._refuse_to_send(self.x)
+        self._start_answering()
+        watch = StallWatch(self.meter.ids[self.rank], self.timeout)
+        if timeout is not None:
+            watch.limit = timeout
+        all_have_come = _meeting.await_finish(self, watch, attends)
+        self.waited += time.perf_counter() - begun
+        return all_have_come
+
+    def _end_threads(self) -> None:
+        """Send END as the last message on every edge, and wait for the threads, which end when they get the neighbour's."""
+        with self.lock:
             self.all_finished = self.progress.all_finished
             self.ending = True
             if self.returning:
@@ -589,26 +629,6 @@ class Live:
                 if edge.free and not is_finite(self.x):
                     self._begin_exchange(edge)
                     self._wait_for(lambda edge=edge: not edge.pending, self.timeout)
-
-    def _find_unfinished(self) -> list[int]:
-        return self.progress.find_unfinished({peer for peer, edge in self.edges.items() if edge.open})
-
-    def _wait_for_workers(self, find_missing: Callable[[], list[int]], watch: StallWatch) -> None:
-        """Wait until no worker is missing, and keep the neighbours informed. The caller holds the lock."""
-        while missing := find_missing():
-            self.check()
-            watch.observe(self.total, [self.meter.ids[rank] for rank in missing])
-            if watch.seconds > watch.limit:  # those further away are given up by their own neighbours
-                self._give_up_on(missing, watch)
-            if self.progress.changed:  # the change may reach the neighbours by no other path
-                self.progress.changed = False
-                self._post_notes()
-            else:
-                self.lock.wait(self._heartbeat.interval)
-
-    def _give_up_on(self, ranks: list[int], watch: StallWatch) -> None:
-        for peer in self.edges.keys() & ranks:
-            self.lose(self.edges[peer], f"it has neither taken a step nor finished for {watch.seconds:.0f} s")
 
     def report(self) -> dict[str, Any]:
         """Return this worker's statistics: counts of steps, exchanges and bits, staleness, and waiting times.
@@ -655,8 +675,9 @@ class Live:
         edge.receive(header)
         envelope = Envelope.read(header)
         with self.lock:
-            # An answer before the checkpoint is loaded would send the initial model.
-            self.lock.wait_for(lambda: self._answering or self.ending)
+            # An answer before the checkpoint or the loop's weights are loaded would send the former model.
+            is_request = envelope.kind == MODEL
+            self.lock.wait_for(lambda: (self._answering and not (self._resting and is_request)) or self.ending)
             self._check_open(edge)
             kind, number = self.progress.update(header, edge.peer)
             self._shared_stream.join()
@@ -703,6 +724,10 @@ class Live:
             self.lock.notify_all()
             self.lock.release()
         return True
+
+    def _is_exchanging(self, edge: Edge) -> bool:
+        """Return whether a message of an exchange is on its way on this edge, in either direction."""
+        return edge.pending or edge.sending or self._buffer_pool.has_lent(edge.net)
 
     def _check_open(self, edge: Edge) -> None:
         """Raise `EdgeClosed` if another thread has found that the neighbour is lost."""
@@ -797,7 +822,8 @@ class Live:
         """Send a message without waiting, as the neighbour may be paused. Except for a note, the caller holds the lock."""
         length = 0 if body is None else body.numel()
         with self._posting:
-            header = self.progress.make_header(kind, edge.number, length, edge.received, self._answering)
+            answers = self._answering and not self._resting
+            header = self.progress.make_header(kind, edge.number, length, edge.received, answers)
             if kind == NOTE:
                 edge.send_note(header)
                 return
@@ -816,6 +842,8 @@ class Live:
         if edge.peer in self.lost:
             return
         self.lost[edge.peer] = reason.partition("\n")[0]
+        if edge.pending:
+            self._interrupted.add(edge.peer)
         edge.open = edge.pending = False
         edge.close()  # so that the neighbour and the edge's thread notice it now
         edge.net.forget()
@@ -844,11 +872,18 @@ class Live:
     # -- bookkeeping -----------------------------------------------------------------------------------------------
 
     def _start_answering(self) -> None:
-        if not self._answering:
+        if not self._answering or self._resting:
             with self.lock:
                 self._answering = True
+                self._resting = False
                 self._post_notes()
                 self.lock.notify_all()
+
+    def _wake(self) -> None:
+        """End the rest after a meeting. A worker that has never answered still waits for its first step."""
+        if self._answering:
+            self._start_answering()
+        self._resting = False
 
     def _wait_for(self, ready: Callable[[], bool], timeout: float) -> None:
         with self.lock:
@@ -914,15 +949,6 @@ class Live:
         tensors = {k: v for k, v in nodes.items() if isinstance(v, Tensor) and k.partition(".")[0] not in self.per_edge}
         optimizers = {k: v for k, v in nodes.items() if isinstance(v, LocalOptimizer)}
         return tensors, optimizers
-
-
-def _is_held(lock: threading.Condition) -> bool:
-    """Return whether the calling thread holds the lock."""
-    try:
-        lock.notify(0)  # wakes nobody, and raises unless the caller holds the lock
-    except RuntimeError:
-        return False
-    return True
 
 
 def _describe_leaves(leaves: dict[str, Tensor]) -> dict[str, str]:

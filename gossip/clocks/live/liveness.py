@@ -4,7 +4,7 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 log = logging.getLogger("gossip")
 STALL_TIMEOUTS = 5  # `finish` waits this many timeouts for a living worker while nobody takes a step
@@ -51,25 +51,49 @@ class StallWatch:
         self._warn_after = timeout / 10
         self._has_warned = False
         self._total = -1
-        self._since = time.monotonic()
+        self._moved = 0
+        self._since = self._moved_at = time.monotonic()
 
     @property
     def seconds(self) -> float:
         return time.monotonic() - self._since
 
-    def observe(self, total: int, missing: list[int]) -> None:
-        """Record the sum of all workers' steps, while the `missing` workers are awaited."""
+    @property
+    def has_expired(self) -> bool:
+        """Whether the `limit` has passed without a step, and without a byte of an exchange."""
+        return time.monotonic() - max(self._since, self._moved_at) > self.limit
+
+    def observe(self, total: int, missing: list[int], in_transit: Sequence[int] = (), moved: int = 0) -> None:
+        """Record the sum of all workers' steps, while the `missing` workers are awaited.
+
+        Args:
+            in_transit: the neighbours with which an exchange is under way.
+            moved: the bytes of all exchanges so far.
+        """
         if total != self._total:
             self._total = total
             self._since = time.monotonic()
-        if self.seconds > self._warn_after and not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "Rank %d waits in finish() for %s, and has seen no step for %.3g s. A likely cause is a collective, such as "
-                "all_reduce, inside a loop over until(): the ranks take different numbers of steps, so move it between two "
-                "calls of until(). After %g s without a step, the missing ranks count as lost.",
-                self._worker,
-                ", ".join(f"rank {worker}" for worker in sorted(missing)),
-                self.seconds,
-                self.limit,
+        if moved != self._moved:
+            self._moved = moved
+            self._moved_at = time.monotonic()
+        if self.seconds <= self._warn_after or self._has_warned:
+            return
+        self._has_warned = True
+        if in_transit:
+            cause = f"Its exchange with {_list_ranks(in_transit)} is still pending, so that link or worker is slow."
+        elif self._moved_at > self._since + self._warn_after / 4:
+            cause = "An exchange has been pending until recently, so a link is slow."
+        else:
+            cause = (
+                "They may still have a pending exchange. Otherwise, a likely cause is a collective, such as all_reduce, inside "
+                "a loop over until(): the ranks take different numbers of steps, so move it between two calls of until()."
             )
+        log.warning(
+            "Rank %d waits in finish() for %s, and has seen no step for %.3g s. %s After %g s without progress, the missing "
+            "ranks count as lost.",
+            *(self._worker, _list_ranks(missing), self.seconds, cause, self.limit),
+        )
+
+
+def _list_ranks(workers: Sequence[int]) -> str:
+    return ", ".join(f"rank {worker}" for worker in sorted(workers))

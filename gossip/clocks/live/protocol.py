@@ -76,17 +76,19 @@ class StatusTable:
         self._lock = threading.Lock()
         self.states[rank] = restarts * STATUSES
         self.meetings = 0
+        self._called = 0  # twice the number of the latest called meeting, plus 1 if it is urgent
+        self._attended = 0  # the number of the latest meeting that this worker has attended, even if that has failed
         self.changed = False  # whether a state has changed since the last note to the neighbours
 
     @property
     def header_length(self) -> int:
         """The number of integers in a header."""
-        return 7 + 2 * self.topology.n
+        return 8 + 2 * self.topology.n
 
     def make_header(self, kind: int, number: int, length: int = 0, received: int = 0, answers: bool = True) -> Tensor:
         """Return an int64 message header: an `Envelope`, the sender, the exchange number, and all step counts and states."""
         with self._lock:
-            table = *self._steps.tolist(), *self._states.tolist(), self.meetings
+            table = *self._steps.tolist(), *self._states.tolist(), self._called, self.meetings
         return torch.from_numpy(np.array((kind, self.rank, number, *table, length, received, answers), dtype=np.int64))
 
     def update(self, header: Tensor, sender: int) -> tuple[int, int]:
@@ -95,7 +97,7 @@ class StatusTable:
         Raises:
             EdgeClosed: the header is invalid. The table is unchanged.
         """
-        kind, claimed, number, *table, meetings, _, _, _ = header.tolist()
+        kind, claimed, number, *table, called, meetings, _, _, _ = header.tolist()
         steps = table[: self.topology.n]
         states = table[self.topology.n :]
         with self._lock:
@@ -104,6 +106,9 @@ class StatusTable:
                     f"worker {sender} sent a header that {problem}. The edge to it is closed, and nothing of the message was "
                     "used. Check that worker and the network."
                 )
+            if called > self._called:  # before the states, which `await_finish` reads first
+                self._called = called
+                self.changed = True
             if meetings >= self.meetings:
                 self._merge(self._steps, steps)
             if self._merge(self._states, states):
@@ -142,6 +147,25 @@ class StatusTable:
         with self._lock:
             self._steps[:] = steps
             self.meetings += 1
+
+    def call_meeting(self, urgently: bool) -> None:
+        """Record that this worker waits in the next meeting. With `urgently`, workers should interrupt their epoch for it."""
+        with self._lock:
+            self._called = max(self._called, 2 * (self.meetings + 1) + urgently)
+
+    def answer_call(self) -> None:
+        """Record that this worker has attended the next meeting."""
+        self._attended = self.meetings + 1
+
+    def is_called(self, urgently: bool = False) -> bool:
+        """Return whether another worker waits in a meeting that this one has not attended."""
+        number, is_urgent = divmod(self._called, 2)
+        return number > self._attended and (bool(is_urgent) or not urgently)
+
+    @property
+    def all_working(self) -> bool:
+        """Whether no worker has finished or is lost."""
+        return not any(state % STATUSES for state in self._states.tolist())
 
     def mark_finished(self) -> None:
         """Record that this worker has finished."""

@@ -2,7 +2,6 @@
 
 import contextlib
 import time
-import warnings
 
 import pytest
 import torch
@@ -10,6 +9,7 @@ import torch
 import gossip
 import graphs
 from gossip.clocks.live.protocol import NOTE, StatusTable
+from tests.gossip.wrapping.test_one_loop import warnings_with
 from tests.support import launch, values
 
 
@@ -51,8 +51,7 @@ def meet_while_holding(rank, size, store):
     transport = gossip.connect(rank, size, store)
     x = torch.full((1, 1), 2.0 * rank)
     worker = gossip.Live(gossip.DPSGD(), x, graphs.path(size), rank, transport.store("live"), timeout=30)
-    with worker.hold() if rank == 0 else contextlib.nullcontext(), warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with worker.hold() if rank == 0 else contextlib.nullcontext(), warnings_with("inside hold()") as warned:
         transport.barrier()
         if rank == 1:
             assert worker.exchange()  # which rank 0 cannot answer yet
@@ -60,7 +59,7 @@ def meet_while_holding(rank, size, store):
             pass
     lost = worker.finish(rounds=0)["lost"]
     gossip.disconnect()
-    return lost, float(x), ["inside hold()" in str(each.message) for each in caught]
+    return lost, float(x), [True for _ in warned]
 
 
 @pytest.mark.integration
