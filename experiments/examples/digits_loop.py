@@ -4,6 +4,7 @@ torchrun --nproc-per-node 4 -m experiments.examples.digits_loop --method adpsgd 
 """
 
 import argparse
+import math
 import time
 from pathlib import Path
 
@@ -48,13 +49,10 @@ def train(options: argparse.Namespace, transport: gossip.Transport) -> tuple[flo
         reweight=options.reweight,
     )
     scheduler = optimizer.follow(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, options.epochs * len(loader)))
-    path = options.out / "checkpoint.pt"
-    saved = gossip.load(path, optimizer, optional=True) or {"epoch": 0, "accuracy": 0.0}
-    accuracy = saved["accuracy"]
 
-    began = time.perf_counter()
-    for epoch in range(saved["epoch"] + 1, options.epochs + 1):
-        for inputs, labels in optimizer.until(epoch * len(loader), loader, restart=False):  # no collectives here
+    began, accuracy = time.perf_counter(), math.nan
+    for epoch in optimizer.epochs(loader, options.epochs, checkpoint=options.out / "checkpoint.pt"):
+        for inputs, labels in epoch:  # no collectives in this loop
             imitate_work(options, transport.rank)
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(inputs), labels).backward()
@@ -62,10 +60,8 @@ def train(options: argparse.Namespace, transport: gossip.Transport) -> tuple[flo
             scheduler.step()
         with optimizer.average_model():
             accuracy = validate(model, *validation)
-        gossip.save(path, optimizer, epoch=epoch, accuracy=accuracy)
         if transport.rank == 0:
-            print(f"epoch {epoch}: accuracy {accuracy:.4f}, {optimizer.steps} steps at worker 0", flush=True)
-    optimizer.finish()
+            print(f"epoch {epoch.number + 1}: accuracy {accuracy:.4f}, {optimizer.steps} steps at worker 0", flush=True)
     return accuracy, time.perf_counter() - began
 
 
@@ -80,7 +76,7 @@ def load_data(options: argparse.Namespace, rank: int, size: int) -> tuple[DataLo
     inputs = (inputs / 16).float()
     torch.manual_seed(options.seed)
     training, validation = torch.randperm(len(inputs)).tensor_split([TRAINING_SAMPLES])
-    # All loaders have the same length, so that all workers agree on the steps of an epoch.
+    # All loaders have the same length, so that all workers agree on the length of the schedule.
     per_worker = TRAINING_SAMPLES // size
     skewed, mixed = training[: per_worker * size].tensor_split([int(options.skew * per_worker) * size])
     skewed = skewed[labels[skewed].argsort(stable=True)]
