@@ -228,7 +228,7 @@ def simulate(
         attack=attack,
         faults=cast("Faults | None", faults),
     )
-    schedule = make_run_schedule(cast("Algorithm", algorithm), mixing, clock, force)
+    schedule = make_run_schedule(algorithm, mixing, clock, force)
     simulation = _Simulation(task, schedule, options, x0, force, clock, accumulate, label_smoothing)
     round_cost = 0.0
     if budget is not None:

@@ -16,7 +16,7 @@ log = logging.getLogger("gossip")
 _SUMS = frozenset({"row_stochastic", "column_stochastic", "doubly_stochastic"})
 
 
-def make_run_schedule(algorithm: Algorithm, mixing: Any, clock: Clock = None, force: bool = False) -> Schedule:
+def make_run_schedule(algorithm: object, mixing: Any, clock: Clock = None, force: bool = False) -> Schedule:
     """Return `as_schedule(mixing)`, with balanced sums if the algorithm would otherwise refuse it for their rounding.
 
     An algorithm that accepts the weights gets them as they are. Also log the negligible entries of a dense matrix, which has not

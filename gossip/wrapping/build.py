@@ -178,7 +178,7 @@ def wrap(
         logging.getLogger(__name__).info("reweight=True changes nothing in lockstep, where all workers step together.")
         options["reweight"] = False
     check_values(options)
-    schedule = make_run_schedule(algorithm, mixing, options["clock"], options["force"])
+    schedule = make_run_schedule(algorithm, mixing, "live" if options["clock"] == "live" else None, options["force"])
     check_algorithm(options, algorithm, schedule)
     transport = _choose_transport(options["transport"], options["process_group"], options["timeout"])
     check_transport(options, transport, schedule)

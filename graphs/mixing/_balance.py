@@ -42,7 +42,9 @@ def balance_sums(W: Tensor) -> Tensor | None:
         if not _has_total_support(rows, columns, n):
             return None
     scaled = _scale(rows, columns + n, values, 2 * n)
-    return None if scaled is None else matrix(*map(torch.from_numpy, (rows, columns, scaled)), n)
+    if scaled is None:
+        return None
+    return matrix(torch.from_numpy(rows), torch.from_numpy(columns), torch.from_numpy(scaled), n)
 
 
 def _has_total_support(rows: np.ndarray, columns: np.ndarray, n: int) -> bool:
