@@ -18,7 +18,7 @@ from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments.config import epochs, own_code, resuming
+from experiments.config import _agent_options, epochs, own_code, resuming
 from experiments.config.command_line import find_cause
 from experiments.config.options import compose_cached, compose_config
 from experiments.config.resolving import resolve_config
@@ -28,14 +28,14 @@ from experiments.data.supervised.sources import Collate, Tensors
 from experiments.data.tasks import own
 from experiments.jobs.job import _print_note
 from experiments.jobs.job import run as run_job
-from experiments.jobs.notes import TuneAdvice
-from experiments.record import records, tracking
+from experiments.jobs.notes import TuneAdvice, find_option_notes
+from experiments.record import _agent, records, tracking
 from experiments.record._catching import listen
 from experiments.record.described import describe_object, hash_tensors
 from experiments.record.notes import NoteLog
-from experiments.record.settings import format_override
+from experiments.record.settings import flatten_config, format_override
 from experiments.result import Result
-from experiments.run_config import RunConfig
+from experiments.run_config import GROUPS, RunConfig
 from experiments.runners.building import build
 from gossip.oracle.calls import tensors
 
@@ -92,6 +92,8 @@ def run(
         collate_fn: merges a list of samples into a batch, as in a DataLoader. It returns (inputs, targets), or a dict with
             `labels`.
         options: further options of `gossip-sgd train`: ``seed=1, epochs=5, compressor="nearest", **{"compressor.bits": 4}``.
+            A dict sets options of a group, as in ``optimizer={"lr": 0.1}``. In a function that `wandb.agent` calls, options
+            that only other choices have are left out with a note, and `track` logs to the run that the function has opened.
 
     Raises ValueError if an argument is invalid.
 
@@ -105,6 +107,10 @@ def run(
     """
     if collate_fn is not None:
         data = {**(data or {}), "collate_fn": collate_fn}
+    options = _flatten_groups(options, algorithm=algorithm, optimizer=optimizer, partition=partition)
+    algorithm, optimizer = (None if isinstance(part, Mapping) else part for part in (algorithm, optimizer))
+    if isinstance(partition, Mapping):
+        partition = "iid"
     is_task = hasattr(model, "gradient") and hasattr(model, "evaluate")
     given = [key for key in options if is_task or not key.startswith("partition")]  # see `_build_task`
     arguments = {"topology": graph, "optimizer": optimizer, "optimizer.lr": optimizer if callable(optimizer) else lr}
@@ -117,7 +123,7 @@ def run(
         if algorithm is None:
             algorithm = defaults["algorithm"]
         if graph is None:
-            graph = defaults["topology"]
+            graph = options["topology"] if isinstance(options.get("topology"), str) else defaults["topology"]
     _check_argument_types(algorithm, optimizer, partition)
     if not isinstance(algorithm, str) and algorithm.needs_asynchronous_clock is True:
         options = {"clock": "asynchronous", **options}
@@ -146,6 +152,9 @@ def run(
         all_options["rounds"] = int(rounds)
         if options.get("budget") is not None:
             del all_options["rounds"]
+    foreign = _find_foreign_options(all_options) if _agent.is_job() else []
+    all_options = {key: value for key, value in all_options.items() if key not in foreign}
+    given = [key for key in given if key not in foreign]
     needs_task = (*epochs.REPLACES, "budget")  # the length of an epoch and the cost of a round depend on the task
     config = _compose_run_config(all_options | dict.fromkeys(needs_task), objects)
     if objects and config["schedule"]["_target_"] != "graphs.as_schedule":
@@ -185,7 +194,22 @@ def run(
     config = resuming.keep_former_defaults(config, explicit_keys)
     has_objects = is_task or any(not isinstance(part, str | None) for part in components.values())
     advice = _advise_on_tuning(model, data or {}, all_options, has_objects)
-    return _train_and_record(config, objects, folder, choices, given, advice)
+    return _train_and_record(config, objects, folder, choices, given, advice, foreign)
+
+
+def _flatten_groups(options: Mapping[str, Any], **arguments: Any) -> dict[str, Any]:
+    """Return `options` with dotted keys for each group that they or `arguments` give as a dict, as W&B nests parameters."""
+    nested = {
+        key: value for key, value in {**arguments, **options}.items() if key in GROUPS and isinstance(value, Mapping)
+    }
+    return {key: value for key, value in options.items() if key not in nested} | flatten_config(nested)
+
+
+def _find_foreign_options(options: Mapping[str, Any]) -> list[str]:
+    """Return the keys of those options that only other jobs of a sweep have."""
+    overrides = [_format_option(key, value) for key, value in options.items()]
+    marked = _agent_options.mark_foreign_options(overrides)
+    return [key for key, before, after in zip(options, overrides, marked) if before != after]
 
 
 def _advise_on_tuning(model: Any, data: Mapping[str, Any], options: Mapping[str, Any], has_objects: bool) -> TuneAdvice:
@@ -282,6 +306,7 @@ def _train_and_record(
     choices: dict[str, str],
     given: list[str],
     advice: TuneAdvice,
+    foreign: list[str],
 ) -> Result:
     setup = build(config, objects)
     timestamp = time.strftime("%Y-%m-%d/%H-%M-%S") + f"-{time.time_ns() // 1000 % 10**6:06d}"
@@ -290,6 +315,8 @@ def _train_and_record(
     else:
         run_folder = Path(folder).expanduser() / timestamp
 
+    notes = NoteLog(_print_note)
+    notes.add(*find_option_notes(config, [f"++{key}" for key in foreign]))
     threads = torch.get_num_threads()
     try:
         with tracking.forget_failures():
@@ -298,7 +325,7 @@ def _train_and_record(
                 run_folder,
                 keep=1,
                 setup=setup,
-                notes=NoteLog(_print_note),
+                notes=notes,
                 given=given,
                 tune_advice=advice,
                 choices=choices,

@@ -4,7 +4,8 @@ gossip-sgd train recipe=choco_block_sign topology=ring n=16 task=digits
 gossip-sgd train -m recipe=dpsgd,choco_block_sign topology=ring,torus seed=0,1,2
 torchrun --nproc-per-node 4 -m experiments.train launch=blocks n=16
 
-The exit code is 0 on success, 1 after an error, and 3 if a single run has diverged.
+The exit code is 0 on success, 1 after an error, and 3 if a single run has diverged. A job of W&B's sweep agent also
+exits with 0 if it is refused, diverges or is stopped, because the agent gives up after a few failures.
 """
 
 import contextlib
@@ -21,9 +22,19 @@ import hydra
 from hydra.errors import HydraException
 from omegaconf import DictConfig
 
-from experiments.config import _completion, _trying, command_line, hydra_support, restarts, sweep, swept_options
+from experiments.config import (
+    _agent_options,
+    _completion,
+    _trying,
+    command_line,
+    hydra_support,
+    restarts,
+    sweep,
+    swept_options,
+)
 from experiments.config.options import replace_config_dir
 from experiments.config.schema import CONF
+from experiments.record import _agent
 from experiments.record._catching import Caught, Listener, listen
 from experiments.record.settings import format_override
 from experiments.run_config import RunConfig
@@ -72,6 +83,8 @@ def _run_command(listener: Listener) -> None:
         sys.argv[0] = _completion.PROGRAM  # the name for which Hydra installs the completion
         _completion.remove_subcommand()
     else:
+        if _agent.is_job():
+            sys.argv[1:] = _agent_options.apply_parameters(sys.argv[1:])
         arguments = [
             *command_line.name_recipe_file(sys.argv[1:]),
             *command_line.make_config_path_absolute(sys.argv[1:]),
@@ -87,6 +100,8 @@ def _run_command(listener: Listener) -> None:
         may_use_pool = has_flag or "hydra/launcher=pool" in overrides
         sweep.Sweep.processes = processes if may_use_pool and _is_own_process() else None
         sys.argv[1:] = swept_options.mark_swept_options(sys.argv[1:], CONF)
+    elif _agent.is_job():
+        sys.argv[1:] = _agent_options.mark_foreign_options(sys.argv[1:])
     rank = os.environ["RANK"] if under_torchrun() else "0"
     listener.prints = rank == "0"  # under srun and mpirun, the rank is known only now
     if rank == "0":
@@ -102,7 +117,7 @@ def _run_command(listener: Listener) -> None:
         ):
             hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(main)()
     except KeyboardInterrupt as interrupt:
-        exit_code = command_line.find_exit_code(interrupt)
+        exit_code = 0 if _agent.is_stop(interrupt) else command_line.find_exit_code(interrupt)
         if sweep.Sweep.folder is not None:
             print(f"\n{sweep.summarize_sweep(sweep.Sweep.folder, printed=printed)}", flush=True)
             option = shlex.quote(format_override("hydra.sweep.dir", str(sweep.Sweep.folder)))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.comparison.left_out import LeftOut
-from experiments.record import records
+from experiments.record import _wandb_summary, records
 from experiments.record.columns import Columns
 from experiments.record.files import parse_json_object
 from experiments.record.names import CONFIG_KEY
@@ -58,9 +58,14 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
             yield LeftOut.of(name, error)
     for name, run in readable.items():
         try:
-            yield _convert_run(Path(name), run, partial_configs[dump(run.config)] > 1)
+            record = _convert_run(Path(name), run, partial_configs[dump(run.config)] > 1)
         except Exception as error:
             yield LeftOut.of(name, error)
+            continue
+        if record.reason and not record.columns:
+            yield LeftOut.of(name, record.reason, record.status["status"])
+        else:
+            yield record
 
 
 def _list_runs(api: Any, project: str) -> list[Any]:
@@ -104,25 +109,37 @@ def _convert_run(folder: Path, run: Any, ambiguous: bool) -> Run:
         stored = decode(parse_json_object(config[CONFIG_KEY]["header"].encode()))
     else:
         stored = {"config": decode(config) | ({"wandb_id": run.id} if ambiguous else {})}
-    order = json.loads((getattr(run, "summary_metrics", None) or {}).get(CONFIG_KEY, "[]"))
-    header = records.validate_header(stored | {"started": str(run.created_at)})
-    rows: dict[float, dict[str, Any]] = {}
-    # The client's cache keeps a history under the run's id, also after the run was resumed. Older clients have no cache.
-    fresh = {"use_cache": False} if "use_cache" in inspect.signature(run.scan_history).parameters else {}
-    for line in run.scan_history(**fresh):
-        row = {key: value for key, value in decode(dict(line)).items() if key[0] != "_" and type(value) in (int, float)}
-        if "round" in row:
-            rows[row["round"]] = records.validate_evaluation({key: row[key] for key in order if key in row} | row)
+    summary = getattr(run, "summary_metrics", None) or {}
+    header = records.validate_header({"started": str(run.created_at)} | stored)
+    rows = _read_history(run, json.loads(summary.get(CONFIG_KEY, "[]")))
+    status = _wandb_summary.read_status(summary)
+    last = summary.get("round")
+    if not status:  # of an earlier release
+        status = {"status": _STATES.get(run.state, "interrupted"), "planned": header.get("config", {}).get("rounds")}
+    elif status["status"] == "running":
+        status["status"] = "running" if run.state == "running" else "interrupted"
+    else:  # a run that was resumed from an earlier checkpoint may have ended sooner than before
+        last = status.get("done") or 0
+        rows = {round: row for round, row in rows.items() if round <= last}
     done = max(rows, default=0)
-    status = {
-        "status": _STATES.get(run.state, "interrupted"),
-        "done": done,
-        "planned": header.get("config", {}).get("rounds"),
-    }
-    last = (getattr(run, "summary_metrics", None) or {}).get("round")
-    if rows and run.state == "finished" and isinstance(last, int | float) and done < last:
+    if rows and status["status"] == "done" and isinstance(last, int | float) and done < last:
         raise ValueError(
             f"the run finished at round {last:g}, but its history on the server ends at round {done:g}. W&B may still be "
             "exporting it. Try again later, or pass the run's local folder."
         )
+    status = {"planned": None, **status, "done": done}
     return Run(folder, header, Columns.of([rows[round] for round in sorted(rows)]), status)
+
+
+def _read_history(run: Any, order: list[str]) -> dict[float, dict[str, Any]]:
+    """Download the evaluations of a W&B run, by round. `order` is that of the metrics in the record."""
+    rows: dict[float, dict[str, Any]] = {}
+    # The client's cache keeps a history under the run's id, also after the run was resumed. Older clients have no cache.
+    fresh = {"use_cache": False} if "use_cache" in inspect.signature(run.scan_history).parameters else {}
+    for line in run.scan_history(**fresh):
+        numbers = {key: value for key, value in decode(dict(line)).items() if type(value) in (int, float)}
+        row = {key: value for key, value in numbers.items() if not _wandb_summary.is_added(key)}
+        # W&B adds the latest round to a row that the user logs to the same run. Only an evaluation has the other x-axes.
+        if "round" in row and ("bits" in row or "bits" not in rows.get(row["round"], ())):
+            rows[row["round"]] = records.validate_evaluation({key: row[key] for key in order if key in row} | row)
+    return rows

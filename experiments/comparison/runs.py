@@ -66,7 +66,7 @@ def find(runs: str | Path | Sequence[str | Path]) -> tuple[list[Run], list[str]]
     notes: list[str] = []
     for source in folders:
         if str(source).startswith(remote.PREFIX):
-            for run in remote.read(str(source)):
+            for run in sorted(remote.read(str(source)), key=_order_as_on_disk):
                 if isinstance(run, str):
                     notes.append(run)
                 elif not run.columns:
@@ -97,6 +97,11 @@ def find(runs: str | Path | Sequence[str | Path]) -> tuple[list[Run], list[str]]
             + "".join(f" {note}." for note in notes[:5])
         )
     return versions.reconcile(list(found.values())), notes
+
+
+def _order_as_on_disk(run: Run | str) -> list[tuple[bool, int, str]]:
+    """Return the sort key of a W&B run. The server lists runs in the order of their upload, which is arbitrary."""
+    return [] if isinstance(run, str) else _natural_sort_key(Path(str(run.status.get("folder", ""))))
 
 
 def _natural_sort_key(path: Path) -> list[tuple[bool, int, str]]:

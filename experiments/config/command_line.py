@@ -22,6 +22,7 @@ from omegaconf.errors import (
 )
 
 from experiments.config import _recipe_file, _trying, hydra_support, own_files, schema
+from experiments.config._parameters import expand_nested
 from experiments.config.secret import mask_option
 from experiments.record import settings
 from experiments.record.files import say
@@ -49,8 +50,9 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
     """Translate the command's arguments into Hydra's.
 
     -m comes first and other flags last. A W&B agent's --a.b=c becomes a.b=c, and the choice of a nested group gets its slash
-    (task.model=cnn becomes task/model=cnn). `recipe=FILE.yaml` is replaced by the options in the file; with several
-    values, each job of the sweep does that. Choices FILE.py:NAME are registered with Hydra.
+    (task.model=cnn becomes task/model=cnn). Its nested parameters, a={'b': 1}, become a.b=1.
+    `recipe=FILE.yaml` is replaced by the options in the file; with several values, each job of the sweep does that.
+    Choices FILE.py:NAME are registered with Hydra.
 
     Misspelt keys are rejected here, before a sweep creates its folder. The loader checks them instead if the user's configs may
     define them, or if `check_keys` is False, which is meant for translating only part of a command.
@@ -63,7 +65,8 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
     normalized = []
     for argument in arguments:
         if argument not in multirun_flags:
-            expanded = _expand_recipes(argument, conf, check_keys) if argument.startswith("recipe=") else [argument]
+            is_recipe = argument.startswith("recipe=")
+            expanded = _expand_recipes(argument, conf, check_keys) if is_recipe else expand_nested(argument)
             normalized += [mask_option(normalize_option(option, conf)) for option in expanded]
     check_keys = check_keys and not any(map(_CUSTOM_CONFIGS.search, normalized))
     for argument in normalized:

@@ -174,10 +174,11 @@ def admit_optimizer_options(config: DictConfig, overrides: Sequence[str]) -> Non
                 node[name] = None
 
 
-def remove_foreign_options(config: DictConfig, conf: Path) -> list[str]:
+def remove_foreign_options(config: DictConfig, conf: Path, unseen: Sequence[str] = ()) -> list[str]:
     """Remove the options that a sweep added with ++ but that only other choices of a group take, and return their keys.
 
-    An example is the ratio of TopK in `-m compressor=topk,sign ++compressor.ratio=0.1`, for the jobs with sign.
+    An example is the ratio of TopK in `-m compressor=topk,sign ++compressor.ratio=0.1`, for the jobs with sign. `unseen` are the
+    keys of options that belong to choices which this process does not know.
     """
     removed = []
     weights = None if OmegaConf.is_interpolation(config, "weights") else config.get("weights")
@@ -187,7 +188,7 @@ def remove_foreign_options(config: DictConfig, conf: Path) -> list[str]:
         with flag_override(config, "readonly", False):
             config.weights = "${topology}"
     for group in (*GROUPS, *NESTED_GROUPS):
-        removed += _remove_from_group(config, group, conf)
+        removed += _remove_from_group(config, group, conf, unseen=unseen)
     return removed
 
 
@@ -206,7 +207,9 @@ def remove_replaced_options(config: DictConfig, given: Sequence[str], conf: Path
     return removed
 
 
-def _remove_from_group(config: DictConfig, group: str, conf: Path, keep: Iterable[str] = ()) -> list[str]:
+def _remove_from_group(
+    config: DictConfig, group: str, conf: Path, keep: Iterable[str] = (), unseen: Sequence[str] = ()
+) -> list[str]:
     """Remove the options that the group's choice lacks and another of its choices has, except the keys in `keep`."""
     path = group.replace("/", ".")
     node = OmegaConf.select(config, path, throw_on_resolution_failure=False)
@@ -221,7 +224,8 @@ def _remove_from_group(config: DictConfig, group: str, conf: Path, keep: Iterabl
     if not unknown:
         return []
     choices = "".join(file.read_text(encoding="utf-8") for file in (conf / group).glob("*.yaml"))
-    foreign = [name for name in unknown if f"\n{name}:" in choices or name in own_files.list_options(group)]
+    others = own_files.list_options(group) | {key.removeprefix(f"{path}.") for key in unseen}
+    foreign = [name for name in unknown if f"\n{name}:" in choices or name in others]
     with flag_override(node, ["struct", "readonly"], [False, False]):
         for name in foreign:
             del node[name]

@@ -11,15 +11,25 @@ import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from hydra.core.hydra_config import HydraConfig
 from hydra.types import RunMode
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
 import gossip
-from experiments.config import command_line, helper_keys, restarts, resuming, schema, sweep, unused
+from experiments.config import (
+    _agent_options,
+    command_line,
+    helper_keys,
+    restarts,
+    resuming,
+    schema,
+    secret,
+    sweep,
+    unused,
+)
 from experiments.config.command_line import format_error
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
@@ -27,7 +37,7 @@ from experiments.jobs import live_job
 from experiments.jobs._other_ranks import Outbox
 from experiments.jobs.notes import TuneAdvice, find_notes, find_option_notes
 from experiments.jobs.recording import run_with_record
-from experiments.record import lock, records, writing
+from experiments.record import _agent, lock, records, tracking, writing
 from experiments.record._catching import Caught, forget_shown_warnings, keep_warnings, print_unless_logging_does
 from experiments.record.data_files import watch_data_folders
 from experiments.record.description import format_shared, list_facts
@@ -141,6 +151,8 @@ def _run(
         log.info("%s", description)
         say(description)
     notes.add(*find_notes(config, setup, given, tune_advice))
+    if differences := _agent.describe_differences(config, options.get("choices") or {}):
+        notes.warn(differences)
     config = _resolve_gamma(config, setup, say, notes)
     prepare = partial(_prepare_record, config, setup, folder, notes, say=say, progress=progress, given=given, **options)
     if setup.clock == "live":
@@ -358,7 +370,8 @@ def main(cfg: DictConfig, conf: Path, *, earlier: Sequence[Caught] = ()) -> floa
                 return None
             if not command_line.is_config_error(error):
                 raise
-            exit_code = 1
+            # W&B's agent ends its sweep after a few failures, so a config that is refused must not count as one.
+            exit_code = 0 if _agent.is_job() and isinstance(command_line.find_cause(error), ValueError) else 1
             _print_error(error, rank, folder)
         finally:
             if not in_sweep and rank == 0:  # also for a run that never began
@@ -399,7 +412,9 @@ def objective(folder: Path) -> float | None:
 def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: int, notes: NoteLog) -> int:
     """Run the job, unless its sweep has the result already, and return the exit code."""
     hydra_config: Any = HydraConfig.get()
-    removed_options = schema.remove_foreign_options(cfg, conf) if in_sweep else []
+    is_one_of_many = in_sweep or _agent.is_job()
+    unseen = _agent_options.list_unseen_options()
+    removed_options = schema.remove_foreign_options(cfg, conf, unseen) if is_one_of_many else []
     files = hydra_config.runtime.choices.items()
     choices = {group: file for group, file in files if file is not None and not group.startswith(("hydra/", "study/"))}
     overrides = sweep.to_unresolved(hydra_config.overrides.task)
@@ -426,10 +441,11 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
     given = list_given(hydra_config, overrides, definition.get("recipes") or {}, removed_options)
     if removed_options:
         log.info("%s: not used in this job, as they belong to other choices of the sweep", ", ".join(removed_options))
-        unused.warn_of_removed(removed_options, overrides, varied, choices)
+        unused.warn_of_removed(removed_options, overrides, varied or list(_agent.read_values()), choices)
     output: dict[str, Any] = {"progress": " ".join(overrides)} if in_sweep else {"say": partial(print, flush=True)}
-    if in_sweep:
+    if is_one_of_many:
         notes.add(*find_option_notes(config, overrides))
+        notes.add(*map(Note, _agent_options.describe_unknown_parameters(overrides)))
     with contextlib.ExitStack() as stack:
         if in_sweep and config.get("device", "cpu") != "cpu":
             schema.check_config(config)
@@ -449,7 +465,7 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
             varied=varied,
             given=given,
         )
-    if rank != 0 or in_sweep or "WANDB_SWEEP_ID" in os.environ:  # W&B agents stop after repeated failures
+    if rank != 0 or is_one_of_many:
         return 0
     return DIVERGED if records.read(folder).diverged else 0
 
@@ -473,3 +489,19 @@ def _record_failure(
         if notes:
             fields["notes"] = [note._asdict() for note in notes]
         writing.write_status(folder, fields)
+        _track_failure(folder, cfg, overrides)
+
+
+def _track_failure(folder: Path, cfg: DictConfig, overrides: list[str]) -> None:
+    """Show in W&B why a job of a sweep has never begun. A single run tells that only to its console."""
+    hydra_config: Any = HydraConfig.get()
+    in_sweep = hydra_config.mode == RunMode.MULTIRUN
+    if not in_sweep and not _agent.is_job():
+        return
+    varied = sweep.find_varied_overrides(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
+    config: Any = {}
+    with contextlib.suppress(Exception):  # the config may be what has failed
+        secret.mask_config(cfg)
+        config = cast("Any", OmegaConf.to_container(cfg, resolve=True))
+    track = OmegaConf.select(cfg, "track", throw_on_resolution_failure=False)
+    tracking._report_failure(track, config, folder, in_sweep, varied)

@@ -17,6 +17,8 @@ MAX_LENGTH = 128  # W&B's limit on the length of a run's name or group
 def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
     """Build a run's display name from its method, compressor, graph and size, the `varied` overrides, and its seed.
 
+    The name also shows a clock other than lockstep.
+
     >>> topk = {"_target_": "gossip.TopK"}
     >>> config = {"algorithm": {"_target_": "gossip.Choco", "compressor": topk}, "compressor": topk, "n": 16, "seed": 0}
     >>> config |= {"topology": {"_target_": "graphs.ring"}, "optimizer": {"lr": 0.1}}
@@ -24,7 +26,10 @@ def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
     'Choco TopK ring n16 optimizer.lr=0.1 seed0'
     """
     used = drop_unused_parts(config)
-    words = [*_name_parts(used), *filter(None, (_name_option(override, config, used) for override in varied))]
+    words = _name_parts(used)
+    if (clock := _name_clock(used)) != "lockstep":
+        words.append(clock)
+    words += filter(None, (_name_option(override, config, used) for override in varied))
     return _join_words(words, f"seed{config['seed']}" if "seed" in config else "")
 
 
@@ -79,6 +84,10 @@ def graph_name(used: Mapping[str, Any]) -> str:
     return class_of(graph) + (f"({inner})" if inner else "")
 
 
+def _name_clock(config: Mapping[str, Any]) -> str:
+    return class_of(config.get("clock")).lower() or "lockstep"
+
+
 def _get_compressor(used: Mapping[str, Any]) -> Any:
     algorithm = used.get("algorithm")
     compressor = algorithm.get("compressor") if isinstance(algorithm, Mapping) else None
@@ -97,7 +106,7 @@ def _name_option(override: str, config: Mapping[str, Any], used: Mapping[str, An
     part = key.replace("/", ".").partition(".")[0]
     if part in (*GRAPH, "compressor") and used.get(part) != config.get(part):
         return f"({key}={value} unused)"
-    if key in ("n", "seed"):
+    if key in ("n", "seed") or (key == "clock" and value == _name_clock(config) != "lockstep"):
         return ""
     is_shown = key in ("algorithm", "topology", "schedule") or (key == "compressor" and _get_compressor(used))
     if is_shown and value.replace("_", "") == class_of(config.get(key)).replace("_", "").lower():

@@ -40,7 +40,8 @@ class Recorder:
     Args:
         optimizer: the result of `wrap`.
         folder: the folder to which this run is written.
-        track: "off", "offline", "online" or "tensorboard".
+        track: "off", "offline", "online" or "tensorboard". In a function that `wandb.agent` calls, the metrics go to the
+            run that the function has opened.
         config: the options that distinguish this run from others, such as `seed=1, topology="ring"`. The algorithm, the
             optimizer, the number of workers and a digest of the graph are always recorded.
 
@@ -216,6 +217,8 @@ class Recorder:
             tracker = tracker_stack.enter_context(
                 tracking.open_tracker(track, config, self.folder, header=header, varied=varied)
             )
+            for evaluation in begun:  # the tracker skips those that it has
+                tracker.log(evaluation)
             self._sinks = [writer, tracker]
             self._open = stack.pop_all()
         link_latest(self.folder)

@@ -3,11 +3,10 @@
 `open_tracker` returns an object with `log` and `finish`; with track=off these do nothing. The run's record
 (`experiments.record.records`) does not need it. W&B's variables (WANDB_MODE, WANDB_PROJECT, WANDB_ENTITY, WANDB_DIR, WANDB_NAME,
 WANDB_RUN_GROUP, …) work as usual. WANDB_FINISH_TIMEOUT limits the last upload. W&B's system monitor is always off. If an offline
-run is resumed in its own folder, `wandb sync` joins the parts into one run.
+run is resumed in its own folder, `wandb sync` joins the parts into one run, see `experiments.record._wandb_parts`.
 """
 
 import contextlib
-import io
 import json
 import logging
 import math
@@ -19,15 +18,18 @@ import threading
 import time
 import urllib.error
 import urllib.request
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from experiments.record import keys, names, records, tensorboard, workers
+from experiments.record import _agent, _wandb_parts, _wandb_summary, keys, names, records, tensorboard
+from experiments.record._wandb_media import make_media
 from experiments.record.effective import drop_unused_parts, with_own_mixing
 from experiments.record.identity import read_origin
 from experiments.record.names import CONFIG_KEY, make_group_name
+from experiments.record.personal import is_personalized
 from experiments.record.settings import FREE_ON_RESUME, encode, find_differences
 
 # The prefixes of the metrics that are plotted over rounds.
@@ -37,6 +39,7 @@ _QUIET |= {"x_disable_stats": True, "x_save_requirements": False}
 OFFLINE = "GOSSIP_WANDB_OFFLINE"  # an environment variable, which is set once W&B's server has failed to answer
 ONLINE_ID = "wandb-id.txt"  # in the folder of a run that was online, or whose W&B files are in WANDB_DIR
 FINISH_TIMEOUT = 30.0  # seconds for the last uploads, unless WANDB_FINISH_TIMEOUT is set
+_TRACKED: weakref.WeakSet[Any] = weakref.WeakSet()  # the W&B runs that hold the metrics of a training
 log = logging.getLogger(__name__)
 
 
@@ -56,15 +59,17 @@ class NullTracker:
         return self
 
     def __exit__(self, kind, error, trace) -> None:
-        self.finish(failed=error is not None)
+        # A Bayesian search would give a failed run the worst score of all, and ignore what the stopped run has reached.
+        self.finish(failed=error is not None and not _agent.is_stop(error))
 
 
 class Tracker(NullTracker):
     """Logs metrics to a W&B run or to TensorBoard's files, from the process that opened them.
 
     Calls from another process or after `finish` are ignored, and so are all errors of the service, each with one warning in the
-    log. Leaving a `with` block finishes the run, as failed if an exception passes. Evaluations up to the round `sent` are
-    skipped, because a resumed online run has them already. `relabel` applies a new header to the run.
+    log. Leaving a `with` block finishes the run, as failed if an exception passes that is not a sweep agent's order to stop.
+    Each round is logged once. Those up to the round `sent` are skipped, because a resumed run has them already. `relabel`
+    applies a new header to the run. W&B's summary gets the status, the reason and the notes of the record in `folder`.
     """
 
     def __init__(
@@ -86,16 +91,28 @@ class Tracker(NullTracker):
         self._order: dict[str, None] = {}
         self._finished = False
         self._begun = time.monotonic()
+        self._rounds: set[float] = set()
+        self._skipped: Mapping[str, Any] = {}  # the last evaluation, if an earlier part has sent it
+        self._step = 0  # the next step of an offline part that continues others. With 0, W&B counts the steps.
+        self._personalized = False
 
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Log an evaluation. `nonfinite` counts its values that are NaN or infinite.
 
         All x-axes are in the same call, as metrics without them would be missing in a plot over another axis.
         """
-        if self._usable("log") and (self._sent is None or metrics["round"] > self._sent):
-            self._safely(lambda: self._note_order(metrics))
-            count = sum(isinstance(v, float) and not math.isfinite(v) for v in metrics.values())
-            self._safely(lambda: self._run.log({**metrics, "nonfinite": count} if count else dict(metrics)))
+        if not self._usable("log") or metrics.get("round") in self._rounds:
+            return
+        if "round" in metrics:
+            self._rounds.add(metrics["round"])
+        self._safely(lambda: self._note_order(metrics))
+        row = {**metrics, _wandb_summary.NONFINITE: _wandb_summary.count_nonfinite(metrics)}
+        if self._service == "W&B":
+            row |= _wandb_summary.copy_main_metric(metrics, self._personalized)
+        is_sent = self._sent is not None and metrics["round"] <= self._sent
+        self._skipped = row if is_sent else {}
+        if not is_sent:
+            self._safely(lambda: self._send(row))
 
     def replace_header(self, header: Mapping[str, Any]) -> None:
         """Update the name, group, tags and config of a W&B run after the header of its record has changed."""
@@ -106,12 +123,25 @@ class Tracker(NullTracker):
         """Close the run; a second call does nothing."""
         if self._finished or os.getpid() != self._pid:
             return
+        self._safely(self._update_summary)
         if self._service == "W&B":
             self._safely(self._log_media)
         self._finished = True
         self._safely(lambda: self._close(failed))
         if parts := offline_parts(self._folder) or self._list_sync_dir():
             log.info("to upload: wandb sync %s", " ".join(map(str, parts)))
+
+    def _send(self, row: dict[str, Any]) -> None:
+        if self._step:
+            self._run.log(row, step=self._step, commit=True)
+            self._step += 1
+        else:
+            self._run.log(row)
+
+    def _update_summary(self) -> None:
+        """Write the record's status into the summary. The summary of an offline part replaces those of the parts before it."""
+        if hasattr(self._run, "summary"):
+            self._run.summary.update({**self._skipped, **_wandb_summary.summarize_status(self._folder)})
 
     def _note_order(self, metrics: Mapping[str, Any]) -> None:
         """Store the metrics' order in W&B's summary. The history loses it, and `compare` shows the first one by default."""
@@ -134,7 +164,7 @@ class Tracker(NullTracker):
     def _log_media(self) -> None:
         if items := make_media(self._folder, time.monotonic() - self._begun):
             # A table makes W&B ask its server at once, and `finish_timeout` does not cover that wait.
-            thread = threading.Thread(target=self._safely, args=(lambda: self._run.log(items),), daemon=True)
+            thread = threading.Thread(target=self._safely, args=(lambda: self._send(items),), daemon=True)
             thread.start()
             thread.join(None if getattr(self._run, "offline", True) else FINISH_TIMEOUT)
 
@@ -156,6 +186,8 @@ class Tracker(NullTracker):
         try:
             call()
         except Exception as error:
+            if _agent.is_stop(error):
+                raise
             self._warn(f"{self._service} failed, training goes on ({type(error).__name__}: {error})")
 
     def _warn(self, text: str) -> None:
@@ -163,6 +195,13 @@ class Tracker(NullTracker):
         if kind not in self._warned:
             self._warned.add(kind)
             log.warning(text)
+
+
+class _BorrowedTracker(Tracker):
+    """Logs to a W&B run that the user has opened, and leaves it open."""
+
+    def _close(self, failed: bool) -> None:
+        pass
 
 
 def open_tracker(
@@ -189,7 +228,10 @@ def open_tracker(
 
     If W&B cannot start (no network, no login), there is one warning. An online run is then offline, as are all further runs of
     this process and its children (variable `OFFLINE`), so that a sweep waits only once; an offline run goes on without W&B. The
-    same holds for the runs after one whose last uploads have timed out. A run that the user has opened stays open.
+    same holds for the runs after one whose last uploads have timed out.
+
+    A run that the user has opened stays open. If it has the id in WANDB_RUN_ID, as it does in a function that `wandb.agent`
+    calls, it gets the metrics, and keeps its name and its `config` object. It takes one training and its continuations.
 
     >>> open_tracker("off", {}, ".").log({"round": 1})
     """
@@ -205,34 +247,14 @@ def open_tracker(
     if not (mode := choose_mode(track)):
         return NullTracker()
     try:
-        import wandb
-
+        if not swept and (run := _find_open_run()) is not None:
+            return _borrow_run(run, config, Path(folder), header or {})
         if not _start_service(mode, timeout):
             return NullTracker()
-        id, continued = _choose_run_id(config, Path(folder), mode == "online", swept)
-        run = wandb.init(
-            project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
-            entity=os.environ.get("WANDB_ENTITY") or None,
-            dir=os.environ.get("WANDB_DIR") or str(folder),
-            job_type=os.environ.get("WANDB_JOB_TYPE") or str(config.get("study") or "train"),
-            **_make_labels(config, header or {}, varied),
-            id=id,
-            resume="allow" if continued else None,
-            allow_val_change=True if continued else None,
-            config=_make_wandb_config(config, header or {}),
-            mode=mode,  # type: ignore[arg-type]
-            reinit="create_new",
-            settings=_make_settings(timeout, mode == "online"),
-        )
-        for axis in keys.AXES:
-            run.define_metric(axis)
-        for metrics in (*(f"{prefix}/*" for prefix in GROUPS), "nonfinite"):
-            run.define_metric(metrics, step_metric="round")
-        sent = run.summary.get("round") if continued else None
-        if mode == "online" or os.environ.get("WANDB_DIR"):
-            Path(folder).mkdir(parents=True, exist_ok=True)
-            Path(folder, ONLINE_ID).write_text(run.id, encoding="utf-8")
+        return _start_run(mode, config, Path(folder), timeout, swept, header or {}, varied)
     except Exception as error:
+        if _agent.is_stop(error):
+            raise
         text = _describe_failed_start(mode, error)
         log.info("%s. The run is still recorded in %s", text, folder)
         _warn_once(text)
@@ -240,8 +262,139 @@ def open_tracker(
             return NullTracker()
         os.environ[OFFLINE] = "1"
         return open_tracker(track, config, folder, timeout, swept, header=header, varied=varied)
-    log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has no URL
-    return Tracker(run, Path(folder), sent=sent, relabel=partial(_relabel_run, run, config, varied))
+
+
+def _start_run(
+    mode: str,
+    config: Mapping[str, Any],
+    folder: Path,
+    timeout: float,
+    swept: bool,
+    header: Mapping[str, Any],
+    varied: Sequence[str],
+) -> Tracker:
+    """Start a W&B run, or a further part of one."""
+    import wandb
+
+    online = mode == "online"
+    run_id, continued = _choose_run_id(config, folder, online, swept)
+    former_parts = _find_parts(run_id, config, folder) if run_id else []
+    try:
+        run = wandb.init(
+            project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
+            entity=os.environ.get("WANDB_ENTITY") or None,
+            dir=os.environ.get("WANDB_DIR") or str(folder),
+            job_type=os.environ.get("WANDB_JOB_TYPE") or str(config.get("study") or "train"),
+            **_make_labels(config, header, varied),
+            id=run_id,
+            resume="allow" if continued else None,
+            allow_val_change=True if continued else None,
+            config=_make_wandb_config(config, header),
+            mode=mode,  # type: ignore[arg-type]
+            reinit="create_new",
+            settings=_make_settings(timeout, online),
+        )
+    except Exception:
+        if run_id and _find_parts(run_id, config, folder) != former_parts:  # the service has begun a part
+            _release_id(run_id)
+        raise
+    parts = former_parts if run.id == run_id else []  # an agent's id replaces `run_id`
+    end = _wandb_parts.End(run.summary.get("round") if continued else None)
+    if not online:  # only now, as `init` has waited for the file of a part that has just ended
+        _wandb_parts.trim_killed(parts)
+        end = _wandb_parts.find_end(parts)
+    elif continued:
+        _wandb_parts.mark_as_synced(parts)
+    if online or os.environ.get("WANDB_DIR"):
+        _store_id(run.id, folder)
+    log.info("W&B: %s", run.url if online else mode)  # an offline run warns that it has no URL
+    tracker = Tracker(run, folder, sent=end.round, relabel=partial(_relabel_run, run, config, varied))
+    tracker._step = end.step
+    return _prepare_tracker(tracker, config, header)
+
+
+def _prepare_tracker(tracker: Tracker, config: Mapping[str, Any], header: Mapping[str, Any]) -> Tracker:
+    """Tell W&B the x-axis of each metric, and what the record says so far."""
+    run = tracker._run
+    _TRACKED.add(run)
+    for axis in keys.AXES:
+        run.define_metric(axis)
+    for metrics in (*(f"{prefix}/*" for prefix in GROUPS), _wandb_summary.NONFINITE):
+        run.define_metric(metrics, step_metric="round")
+    for axis, section in _wandb_summary.SECTIONS.items():
+        run.define_metric(f"{section}/*", step_metric=axis)
+    tracker._personalized = is_personalized({"config": config, **header})
+    tracker._safely(tracker._update_summary)
+    return tracker
+
+
+def _release_id(run_id: str) -> None:
+    """End a run whose start has failed. W&B's service would hold its id, and refuse an offline run with it.
+
+    The only public way is `wandb.teardown`, which would also end the user's runs and cut off a sweep agent in this process.
+    """
+    import wandb
+
+    try:
+        service = wandb.setup().assert_service()
+        _, interface = service.inform_attach(run_id)
+        interface.deliver_exit(1).wait_or(timeout=FINISH_TIMEOUT)
+        service.inform_finish(run_id)
+    except Exception as error:
+        if _agent.is_stop(error):
+            raise
+        log.info("W&B's run %s was not released (%s: %s)", run_id, type(error).__name__, error)
+
+
+def _find_open_run() -> Any:
+    """Return the user's open W&B run if WANDB_RUN_ID names it, or else None."""
+    if not (requested_id := os.environ.get("WANDB_RUN_ID")):
+        return None
+    import wandb
+
+    runs = (
+        wandb.run,
+        getattr(wandb.setup(), "most_recent_active_run", None),
+    )  # reinit="create_new" sets only the second
+    return next((run for run in runs if run is not None and run.id == requested_id), None)
+
+
+def _borrow_run(run: Any, config: Mapping[str, Any], folder: Path, header: Mapping[str, Any]) -> NullTracker:
+    """Return a tracker for a run that the user has opened."""
+    continued = _online_id(config, folder) == run.id
+    if run in _TRACKED and not continued:
+        log.warning("W&B's run %s holds the metrics of another training, so this one is only recorded on disk", run.id)
+        return NullTracker()
+    _store_id(run.id, folder)
+
+    def send_config(header: Mapping[str, Any]) -> None:
+        added = {
+            key: value
+            for key, value in _make_wandb_config(config, header).items()
+            if key == CONFIG_KEY or key not in run.config
+        }
+        if hasattr(
+            run, "_config_callback"
+        ):  # it leaves `run.config` as it is, which the user may unpack into arguments
+            run._config_callback(data=added)
+        else:
+            run.config.update(added, allow_val_change=True)
+
+    send_config(header)
+    tracker = _BorrowedTracker(run, folder, sent=run.summary.get("round") if continued else None, relabel=send_config)
+    return _prepare_tracker(tracker, config, header)
+
+
+def _report_failure(track: str, config: Mapping[str, Any], folder: Path, swept: bool, varied: Sequence[str]) -> None:
+    """Give a job that failed before it had a tracker a W&B run, with the reason from its run.json."""
+    if not choose_mode(track):
+        return
+    try:
+        _make_labels(config, {}, varied)
+        _make_wandb_config(config, {})
+    except Exception:  # the config is what has failed
+        config = {}
+    open_tracker(track, config, folder, swept=swept, varied=varied).finish(failed=True)
 
 
 def _make_labels(config: Mapping[str, Any], header: Mapping[str, Any], varied: Sequence[str]) -> dict[str, Any]:
@@ -249,10 +402,11 @@ def _make_labels(config: Mapping[str, Any], header: Mapping[str, Any], varied: S
     config = with_own_mixing(config, header)
     origin = read_origin(header) if header else None
     tags = os.environ.get("WANDB_TAGS")
+    varied = varied or _agent.list_varied(config, header.get("choices") or {})
     return {
         "group": os.environ.get("WANDB_RUN_GROUP") or make_group_name(config, origin),
         "tags": tags.split(",") if tags else names.make_tags(config),
-        "name": os.environ.get("WANDB_NAME") or names.run_name(config, varied or _agent_options()) or None,
+        "name": os.environ.get("WANDB_NAME") or names.run_name(config, varied) or None,
     }
 
 
@@ -269,7 +423,7 @@ def _relabel_run(run: Any, config: Mapping[str, Any], varied: Sequence[str], hea
 
 def choose_mode(track: str) -> str:
     """Return W&B's mode for a value of `track` and the environment variables, or "" if W&B is not used."""
-    mode = os.environ.get("WANDB_MODE") or ("online" if "WANDB_SWEEP_ID" in os.environ else track)
+    mode = os.environ.get("WANDB_MODE") or ("online" if _agent.is_job() else track)
     mode = {"dryrun": "offline", "run": "online"}.get(mode, mode)
     if track not in ("offline", "online") or mode in ("off", "disabled"):
         return ""
@@ -320,6 +474,7 @@ def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> 
     """Build W&B's config from the run's config and derived fields, with an exact copy under `CONFIG_KEY` for `compare`."""
     used = drop_unused_parts(with_own_mixing(config, header))
     fields = records.fields_of({"config": config, **header}) | names.name_used_parts(used)
+    fields["clock_kind"] = names._name_clock(used)  # `clock` holds the clock's options
     header_keys = (
         "format",
         "choices",
@@ -332,6 +487,7 @@ def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> 
         "files",
         "revisions",
         "data_traits",
+        "started",
     )
     header_fields = {key: header[key] for key in header_keys if key in header}
     # Stored as text, because W&B sorts keys and turns 1.0 into 1.
@@ -376,14 +532,26 @@ def _choose_run_id(config: Mapping[str, Any], folder: Path, online: bool, swept:
     """Return the W&B run id (None for a new one), and whether it continues a run on the server. A resumed run keeps its id."""
     requested_id = os.environ.get("WANDB_RUN_ID") or None
     previous_id = _online_id(config, folder) if online else _stored_id(folder)
+    if previous_id and not online and not _find_parts(previous_id, config, folder):
+        previous_id = None  # nothing tells where its history ends, so a new run gets the whole record
     if previous_id and (swept or requested_id in (None, previous_id)):
         return previous_id, online
-    if parts := sorted(folder.glob("wandb/offline-run-*/run-*.wandb")):  # resumed here; its record is sent again
-        return parts[-1].stem.removeprefix("run-"), False
+    if parts := sorted(folder.glob("wandb/offline-run-*/run-*.wandb")):  # resumed here
+        return parts[-1].stem.removeprefix("run-"), online
     if swept and requested_id:
         _warn_once("WANDB_RUN_ID names one run, but in a sweep every job has a run of its own. Unset it")
         return os.urandom(4).hex(), False
     return requested_id, False
+
+
+def _find_parts(run_id: str, config: Mapping[str, Any], folder: Path) -> list[Path]:
+    resumed = config.get("resume")
+    return _wandb_parts.find_parts(run_id, [folder, Path(resumed)] if isinstance(resumed, str) else [folder])
+
+
+def _store_id(run_id: str, folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / ONLINE_ID).write_text(run_id, encoding="utf-8")
 
 
 def _stored_id(folder: Path) -> str | None:
@@ -404,53 +572,6 @@ def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
         if files := sorted(source.glob("wandb/run-*/run-*.wandb")):  # of earlier releases
             return files[-1].stem.removeprefix("run-")
     return None
-
-
-def make_media(folder: Path, seconds: float) -> dict[str, Any]:
-    """Return tables and images for W&B: the per-worker metrics, the graph with its spectral properties, and the data partition.
-
-    Drawing takes time, so the two images are left out unless the run took more than 20 `seconds`.
-    """
-    items: dict[str, Any] = {}
-    if (table := workers.read(folder)) is not None:
-        items["workers"] = _make_table(table)
-    header = records.read(folder).header if seconds > 20 and (folder / records.METRICS).exists() else {}
-    if mixing := header.get("mixing"):
-        from experiments.record import graph
-
-        W = graph.read_weights(mixing)
-        summary = graph.spectral_summary(W, mixing.get("contraction"))
-        caption = ", ".join(f"{name}: {value}" for name, value in summary.items()) + " (by plain gossip)"
-        items["graph"] = _make_image(graph.draw_graph(W, "png"), caption)
-    if split := header.get("split"):
-        from experiments.data import picture
-
-        drawn = picture.image(picture.from_record(split), "png")
-        items["split"] = _make_image(drawn, "samples of each label at each worker")
-    return items
-
-
-def _make_table(table: Mapping[str, Any]) -> Any:
-    """Convert the result of `workers.read` to a W&B table. It is filled by column, which W&B type-checks eight times as fast."""
-    import wandb
-
-    step = max(1, -(-len(table["round"]) * len(table["workers"]) // 10_000))  # W&B shows at most 10,000 lines
-    rounds = table["round"][::-step]
-    ids = table["workers"]
-    columns = {"round": [round for round in rounds for _ in ids], "worker": ids * len(rounds)}
-    for key, rows in table["keys"].items():
-        columns.setdefault(key, [value for row in rows[::-step] for value in row])
-    shown = wandb.Table([])
-    for key, values in columns.items():
-        shown.add_column(key, values, optional=any(map(math.isnan, values)))  # NaN counts as missing
-    return shown
-
-
-def _make_image(png: bytes, caption: str) -> Any:
-    import wandb
-    from PIL import Image
-
-    return wandb.Image(Image.open(io.BytesIO(png)), caption=caption)
 
 
 def _find_connection_problem(url: str, seconds: float) -> str | None:
@@ -489,13 +610,3 @@ def _warn_once(text: str) -> None:
 def offline_parts(folder: str | Path) -> list[Path]:
     """Return the W&B folders of an offline run, to pass to `wandb sync`. A resumed run has several."""
     return sorted(Path(folder).glob("wandb/offline-run-*"))
-
-
-def _agent_options() -> list[str]:
-    """Return the parameters that W&B's sweep agent has chosen for this run, as `key=value` overrides."""
-    if not (path := os.environ.get("WANDB_SWEEP_PARAM_PATH")):
-        return []
-    import yaml
-
-    chosen = yaml.safe_load(Path(path).read_text(encoding="utf-8")) or {}
-    return [f"{key}={node['value']}" for key, node in chosen.items() if isinstance(node, dict) and "value" in node]

@@ -14,7 +14,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from experiments.record import lock, records, workers
+from experiments.record import _agent, lock, records, workers
 from experiments.record.files import write_atomically
 from experiments.record.identity import find_origin
 from experiments.record.notes import Note
@@ -184,6 +184,8 @@ class Writer:
             return
         if isinstance(error, KeyboardInterrupt):
             outcome = "interrupted", str(error) or "interrupted by the user"
+        elif _agent.is_stop(error):
+            outcome = "interrupted", _agent.STOPPED
         elif isinstance(error, SystemExit):  # by submitit, before Slurm starts the job again
             outcome = "interrupted", f"ended by sys.exit({error})"
         else:

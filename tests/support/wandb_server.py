@@ -1,4 +1,7 @@
-"""A stand-in for W&B's server on loopback, with as much of its protocol as the client needs to write and read runs."""
+"""A stand-in for W&B's server on loopback, with as much of its protocol as the client needs to write and read runs.
+
+It also hands the jobs of one sweep to an agent.
+"""
 
 import gzip
 import http.server
@@ -8,8 +11,11 @@ import re
 import threading
 from dataclasses import dataclass, field
 
+import yaml
+
 ENTITY = "us"
 PROJECT = "gossip-sgd"
+SWEEP = f"{ENTITY}/{PROJECT}/abc"
 
 
 @dataclass
@@ -69,6 +75,10 @@ class Server(http.server.ThreadingHTTPServer):
         self.deleted: set[str] = set()  # runs that are still listed, but gone when they are requested
         self.failing: str | None = None
         self.failure = 503
+        self.sweep: dict = {}  # the sweep file
+        self.jobs: list[dict] = []  # the parameters of the jobs, which get the ids job0, job1, …
+        self.stop: set[str] = set()  # the jobs to stop once they have logged a trained model, as Hyperband does
+        self.started = 0
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
@@ -88,7 +98,32 @@ class Server(http.server.ThreadingHTTPServer):
             run.state = "failed" if sent.get("exitcode") else "finished"
         return {"exitcode": None, "limits": {}}
 
+    def command_agent(self, running: list[str]) -> list[dict]:
+        """Answer the heartbeat of an agent, which has the jobs `running`."""
+        if running:
+            run = self.runs.get(running[0])
+            return (
+                [{"type": "stop", "run_id": running[0]}]
+                if running[0] in self.stop and run and len(run.history) > 1
+                else []
+            )
+        if self.started == len(self.jobs):
+            return []
+        name = f"job{self.started}"
+        arguments = {key: {"value": value} for key, value in self.jobs[self.started].items()}
+        self.started += 1
+        return [{"type": "run", "run_id": name, "program": self.sweep.get("program"), "args": arguments}]
+
     def answer(self, query: str, variables: dict) -> dict:
+        if "upsertSweep" in query:
+            self.sweep = yaml.safe_load(variables["config"])
+            project = {"id": "1", "name": PROJECT, "entity": {"id": "1", "name": ENTITY}}
+            return {"upsertSweep": {"sweep": {"name": "abc", "project": project}, "configValidationWarnings": []}}
+        if "createAgent" in query:
+            return {"createAgent": {"agent": {"id": "1"}}}
+        if "agentHeartbeat" in query:
+            commands = self.command_agent(list(json.loads(variables["runState"])))
+            return {"agentHeartbeat": {"agent": {"id": "1"}, "commands": json.dumps(commands)}}
         if "upsertBucket" in query:
             name = variables.get("name") or variables["id"]
             run = self.runs.setdefault(name, StoredRun({"name": name}))
@@ -109,6 +144,7 @@ class Server(http.server.ThreadingHTTPServer):
         project = {"id": "1", "name": PROJECT, "internalId": "1", "readOnly": False, "runCount": len(edges)}
         project |= {"runs": {"edges": edges, "pageInfo": {"endCursor": None, "hasNextPage": False}}}
         project |= dict.fromkeys(("run", "bucket"), run and run.node(self.url)) | {"artifact": None}
+        project["sweep"] = {"id": "1", "name": "abc", "config": json.dumps(self.sweep), "runs": {"edges": []}}
         viewer = {"id": "1", "entity": ENTITY, "username": ENTITY, "flags": "{}", "teams": {"edges": []}}
         return {"viewer": viewer, "serverInfo": {"features": []}, "project": project, "model": project}
 

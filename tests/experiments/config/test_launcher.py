@@ -188,9 +188,9 @@ def test_a_job_that_is_repeated_after_a_kill_has_a_complete_wandb_run(command, c
     command(*SMALL, "track=offline", "algorithm=killed.py:Killed", "seed=0,1", "hydra/launcher=pool")
     assert "It will run again" in capsys.readouterr().err
     for run in sweep.read_jobs(Path("s")):
-        last = sorted(run.folder.glob("wandb/offline-run-*/*.wandb"))[-1]
-        _, rows, _, has_ended = parsed(last.read_bytes())
-        assert has_ended
+        parts = [parsed(file.read_bytes()) for file in sorted(run.folder.glob("wandb/offline-run-*/*.wandb"))]
+        rows = [row for _, rows, _, _ in parts for row in rows]
+        assert parts[-1][-1]  # it has ended
         assert [row["round"] for row in rows if "round" in row] == [row["round"] for row in run.rows]
 
 
