@@ -17,7 +17,10 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 # Reviewed names, each with the reason for which it is public. Empty both after a release.
 MODULES = {}
-MEMBERS = {}  # "Class.member", by the class that defines it
+MEMBERS = {  # "Class.member", by the class that defines it
+    "GossipOptimizer.epochs": "the training loop of the manual",
+    "LiveOptimizer.epochs": "the training loop of the manual",
+}
 
 
 def is_private(module):
