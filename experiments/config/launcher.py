@@ -173,7 +173,11 @@ class PoolLauncher(BasicLauncher):
         """Call the `on_job_end` callbacks. If the job's process has died, record the job as failed first."""
         config = pickle.loads(job.config)
         if isinstance(result, pool.Death):
-            status = {"status": "failed", "reason": f"its process has died. {result}", "overrides": job.overrides}
+            status: dict[str, Any] = {
+                "status": "failed",
+                "reason": f"its process has died. {result}",
+                "overrides": job.overrides,
+            }
             with contextlib.suppress(OSError, ValueError):  # it may have died before it wrote a record
                 status["notes"] = [note._asdict() for note in records.read(job.folder).notes]
             with contextlib.suppress(OSError):  # the summary then counts the job as unfinished

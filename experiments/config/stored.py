@@ -89,7 +89,7 @@ def _confirm_model(model: Any, overrides: list[Any]) -> dict[str, Any]:
         return {}
     for override in overrides:
         name = override.value() if override.key_or_group in ("task.model", own_files.MODEL) else None
-        node = own_files._make_model_node(name) if own_files.is_own_model(name) else None
+        node = own_files._make_model_node(str(name)) if own_files.is_own_model(name) else None
         if node is not None and class_of(node) == class_of(model) and node["_target_"] == model.get("_target_"):
             overrides.remove(override)
             code = {key: value for key, value in node.items() if key.startswith("_")}

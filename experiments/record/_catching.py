@@ -7,18 +7,20 @@ printed too.
 
 Listeners nest. The innermost one of a thread gets its warnings, and begins with those that the enclosing one has caught. A
 thread without a listener, such as that of a connection, reports to the latest one. A process that the job forks, such as a
-DataLoader's, has no listener.
+DataLoader's, writes its warnings into a temporary file, which the listener reads when it ends.
 """
 
 import contextlib
+import json
 import logging
 import os
 import sys
+import tempfile
 import threading
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from experiments.record.notes import CAUGHT, REPORTED, Note, NoteLog
 from experiments.record.warning_lines import WarningHandler, print_warning
@@ -62,9 +64,14 @@ class Listener:
         self._receive = receive
         self._summaries: set[str] = set()
         self._counts: Counter[str] = Counter()
+        self._from_forks: BinaryIO | None = None
+        with contextlib.suppress(OSError):  # forks then print their warnings themselves
+            self._from_forks = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115
 
     def take(self, warning: Caught) -> bool:
         """Pass a warning on, and return whether it was new and within `MOST_PER_PLACE`."""
+        if os.getpid() != self.pid:
+            return self._leave_for_parent(warning)
         with _lock:
             if warning.summary in self._summaries:
                 return False
@@ -81,6 +88,28 @@ class Listener:
         if count > MOST_PER_PLACE and self.prints:
             print_warning(warning.text)
         return count <= MOST_PER_PLACE
+
+    def relay_from_forks(self) -> None:
+        """Relay the warnings that forked processes have left, and close their file."""
+        if self._from_forks is None or os.getpid() != self.pid:
+            return
+        with self._from_forks as file, contextlib.suppress(OSError, ValueError):  # a killed fork may leave half a line
+            file.seek(0)
+            for line in file.read().splitlines():
+                relay(Caught(*json.loads(line)))
+
+    def _leave_for_parent(self, warning: Caught) -> bool:
+        """Write a fork's warning into the file, and return whether that has failed. A fork must not take `_lock`."""
+        if self._from_forks is None:
+            return True
+        if warning.summary not in self._summaries and self._counts[warning.place] <= MOST_PER_PLACE:
+            self._summaries.add(warning.summary)
+            self._counts[warning.place] += 1
+            try:
+                self._from_forks.write(f"{json.dumps(warning)}\n".encode())
+            except OSError:
+                return True
+        return False
 
 
 _lock = threading.RLock()
@@ -105,7 +134,10 @@ def listen(receive: Callable[[Caught], object] = lambda warning: None, prints: b
         else:
             for warning in list(enclosing.caught):
                 listener.take(warning)
-        yield listener
+        try:
+            yield listener
+        finally:
+            listener.relay_from_forks()
     finally:
         with _lock:
             _listeners.remove(listener)
@@ -132,15 +164,15 @@ def keep_warnings(notes: NoteLog, prints: bool = True, earlier: Iterable[Caught]
         with contextlib.suppress(OSError):  # a full disk must not fail the code that warns
             notes.keep(warning.to_note())
 
-    with listen(keep, prints) as listener:
-        for warning in list(earlier):
-            _write_to_log_files(warning)
-            listener.take(warning)
-        try:
+    try:
+        with listen(keep, prints) as listener:
+            for warning in list(earlier):
+                _write_to_log_files(warning)
+                listener.take(warning)
             yield
-        finally:
-            with contextlib.suppress(OSError):  # must not hide the job's error
-                notes._flush()
+    finally:
+        with contextlib.suppress(OSError):  # must not hide the job's error
+            notes._flush()
 
 
 def relay(warning: Caught) -> None:
@@ -169,7 +201,7 @@ def print_unless_logging_does(logger: logging.Logger, text: str) -> None:
 
 
 def _find_listener(own_thread: bool = False) -> Listener | None:
-    listeners = [listener for listener in list(_listeners) if listener.pid == os.getpid()]
+    listeners = [listener for listener in list(_listeners) if not own_thread or listener.pid == os.getpid()]
     own = [listener for listener in listeners if listener.thread == threading.get_ident()]
     candidates = own if own or own_thread else listeners
     return candidates[-1] if candidates else None

@@ -222,6 +222,23 @@ def test_a_warning_in_every_step_does_not_flood_the_record(capsys, caplog):
     assert "step 99" in caplog.text
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="a DataLoader forks only on Linux")
+def test_warnings_of_forked_processes_are_printed_once_and_kept(capfd):
+    with keep_warnings(notes := NoteLog(print)):
+        for _ in range(2):
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # this process has threads
+                pid = os.fork()
+            if not pid:
+                try:
+                    warnings.warn("raised in a fork", stacklevel=1)
+                    logging.getLogger("gossip.test").warning("logged in a fork")
+                finally:
+                    os._exit(0)
+            os.waitpid(pid, 0)
+    assert [note.text for note in notes.notes] == ["raised in a fork", "logged in a fork"]
+    assert capfd.readouterr().err.count("in a fork") == 2
+
+
 def test_runs_in_two_threads_keep_their_own_warnings():
     together = threading.Barrier(2, timeout=60)
     logs = {name: NoteLog(print) for name in "ab"}
