@@ -8,8 +8,8 @@ from importlib import import_module
 from pkgutil import iter_modules
 
 from experiments.studies import published
-from experiments.studies.published import beer
-from experiments.studies.published.claim import Outcome, checked
+from experiments.studies.published import beer, choco
+from experiments.studies.published.claim import Claim, Outcome, checked
 
 NAMES = [module.name for module in iter_modules(published.__path__) if module.name != "claim"]
 PAGE = """# Published results, recomputed
@@ -71,6 +71,16 @@ def line(row: Iterable[str]) -> str:
     return "  ".join(f"{cell:<{w}}" if k < 4 else f"{cell:>{w}}" for k, (cell, w) in enumerate(zip(row, widths)))
 
 
+def _list_a9a_claims(is_named: bool) -> tuple[list[Claim], str | None]:
+    """Return the claims of the group choco that need a9a, or else why there are none. Only a named group downloads it."""
+    if not is_named and not beer.A9A.find():
+        return [], "a9a is not on this machine. gossip-sgd studies choco downloads it."
+    try:
+        return choco._list_a9a_claims(), None
+    except (FileNotFoundError, ValueError) as error:
+        return [], str(error)
+
+
 def main(arguments: list[str]) -> int:
     """Recompute the named groups of results, or all that need no download.
 
@@ -94,6 +104,10 @@ def main(arguments: list[str]) -> int:
     for name in options.names or NAMES:
         if name != "beer":
             claims += import_module(f"{published.__name__}.{name}").CLAIMS
+    a9a_problem = None
+    if "choco" in (options.names or NAMES) and not options.fast:
+        a9a_claims, a9a_problem = _list_a9a_claims("choco" in options.names)
+        claims += a9a_claims
     experiments, missing = beer.fetch_data() if "beer" in options.names and not options.fast else ([], [])
     for error in missing:
         print(f"error: {error}", file=sys.stderr, flush=True)
@@ -110,9 +124,11 @@ def main(arguments: list[str]) -> int:
     print("Expected values from:", ", ".join(f"{origin} {count}" for origin, count in origins.most_common()))
     if missing:
         print(f"{len(missing)} of the {len(beer.EXPERIMENTS)} experiments of beer did not run for lack of data.")
+    if a9a_problem:
+        print(f"The rows of choco on a9a did not run: {a9a_problem}")
     if agreeing < len(done):
         return 1
-    return 2 if missing else 0
+    return 2 if missing or (a9a_problem and options.names) else 0
 
 
 if __name__ == "__main__":

@@ -1,7 +1,9 @@
 """The two tasks of the BEER paper (Zhao et al. 2022, arXiv 2201.13320), as its authors' notebook in liboyue/beer defines them."""
 
+import logging
 import math
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,6 +14,8 @@ from experiments.data.download import Source
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import fashion, libsvm
 
+log = logging.getLogger(__name__)
+
 A9A = Source(
     "a9a",
     ("https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/",),
@@ -21,6 +25,7 @@ A9A = Source(
 )
 A9A_SAMPLES = 32_560  # of 32,561: a multiple of the paper's ten workers
 PENALTY = 0.05
+_A9A_ROWS = (32_561, 16_281)  # of the training and the test file
 
 
 class PenalizedLogistic(nn.Module):
@@ -52,12 +57,25 @@ def beer_a9a(path: str | None = None, **run: Any) -> Supervised:
     appended to the features. They are divided by ‖X‖₂ / (2 √N), with the spectral norm of the training matrix X (N, 124), which
     makes the logistic loss 1-smooth.
     """
-    x, y, test_x, test_y = libsvm.read(*map(str, A9A.get(path)))
+    paths = A9A.get(path)
+    x, y, test_x, test_y = libsvm.read(*map(str, paths))
+    if problem := _describe_wrong_size(paths[0].parent, len(y), len(test_y)):
+        log.warning(problem)
     x, test_x = (np.c_[part.toarray(), np.ones(part.shape[0])] for part in (x[:A9A_SAMPLES], test_x))
     divisor = math.sqrt(np.linalg.eigvalsh(x.T @ x)[-1] / (4 * len(x)))
     train = {"features": x / divisor, "labels": (y[:A9A_SAMPLES] > 0).astype(np.int64)}
     test = {"features": test_x / divisor, "labels": (test_y > 0).astype(np.int64)}
     return Supervised(partial(PenalizedLogistic, x.shape[1]), train, test, **run)
+
+
+def _describe_wrong_size(folder: Path, train_rows: int, test_rows: int) -> str | None:
+    """Return a warning if these are not a9a's numbers of rows. Files that a user has put in place have passed no checksum."""
+    if (train_rows, test_rows) == _A9A_ROWS:
+        return None
+    return (
+        f"a9a has {_A9A_ROWS[0]:,} training and {_A9A_ROWS[1]:,} test rows, but the files in {folder} have {train_rows:,} and "
+        f"{test_rows:,}. If a download was interrupted, delete them and fetch them again."
+    )
 
 
 def beer_mnist(path: str | None = None, **run: Any) -> Supervised:

@@ -100,6 +100,15 @@ def test_a9a_is_downloaded_and_has_the_papers_scaling_and_penalty(server):
     assert task.evaluate(w[None])["accuracy"].item() == 1
 
 
+def test_a9a_that_was_cut_short_gives_a_warning(tmp_path, caplog):
+    for rows, is_cut in ((32_561, False), (4_000, True)):
+        (tmp_path / "a9a").write_text("+1 1:1\n" * (rows - 2000) + "-1 2:1\n" * 2000)
+        (tmp_path / "a9a.t").write_text("+1 1:1\n" * 16_281)
+        task_of(make_config(["study=beer_a9a", "n=2", f"task.path={tmp_path}"]))
+        assert ("have 4,000 and 16,281" in caplog.text) == is_cut
+        assert ("a9a has" in caplog.text) == is_cut
+
+
 def test_beer_mnist_has_unscaled_pixels_and_normal_initial_weights(server):
     server.offer(fashion.MNIST, datasets.mnist())
     task = task_of(make_config(["study=beer_mnist", "n=2", "batch=4"]))

@@ -6,8 +6,10 @@ from functools import partial
 import pytest
 
 from experiments.studies import __main__ as command
-from experiments.studies.published import designed_graphs, heterogeneity, robustness, spectra
+from experiments.studies.published import choco, designed_graphs, heterogeneity, robustness, spectra
 from experiments.studies.published.claim import Claim, checked
+from tests.support.guides import page
+from tests.support.outside import require
 
 
 def test_disagreeing_result_is_reported_with_exit_code_1(capsys, monkeypatch):
@@ -55,3 +57,43 @@ def test_origin_column_separates_project_reference_values_from_published_ones(ca
     assert command.main(["robustness", "--markdown"]) == 0
     assert "| own specification |" in capsys.readouterr().out
     assert {claim.origin for claim in designed_graphs.CLAIMS} == {"paper", "authors' code"}
+
+
+@pytest.mark.parametrize(
+    ("rows", "arguments", "code", "reason"),
+    [
+        (0, ["choco"], 2, "cannot be downloaded"),
+        (0, [], 0, "gossip-sgd studies choco downloads it"),
+        (5, ["choco"], 2, "have 10 and 10"),
+        (0, ["choco", "--fast"], 0, ""),
+    ],
+)
+def test_gaps_of_the_choco_paper_agree_even_without_a_whole_a9a(
+    tmp_path, monkeypatch, capsys, rows, arguments, code, reason
+):
+    for name, value in {"GOSSIP_DATA": tmp_path, "XDG_CACHE_HOME": tmp_path, "GOSSIP_OFFLINE": 1}.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.setattr(command, "NAMES", ["choco"])
+    if rows:
+        (tmp_path / "a9a").mkdir()
+        for name in ("a9a", "a9a.t"):
+            (tmp_path / "a9a" / name).write_text("+1 1:1\n-1 2:1\n" * rows)
+    assert command.main(arguments) == code
+    said = capsys.readouterr().out
+    assert "9 of 9 results agree" in said
+    assert "Expected values from: paper 9\n" in said
+    assert reason in said
+    assert ("did not run" in said) == bool(reason)
+
+
+@pytest.mark.data
+@pytest.mark.parametrize("row", [1, *(pytest.param(row, marks=pytest.mark.slow) for row in (0, 2, 3))])
+def test_losses_on_a9a_are_those_of_the_choco_authors_code_and_of_the_manual(row):
+    require("beer_a9a")
+    [outcome] = checked([choco._list_a9a_claims()[row]])
+    assert outcome.claim.origin == "authors' code"
+    assert outcome.agrees, outcome.found
+    lines = page("results/published.md").partition("| tolerance |")[2].splitlines()
+    theirs, ours, tolerance = map(float, lines[2 + row].split("|")[2:5])
+    assert outcome.claim.within * outcome.claim.published == pytest.approx(tolerance)
+    assert (theirs, ours) == pytest.approx((outcome.claim.published, outcome.found), abs=tolerance / 10)
