@@ -3,24 +3,28 @@
 gossip-sgd consensus algorithm=dpsgd,adpsgd,choco compressor=topk compressor.ratio=0.1 topology=ring,star
 """
 
-import math
+import contextlib
 import re
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from itertools import cycle
+from itertools import islice
 from pathlib import Path
+from typing import cast
 
-import numpy as np
+import torch
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException, InstantiationException
 from hydra.utils import instantiate
+from torch import Tensor
 from tqdm import tqdm
 
-import gossip
-from experiments.comparison.styles import assign_markers
+from experiments._consensus_report import format_table, save_figure
+from experiments._consensus_rows import analyse
 from experiments.config import unused
-from experiments.config.command_line import normalize_option
+from experiments.config.command_line import format_error, normalize_option
 from experiments.config.extending import overrides_of_jobs
 from experiments.config.options import (
+    _open_loader,
     compose_cached,
     make_config,
     parse_count,
@@ -29,18 +33,16 @@ from experiments.config.options import (
     split_options,
 )
 from experiments.config.schema import CONF, remove_foreign_options
+from experiments.data.protocols import Task, layout_of
 from experiments.jobs.rate import make_method
 from experiments.record.description import list_facts
 from experiments.record.effective import GRAPH, drop_unused_parts
 from experiments.record.files import printable
 from experiments.run_config import RunConfig
-from experiments.runners.building import build
+from experiments.runners.building import build, task_of
 from experiments.runners.setup import Setup
 from gossip.faults import Drop
-from gossip.rates.measured import count_affordable_rounds, measure_bytes, trace_distances
-from gossip.rates.predict import find_rate
 from gossip.run.used_mixing import describe_unused_mixing
-from graphs.analysis.pictures import CYCLE
 
 __all__ = ["main"]
 
@@ -51,10 +53,12 @@ USAGE = """gossip-sgd consensus [eps=1e-3] [rounds=N] [out=consensus.png] [optio
     gossip-sgd consensus algorithm=sgp weights=push topology=star faults=none,drop
 
 The command shows how many rounds and bytes a method needs until the workers agree, if they start from random models and compute
-no gradients. Lists such as a,b give a row for each combination. The task only sets the size of the model.
+no gradients. Lists such as a,b or glob(*) give a row for each combination. The task only sets the size of the model.
 
-The effective gap is exact where gossip.consensus_rate can compute it, and is otherwise measured. The predicted rounds follow from
-it. The measured rounds come from a simulation with another seed. They are usually fewer, because the first rounds remove more.
+Where gossip.consensus_rate can compute the effective gap exactly, the predicted rounds follow from it. A simulation usually needs
+fewer, because its first rounds remove more. For any other method, the predicted rounds and the megabytes are read from a
+simulation with the task's model. The measured rounds come from a simulation with another seed. A note says if a shorter model had
+to stand in, or if the disagreement has no single rate.
 
 eps=1e-3            The workers agree once their distance from the average has fallen to this fraction.
 rounds=N            The most rounds of a simulation. The default falls from 25,600 with the number and the size of the models.
@@ -65,20 +69,8 @@ OWN = {"eps": "1e-3", "rounds": "", "out": "consensus.png"}
 _GRAPH_KEYS = {*GRAPH, "n"}
 _METHOD_KEYS = {"recipe", "algorithm", "compressor", "per_layer", "clock", "cost", "faults", "local_steps", "overlap"}
 _OTHER_KEYS = {"study", "task", "dtype", "seed", "force", "hydra"}
-_METERED_ROUNDS = 32
-
-
-@dataclass(frozen=True)
-class _Row:
-    """One method on one graph. `disagreement` is ‖x − x̄‖ after 0, 1, … simulated rounds, relative to the start."""
-
-    graph: str
-    method: str
-    rate: gossip.ConsensusRate
-    predicted_rounds: float
-    measured_rounds: int | None
-    disagreement: np.ndarray
-    bytes_per_round: float
+_MAX_ROWS = 10_000
+_WHOLE = {"_target_": "experiments.data.partition.iid", "_partial_": True}
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -92,38 +84,58 @@ def _run(arguments: Sequence[str]) -> None:
     if not 1e-10 <= eps < 1:
         raise ValueError(f"eps must be at least 1e-10 and below 1, got {eps:g}")
     rounds = parse_count("rounds", options["rounds"], "2000", least=4) if options["rounds"] else None
-    # Overrides that cannot be parsed give no jobs. Composing them as one job reports why.
-    jobs = overrides_of_jobs([normalize_option(word, CONF) for word in overrides]) or [tuple(overrides)]
-    configs = [_make_config(job) for job in _remove_foreign_options(jobs)]
-    notes = list(_describe_training_options(overrides, configs[0]))
+    jobs = _list_jobs(overrides)
+    shared = set(jobs[0]).intersection(*jobs)
+    notes = []
     rows = []
     done = []
-    for job, config in zip(tqdm(jobs, unit="method", leave=False, disable=None), configs):
-        varied = [override for override in job if any(override not in other for other in jobs)]
-        used = drop_unused_parts(config)
+    errors = []
+    for job, own_options in zip(tqdm(jobs, unit="method", leave=False, disable=None), _remove_foreign_options(jobs)):
+        varied = [override for override in job if override not in shared]
         try:
-            setup = build(config)
+            config = _make_config(own_options)
+            notes += _describe_training_options(overrides, config)
+            setup = _build(config)
             notes += _describe_unused_settings(config, setup, job)
-            if used not in done:
+            if (used := drop_unused_parts(config)) not in done:
                 done.append(used)
-                rows.append(_analyse(config, setup, varied, eps, rounds))
-        except ValueError as error:
-            if len(jobs) == 1:
-                raise
-            notes.append(f"{' '.join(varied)} is left out: {error}")
+                method = make_method(config, setup)
+                labels = _make_labels(config, setup, varied)
+                rows.append(analyse(*labels, method, setup.task.initial(), config["seed"], eps, rounds))
+        except (ValueError, InstantiationException) as error:
+            errors.append(format_error(error))
+            notes.append(f"{' '.join(varied)} is left out: {errors[-1]}")
     if not rows:
-        raise ValueError(" ".join(notes))
+        raise ValueError(errors[0] if len(set(errors)) == 1 else " ".join(notes))
     graphs = list(dict.fromkeys(row.graph for row in rows))
     rows.sort(key=lambda row: graphs.index(row.graph))
-    print(_format_table(rows))
+    print(format_table(rows))
     print(
         f"\nRounds, and megabytes that a worker sends in the predicted rounds, until the disagreement falls to {eps:g}."
     )
-    for note in dict.fromkeys(filter(None, [*notes, *_describe_limits(rows)])):
+    notes += [f"{row.method} on {row.graph}: {note}" for row in rows for note in row.notes]
+    for note in dict.fromkeys(filter(None, notes)):
         print(f"note: {printable(note, 1000)}")
     if options["out"] != "null":
-        _save_figure(rows, eps, Path(options["out"]))
+        save_figure(rows, eps, Path(options["out"]))
         print(f"figure: {printable(options['out'])}")
+
+
+def _list_jobs(overrides: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return the overrides of each row. Raise `ValueError` before listing them if they are too many."""
+    words = [normalize_option(word, CONF) for word in overrides]
+    with _open_loader() as loader:
+        count = 1
+        with contextlib.suppress(HydraException):
+            for override in OverridesParser.create(loader).parse_overrides(words):
+                if override.is_sweep_override():
+                    count *= len(list(islice(override.sweep_string_iterator(), _MAX_ROWS + 1)))
+                if not count:
+                    raise ValueError(f"{override.input_line} matches nothing.")
+        if count > _MAX_ROWS:
+            raise ValueError(f"The lists give more than {_MAX_ROWS:,} rows, which is the limit. Shorten them.")
+        # Overrides that cannot be parsed give no jobs. Composing them as one job reports why.
+        return overrides_of_jobs(words, loader) or [tuple(overrides)]
 
 
 def _get_group(override: str) -> str:
@@ -148,6 +160,38 @@ def _make_config(job: Sequence[str]) -> RunConfig:
     return config
 
 
+class _ModelOnly:
+    """The model of a task, for `n` workers that have no data."""
+
+    def __init__(self, task: Task, n: int) -> None:
+        self.n = n
+        self.initial = task.initial
+        if layout := layout_of(task):
+            self.layout = layout
+
+    def gradient(self, x: Tensor, workers: Tensor, step: int) -> tuple[Tensor, Tensor]:
+        return torch.zeros_like(x), x.new_zeros(len(x))
+
+
+def _build(config: RunConfig) -> Setup:
+    """Build a job's components. If its data cannot be split among so many workers, take the model from a task of one worker."""
+    try:
+        return build(config)
+    except (ValueError, InstantiationException):
+        if "partition" not in config["task"] or _has_task(config):
+            raise
+    alone = cast("RunConfig", config | {"n": 1, "task": config["task"] | {"n": 1, "partition": _WHOLE}})
+    return build(config, {"task": _ModelOnly(task_of(alone), config["n"])})
+
+
+def _has_task(config: RunConfig) -> bool:
+    try:
+        task_of(config)
+    except (ValueError, InstantiationException):
+        return False
+    return True
+
+
 def _describe_training_options(overrides: Sequence[str], config: RunConfig) -> Iterator[str]:
     training_keys = config.keys() - _GRAPH_KEYS - _METHOD_KEYS - _OTHER_KEYS
     if ignored := [override for override in overrides if _get_group(override) in training_keys]:
@@ -166,28 +210,6 @@ def _describe_unused_settings(config: RunConfig, setup: Setup, job: Sequence[str
         yield f"n= has no effect on a graph that always has {config['n']} workers"
 
 
-def _analyse(config: RunConfig, setup: Setup, varied: Sequence[str], eps: float, rounds: int | None) -> _Row:
-    model = setup.task.initial()
-    method = replace(make_method(config, setup), d=len(model))
-    seed = config["seed"]
-    rate = find_rate(method, seed + 1, rounds)
-    try:
-        limit = rounds or count_affordable_rounds(method)
-    except ValueError:  # the exact rate of a large graph is still worth its row
-        limit = _METERED_ROUNDS
-    predicted = rate.rounds(eps)
-    if math.isinf(predicted) and not rounds:
-        limit = min(limit, 1000)
-    disagreement = np.sqrt(trace_distances(method, seed, limit, until=eps**2))
-    measured = len(disagreement) - 1 if disagreement[-1] <= eps else None
-    if rate.factor == 0:  # an exact average, but not necessarily in one round
-        predicted = measured or method.schedule.exact_after or predicted
-    period = math.lcm(method.schedule.period or method.schedule.sweep, setup.algorithm.traffic_period or 1)
-    metered = period * math.ceil(min(_METERED_ROUNDS, len(disagreement) - 1) / period)
-    sent = measure_bytes(method, model.dtype, metered, seed) if rate.factor <= 1 else math.nan
-    return _Row(*_make_labels(config, setup, varied), rate, predicted, measured, disagreement, sent)
-
-
 def _make_labels(config: RunConfig, setup: Setup, varied: Sequence[str]) -> tuple[str, str]:
     """Name the graph and the method, with the varied options that their names do not show."""
     method, graph, *_ = list_facts(config, setup.algorithm.get_gamma())
@@ -198,71 +220,6 @@ def _make_labels(config: RunConfig, setup: Setup, varied: Sequence[str]) -> tupl
         if override.lstrip("+").partition("=")[0] not in shown and not is_unused:
             (graph if group in _GRAPH_KEYS else method).append(override)
     return printable(", ".join(graph)), printable(", ".join(method))
-
-
-def _describe_limits(rows: Sequence[_Row]) -> Iterator[str]:
-    for row in rows:
-        name = f"{row.method} on {row.graph}"
-        if row.rate.factor > 1:
-            yield f"{name}: the models drift apart"
-        elif row.rate.floor:
-            yield f"{name}: the disagreement levels off at {row.rate.floor:.2g}"
-        elif not row.rate.settled:
-            yield f"{name}: the measured gap had not settled, and is probably too large. Increase rounds="
-
-
-def _format_table(rows: Sequence[_Row]) -> str:
-    lines = [["graph", "method", "effective gap", "", "predicted rounds", "measured rounds", "megabytes"]]
-    for row in rows:
-        agrees = math.isfinite(row.predicted_rounds)
-        lines.append(
-            [
-                row.graph,
-                row.method,
-                f"{row.rate.gap:.3g}",
-                "exact" if row.rate.exact else "measured",
-                str(row.predicted_rounds) if agrees else "never",
-                str(row.measured_rounds or f"> {len(row.disagreement) - 1}"),
-                f"{row.predicted_rounds * row.bytes_per_round / 1e6:.4g}" if agrees else "-",
-            ]
-        )
-    widths = [max(map(len, column)) for column in zip(*lines)]
-    return "\n".join(
-        "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(line, "<<><>>>", widths)) for line in lines
-    )
-
-
-def _save_figure(rows: Sequence[_Row], eps: float, path: Path) -> None:
-    """Plot the disagreement against rounds and against megabytes, with a row of panels for each graph."""
-    from matplotlib.figure import Figure
-
-    graphs = list(dict.fromkeys(row.graph for row in rows))
-    methods = list(dict.fromkeys(row.method for row in rows))
-    colours = dict(zip(methods, cycle(CYCLE)))
-    markers = assign_markers(methods)
-    figure = Figure(figsize=(9, 2.9 * len(graphs) + 0.4 + 0.12 * len(methods)), layout="constrained")
-    panels = dict(zip(graphs, figure.subplots(len(graphs), 2, squeeze=False, sharey=True)))
-    handles = {}
-    for row in rows:
-        last = len(row.disagreement) - 1
-        dots = np.unique(np.linspace(0, last, 15).round().astype(int))
-        ends = np.array([0, row.predicted_rounds if math.isfinite(row.predicted_rounds) else last])
-        costs = {"round": 1.0, "megabytes per worker": row.bytes_per_round / 1e6}
-        colour = colours[row.method]
-        for panel, (axis, cost) in zip(panels[row.graph], costs.items()):
-            panel.semilogy(
-                cost * ends, np.clip(min(row.rate.factor, 2.0) ** ends, eps / 10, 1e100), color=colour, linewidth=1.2
-            )
-            heights = np.maximum(row.disagreement[dots], eps / 2)
-            [handles[row.method]] = panel.plot(cost * dots, heights, markers[row.method], color=colour, markersize=4)
-            panel.set(xlabel=axis, ylim=(eps / 3, 3))
-            panel.set_title(row.graph, parse_math=False)
-        panels[row.graph][0].set_ylabel(r"relative disagreement $\|x - \bar x\|$")
-    labels = [label.replace("$", r"\$") for label in handles]
-    title = "lines: predicted from the effective gap; markers: measured"
-    figure.legend(handles.values(), labels, title=title, loc="outside lower center", ncols=2, frameon=False)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(path, dpi=150)
 
 
 if __name__ == "__main__":

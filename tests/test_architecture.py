@@ -176,6 +176,7 @@ LAYERS = (
     "runners",
     "config",
     "jobs",
+    *("_consensus_rows", "_consensus_report"),
     *("compare", "result", "train", "notebook", "calibrate", "consensus", "doctor", "export", "watch"),
     *("tuning", "tune", "planning", "plan", "studies", "examples", "console", "entry"),
 )

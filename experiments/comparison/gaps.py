@@ -72,6 +72,8 @@ def add_to_configs(runs: list[Run], key: str = KEY) -> tuple[list[Run], list[str
     with_gap = [run for run in runs if run.fields[key] is not None]
     if key == KEY:
         notes += _describe_other_rates(with_gap)
+    else:
+        notes += _describe_doubtful_gaps(with_gap)
     if faulty := [_name_run(run) for run in with_gap if _changes_graph(run.config.get("faults"))]:
         notes.append(f"{key} is that of the intact graph, which a death or a cut has changed for {_join(faulty)}")
     return kept, notes
@@ -99,12 +101,28 @@ def _describe_other_rates(runs: list[Run]) -> Iterator[str]:
         if effective is None:
             if not _is_plain_gossip(run.config):
                 unknown.append(_name_run(run))
+        elif not _has_single_rate(run):
+            different.append(f"{_name_run(run)} has no single rate")
         elif max(spectral, effective) > _NOTABLE_RATIO * min(spectral, effective) + 1e-12:
             different.append(f"{_name_run(run)} has {effective:.2g}, not {spectral:.2g}")
     if different:
         yield f"{KEY} describes the graph, and some methods have another gap on it: {_join(different)}. See x={EFFECTIVE}"
     if unknown:
         yield f"{KEY} describes the graph. The {EFFECTIVE} may be far from it for {_join(unknown)}. {_REMEDY}"
+
+
+def _describe_doubtful_gaps(runs: list[Run]) -> Iterator[str]:
+    if bent := [_name_run(run) for run in runs if not _has_single_rate(run)]:
+        yield (
+            f"the disagreement has no single rate for {_join(bent)}. Its {EFFECTIVE} describes only the late decay, and "
+            "gossip-sgd consensus shows the whole curve"
+        )
+    if shortened := [_name_run(run) for run in runs if run.header[EFFECTIVE].get("stand_in")]:
+        yield f"{EFFECTIVE} was measured on a shorter model, and may differ at the true size, for {_join(shortened)}"
+
+
+def _has_single_rate(run: Run) -> bool:
+    return run.header[EFFECTIVE].get("single_rate") is not False
 
 
 def _is_plain_gossip(config: Mapping[str, Any]) -> bool:

@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from hydra import compose, initialize_config_dir
+from hydra.core.config_loader import ConfigLoader
+from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig
@@ -48,12 +50,19 @@ def compose_config(options: Sequence[str], hydra: bool = False) -> DictConfig:
 
 
 def _compose(overrides: Sequence[str], hydra: bool) -> DictConfig:
+    with _open_loader():
+        return compose("train", list(overrides), return_hydra_config=hydra)
+
+
+@contextlib.contextmanager
+def _open_loader() -> Iterator[ConfigLoader]:
+    """Initialize Hydra with the built-in configs, and yield its loader, which a `glob` in a sweep needs."""
     with (
         hydra_support._isolate(),
         command_line.use_own_loader(),
         initialize_config_dir(str(CONF), version_base="1.3"),
     ):
-        return compose("train", list(overrides), return_hydra_config=hydra)
+        yield GlobalHydra.instance().config_loader()
 
 
 _CACHE = reusing.CompositionCache(max_size=64)

@@ -8,6 +8,7 @@ from experiments.record.effective import uses_graph
 from experiments.record.graph import describe_mixing, describe_rate
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
+from gossip.rates._stand_in import depends_on_length
 from gossip.rates.method import Method, explain_missing_rate
 from gossip.rates.predict import find_rate
 from gossip.run.used_mixing import find_used_schedule
@@ -52,11 +53,18 @@ def describe_job_mixing(config: RunConfig, setup: Setup, warn: Callable[[str], o
         return fields
     try:
         with keep_generators():
-            rate = find_rate(replace(make_method(config, setup), d=len(setup.task.initial())))
+            method = replace(make_method(config, setup), d=len(setup.task.initial()))
+            rate = find_rate(method)
     except Exception as error:  # A user's method may fail without its task, which must not keep it from training.
         warn(f"measure_gap=true found no effective gap: {error}")
         return fields
-    if not rate.settled:
+    if not rate.single_rate:
+        warn(
+            f"the disagreement has no single rate, so the effective gap of {rate.gap:.2g} describes only its late decay"
+        )
+    elif not rate.settled:
         warn(f"measure_gap=true found no effective gap: the measurement had not settled at {rate.gap:.2g}")
         return fields
+    if not depends_on_length(method):
+        rate = replace(rate, stand_in=None)
     return fields | {"effective_gap": describe_rate(rate)}

@@ -72,7 +72,10 @@ def _describe_cheap_rate(method: "Method") -> dict[str, Any] | None:
 
 def describe_rate(rate: "ConsensusRate") -> dict[str, Any]:
     """Return the header field `effective_gap`."""
-    return {"value": rate.gap, "exact": rate.exact}
+    described = {"value": rate.gap, "exact": rate.exact}
+    if not rate.exact:
+        described |= {"single_rate": rate.single_rate, "stand_in": rate.stand_in}
+    return described
 
 
 def average_weights(schedule: Any) -> dict[str, Any] | None:

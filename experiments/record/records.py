@@ -24,6 +24,10 @@ Format 7 added these fields:
 - `fitted.schedule_stretched` in the config of a run with a budget, see `experiments.config.budget`.
 - `effective_gap` in the header: {"value", "exact"}, or null. See `gossip.consensus_rate`.
 
+Format 8 added these fields:
+- `single_rate` and `stand_in` in a measured `effective_gap`, see `gossip.ConsensusRate`. `stand_in` is null if a shorter model
+  has the same rate.
+
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """
 
@@ -49,7 +53,7 @@ from experiments.record.upgrade import upgrade_config
 METRICS = "metrics.jsonl"
 RUN = "run.json"
 SWEEP = "sweep.json"
-FORMAT = 7
+FORMAT = 8
 SAME_FILES = "same_files"  # a header key added for comparisons: the paths under which other runs read the same data
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
 RESULTS = ("done", "incompatible", "diverged")  # the statuses that running the same config again would reproduce

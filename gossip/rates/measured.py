@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -14,25 +14,27 @@ from torch import Tensor
 
 from gossip import rng
 from gossip._once import in_trial
-from gossip.algorithm import Algorithm
-from gossip.compress.surrogate import surrogate_of
 from gossip.faults import Drop
 from gossip.network.payload import NotFinite
-from gossip.rates.exact import is_plain_gossip
-from gossip.rates.method import ConsensusRate, Method, find_rate_owner
-from gossip.run.rehearsal import has_own_compressor, has_own_exchange
+from gossip.rates._stand_in import FULL_LENGTH_ROUNDS, MAX_WORK, count_steps, estimate_work, is_lengthened, shorten
+from gossip.rates.method import ConsensusRate, Method
 from gossip.simulation import Record, consensus_distance, simulate
 from gossip.state.optimizer import sgd
 from gossip.traffic.dry_run import keep_generators
-from graphs.properties import entries
 
 _VANISHED = 1e-20  # relative consensus distances; float64 resolves about 1e-30
 _DIVERGED = 1e12
 _MIN_ROUNDS = 400
 _MAX_ROUNDS = 25_600
 _MAX_TRIALS = 8
-_MAX_WORK = 15 * 10**8  # numbers that a measurement may process
-_EVENT_WORK = 20_000  # the overhead of an asynchronous exchange, in the same unit
+_USUAL_TARGET = 1e-3  # the relative disagreement down to which a curve is compared with its rate
+
+
+class _Curve(NamedTuple):
+    """The consensus distance relative to the first, and the bytes that a worker has sent on average, after 0, 1, … rounds."""
+
+    distances: list[float]
+    sent: list[float]
 
 
 def measure_rate(method: Method, seed: int = 0, rounds: int | None = None) -> ConsensusRate:
@@ -41,6 +43,19 @@ def measure_rate(method: Method, seed: int = 0, rounds: int | None = None) -> Co
     trials: list[list[float]] = []
     while len(trials) < _MAX_TRIALS and sum(map(len, trials)) < min(2 * _MIN_ROUNDS, limit / 2):
         trials.append(trace_distances(method, _MAX_TRIALS * seed + len(trials), limit, until_settled=True))
+    rate = _combine_rates(trials)
+    longest = max(map(len, trials))
+    curve = np.sqrt(np.median([np.pad(trial, (0, longest - len(trial)), "edge") for trial in trials], axis=0))
+    length = shorten(method).d
+    return dataclasses.replace(
+        rate,
+        single_rate=_has_single_rate(curve, rate),
+        stand_in=length if length < method.d else None,
+        _curve=tuple(curve.tolist()),
+    )
+
+
+def _combine_rates(trials: Sequence[Sequence[float]]) -> ConsensusRate:
     rates = [fit_rate(distances) for distances in trials]
     if any(rate.factor == 0 for rate in rates) and len(set(map(len, trials))) > 1:
         # A few workers that exchange at random can hit the exact average by luck. Then only the mean curve has a slope.
@@ -54,46 +69,92 @@ def measure_rate(method: Method, seed: int = 0, rounds: int | None = None) -> Co
     )
 
 
+def _has_single_rate(curve: np.ndarray, rate: ConsensusRate) -> bool:
+    """Return whether `rate` describes the disagreement `curve` on its way to a thousandth, or as far as it gets.
+
+    It does unless its rounds are off by more than a factor of two, or its slope by more than a half. The fast start of linear
+    gossip stays within that, and is not held against a curve that has yet to fall to a tenth.
+    """
+    level = max(_USUAL_TARGET, 10 * rate.floor, float(curve.min()))
+    if level > 0.1 or rate.factor == 0:
+        return True
+    predicted = rate.rounds(level)
+    measured = int(np.argmax(curve <= level))
+    if predicted > 2 * measured + 2 or measured > 2 * predicted + 2:
+        return False
+    if level > _USUAL_TARGET or measured < 40:  # too little of the curve for a reliable slope
+        return True
+    return 1 / 1.5 < _fit_slope((curve[: measured + 1] ** 2).tolist()) / math.log(rate.factor) < 1.5
+
+
+def _is_bent_below_target(distances: Sequence[float]) -> bool:
+    curve = np.sqrt(distances)
+    return curve[-1] <= _USUAL_TARGET and not _has_single_rate(curve, fit_rate(distances))
+
+
 def count_affordable_rounds(method: Method) -> int:
     """Return how many rounds a measurement may take by default. Raise `ValueError` if they are too few to show a rate."""
-    n = method.schedule.n
-    d = _shorten(method).d
-    if method.clock is None:
-        work = d * (2 * n + len(entries(method.schedule(0))[0]) // 8)
-    else:
-        work = n * (4 * d + _EVENT_WORK)
-    rounds = _MAX_WORK // (work * max(method.local_steps, method.algorithm.get_gossip_steps()))
+    short = shorten(method)
+    rounds = MAX_WORK // estimate_work(short)
     if rounds < _MIN_ROUNDS:
+        steps = count_steps(method)
+        remedy = f"fewer workers or fewer than {steps} steps per round" if steps > 1 else "fewer workers"
         raise ValueError(
-            f"Measuring the consensus rate of {type(method.algorithm).__name__} on {n} workers with d={d} would take too long, "
-            "and no exact rate is computed at this size. Use fewer workers, or set rounds= to measure it anyway. graphs.gap and "
-            "graphs.adpsgd_rho have no such limit."
+            f"Measuring the consensus rate of {type(method.algorithm).__name__} on {method.schedule.n} workers with d={short.d} "
+            f"would take too long, and no exact rate is computed at this size. Use {remedy}, or set rounds= to measure it "
+            "anyway. graphs.gap and graphs.adpsgd_rho have no such limit."
         )
+    if is_lengthened(method):
+        rounds = max(FULL_LENGTH_ROUNDS, rounds // 4)
     return min(rounds, _MAX_ROUNDS)
 
 
 def trace_distances(
     method: Method, seed: int, rounds: int, *, until: float = _VANISHED, until_settled: bool = False
 ) -> list[float]:
-    """Return the consensus distance after 0, 1, … rounds, relative to the first. Stop below `until`, or if it diverges."""
-    method = _shorten(method)
-    x0 = _draw_models(method, seed, torch.float64)
+    """Return the consensus distance after 0, 1, … rounds, relative to the first. Stop below `until`, or if it diverges.
+
+    Shorter models stand in as they do for `measure_rate`.
+    """
+    # Long models are too slow to wait for a rate that would describe only the end of a bent curve.
+    until_bent = until_settled and is_lengthened(method)
+    curve = _trace(shorten(method), seed, rounds, until=until, until_settled=until_settled, until_bent=until_bent)
+    return curve.distances
+
+
+def _trace(
+    method: Method,
+    seed: int,
+    rounds: int,
+    *,
+    until: float,
+    until_settled: bool = False,
+    until_bent: bool = False,
+    dtype: torch.dtype = torch.float64,
+) -> _Curve:
+    """Simulate the method with models of `method.d` numbers."""
+    x0 = _draw_models(method, seed, dtype)
     first = consensus_distance(x0) or 1.0
     distances = [1.0]
+    sent = [0.0]
     next_check = _MIN_ROUNDS
     with keep_generators(), in_trial():
         try:
             for record in _simulate(method, x0, seed, rounds):
-                distances.append(record.consensus / first)
+                distances.append(math.inf if math.isnan(record.consensus) else record.consensus / first)
+                sent.append(record.bits / 8 / method.schedule.n)
                 if not until < distances[-1] < _DIVERGED:
                     break
                 if until_settled and record.round == next_check:
                     if _has_settled(distances, 0.03) or _has_levelled_off(distances):
                         break
+                    if until_bent and _is_bent_below_target(distances):
+                        break
                     next_check *= 2
         except NotFinite:
             distances.append(math.inf)
-    return distances
+            sent.append(sent[-1])
+    return _Curve(distances, sent)
 
 
 def measure_bytes(method: Method, dtype: torch.dtype, rounds: int, seed: int = 0) -> float:
@@ -142,28 +203,6 @@ def _has_levelled_off(distances: Sequence[float]) -> bool:
     tail = np.log(distances[len(distances) // 2 :])
     change = abs(_fit_slope(distances)) * len(distances)
     return len(distances) > _MIN_ROUNDS and change <= min(0.1, 2 * float(tail.std())) + 1e-6
-
-
-def _shorten(method: Method) -> Method:
-    """Return the method with shorter models, if that leaves its rate unchanged. See `gossip.compress.surrogate`."""
-    algorithm: Any = method.algorithm
-    links = method.cost.links if method.clock and method.cost else None
-    times_messages = links is not None and (links.n is not None or links.message(0, 1, 1.0) > 0)
-    if times_messages or type(algorithm).bind is not Algorithm.bind:
-        return method
-    if is_plain_gossip(algorithm):
-        return dataclasses.replace(method, d=min(method.d, 200))
-    # A user's method has no surrogate that is known to match it, so it keeps its length for as long as that is affordable.
-    is_own = find_rate_owner(algorithm) is None or has_own_exchange(algorithm) or has_own_compressor(algorithm)
-    if method.d <= (10_000 if is_own else 1000):
-        return method
-    if algorithm.get_compressor() is None:
-        return dataclasses.replace(method, d=200)
-    surrogate = surrogate_of(algorithm.get_compressor(), method.d)
-    algorithm = algorithm._copy_with(compressor=surrogate.compressor)
-    if algorithm.get_compressor() is not surrogate.compressor:  # the class builds its own
-        return method
-    return dataclasses.replace(method, algorithm=algorithm, d=surrogate.size)
 
 
 def _draw_models(method: Method, seed: int, dtype: torch.dtype) -> Tensor:

@@ -1,7 +1,8 @@
 """A method whose consensus rate is wanted, and that rate."""
 
 import math
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass, field
 
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous
@@ -21,6 +22,9 @@ class ConsensusRate:
         settled: False if the measurement ended while the decay was still slowing down. The true gap is then smaller.
         floor: the fraction of the initial disagreement at which the measurement levelled off, as it does with rounded or noisy
             messages, or 0. `factor` holds above it.
+        single_rate: False if the disagreement falls to a thousandth at quite another speed than it has later, as it does with
+            sign compression. `factor` then describes only the end of the measurement, and may depend on the seed.
+        stand_in: the length of the shorter models that were measured in place of the true ones, or None.
 
     >>> rate = ConsensusRate(0.75, exact=True)
     >>> rate.gap, rate.rounds(1e-3)
@@ -32,6 +36,9 @@ class ConsensusRate:
     exact: bool
     settled: bool = True
     floor: float = 0.0
+    single_rate: bool = True
+    stand_in: int | None = None
+    _curve: tuple[float, ...] = field(default=(), repr=False, compare=False)  # the disagreement after 0, 1, … rounds
 
     @property
     def gap(self) -> float:
@@ -39,14 +46,27 @@ class ConsensusRate:
         return 1 - self.factor
 
     def rounds(self, eps: float = 1e-3) -> float:
-        """Return the rounds in which this rate shrinks the disagreement to the fraction `eps`: ⌈ln eps / ln factor⌉, or ∞."""
+        """Return the rounds in which this rate shrinks the disagreement to the fraction `eps`: ⌈ln eps / ln factor⌉, or ∞.
+
+        Without a single rate, the rounds are read from the measured curve, which `factor` continues beyond its end.
+        """
         if not 0 < eps < 1:
             raise ValueError(f"eps must be strictly between 0 and 1, got {eps!r}")
         if self.factor >= 1 or self.floor > eps:
             return math.inf
-        if self.factor <= eps:
-            return 1
-        return math.ceil(math.log(eps) / math.log(self.factor) - 1e-9)
+        return self._read_rounds(eps, (1.0,) if self.single_rate else self._curve or (1.0,))
+
+    def _read_rounds(self, eps: float, curve: Sequence[float]) -> float:
+        """Return the first round in which the disagreement `curve`, continued at this rate, is at most `eps`, or ∞."""
+        for rounds, disagreement in enumerate(curve):
+            if disagreement <= eps:
+                return rounds
+        if self.factor >= 1 or self.floor > eps or math.isinf(curve[-1]):
+            return math.inf
+        remaining = eps / curve[-1]
+        if self.factor <= remaining:
+            return len(curve)
+        return len(curve) - 1 + math.ceil(math.log(remaining) / math.log(self.factor) - 1e-9)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,7 @@
 """The consensus rate of an algorithm on a graph or a schedule."""
 
 import dataclasses
+import logging
 import math
 import warnings
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.cost.model import Cost
 from gossip.faults import Drop, Fault, Faults
+from gossip.rates._stand_in import depends_on_length, is_lengthened
 from gossip.rates.exact import compute_factor
 from gossip.rates.measured import count_affordable_rounds, measure_rate
 from gossip.rates.method import ConsensusRate, Method, explain_missing_rate
@@ -22,6 +24,8 @@ from gossip.step_size.search import prepare
 from graphs import Incompatible, Schedule, Topology
 from graphs.analysis.spectral import DENSE
 from graphs.numbers import whole
+
+log = logging.getLogger(__name__)
 
 
 def consensus_rate(
@@ -52,7 +56,9 @@ def consensus_rate(
 
     Any other rate, such as CHOCO's, is measured, which takes seconds. A copy of the algorithm runs with plain SGD from Gaussian
     models in float64, until D has fallen by 10²⁰ or its slope no longer changes. A line is fitted to the second half of ln D.
-    As in `probe`, long models are replaced by short ones with the same relative compression error.
+    The result's `single_rate` tells whether that line also describes the first rounds. Short models stand in if the rate does
+    not depend on the length, as with top-k. Otherwise the models keep their length, up to about 25,000 numbers for 16 workers.
+    The result's `stand_in` names a shorter length.
 
     Args:
         algorithm, mixing, clock, cost, local_steps, overlap, force: as for `simulate`.
@@ -109,10 +115,15 @@ def consensus_rate(
     method = dataclasses.replace(method, algorithm=prepare(algorithm, schedule, method.d, layout))
     rate = find_rate(method, seed, rounds)
     if not rate.settled:
-        warnings.warn(
-            f"The measured gap of {rate.gap:.2g} had not settled, and is probably too large. Increase rounds=.",
-            stacklevel=2,
-        )
+        message = f"The measured gap of {rate.gap:.2g} had not settled, and is probably too large. Increase rounds=."
+        if not is_lengthened(method):
+            warnings.warn(message, stacklevel=2)
+        elif rate.single_rate:
+            log.warning(message)  # short models settle sooner, and a program that ran with those must not fail here
+    if not rate.single_rate:
+        log.warning("The disagreement has no single rate: the gap of %.2g describes only the last rounds.", rate.gap)
+    if rate.stand_in and depends_on_length(method):
+        log.warning("The gap was measured on %d of %d numbers, and may depend on the length.", rate.stand_in, method.d)
     return rate
 
 

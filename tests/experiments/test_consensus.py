@@ -3,18 +3,23 @@
 import math
 import re
 
+import numpy as np
 import pytest
 import torch
 from matplotlib.figure import Figure
 
 import gossip
 import graphs
-from experiments import consensus
+from experiments import _consensus_rows, consensus
 from experiments.compare import compare
 from experiments.config.options import make_config
+from experiments.config.schema import CONF
 from experiments.jobs import job
+from experiments.jobs.rate import explain_run_without_rate
 from experiments.record import records
 from experiments.record.recorder import Recorder
+from experiments.runners.building import build
+from gossip.rates import _stand_in
 from tests.support.command import here  # noqa: F401
 
 pytestmark = pytest.mark.integration
@@ -29,6 +34,11 @@ class Twice(gossip.DPSGD):
     def communicate(self, state, net):
         print("exchange", torch.rand(()).item())
         return super().communicate(super().communicate(state, net), net)
+
+class Slowing(gossip.DPSGD):
+    def receive(self, state, net):
+        net.receive(state.x, scale=1 if net.round < 10 else 0.05)
+        return state
 """
 
 
@@ -168,7 +178,134 @@ def test_command_counts_the_rounds_of_a_finite_time_schedule(capsys):
     assert read_rows(capsys.readouterr().out)[0][2:6] == ["1", "exact", "4", "4"]
 
 
-@pytest.mark.parametrize("word", ["eps=2", "rounds=0", "algorithm=fedavg", "topolgy=ring", "n=[", "ring"])
+@pytest.mark.parametrize(
+    "word",
+    [
+        "eps=2",
+        "rounds=0",
+        "algorithm=fedavg",
+        "topolgy=ring",
+        "n=[",
+        "ring",
+        "seed=range(0,1000000000)",
+        "topology=glob(x*y)",
+    ],
+)
 def test_command_reports_bad_input_in_one_error(word, capsys):
     assert consensus.main([*SMALL, word]) == 2
     assert capsys.readouterr().err.startswith("error: ")
+
+
+def simulate_plainly(words, eps, rounds):
+    """The rounds and megabytes per worker until the disagreement is `eps`, or None, with the task's model and other seeds."""
+    config = make_config(words)
+    setup = build(config)
+    model = setup.task.initial()
+    x0 = torch.randn(config["n"], len(model), dtype=model.dtype, generator=torch.Generator().manual_seed(77))
+    first = gossip.consensus_distance(x0)
+    options = {key: config[key] for key in ("local_steps", "overlap")} | {"clock": setup.clock, "seed": 77}
+    algorithm = setup.algorithm._copy_with(optimizer=gossip.sgd, lag_watch=None, needs_lag_watch=lambda: False)
+    for record in gossip.simulate(lambda x, *_: 0 * x, algorithm, setup.schedule, rounds, x0=x0, **options):
+        if record.consensus <= eps**2 * first:
+            return record.round, record.bits / 8e6 / config["n"]
+    return None
+
+
+def mark_recipe(path):
+    in_ci = path.stem in ("adpsgd", "choco_block_sign", "fedavg")
+    return pytest.param(path.stem, marks=[] if in_ci else [pytest.mark.slow])
+
+
+@pytest.mark.parametrize("recipe", [mark_recipe(path) for path in sorted((CONF / "recipe").glob("*.yaml"))])
+def test_command_agrees_with_a_plain_simulation_of_each_recipe(recipe, capsys):
+    words = [f"recipe={recipe}", "n=8"]
+    code = consensus.main([*words, "eps=0.01", "rounds=400", "out=null"])
+    printed = capsys.readouterr()
+    if code:
+        assert explain_run_without_rate(make_config(words), build(make_config(words))) in printed.err
+        return
+    [(*_, kind, predicted, measured, megabytes)] = read_rows(printed.out)
+    plain = simulate_plainly(words, 0.01, 400)
+    if plain is None:
+        assert measured == "> 400"
+        assert predicted == "never" or int(predicted) > 400
+        return
+    rounds, sent = plain
+    assert int(measured) == pytest.approx(rounds, rel=0.15, abs=2)
+    if kind == "measured":
+        assert int(predicted) == pytest.approx(rounds, rel=0.15, abs=2)
+    assert float(megabytes) / int(predicted) == pytest.approx(sent / rounds, rel=0.1)
+    assert "shorter model" not in printed.out
+
+
+def test_command_does_not_promise_signs_the_rounds_of_a_short_model(capsys):
+    words = ["task=quadratic", "task.d=4000", "n=8", "algorithm=choco", "compressor=sign", "algorithm.gamma=0.5,0.8"]
+    assert consensus.main([*words, "rounds=200", "out=null"]) == 0
+    text = capsys.readouterr().out
+    assert [row[5] for row in read_rows(text)] == ["> 200"] * 2  # with γ = 0.8, 400 numbers agree in 137 rounds
+    assert "has no single rate" in text
+    assert "after 200 rounds. The prediction continues from there with the gap, and may be far off" in text
+
+
+def test_gap_without_a_single_rate_is_marked_everywhere(train, tmp_path, capsys):
+    (tmp_path / "own.py").write_text(OWN)
+    words = f"n=4 algorithm={tmp_path}/own.py:Slowing"
+    assert consensus.main([*SMALL, *words.split(), "out=null"]) == 0
+    text = capsys.readouterr().out
+    assert read_rows(text)[0][2:] == ["0.0333", "measured", "7", "7", f"{7 * 2 * 50 * 4 / 1e6:g}"]
+    assert "has no single rate" in text
+
+    gap = train(f"{words} measure_gap=true").header["effective_gap"]
+    assert gap == {"value": pytest.approx(1 / 30), "exact": False, "single_rate": False, "stand_in": None}
+    train("n=4 topology=complete")
+    for key in ("effective_gap", "spectral_gap"):
+        assert any("no single rate" in note for note in compare(tmp_path, x=key, y=DISTANCE, by="task").notes)
+
+
+def test_command_says_that_a_shorter_model_stood_in(capsys, monkeypatch):
+    monkeypatch.setattr(_stand_in, "MAX_WORK", 10**7)
+    monkeypatch.setattr(_consensus_rows, "MAX_WORK", 10**5)
+    words = ["task=quadratic", "task.d=4096", "n=4", "recipe=choco_block_sign"]
+    assert consensus.main([*words, "rounds=100", "out=null"]) == 0
+    text = capsys.readouterr().out
+    assert "a shorter model of 400 numbers stood in for the task's 4,096" in text
+    [(*_, predicted, _, megabytes)] = read_rows(text)
+    assert float(megabytes) == pytest.approx(int(predicted) * 2 * 4096 * 1.125 / 8e6, rel=0.01)
+
+
+def test_row_explains_a_disagreement_that_falls_and_then_grows():
+    curve = (1.0, 0.1, 1e-4, 0.1, 10.0, 1e4)
+    rate = gossip.ConsensusRate(10.0, exact=False, single_rate=False, _curve=curve)
+    row = _consensus_rows.Row("ring", "mine", rate, np.array(curve), 2, np.array(curve), 2, np.arange(6.0), [])
+    [note] = _consensus_rows._describe_curve(row, 1e-3)
+    assert note.startswith("the disagreement falls first, to 0.0001 in round 2, and grows later")
+
+
+def test_figure_ends_a_diverging_curve_where_it_leaves_both_panels(capsys, monkeypatch):
+    figures = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: figures.append(figure))
+    assert consensus.main([*SMALL, "n=8", "algorithm=choco", "compressor=randk", "algorithm.gamma=1"]) == 0
+    assert "the models drift apart" in capsys.readouterr().out
+    for panel in figures[0].axes:
+        for line in panel.lines:
+            assert 0 < line.get_xdata()[-1] < 100
+            assert line.get_ydata()[-2] <= panel.get_ylim()[1] < line.get_ydata()[-1]
+
+
+def test_command_takes_more_workers_than_the_task_has_samples(capsys):
+    assert consensus.main(["n=1500", "topology=exponential", "out=null"]) == 0
+    [(*_, predicted, _, megabytes)] = read_rows(capsys.readouterr().out)
+    assert float(megabytes) == pytest.approx(int(predicted) * 11 * 9610 * 4 / 1e6, rel=1e-3)
+
+
+def test_command_expands_a_glob(capsys):
+    assert consensus.main([*SMALL, "-m", "topology=glob(*tar)", "out=null"]) == 0
+    assert "star, 16 workers" in [row[0] for row in read_rows(capsys.readouterr().out)]
+
+
+@pytest.mark.parametrize("word", ["local_steps=1000000000", "algorithm.gossip_steps=1000000"])
+def test_command_gives_the_exact_row_of_rounds_that_are_too_long_to_simulate(word, capsys, tmp_path):
+    assert consensus.main([*SMALL, word, f"out={tmp_path}/figure.png"]) == 0
+    text = capsys.readouterr().out
+    assert read_rows(text)[0][3:] == ["exact", "133" if "local" in word else "1", "-", "-"]
+    assert "takes too long to simulate" in text

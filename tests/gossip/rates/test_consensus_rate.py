@@ -1,6 +1,7 @@
 """`gossip.consensus_rate` against closed forms, and against simulations with other seeds."""
 
 import math
+import warnings
 from dataclasses import dataclass
 from functools import partial
 
@@ -118,6 +119,28 @@ def test_unstable_gamma_gives_a_negative_gap():
 def test_too_short_measurement_warns():
     with pytest.warns(UserWarning, match="had not settled"):
         assert not consensus_rate(Choco(compressor=gossip.TopK(0.1)), graphs.ring(64), rounds=50).settled
+
+
+@pytest.mark.integration
+def test_signs_are_measured_at_the_true_length_and_their_rounds_come_from_the_curve(caplog):
+    rate = consensus_rate(Choco(compressor=gossip.Sign()), RING, 4000, rounds=200)
+    assert (rate.single_rate, rate.stand_in) == (False, None)
+    assert "no single rate" in caplog.text
+    x0 = torch.randn(RING.n, 4000, dtype=torch.float64, generator=torch.Generator().manual_seed(5))
+    _, distances = gossip.consensus(x0, RING, 60, compressor=gossip.Sign(), history=True)
+    rounds = 1 + int((distances <= 1e-2 * gossip.consensus_distance(x0)).nonzero()[0])
+    assert rate.rounds(0.1) == pytest.approx(rounds, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("compressor", "length", "is_logged"), [(gossip.Sign(), 111_200, True), (gossip.TopK(0.5), 400, False)]
+)
+def test_result_names_the_shorter_length_that_stood_in(compressor, length, is_logged, caplog):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error" if is_logged else "ignore")
+        rate = consensus_rate(Choco(compressor=compressor), graphs.ring(4), 10**7, rounds=4)
+    assert rate.stand_in == pytest.approx(length, rel=0.1)
+    assert ("may depend on the length" in caplog.text) == is_logged
 
 
 def test_fit_tells_a_slow_decay_from_none():

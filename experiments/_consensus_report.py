@@ -1,0 +1,92 @@
+"""The table and the figure of `gossip-sgd consensus`."""
+
+import math
+from collections.abc import Sequence
+from itertools import cycle
+from pathlib import Path
+
+import numpy as np
+
+from experiments._consensus_rows import Row
+from experiments.comparison.styles import assign_markers
+from graphs.analysis.pictures import CYCLE
+
+_TOP = 3  # the largest relative disagreement in the figure
+
+
+def format_table(rows: Sequence[Row]) -> str:
+    """Format the rows as aligned columns under a heading."""
+    lines = [["graph", "method", "effective gap", "", "predicted rounds", "measured rounds", "megabytes"]]
+    for row in rows:
+        agrees = math.isfinite(row.predicted_rounds)
+        megabytes = float(row.count_megabytes(row.predicted_rounds)) if agrees else math.nan
+        simulated = len(row.disagreement) - 1
+        lines.append(
+            [
+                row.graph,
+                row.method,
+                f"{row.rate.gap:.3g}",
+                "exact" if row.rate.exact else "measured",
+                str(row.predicted_rounds) if agrees else "never",
+                str(row.measured_rounds or f"> {simulated}") if simulated else "-",
+                "-" if math.isnan(megabytes) else f"{megabytes:.4g}",
+            ]
+        )
+    widths = [max(map(len, column)) for column in zip(*lines)]
+    return "\n".join(
+        "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(line, "<<><>>>", widths)) for line in lines
+    )
+
+
+def save_figure(rows: Sequence[Row], eps: float, path: Path) -> None:
+    """Plot the disagreement against rounds and against megabytes, with a row of panels for each graph."""
+    from matplotlib.figure import Figure
+
+    graphs = list(dict.fromkeys(row.graph for row in rows))
+    methods = list(dict.fromkeys(row.method for row in rows))
+    colours = dict(zip(methods, cycle(CYCLE)))
+    markers = assign_markers(methods)
+    figure = Figure(figsize=(9, 2.9 * len(graphs) + 0.4 + 0.12 * len(methods)), layout="constrained")
+    panels = dict(zip(graphs, figure.subplots(len(graphs), 2, squeeze=False, sharey=True)))
+    handles = {}
+    for row in rows:
+        line, line_heights = _make_line(row, eps)
+        dots = np.unique(np.linspace(0, _find_end(row.disagreement, eps), 15).round().astype(int))
+        dot_heights = np.clip(row.disagreement[dots], eps / 2, 10 * _TOP)
+        colour = colours[row.method]
+        for panel, (axis, convert) in zip(
+            panels[row.graph], {"round": np.asarray, "megabytes per worker": row.count_megabytes}.items()
+        ):
+            panel.semilogy(convert(line), line_heights, color=colour, linewidth=1.2)
+            [handles[row.method]] = panel.plot(
+                convert(dots), dot_heights, markers[row.method], color=colour, markersize=4
+            )
+            panel.set(xlabel=axis, ylim=(eps / 3, _TOP))
+            panel.set_title(row.graph, parse_math=False)
+        panels[row.graph][0].set_ylabel(r"relative disagreement $\|x - \bar x\|$")
+    labels = [label.replace("$", r"\$") for label in handles]
+    title = "lines: predicted; markers: measured with another seed"
+    figure.legend(handles.values(), labels, title=title, loc="outside lower center", ncols=2, frameon=False)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    figure.savefig(path, dpi=150)
+
+
+def _find_end(curve: np.ndarray, eps: float) -> int:
+    """Return the round in which a curve reaches `eps` or leaves the panel for good, or else its last round."""
+    if curve.min() <= eps:
+        return int(np.argmax(curve <= eps))
+    return min(int(np.flatnonzero(curve <= _TOP)[-1]) + 1, len(curve) - 1)
+
+
+def _make_line(row: Row, eps: float) -> tuple[np.ndarray, np.ndarray]:
+    """Return the rounds and the disagreement of the prediction. Only a steady rate continues it beyond its simulation."""
+    rate = row.rate
+    rounds = np.arange(_find_end(row.predicted, eps) + 1)
+    heights = np.clip(row.predicted[rounds], eps / 10, 10 * _TOP)
+    last = row.predicted_rounds
+    if rate.exact and math.isinf(last):
+        last = _find_end(row.disagreement, eps)
+    if rounds[-1] < last < math.inf and rate.single_rate and rate.settled:
+        end = heights[-1] * min(rate.factor, 2.0) ** min(last - rounds[-1], math.inf if rate.factor <= 1 else 1000)
+        return np.append(rounds, last), np.append(heights, max(end, eps / 10))
+    return rounds, heights
