@@ -18,8 +18,9 @@ from experiments.record.upgrade import is_walk, may_have_batchnorm
 from experiments.record.user_code import is_user_code
 
 Config = Mapping[str, Any]
-RELEASES = {1: "0.6.0", 2: "0.7.0", 3: "0.8.0"}  # revision → the release that began it
+RELEASES = {1: "0.6.0", 2: "0.7.0", 3: "0.8.0", 4: "0.9.0"}  # revision → the release that began it
 REVISION = max(RELEASES)
+_UNLIMITED = ("none", "inf", "infinity")  # a rate that sets no limit, as text
 
 
 class Correction(NamedTuple):
@@ -194,6 +195,24 @@ def _may_have_lost_first_row(config: Config) -> bool:
     return is_unnamed_table or str(target).isdecimal()
 
 
+def _may_queue_asynchronous_messages(config: Config) -> bool:
+    """Return whether an asynchronous run has network cards, or links that its workers may overload."""
+    clock = _get_part(config, "clock")
+    cost = _get_part(config, "cost")
+    links = _get_part(cost, "links")
+    if "_target_" not in clock or not cost:
+        return False
+    if class_of(cost) != "Cost" or class_of(links) not in ("", "Links", "fibre", "routed"):
+        return True
+    if any(str(links.get(card)).lower() not in _UNLIMITED for card in ("nic", "nic_in")):
+        return True
+    bandwidth = links.get("bandwidth")
+    if class_of(links) == "routed" or str(bandwidth).lower() in _UNLIMITED:
+        return False
+    may_push = class_of(_get_part(config, "algorithm")) not in ("adpsgd", "DPSGD", "Choco")
+    return not isinstance(bandwidth, int | float) or (may_push and not clock.get("wait", True))
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _may_weigh_batchnorm_unequally),
@@ -217,6 +236,7 @@ CORRECTIONS = (
     Correction(3, "the trained tokens under some chat templates", _may_use_chat_template, trait=CHAT_TEMPLATE),
     Correction(3, "the first row of tables without a header", _may_have_lost_first_row, trait=NO_HEADER),
     Correction(3, "the bytes of a live run's final gossip rounds", _ends_with_gossip_rounds),
+    Correction(4, "the queues of asynchronous messages", _may_queue_asynchronous_messages),
 )
 
 

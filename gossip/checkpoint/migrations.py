@@ -32,6 +32,8 @@ asynchronous simulation with absent workers.
 Version 8 added two optional fields for each wrapped worker. A live one has `run_progress`: the graph's n, and what the run's
 total of steps has beyond those of the saved workers. In a loop over `epochs`, `loop` holds the epoch, the registered objects that
 are no modules, and the state of a loader that has one.
+
+It also added the busy periods of network cards and links to an asynchronous simulation's `trace`. Without them, all are idle.
 """
 
 import math

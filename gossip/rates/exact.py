@@ -68,10 +68,13 @@ def _compute_in_pairs(method: Method, clock: Asynchronous) -> float | None:
     graph = union_graph(method.schedule)
     if graph.directed:
         return None
+    takes_time = cost.message(0, 1, 1.0) > 0
     if _takes_turns(cost, n):
-        return contraction_in_turns(graph, method.loss)
+        # A worker whose exchange is lost does not wait for a reply, and a busy card delays some workers. Both end the turns.
+        has_cards = bool(np.isfinite(cost.links.cards(n)).any())
+        return None if has_cards or (method.loss and takes_time) else contraction_in_turns(graph, method.loss)
     means = _find_exponential_means(cost.work, n)
-    if means is not None and method.local_steps == 1 and not cost.processing and not cost.message(0, 1, 1.0):
+    if means is not None and method.local_steps == 1 and not cost.processing and not takes_time:
         return contraction_at_random_times(graph, 1 / means, method.loss)
     return None
 

@@ -11,10 +11,9 @@ import torch
 
 from gossip import rng
 from gossip.clocks.asynchronous.groups import Graph, Groups, Link
-from gossip.cost.lines import Traffic
+from gossip.cost._queues import MessageQueues
 from gossip.cost.model import Cost
 from graphs.properties import entries
-from graphs.routed_links import RoutedLinks
 
 # The kinds of entries in the queue; checkpoints hold these numbers.
 GRADIENT_DONE, MESSAGE_ARRIVED, GROUP_MESSAGES_ARRIVED, ANSWER_ARRIVED = range(4)
@@ -55,23 +54,20 @@ class StepDraw(NamedTuple):
 
 
 class Timing:
-    """Caches the durations of messages and the random values of local steps, which depend only on (seed, worker, step).
+    """Caches the random values of local steps, which depend only on (seed, worker, step).
 
     Args:
-        cost: the cost model of gradients and messages.
+        cost: the cost model of gradients.
         seed: the seed of the random values.
         n: the number of workers.
-        size: the size of a message in bytes.
     """
 
-    def __init__(self, cost: Cost, seed: int, n: int, size: float) -> None:
+    def __init__(self, cost: Cost, seed: int, n: int) -> None:
         self.cost = cost
         self.seed = seed
-        self.size = size
         self._draws: list[list[StepDraw]] = [[]] * n  # for each worker, the values of some consecutive steps
         self._first_step = [0] * n  # the step number of each worker's first entry in `_draws`
         self._last_used = [0] * n  # the index of the entry that each worker read last
-        self._message_seconds: dict[tuple[int, int], float] = {}
 
     def get_draw(self, worker: int, step: int) -> StepDraw:
         """Return the random values of a worker's local step."""
@@ -99,14 +95,6 @@ class Timing:
             self._last_used[w] = 0
             self._draws[w] = draws[index * DRAWN_AT_ONCE : (index + 1) * DRAWN_AT_ONCE]
 
-    def time_message(self, source: int, target: int) -> float:
-        """Return the seconds that a message from `source` to `target` takes if it is alone on the network."""
-        if source == target:
-            return 0.0
-        if (source, target) not in self._message_seconds:
-            self._message_seconds[source, target] = float(self.cost.message(source, target, self.size))
-        return self._message_seconds[source, target]
-
 
 class EventQueue:
     """Generates the events of an asynchronous run in the order of their virtual times.
@@ -115,8 +103,8 @@ class EventQueue:
     uniformly. When the message arrives, the two average (or the sender pushes half of its mass), and the sender continues when
     the answer is back. The workers of a group wait for their slowest member and mix by W among themselves. Then one of them
     averages with a worker outside, over an edge drawn uniformly from those that leave the group. After each exchange that it
-    has begun, a worker spends `cost.processing` seconds before its next gradient. On `gossip.routed` links, a message can use
-    a physical link only in the time that earlier messages have left free.
+    has begun, a worker spends `cost.processing` seconds before its next gradient. A message can use a network card or a link
+    only in the time that earlier messages have left free.
 
     Args:
         graph: which workers may exchange.
@@ -157,7 +145,6 @@ class EventQueue:
     {0: 1, 1: 1}
     """
 
-    _traffic: Traffic | None = None  # on routed links
     loss = 0.0
     absent: frozenset[int] = frozenset()
 
@@ -210,9 +197,8 @@ class EventQueue:
         self.wait = wait
         self.bound = bound
         self.size = size
-        self._timing = Timing(cost, seed, n, size)
-        if isinstance(cost.links, RoutedLinks):
-            self._traffic = Traffic(cost.links.lines, size)
+        self._timing = Timing(cost, seed, n)
+        self._messages = MessageQueues(cost, n, self._may_overload_links())
 
         self.time = 0.0
         self.updates = 0
@@ -280,17 +266,14 @@ class EventQueue:
     def state_dict(self) -> dict[str, Any]:
         """Return the pending entries and all counters as plain Python types, for a checkpoint."""
         state = {key: copy.deepcopy(getattr(self, name)) for key, name in self._SAVED.items()}
-        if self._traffic is not None:
-            state["_lines"] = self._traffic.bookings.spans.tolist()
-        return state
+        return state | self._messages.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the queue from a `state_dict`. The key `_answered` is optional, because earlier releases did not save it."""
         state = {"_answered": self._answer_arrives_at} | state
         for key, name in self._SAVED.items():
             setattr(self, name, copy.deepcopy(state[key]))
-        if self._traffic is not None:
-            self._traffic.bookings.spans = np.array(state.get("_lines", []), dtype=np.float64).reshape(3, -1)
+        self._messages.load_state_dict(state)
         self._set_mode(self.mode)
 
     # -- the entries of the queue ----------------------------------------------------------------------------------
@@ -405,8 +388,8 @@ class EventQueue:
             if self.meet == "average" and self.time < self._answer_arrives_at[worker]:
                 return  # a worker begins one exchange at a time
         seconds = self._send(worker, peer)
-        if not self.wait:  # This is a lower bound. On shared links the true time is known only when the answer is sent.
-            self._answer_arrives_at[worker] = self.time + seconds + self._timing.time_message(peer, worker)
+        if not self.wait:  # This is an estimate. The true time is known only when the answer is sent.
+            self._answer_arrives_at[worker] = self.time + seconds + self._time_alone(peer, worker)
         self._schedule(seconds, MESSAGE_ARRIVED, (worker,), self._make_link(worker, peer))
 
     def _is_exchange_lost(self, worker: int) -> bool:
@@ -424,23 +407,33 @@ class EventQueue:
         kind, worker, peer = link
         return self._send(peer, worker) if kind == "pair" else 0.0
 
+    def _may_overload_links(self) -> bool:
+        """Return whether the workers could send more than a direct link carries.
+
+        They cannot if each waits for its last message, and a link has one rate in both directions. Each end's exchanges then use
+        a direction for at most half of the time.
+        """
+        if self.meet == "average":
+            bandwidth = self.cost.links.tables[1]
+            return not np.array_equal(bandwidth, np.transpose(bandwidth))
+        return self.meet == "push" and not self.wait
+
+    def _time_alone(self, source: int, target: int) -> float:
+        return self._messages.time_alone(source, target, self.size)
+
     def _send(self, source: int, target: int) -> float:
-        """Send a message now, and return the seconds until it arrives, including any queueing on routed links."""
-        alone = self._timing.time_message(source, target)
-        if self._traffic is None or source == target:
-            return alone
-        return max(alone, self._traffic.send(((source, target),), self.time))
+        """Send a message now, and return the seconds until it arrives."""
+        if not self._messages.has_queues:
+            return self._time_alone(source, target)
+        return self._messages.send(source, target, self.size, self.time)
 
     def _send_within(self, group: tuple[int, ...], link: Link) -> float:
         """Send the messages between the workers of a group now, and return the seconds until the last one arrives."""
-        if self._traffic is None:
+        if not self._messages.has_queues:
             return self.groups.time_barrier(group)
         rows, columns, _ = entries(self.graph.weights(link))
-        pairs = tuple((group[j], group[i]) for i, j in zip(rows.tolist(), columns.tolist()) if i != j)
-        if not pairs:
-            return 0.0
-        alone = max(self._timing.time_message(*pair) for pair in pairs)
-        return max(alone, self._traffic.send(pairs, self.time))
+        pairs = [(group[j], group[i]) for i, j in zip(rows.tolist(), columns.tolist()) if i != j]
+        return self._messages.send_together(pairs, self.size, self.time)
 
     # -- gradients -------------------------------------------------------------------------------------------------
 
@@ -512,7 +505,7 @@ class EventQueue:
             self._release_fast_workers()
 
     def _set_mode(self, mode: str) -> None:
-        groups = Groups(self.graph, mode, self._timing.time_message)
+        groups = Groups(self.graph, mode, self._time_alone)
         self.mode = mode
         self.groups = groups
 
