@@ -95,7 +95,8 @@ class Faults:
     the schedule does not use restarts nothing.
 
     The asynchronous clock simulates `Kill` and `Drop`. Its round is n · local_steps gradients, also while workers are absent. The
-    survivors choose among their remaining neighbours, and an exchange is lost as a whole.
+    survivors choose among their remaining neighbours, and an exchange is lost as a whole. The simulated live clock does the same,
+    and also simulates `Pause` and `Cut`. It restarts only the edges of a worker that returns.
 
     Args:
         events: a `Kill`, `Pause`, `Cut` or `Drop`, or a sequence of them.

@@ -15,6 +15,7 @@ from gossip.accumulation import batches_per_step, with_accumulation
 from gossip.algorithm import Algorithm, check
 from gossip.algorithms import DPSGD, Choco
 from gossip.attacks import Attack
+from gossip.clocks._simulated_live.clock import SimulatedLive, as_clock, name_clock
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.clocks.idle import find_model_rows, refuse_empty_model
@@ -28,6 +29,7 @@ from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.oracle.buffers import WorkerBuffers, buffers_of
 from gossip.run._imported_weights import make_run_schedule
+from gossip.run._waiting import note_waiting
 from gossip.run.asynchronous_faults import inject_faults
 from gossip.run.budget import AnyRun, Budget, Fit, fit_budget, read_cost
 from gossip.run.lockstep import BITS, MESSAGES, LockstepRun
@@ -165,7 +167,7 @@ def simulate(
     seed: int = 0,
     force: bool = False,
     cost: Cost | None = None,
-    clock: Asynchronous | None = None,
+    clock: Asynchronous | Literal["live"] | None = None,
     attack: Attack | None = None,
     buffers: str = "local",
     faults: Faults | Fault | Sequence[Fault] | None = None,
@@ -189,7 +191,8 @@ def simulate(
         cost: a model of how long steps and messages take. It gives the records their simulated `seconds`.
         clock: None for synchronous rounds. With `gossip.Asynchronous(…)`, every worker runs at its own speed, and a round is n ·
             local_steps gradients of any workers. The task's `gradient` then gets a tensor (m,) of step numbers. For `ADPSGD`,
-            None means `gossip.Asynchronous()`.
+            None means `gossip.Asynchronous()`. "live" has the same rounds, and simulates the protocol of real workers
+            (`gossip.Live`), who wait for nobody. Its records show the models while exchanges are in flight, without final rounds.
         attack: makes some workers send wrong messages or train on wrong labels; see `gossip.attacks`. The records cover all
             workers, including the attackers.
         buffers: "local" or "mix", as for `gossip.wrap`. It applies to the model's buffers, such as BatchNorm's statistics, if the
@@ -203,7 +206,8 @@ def simulate(
         interval: give each round this many simulated seconds of local steps, in place of a fixed number `local_steps`, as for
             `gossip.wrap`. Each worker steps at the speed that `cost` gives it, and stops after the first step that reaches the
             end of the interval. The task's `gradient` is called for subsets of the workers, with a tensor (m,) of their step
-            numbers. A learning-rate scheduler follows the workers' mean number of steps.
+            numbers. A learning-rate scheduler follows the workers' mean number of steps. Under the live clock, it is the
+            minimum time between the exchanges that a worker begins.
         budget: replaces `rounds`. The run has as many rounds as fit into "simulated:7.5" (seconds) or "megabytes:10" (per
             worker); see `gossip.fit_rounds`. `algorithm` may then be a function that takes this number of rounds, so that it can
             fit its learning-rate schedule to the run.
@@ -228,6 +232,7 @@ def simulate(
         attack=attack,
         faults=cast("Faults | None", faults),
     )
+    clock = as_clock(clock)
     schedule = make_run_schedule(algorithm, mixing, clock, force)
     simulation = _Simulation(task, schedule, options, x0, force, clock, accumulate, label_smoothing)
     round_cost = 0.0
@@ -249,6 +254,8 @@ def simulate(
             miss = budget.describe_miss(read_cost(run, budget.axis), round_cost)
             if miss:
                 warnings.warn(f"Unlike its trials, {miss}. Do not compare it as a run of that cost.", stacklevel=3)
+        if record.round == rounds and isinstance(run, AsynchronousRun) and not hasattr(task, "_measures_rate"):
+            note_waiting(run, 'clock="live"')
         yield record
 
 
@@ -287,6 +294,7 @@ def fit_rounds(
         task = ModelWithoutData(task, schedule.n)
     simulation_keys = options.keys() & {"x0", "force", "clock", "accumulate", "label_smoothing"}
     simulation_options = {name: options.pop(name) for name in simulation_keys}
+    simulation_options["clock"] = as_clock(simulation_options.get("clock"))
     mix_buffers = should_mix(options.pop("buffers", "local"))
     options.pop("every", None)
     unknown = sorted(options.keys() - {field.name for field in dataclasses.fields(RunOptions)})
@@ -318,12 +326,7 @@ class _Simulation:
     label_smoothing: float = 0.0
 
     def __post_init__(self) -> None:
-        if not isinstance(self.clock, Asynchronous | None):
-            raise TypeError(
-                f"clock must be a gossip.Asynchronous(…), or None for synchronous rounds, got clock={self.clock!r}"
-            )
-        clock = None if self.clock is None else "clock=gossip.Asynchronous(…)"
-        self.options.check_support("simulate", {"asynchronous": clock})
+        self.options.check_support("simulate", name_clock(self.clock))
 
     def fit(self, budget: Budget, algorithm: Any) -> Fit:
         """Return the number of rounds that fit into the budget, with the highest cost of one round."""
@@ -365,7 +368,10 @@ class _Simulation:
         buffers.reset()
         gradient: Any = getattr(task, "gradient", task)
         local_steps = cast("int", options.local_steps)
-        run = self.clock.start(algorithm, gradient, schedule, x, cost=cost, seed=options.seed, local_steps=local_steps)
+        clock = self.clock
+        if isinstance(clock, SimulatedLive) and options.interval:
+            clock = dataclasses.replace(clock, least_interval=options.interval)
+        run = clock.start(algorithm, gradient, schedule, x, cost=cost, seed=options.seed, local_steps=local_steps)
         if options.faults is not None:
             inject_faults(run, options.faults, buffers)
         return run, buffers

@@ -19,7 +19,7 @@ from experiments.config.helper_keys import resolve_without_helpers
 from experiments.data.lengths import convert_to_steps, count_warmup_steps, round_up_steps, steps_per_epoch
 from experiments.data.protocols import Task
 from experiments.record import records
-from experiments.record.effective import class_of
+from experiments.record.effective import class_of, is_simulated_live
 from experiments.record.metrics import all_reduce_bits
 from experiments.record.settings import FREE_ON_RESUME, find_differences, flatten_config
 from experiments.record.spending import ROUND_COST
@@ -176,7 +176,7 @@ def _check_cost_is_predictable(config: RunConfig, budget: Budget) -> None:
     is_timed = any(class_of(event) == "Kill" and event.get("seconds") is not None for event in events)
     settings = {
         "budget": f"budget={budget}",
-        "live": "clock=live" if class_of(config["clock"]) == "live" else None,
+        "live": "clock=live" if class_of(config["clock"]) == "live" and not is_simulated_live(config) else None,
         "timed_death": "a worker failure scheduled in wall-clock seconds" if is_timed else None,
     }
     check_support("command", settings)

@@ -12,7 +12,7 @@ from omegaconf import OmegaConf
 from experiments.config import optional_compressor, own_files, undeclared
 from experiments.config.clipping import describe_clipping
 from experiments.config.schema import CONF
-from experiments.record.effective import GRAPH, class_of, contains_part, uses_graph
+from experiments.record.effective import GRAPH, class_of, contains_part, is_simulated_live, uses_graph
 from experiments.run_config import RunConfig
 from gossip.network.transports.launchers import launcher_variables
 
@@ -93,9 +93,12 @@ def _describe_missing_prerequisites(config: Mapping[str, Any], given: set[str]) 
 
 
 def _describe_unused_when_live(config: Mapping[str, Any]) -> Iterator[str]:
-    if config.get("checkpoint_sharded") and config["checkpoint_every"]:
+    is_real = not is_simulated_live(config)
+    if is_real and config.get("cost"):
+        yield "cost=… has no effect with clock=live launch=workers, whose seconds are real. clock.pace slows down the steps"
+    if is_real and config.get("checkpoint_sharded") and config["checkpoint_every"]:
         yield "checkpoint_sharded=true has no effect with clock=live, where rank 0 writes one file for each worker"
-    if config.get("final_average") == "timed":
+    if is_real and config.get("final_average") == "timed":
         yield "final_average=timed averages the models, but clock=live has no cost model to time that"
     if config.get("count_idle"):
         yield "count_idle=true has no effect with clock=live, where no worker is idle"

@@ -17,7 +17,7 @@ from experiments.data.lengths import count_warmup_steps
 from experiments.data.protocols import CanHoldOut, model_of, supports
 from experiments.record import tuned
 from experiments.record.description import name_task
-from experiments.record.effective import class_of
+from experiments.record.effective import class_of, is_simulated_live
 from experiments.record.notes import NO_GRAPH, NO_OPTION, Note
 from experiments.record.settings import flatten_config
 from experiments.run_config import RunConfig
@@ -179,7 +179,9 @@ def _make_tune_arguments(config: RunConfig, setup: Setup, overrides: Sequence[st
         rates = "0.003,3" if model_of(setup.task) is not None else "0.003,30"  # convex tasks may need larger steps
     ranges = {tuned.RATE: rates, tuned.GAMMA: "0.01,1"}
     over = ", ".join(f"{key}: loguniform({ranges[key]})" for key in keys)
-    arguments = [f"over={{{over}}}", *(override for override in overrides if not _NOT_FOR_TUNE.match(override))]
+    keeps_clock = is_simulated_live(config)
+    arguments = [f"over={{{over}}}"]
+    arguments += [each for each in overrides if not _NOT_FOR_TUNE.match(each) or (keeps_clock and "clock" in each)]
     if not config["validation"] and supports(setup.task, CanHoldOut):
         arguments.append("validation=0.1")
     if tuned.GAMMA in keys and class_of(config["task"]) == "digits":

@@ -19,7 +19,7 @@ from graphs import Incompatible
 def explain_run_without_rate(config: RunConfig, setup: Setup) -> str | None:
     """Return why a run has no consensus rate, or None if it has one."""
     if setup.clock == "live":
-        return "under clock=live, the consensus rate depends on real time. clock=asynchronous simulates it"
+        return "under clock=live, the consensus rate depends on real time. Without launch=workers, it is simulated"
     if setup.attack is not None:
         return "the consensus rate is not defined under an attack"
     if reason := explain_missing_rate(setup.algorithm):

@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from experiments.record.effective import is_simulated_live
 from experiments.record.settings import encode, extract_setting, flatten_config, format_override
 from experiments.record.upgrade import _get_kind, _list_choices, _load_file, upgrade_config
 from experiments.run_config import GROUPS
@@ -40,8 +41,9 @@ def advise_options(
                 options.append("weights=auto")
         else:
             options += _advise_group(group, old[group], new.get(group), old, choices, dropped, group in named)
-    if _get_kind(old.get("clock") or {}) == "live" and _get_kind(new.get("launch") or {}) != "workers":
-        options.append("launch=workers")
+    launch = "here" if is_simulated_live(old) else "workers"
+    if _get_kind(old.get("clock") or {}) == "live" and _get_kind(new.get("launch") or {}) != launch:
+        options.append(f"launch={launch}")
     for key in old:
         if key not in (*GROUPS, *_LABELS, *free) and old[key] != new.get(key):
             options.append(format_override(key, old[key]))

@@ -138,6 +138,11 @@ def contains_part(node: Any, part: Any) -> bool:
     return any(contains_part(value, part) for value in children if isinstance(value, Mapping | list))
 
 
+def is_simulated_live(config: Mapping[str, Any]) -> bool:
+    """Return whether a config runs the live clock in simulated time, which it does with all workers in one process."""
+    return class_of(config.get("clock")) == "live" and class_of(config.get("launch")) == "here"
+
+
 def class_of(node: Any) -> str:
     """Return the unqualified name of the class or function that a config node instantiates, or "" if there is none.
 

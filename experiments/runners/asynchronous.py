@@ -22,6 +22,7 @@ from gossip import checkpoint
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.membership.sigterm import SignalPoll
 from gossip.oracle.buffers import buffers_of
+from gossip.run._waiting import note_waiting
 from gossip.run.final_average import AverageCost, price_final_average
 
 log = logging.getLogger(__name__)
@@ -134,6 +135,8 @@ class EventRun:
         if stopped_by_time:
             queue.time = evaluation_time  # no event is left before that time
         if self.finished:
+            if self.setup.tests_workers and self.net.placement.rank == 0:  # not in a trial run
+                note_waiting(self.events, "clock=live")
             return True
         if self.every_seconds is not None:
             return stopped_by_time

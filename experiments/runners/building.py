@@ -31,12 +31,14 @@ from experiments.data.protocols import (
 from experiments.data.saved_adapters import fit_to_checkpoint
 from experiments.data.supervised.held_out import hold_out
 from experiments.record.data_files import watch_data_folders
+from experiments.record.effective import is_simulated_live
 from experiments.record.files import resolve_latest
-from experiments.run_config import RunConfig
+from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live
 from experiments.runners.data_progress import with_progress
 from experiments.runners.devices import select_device
 from experiments.runners.interval import count_steps
+from experiments.runners.loop import CHECKPOINT
 from experiments.runners.outcome import under_torchrun
 from experiments.runners.protocol import with_protocol
 from experiments.runners.setup import Setup, make_options
@@ -45,24 +47,28 @@ from experiments.runners.undeclared_clipping import clip_if_undeclared
 from gossip.accumulation import batches_per_step, scale_private_batch, with_accumulation
 from gossip.algorithm import get_sample_counts
 from gossip.attacks import Attack, LabelFlip
+from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.exporting import find_files
+from gossip.checkpoint.live_files import list_live_files
+from gossip.clocks._simulated_live.clock import SimulatedLive
 from gossip.clocks.live.pair import PAIR
 from gossip.faults import Kill, Pause
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.gradients import Compile
 from gossip.privacy import clipped_batch
 from gossip.run._imported_weights import make_run_schedule
-from gossip.run.options import RunOptions
+from gossip.run.options import RunOptions, parse_interval
 from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.simulation import check_rows
 from gossip.state.by_shape import bind_layout
 from graphs import delimited
+from graphs.numbers import whole
 
 LARGEST_TRIAL = 1 << 28  # the largest algorithm state, in bytes, that a process allocates only to validate the options
 
 
 def clock_of(config: RunConfig) -> gossip.Asynchronous | Literal["live"] | None:
-    """Return the config's execution mode: a `gossip.Asynchronous` clock, "live", or None for synchronous rounds."""
+    """Return the config's execution mode: a clock in simulated time, "live" in real time, or None for synchronous rounds."""
     node = config.get("clock") or {}
     if not node and (config.get("algorithm") or {}).get("_target_", "").endswith(".adpsgd"):
         raise gossip.Incompatible(
@@ -71,7 +77,37 @@ def clock_of(config: RunConfig) -> gossip.Asynchronous | Literal["live"] | None:
         )
     if "_target_" in node:
         return instantiate(node)
+    if is_simulated_live(config):
+        return _make_simulated_live(config)
     return "live" if node.get("kind") == "live" else None
+
+
+def _make_simulated_live(config: RunConfig) -> SimulatedLive:
+    node = config["clock"]
+    rounds = node.get("consensus")
+    if rounds is None and config.get(
+        "budget"
+    ):  # runs of equal cost are compared with methods that have no final rounds
+        rounds = 0
+    return SimulatedLive(
+        reweight=bool(node.get("reweight")),
+        paces=tuple(pace or 0.0 for pace in live._read_paces(config)),
+        least_interval=parse_interval(config.get("interval")) or 0.0,
+        final_rounds=None if rounds is None else whole("clock.consensus", rounds, 0),
+    )
+
+
+def _refuse_other_live_run(config: RunConfig) -> None:
+    """Raise if a live run is to resume a simulation in real time, or a real run in a simulation."""
+    if config["resume"] is None or (config.get("clock") or {}).get("kind") != "live":
+        return
+    folder = get_resume_folder(config)
+    was_real = bool(list_live_files(folder))
+    if was_real != (folder / CHECKPOINT).exists() and was_real == is_simulated_live(config):
+        raise OptionMismatch(
+            f"The checkpoint in {config['resume']} is from {'a live run in real time' if was_real else 'a simulation'}.",
+            "Resume it with launch=workers." if was_real else "Resume it with the same clock and launch.",
+        )
 
 
 def _make_node(config: Mapping[str, Any], name: str) -> Any:
@@ -170,6 +206,7 @@ def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task
     attack = instantiate(_make_node(config, "attack")) if config["attack"] else None
     options = make_options(config, attack, faults)
     _check_option_conflicts(config, clock, options)
+    _refuse_other_live_run(config)
     refuse_independent_starts(config, algorithm)
     if schedule.n != config["n"]:
         raise ValueError(
@@ -200,18 +237,20 @@ def _check_option_conflicts(
     config: RunConfig, clock: gossip.Asynchronous | Literal["live"] | None, options: RunOptions
 ) -> None:
     """Raise `gossip.Incompatible` or `ValueError` for the first two options of a config that conflict."""
-    if clock is None:
-        clock_name = "lockstep"
+    if isinstance(clock, SimulatedLive):
+        feature, clock_name = "simulated_live", "live"
+    elif clock is None:
+        feature = clock_name = "lockstep"
     else:
-        clock_name = "live" if clock == "live" else "asynchronous"
+        feature = clock_name = "live" if clock == "live" else "asynchronous"
     launch = config["launch"]["kind"]
     timed = options.faults is not None and any(kill.seconds is not None for kill in options.faults.kills)
     settings = {
-        clock_name: f"clock={clock_name}",
+        feature: f"clock={clock_name}",
         launch: f"launch={launch}",
         "torchrun": "torchrun" if under_torchrun() else None,
         "timed_death": "a worker failure scheduled in wall-clock seconds" if timed else None,
-        "cost": "a cost" if config["cost"] else None,
+        "cost": "a cost" if config["cost"] and clock != "live" else None,
         "resume_average": "resume_average=true" if config["resume"] is not None and config["resume_average"] else None,
     }
     options.check_support("command", settings)
@@ -234,7 +273,8 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     smoothing = config.get("label_smoothing", 0.0)
     task, algorithm = prepare_run(task, algorithm, schedule, len(start), attack=setup.attack, label_smoothing=smoothing)
     _configure_task(task, algorithm, config)
-    trial_schedule = PAIR if clock == "live" else schedule  # each live exchange uses a network of two workers
+    is_live = clock == "live" or isinstance(clock, SimulatedLive)
+    trial_schedule = PAIR if is_live else schedule  # each live exchange uses a network of two workers
     try:
         _check_algorithm_init(algorithm, start, trial_schedule)
     except (ArithmeticError, TypeError) as error:
@@ -242,7 +282,7 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
             f"{type(algorithm).__name__} cannot start ({error}). Check the options optimizer.* and scheduler.*."
         ) from error
     cost = None
-    if config["cost"]:
+    if config["cost"] and clock != "live":  # real workers take real time
         cost = _build_cost(_make_node(config, "cost"), setup.topology).with_batches(batches_per_step(task))
         gossip.Timeline(cost, config["n"])  # raises if a cost table has too few workers
     setup = setup._replace(task=task, algorithm=algorithm, cost=cost)

@@ -12,6 +12,7 @@ from experiments.data.continued import ContinuedBatches, Stage
 from experiments.data.protocols import HasBatches, HasPartition, Task, batch_and_size, supports, tokens_per_step
 from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.sources import Stream
+from experiments.record.effective import is_simulated_live
 from experiments.record.files import resolve_latest
 from experiments.run_config import RunConfig
 from experiments.runners.interval import has_simulated_interval, plan_intervals
@@ -79,7 +80,7 @@ def read_progress(config: RunConfig, task: Task) -> Progress | None:
 
 def _read_checkpoint(folder: Path, config: RunConfig) -> tuple[dict[str, Any], Mapping[str, Any]]:
     """Return a saved run's checkpoint and config. For a live run, add the step counts of all workers to the checkpoint."""
-    if (config.get("clock") or {}).get("kind") == "live":
+    if (config.get("clock") or {}).get("kind") == "live" and not is_simulated_live(config):
         files = list_live_files(folder) or {0: name_live_file(folder, 0)}
         state_dicts = {worker: checkpoint.read(file, lazy=True) for worker, file in files.items()}
         state_dict = state_dicts[min(state_dicts)] | {"trace": {"steps": count_saved_steps(state_dicts, config["n"])}}

@@ -28,7 +28,12 @@ if TYPE_CHECKING:
 
 
 def has_simulated_interval(config: RunConfig) -> bool:
-    """Return whether the config has a valid `interval` and a cost model that simulates the duration of steps."""
+    """Return whether the config has a valid `interval` and a cost model that simulates the duration of steps.
+
+    Under the live clock, the interval only spaces the exchanges, and a round stays n steps.
+    """
+    if (config.get("clock") or {}).get("kind") == "live":
+        return False
     return 0 < (config.get("interval") or 0) < math.inf and bool(config.get("cost"))
 
 

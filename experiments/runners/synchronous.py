@@ -143,9 +143,9 @@ class SynchronousRun(LockstepRun):
     def restore(self, state_dict: dict[str, Any]) -> int:
         """Load a checkpoint and return its round."""
         if "trace" in state_dict:
+            clock = state_dict["trace"].get("clock", "asynchronous")
             raise OptionMismatch(
-                f"The checkpoint in {self.config['resume']} was saved under the asynchronous clock. It holds gradients in "
-                "flight.",
+                f"The checkpoint in {self.config['resume']} was saved under the {clock} clock. It holds gradients in flight.",
                 "Resume it with the same clock.",
             )
         round = checkpoint.restore(state_dict, self.engine.state, self.net)

@@ -14,6 +14,7 @@ from experiments.record.data_files import watch_data_folders
 from experiments.record.settings import flatten_config, refuse_another_run
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live, preemption
+from experiments.runners._simulated_live import SimulatedLiveRun
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
 from experiments.runners.faults import FaultyEventRun, FaultyRun
@@ -24,6 +25,7 @@ from experiments.runners.synchronous import SynchronousRun
 from gossip import checkpoint
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.schema import refuse_malformed
+from gossip.clocks._simulated_live.clock import SimulatedLive
 from graphs import Schedule
 
 log = logging.getLogger(__name__)
@@ -41,11 +43,13 @@ def start_run(
     supervised: SupervisedWorker | None = None,
     resumed: Mapping[str, Any] | None = None,
 ) -> SynchronousRun | EventRun:
-    """Create the run for a config's clock and faults, at round 0. The live clock is not supported, since it needs processes."""
+    """Create the run for a config's clock and faults, at round 0. A live run in real time needs processes instead."""
     if setup.clock == "live":
         raise ValueError(
-            "clock=live cannot be simulated, because it runs in real time with one process per worker. Use clock=asynchronous."
+            "clock=live cannot be simulated with launch=workers, which runs it in real time. Use launch=here."
         )
+    if isinstance(setup.clock, SimulatedLive):
+        return SimulatedLiveRun(config, setup, emit)
     if isinstance(setup.clock, gossip.Asynchronous):
         if setup.faults is not None:
             return FaultyEventRun(config, setup, emit)

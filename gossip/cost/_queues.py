@@ -12,6 +12,8 @@ from gossip.cost.lines import ROUNDING, Traffic
 from gossip.cost.model import Cost
 from graphs.routed_links import RoutedLinks
 
+CACHED_TIMES = 1 << 18
+
 
 class _Path(NamedTuple):
     """The latency from one worker to another, and the queues on the way: (number, bytes per second, is a card, is remote)."""
@@ -50,7 +52,7 @@ class MessageQueues:
         self.has_queues = has_cards or self._traffic is not None or (self._queues_links and has_bandwidth)
         self.left_at = 0.0  # when the latest message has left its sender
         self._paths: dict[tuple[int, int], _Path] = {}
-        self._alone: dict[tuple[int, int], tuple[float, float]] = {}  # the latest size on each path, and its seconds
+        self._alone: dict[tuple[int, int, float], float] = {}
         self._spans: dict[int, list[float]] = {}  # of each queue: begin, end, begin, end, … of its busy periods
         self._ends: dict[int, dict[int, float]] = {}  # with crowding, when each connection of a card falls idle
 
@@ -58,13 +60,18 @@ class MessageQueues:
         """Return the seconds that a message takes on an idle network."""
         if source == target:
             return 0.0
-        known = self._alone.get((source, target))
-        if known is None or known[0] != size:
-            known = self._alone[source, target] = size, float(self._cost.message(source, target, size))
-        return known[1]
+        key = source, target, size
+        if key not in self._alone:
+            if len(self._alone) >= CACHED_TIMES:  # sizes may vary
+                self._alone.clear()
+            self._alone[key] = float(self._cost.message(*key))
+        return self._alone[key]
 
     def send(self, source: int, target: int, size: float, now: float) -> float:
         """Send `size` bytes at the time `now`, and return the seconds until they arrive."""
+        if not self.has_queues:
+            self.left_at = now
+            return self.time_alone(source, target, size)
         return self.send_together(((source, target),), size, now)
 
     def send_together(self, pairs: Sequence[tuple[int, int]], size: float, now: float) -> float:

@@ -213,6 +213,9 @@ def _zero_gradient(x: Tensor, workers: Tensor, step: int) -> Any:
     return torch.zeros_like(x), x.new_zeros(len(x))
 
 
+_zero_gradient._measures_rate = True  # pyrefly: ignore  # `simulate` then gives no advice on training
+
+
 def _simulate(method: Method, x0: Tensor, seed: int, rounds: int, every: int = 1) -> Iterator[Record]:
     # The warnings of a lag watch concern training.
     algorithm = method.algorithm._copy_with(lag_watch=None, needs_lag_watch=lambda: False)

@@ -5,10 +5,12 @@ import logging
 import math
 import warnings
 from collections.abc import Sequence
+from typing import Literal
 
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
+from gossip.clocks._simulated_live.clock import as_clock, name_clock
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.cost.model import Cost
 from gossip.faults import Drop, Fault, Faults
@@ -33,7 +35,7 @@ def consensus_rate(
     mixing: Schedule | Tensor | Topology,
     d: int | Layout = 200,
     *,
-    clock: Asynchronous | None = None,
+    clock: Asynchronous | Literal["live"] | None = None,
     cost: Cost | None = None,
     faults: Faults | Fault | Sequence[Fault] | None = None,
     local_steps: int = 1,
@@ -51,7 +53,8 @@ def consensus_rate(
 
     - D-PSGD and push-sum on a fixed W, or on a periodic schedule of up to 1,500 workers.
     - The same with failing links or `graphs.pairwise`, for up to 256 workers. Push-sum's rate is then that of its numerators.
-    - AD-PSGD with equal constant or with exponential step times, for up to 256 workers. A round is n exchanges.
+    - AD-PSGD with equal constant or with exponential step times, for up to 256 workers. A round is n exchanges. Messages
+      must not queue at network cards, nor be lost if they take time. Under the live clock, every rate is measured.
     - An algorithm with a closed form in `Algorithm.rate`, on a fixed W of up to 1,500 workers.
 
     Any other rate, such as CHOCO's, is measured, which takes seconds. A copy of the algorithm runs with plain SGD from Gaussian
@@ -83,8 +86,7 @@ def consensus_rate(
     """
     if not isinstance(algorithm, Algorithm):
         raise TypeError(f"algorithm must be an instance such as gossip.DPSGD(), got {algorithm!r}")
-    if not isinstance(clock, Asynchronous | None):
-        raise TypeError(f"clock must be a gossip.Asynchronous(…), or None for synchronous rounds, got clock={clock!r}")
+    clock = as_clock(clock)
     if reason := explain_missing_rate(algorithm):
         raise Incompatible(reason)
     if clock is None and algorithm.needs_asynchronous_clock:
@@ -108,7 +110,7 @@ def consensus_rate(
     if schedule.n > DENSE and rounds is None and compute_factor(method) is None:
         count_affordable_rounds(method)  # refuses before the checks and the search for γ, which are slow at this size
     options = RunOptions(local_steps=local_steps, overlap=overlap, seed=seed, cost=cost, faults=drops)
-    options.check_support("simulate", {"asynchronous": "clock=gossip.Asynchronous(…)" if clock else None})
+    options.check_support("simulate", name_clock(clock))
     check_run(algorithm, schedule, options, clock, rounds=math.inf, force=force)
     if cost is not None:
         cost.check(schedule.n)

@@ -8,6 +8,8 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
+from gossip.clocks._simulated_live.clock import SimulatedLive
+from gossip.clocks._simulated_live.run import LiveRun
 from gossip.clocks.asynchronous.options import Asynchronous, choose_exchange_kind
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.faults import Drop, Faults, Kill, remaining_subgraph
@@ -24,6 +26,8 @@ log = logging.getLogger("gossip")
 
 def check_asynchronous_faults(faults: Faults, clock: Asynchronous, algorithm: Algorithm, real: bool) -> None:
     """Raise `Incompatible` for faults that the asynchronous clock cannot simulate. `real` means that they hit processes."""
+    if isinstance(clock, SimulatedLive):
+        return
     if real:
         raise Incompatible(
             "The asynchronous clock simulates faults in one process. Use launch=here, or clock=live for real failures."
@@ -31,7 +35,7 @@ def check_asynchronous_faults(faults: Faults, clock: Asynchronous, algorithm: Al
     for fault in faults.events:
         if not isinstance(fault, Kill | Drop):
             raise Incompatible(
-                f"The asynchronous clock simulates the faults Kill and Drop, got {fault}. Use clock=live with launch=workers."
+                f"The asynchronous clock simulates the faults Kill and Drop, got {fault}. Use clock=live."
             )
     if choose_exchange_kind(algorithm) == "server":
         raise Incompatible(
@@ -58,6 +62,8 @@ def inject_faults(
         announce: receives the description of each death or return, and the workers that have died.
     """
     run.queue.loss = faults.loss
+    if isinstance(run, LiveRun) and faults.events:
+        run.queue.faults = faults
 
     def change_members(round: int) -> None:
         alive = set(run.alive)

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossip.clocks._simulated_live.ending import FinalCost, price_ending
+from gossip.clocks._simulated_live.run import LiveRun
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.network.payload import NotFinite
 from gossip.run.final_average import AverageCost, price_final_average
@@ -158,6 +160,7 @@ class _Search:
     final_bits: Callable[[int], float]
     final_average: Tensor | None
     average_costs: dict[object, AverageCost] = field(default_factory=dict)  # cached by remaining workers and cut links
+    ending_costs: dict[object, FinalCost] = field(default_factory=dict)  # of a live run's final rounds
     planned: int = 0  # the planned length of the latest trial with gradients
     estimate: int = 0  # how many rounds would fit at that trial's mean cost per round
     round_cost: float = 0.0  # the highest cost of a round so far
@@ -215,7 +218,7 @@ class _Search:
     def count_without_gradients(self, planned: int) -> int:
         """Return how many rounds fit in a dry run of this planned length, which never calls the task."""
         run = self.start_run(planned)
-        if isinstance(run, AsynchronousRun) and self.budget.axis == "simulated" and not run._hook_rounds:
+        if isinstance(run, AsynchronousRun) and self.budget.axis == "simulated" and _is_timed_by_queue(run):
             final_seconds = self._read_final_cost(run)
             return self._count((seconds + final_seconds for seconds in _time_events(run)), run)
         custom_compressor = has_own_compressor(run.algorithm)
@@ -272,7 +275,11 @@ class _Search:
             yield self._read_cost(run)
 
     def _read_cost(self, run: AnyRun) -> float:
-        return read_cost(run, self.budget.axis, self.final_bits) + self._read_final_cost(run)
+        cost = read_cost(run, self.budget.axis, self.final_bits) + self._read_final_cost(run)
+        if isinstance(run, LiveRun):
+            ending = price_ending(run, self.ending_costs)
+            cost += ending.seconds if self.budget.axis == "simulated" else ending.bits / 8e6
+        return cost
 
     def _read_final_cost(self, run: AnyRun) -> float:
         """Return the cost of the final average in the budget's unit, if the run were to end now."""
@@ -342,6 +349,13 @@ def _rounds_done(run: AnyRun) -> int:
     if isinstance(run, LockstepRun):
         return run.round
     return run.queue.updates // _updates_per_round(run)
+
+
+def _is_timed_by_queue(run: AsynchronousRun) -> bool:
+    """Return whether the run's event queue alone gives the time at which a run of each length ends."""
+    if isinstance(run, LiveRun) and (run.final_rounds or run.queue.unsized is not None):
+        return False
+    return not run._hook_rounds
 
 
 def _time_events(run: AsynchronousRun) -> Iterator[float]:

@@ -14,6 +14,7 @@ from gossip.accumulation import scale_private_batch, with_label_smoothing
 from gossip.algorithm import Algorithm, check, get_sample_counts, has_method, refuse_local_steps
 from gossip.byzantine.attacked import AttackedNetwork
 from gossip.byzantine.attacks import Attack, LabelFlip
+from gossip.clocks._simulated_live.clock import SimulatedLive
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.idle import has_idle_workers
 from gossip.membership.schedules import drop_messages, links_of
@@ -60,7 +61,7 @@ def check_run(
     """
     if clock is None and algorithm.needs_asynchronous_clock is True:
         raise Incompatible(
-            f"{type(algorithm).__name__} has no synchronous rounds. Set clock=asynchronous, or clock=live with launch=workers."
+            f"{type(algorithm).__name__} has no synchronous rounds. Set clock=asynchronous or clock=live."
         )
     faults = options.faults
     lossless = schedule
@@ -83,7 +84,7 @@ def check_run(
         local_steps = 2 if callable(options.local_steps) else options.local_steps  # a function may ask for several
         check(algorithm, schedule, overlap=options.overlap, local_steps=local_steps, force=force)
     options.check_algorithm(algorithm)
-    if options.interval and clock != "live":
+    if options.interval and clock != "live" and not isinstance(clock, SimulatedLive):
         _check_simulated_interval(options.interval, has_cost or options.cost is not None)
     if options.attack is not None:
         AttackedNetwork(schedule, options.attack)  # its constructor checks the attackers' ids

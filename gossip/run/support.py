@@ -34,6 +34,7 @@ FEATURES = {
     "lockstep": Feature("the lockstep clock", "clock=gossip.Asynchronous()", 'clock="live"', "clock=live"),
     "asynchronous": Feature("the asynchronous clock", "clock=None", None, "clock=lockstep"),
     "live": Feature("the live clock", None, 'clock="lockstep"', "clock=lockstep"),
+    "simulated_live": Feature("the live clock in simulated time", "clock=None", None, "clock=lockstep"),
     "local_steps": Feature("`local_steps`", "local_steps=1", "local_steps=1", "local_steps=1"),
     "step_function": Feature("`local_steps` as a function", "local_steps=1"),
     "interval": Feature("`interval`", "interval=None", "interval=None", "interval=null"),
@@ -57,7 +58,10 @@ FEATURES = {
     "torchrun": Feature("the command under torchrun", None, None, "launch=workers"),
 }
 _WITHOUT_TORCHRUN = "Start the run without torchrun, by launch=workers."
-_WITHOUT_REAL_TIME = "Set rounds or epochs, or use clock=asynchronous."
+_WITHOUT_REAL_TIME = (
+    "Set rounds or epochs, or simulate the run: use launch=here, with clock=live or clock=asynchronous."
+)
+_LIVE_LAUNCHES = "Set launch=workers or launch=here."
 _SIMULATE_ATTACKS = "Use launch=here, without torchrun."
 _OMNISCIENT = "attackers know all messages of a round, which only a simulation has"
 CONFLICTS = (
@@ -89,17 +93,37 @@ CONFLICTS = (
         "asynchronous", "resume_average", "the saved gradients in flight belong to the saved workers", "", ValueError
     ),
     # the live clock
-    Conflict("live", "here", "it runs in real time and needs a process per worker"),
-    Conflict("live", "blocks", "it runs in real time and needs a process per worker"),
-    Conflict("live", "overlap", "live exchanges always overlap"),
+    Conflict("live", "blocks", "it needs a process per worker, or one for all in a simulation", _LIVE_LAUNCHES),
+    *(
+        conflict
+        for clock in ("live", "simulated_live")
+        for conflict in (
+            Conflict(clock, "overlap", "live exchanges always overlap"),
+            Conflict(clock, "buffers", "threads mix at any time, also while a forward pass writes the buffers"),
+            Conflict(clock, "attack", "attackers know all messages of a round, and this clock has no rounds"),
+        )
+    ),
     Conflict(
         "live", "buckets", "a neighbour may ask for the whole model at any time, and no step waits for an exchange"
     ),
-    Conflict("live", "buffers", "threads mix at any time, also while a forward pass writes the buffers"),
-    Conflict("live", "attack", "attackers know all messages of a round, and this clock has no rounds"),
-    Conflict("live", "cost", "its seconds are real"),
     Conflict("live", "budget", "workers go at their real pace, so no cost is known in advance", _WITHOUT_REAL_TIME),
     Conflict("live", "resume_average", "each worker continues from a checkpoint of its own", "", ValueError),
+    Conflict(
+        "simulated_live",
+        "step_function",
+        "the function gives the length of a round, and this clock has no rounds",
+        "Pass an integer, or an interval.",
+        ValueError,
+    ),
+    Conflict(
+        "simulated_live",
+        "nonfinite",
+        "in a simulation, a gradient that was computed ahead would spoil the repaired model",
+    ),
+    Conflict("simulated_live", "timed_death", "a simulation's seconds are virtual", "Schedule it by round."),
+    Conflict(
+        "simulated_live", "resume_average", "the saved messages in flight belong to the saved workers", "", ValueError
+    ),
     # rounds
     Conflict("interval", "local_steps", "both define when to exchange"),
     Conflict("interval", "step_function", "both define when to exchange"),

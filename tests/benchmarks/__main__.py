@@ -40,6 +40,7 @@ GROUPS = (
     "race",
     "routed",
     "scale",
+    "simulated_live",
     "spectra",
     "startup",
     "straggler",

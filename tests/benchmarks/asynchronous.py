@@ -8,6 +8,7 @@ import torch
 import gossip
 import graphs
 from experiments.data.tasks.digits import digits
+from gossip.clocks._simulated_live.clock import SimulatedLive
 
 from .harness import Row, at_least, side_by_side
 
@@ -35,11 +36,11 @@ def lockstep(n: int) -> Callable[[], object]:
     return some
 
 
-def asynchronous(n: int, cost: gossip.Cost) -> Callable[[], object]:
+def asynchronous(n: int, cost: gossip.Cost, clock: gossip.Asynchronous) -> Callable[[], object]:
     """As many gradients, each at its own time, each followed by an exchange of two."""
     task, algorithm = digits(n=n), gossip.DPSGD(partial(torch.optim.SGD, lr=0.1))
     start, schedule = task.initial().expand(n, -1).clone(), graphs.as_schedule(graphs.ring(n))
-    run = gossip.Asynchronous().start(algorithm, task.gradient, schedule, start, cost=cost)
+    run = clock.start(algorithm, task.gradient, schedule, start, cost=cost)
 
     def some() -> None:
         with torch.no_grad():
@@ -53,6 +54,18 @@ def rows() -> Iterator[Row]:
     torch.set_num_threads(1)
     n = 256
     for name, cost in COSTS.items():
-        ratio, a, b = side_by_side(asynchronous(n, cost), lockstep(n), pairs=3)
+        ratio, a, b = side_by_side(asynchronous(n, cost, gossip.Asynchronous()), lockstep(n), pairs=3)
         detail = f"{ROUNDS * n / a:,.0f} against {ROUNDS * n / b:,.0f} gradients/s"
         yield at_least(f"gradients/s, asynchronous n={n}, {name}", "lockstep", ratio, 0.7, detail)
+    yield from live_rows()
+
+
+def live_rows() -> Iterator[Row]:
+    """The same for the live clock in simulated time."""
+    costs = {name: COSTS[name] for name in ("equally fast", "exponential")}
+    costs["WAN"] = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=0.01, nic=12.5e6))
+    for n in (16, 256):
+        for name, cost in costs.items():
+            ratio, a, b = side_by_side(asynchronous(n, cost, SimulatedLive()), lockstep(n), pairs=3)
+            detail = f"{ROUNDS * n / a:,.0f} against {ROUNDS * n / b:,.0f} gradients/s"
+            yield at_least(f"gradients/s, simulated live n={n}, {name}", "lockstep", ratio, 0.5, detail)

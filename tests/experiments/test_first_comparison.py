@@ -138,11 +138,11 @@ def test_suggested_tune_commands_work(command, here, capsys):
 
 
 @pytest.mark.integration
-def test_sweep_of_the_readme_has_no_note(here, capsys):
+def test_sweep_of_the_readme_notes_only_that_simulated_adpsgd_waits(here, capsys):
     here("-m", "recipe=allreduce,powersgd,dpsgd,adpsgd,choco_block_sign", "topology=ring", "cost=wan", *SHORT)
     output = capsys.readouterr().out
     assert "5 done" in output
-    assert "note:" not in output
+    assert all("waiting for replies" in line for line in output.splitlines() if "note:" in line)
 
 
 def test_a_run_that_ends_before_its_first_exchange_says_so(tmp_path):

@@ -9,6 +9,7 @@ import torch
 
 import gossip
 import graphs
+from gossip.clocks._simulated_live.clock import SimulatedLive
 from gossip.cost._queues import MessageQueues
 from gossip.cost.links import two_level
 from gossip.run.options import RunOptions
@@ -31,6 +32,7 @@ METHODS = {
     "lockstep": (gossip.DPSGD(), None),
     "pairs": (gossip.DPSGD(), gossip.Asynchronous()),
     "pairs without waiting": (gossip.DPSGD(), gossip.Asynchronous(wait=False)),
+    "live": (gossip.DPSGD(), SimulatedLive(wait=False)),
     "pushes": (gossip.SGP(), gossip.Asynchronous()),
     "pushes without waiting": (gossip.SGP(), gossip.Asynchronous(wait=False)),
     "server": (gossip.AllReduce(), gossip.Asynchronous()),

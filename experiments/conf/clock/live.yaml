@@ -1,5 +1,5 @@
-# Real time: workers average in pairs and wait for nobody; needs launch=workers.
+# Workers average in pairs and wait for nobody: in real time with launch=workers, and otherwise in the simulated time of cost=.
 kind: live  # identifies this choice; leave it as it is
 reweight: false  # scale steps by mean steps / own steps, so that the data of fast workers do not count more
-consensus: null  # rounds of gossip at the end; null: until the disagreement is down to 1 %, 0: none
+consensus: null  # rounds of gossip at the end; null: until the disagreement is down to 1 %, or none with a budget
 pace: null       # the minimum seconds per step, as one value or one per worker; it emulates slow machines on one host

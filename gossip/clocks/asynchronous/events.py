@@ -145,6 +145,7 @@ class EventQueue:
     {0: 1, 1: 1}
     """
 
+    clock = "asynchronous"  # names the kind of queue in checkpoints
     loss = 0.0
     absent: frozenset[int] = frozenset()
 
@@ -210,6 +211,7 @@ class EventQueue:
         self._entries_pushed = self._events_emitted = self._round = self._synchronous_rounds = 0
         self._new_events: list[Event] = []  # of the entry that is being processed
         self._too_far_ahead: list[int] = []  # workers that wait for the slowest, by `bound`
+        self._seconds_of_gradients = self._seconds_of_replies = 0.0  # of all workers, since this queue was made
 
         # Of each worker:
         self._exchanges = [0] * n  # the number of exchanges that its group has begun
@@ -229,6 +231,13 @@ class EventQueue:
     def next_time(self) -> float:
         """The virtual time of the next entry of the queue."""
         return self._heap[0][0]
+
+    @property
+    def _share_of_replies(self) -> float:
+        """The seconds that workers have waited for replies, as a share of those and of their gradients' seconds."""
+        return self._seconds_of_replies and self._seconds_of_replies / (
+            self._seconds_of_replies + self._seconds_of_gradients
+        )
 
     def advance(self) -> list[Event]:
         """Process the next entry of the queue, and return the events that it causes, which all have the same time."""
@@ -292,6 +301,7 @@ class EventQueue:
         """Handle a finished gradient: the worker begins an exchange if one is due, and otherwise takes a local step."""
         self._gradient_done_at[worker] = self.time
         seconds = self._gradient_seconds[worker]
+        self._seconds_of_gradients += seconds
         smoothed = self._smoothed_seconds[worker]
         self._smoothed_seconds[worker] = 0.5 * (smoothed + seconds) if smoothed else seconds
         if self.meet == "server" or self._is_exchange_due(worker):
@@ -319,6 +329,8 @@ class EventQueue:
             return
         self._count_steps(sender)
         answer_seconds = self._send_answer(link)
+        if link[0] == "pair":
+            self._seconds_of_replies += self.time - self._gradient_done_at[worker] + answer_seconds
         starting = () if answer_seconds else self._start_gradients(sender)
         self._emit(mixing=mixing, link=link, stepping=sender, starting=starting, step_first=self.adapt_first)
         if answer_seconds:
@@ -423,8 +435,6 @@ class EventQueue:
 
     def _send(self, source: int, target: int) -> float:
         """Send a message now, and return the seconds until it arrives."""
-        if not self._messages.has_queues:
-            return self._time_alone(source, target)
         return self._messages.send(source, target, self.size, self.time)
 
     def _send_within(self, group: tuple[int, ...], link: Link) -> float:

@@ -45,7 +45,8 @@ class Asynchronous:
     at least by the factor 1 − λ₂(L)/2m. If one worker is s times slower and messages take no time, the run computes s (n − 1 +
     1/s)/n times as many gradients as a synchronous run in the same time.
 
-    Every worker takes the learning rate that the schedule has at the mean number of steps of all workers.
+    Every worker takes the learning rate that the schedule has at the mean number of steps of all workers. Messages queue at
+    network cards and links. All are timed with the size of the first one, also if the compressor's sizes depend on the data.
 
     Args:
         geometric: draw the number of local steps from a geometric distribution with mean `local_steps` (SwarmSGD).
@@ -54,7 +55,9 @@ class Asynchronous:
             "synchronous"]], all workers exchange together, and none waits for longer than a step.
         adapt_first: apply the gradient before the two workers average, instead of after.
         wait: if True, a worker waits for its neighbour's reply before it begins the next gradient. If False, it applies its
-            gradient first and continues at once, and begins no other exchange until the reply has arrived.
+            gradient first and continues at once, and begins no other exchange until the reply has arrived. In both cases an
+            exchange is atomic: the two current models are averaged when the request arrives, with all steps that were taken
+            since it was sent. Real messages hold older models, as those of `simulate(…, clock="live")` do.
         bound: the most steps that a worker may be ahead of the slowest (stale-synchronous training). None sets no limit.
         groups: for the hybrid mode, the workers of each group, or a number of groups of consecutive workers. The workers of a
             group take a synchronous round, and then one of them exchanges with a worker outside the group.

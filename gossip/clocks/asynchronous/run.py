@@ -122,13 +122,15 @@ class AsynchronousRun:
         self._reweight = reweight
         self.workers = self.net.placement.rows
         self._row_of = {worker: row for row, worker in enumerate(self.workers.tolist())}  # local workers only
-        self._memory = algorithm.memory
+        self._memory = algorithm.memory  # the fields of which each link has a copy
         self._slot_count = 2 + max(map(len, self.graph.neighbours))  # one for each neighbour, the group, and all
         if self.meet == "server":
             factory = cast("OptimizerFactory", algorithm.get_optimizer())
             state: State = ServerState(x, x.clone(), RowOptimizers(factory, x))
         else:
-            state = expand_state(algorithm.init(x, net), self._slot_count, self._memory)
+            state = algorithm.init(x, net)
+            self._memory = self._list_edge_fields(state)
+            state = expand_state(state, self._slot_count, self._memory)
         self._scheduled_optimizers = self._find_scheduled_optimizers(state)
         no_losses = torch.full((len(x),), math.nan, dtype=torch.float64)
         self.progress = AsynchronousState(state, torch.zeros_like(x), no_losses, no_losses.clone())
@@ -145,6 +147,9 @@ class AsynchronousRun:
         self._events_ahead = EVENTS_AHEAD * max(8, self.graph.n)
         self._hook_rounds: list[int] = []  # the rounds before which `_hook` is still to be called, ascending
         self._hook: Callable[[int], None] | None = None
+
+    def _list_edge_fields(self, state: State) -> frozenset[str]:
+        return self.algorithm.memory
 
     @shadowable
     def alive(self) -> tuple[int, ...]:
@@ -212,15 +217,24 @@ class AsynchronousRun:
             net: the network for the algorithm's `restart`.
         """
         self.evaluate_begun()
+        self._use_state(self._restart_all(donors, net))
+        self._set_members(alive, donors)
+
+    def _restart_all(self, donors: Mapping[int, int], net: SubsetNetwork) -> State:
+        """Return the state in which all workers have restarted, the returning ones from their donors' models."""
         former = self.progress.state
         rows = torch.tensor([donors.get(w, w) for w in range(self.graph.n)])
         without_slots = gather_state(former, self.workers, GatherBuffers(), self._memory, None)
         without_slots = tree.replace_optimizers(without_slots, tree.optimizers(former))
         restarted = self.algorithm.restart(without_slots, self.models[rows], rows, net)
-        state = expand_state(restarted, self._slot_count, self._memory)
+        return expand_state(restarted, self._slot_count, self._memory)
+
+    def _use_state(self, state: State) -> None:
         self.progress = self.progress._replace(state=state)
         if self._scheduled_optimizers:  # a dry run has none
             self._scheduled_optimizers = self._find_scheduled_optimizers(state)
+
+    def _set_members(self, alive: tuple[int, ...], donors: Mapping[int, int]) -> None:
         self.progress.losses[list(donors)] = math.nan
         self._scheduler.add_events(self.queue.set_absent(frozenset(range(self.graph.n)).difference(alive)))
         self._step_counts = list(self.queue.steps)
@@ -243,8 +257,13 @@ class AsynchronousRun:
         """Load a checkpoint, however its workers were divided among processes, and return its round."""
         if "trace" not in table:
             raise OptionMismatch(
-                "The checkpoint was saved by a synchronous run, so it has no event queue for the asynchronous clock.",
+                f"The checkpoint was saved by a synchronous run, so it has no event queue for the {self.queue.clock} clock.",
                 "Resume it with clock=lockstep.",
+            )
+        if (saved_clock := table["trace"].get("clock", "asynchronous")) != self.queue.clock:
+            raise OptionMismatch(
+                f"The checkpoint was saved under the {saved_clock} clock, and holds the messages in flight of that clock.",
+                f"Resume it with clock={saved_clock}.",
             )
         round = checkpoint.restore(table, self.progress, self.net)
         with explain_load_errors("trace"):

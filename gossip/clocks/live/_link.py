@@ -21,13 +21,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossip.clocks.live import liveness
+from gossip.clocks.live._rules import FRAME_BYTES
 from gossip.network.transports.channels import Channel
 from gossip.network.transports.gloo import NEVER
 from gossip.network.transports.waiter import CHECK_INTERVAL, GRACE, start_waiting
 from gossip.network.transports.watched_store import CONNECT_TIMEOUT, WatchedStore
 
 MODELS, NOTES = range(2)  # the lanes
-FRAME_BYTES = 1 << 16  # the most bytes of a message that travel in its frame, and the smallest length of a piece
 MAX_PIECES = 128
 LARGE_BYTES = 1 << 22  # see `_split`
 TICKS_PER_CHECK = 20  # A check of a connection lists all sockets, so a wait makes few while notes still arrive.

@@ -10,6 +10,7 @@ from gossip import rng
 
 ASSUMED_BANDWIDTH = 125e6  # bytes per second (1 Gbit/s), until an exchange has been timed
 SMALL = 1 << 20  # bytes; buffers up to this size are allocated whenever an exchange needs them
+FRAME_BYTES = 1 << 16  # a message up to this size leaves at once, and a longer one in pieces when its receiver is ready
 
 T = TypeVar("T")
 

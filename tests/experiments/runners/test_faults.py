@@ -471,7 +471,7 @@ def test_live_run_survives_death_and_rejoin(tmp_path):
         (("faults=kill", "launch=blocks"), "launch=blocks: a death would take several"),
         (("faults=drop", "algorithm=choco"), "Choco requires a schedule that is static"),
         (("faults=drop", "algorithm=diloco"), "DiLoCo cannot lose messages"),
-        (("clock=live",), "clock=live .* needs a process per worker"),
+        (("clock=live", "launch=blocks"), "clock=live .* needs a process per worker"),
         (("clock=live", "launch=workers", "overlap=true"), "exchanges always overlap"),
         (("clock=live", "launch=workers", "algorithm=allreduce"), "AllReduce averages over all workers"),
     ],

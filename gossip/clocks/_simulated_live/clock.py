@@ -1,0 +1,114 @@
+"""The options and checks of the live clock in simulated time."""
+
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, check
+from gossip.clocks._simulated_live.events import End, LiveQueue
+from gossip.clocks._simulated_live.network import EndsNetwork
+from gossip.clocks._simulated_live.run import LiveRun
+from gossip.clocks.asynchronous.groups import Graph
+from gossip.clocks.asynchronous.options import Asynchronous
+from gossip.clocks.asynchronous.run import WorkerGradient
+from gossip.clocks.live import _rules
+from gossip.clocks.live.checks import check_arguments, edges_of
+from gossip.clocks.live.edge import count_last_rounds
+from gossip.clocks.live.pair import refuse_unless_pairwise
+from gossip.cost.compute import Constant
+from gossip.cost.model import Cost
+from gossip.network.placement import Placement
+from gossip.network.transports.transport import Transport
+from graphs import Schedule
+
+
+@dataclass(frozen=True)
+class SimulatedLive(Asynchronous):
+    """The protocol of `gossip.Live` in simulated time. Of the options of its base class, only `reweight` applies.
+
+    Unlike real workers, simulated ones know the exact number of all steps, and notice a death at once.
+
+    Args:
+        paces: the minimum seconds of each worker's steps, or 0. Without a cost model, a step takes its pace, or else a second.
+        least_interval: the minimum seconds between the exchanges that a worker begins.
+        final_rounds: see `LiveRun`. None takes as many as real workers do.
+    """
+
+    _: KW_ONLY
+    paces: Sequence[float] = ()
+    least_interval: float = 0.0
+    final_rounds: int | None = 0
+
+    def check(self, algorithm: Algorithm, schedule: Schedule, force: bool = False) -> None:
+        """Raise `Incompatible` for what real workers refuse."""
+        check(algorithm, schedule, force=force)
+        refuse_unless_pairwise(algorithm)
+        check_arguments(edges_of(schedule), 0, 0.0)
+
+    def start(
+        self,
+        algorithm: Algorithm,
+        gradient: WorkerGradient,
+        schedule: Schedule,
+        x: Tensor,
+        *,
+        cost: Cost | None = None,
+        seed: int = 0,
+        local_steps: int = 1,
+        placement: Placement | None = None,
+        transport: Transport | None = None,
+    ) -> LiveRun:
+        """Start a run with all workers in this process. See `Asynchronous.start`."""
+        paces = self.paces or [0.0] * schedule.n
+        graph = Graph(schedule)
+        net = EndsNetwork(schedule, seed, x)
+        trial = _send_trial_message(algorithm, schedule, x)
+        net.form = trial.form
+        tensors = trial.form.tensors if trial.form else ()
+        queue = LiveQueue(
+            graph,
+            cost or Cost(Constant(tuple(pace or 1.0 for pace in paces))),
+            seed,
+            local_steps=local_steps,
+            size=max(trial.sizes, default=0.0),
+            is_small=2 * sum(tensor.nbytes for tensor in tensors) <= _rules.SMALL,  # an exchange has two messages
+            paces=paces,
+            interval=self.least_interval,
+        )
+        if trial.meter.varies:
+            queue.unsized = []
+        run = LiveRun(algorithm, gradient, queue, net, x, self.reweight)
+        run.final_rounds = count_last_rounds(graph.topology) if self.final_rounds is None else self.final_rounds
+        return run
+
+
+def as_clock(clock: Any) -> Asynchronous | None:
+    """Return the clock that the argument `clock` of a simulation names, or raise `TypeError`."""
+    if isinstance(clock, str) and clock == "live":
+        return SimulatedLive()
+    if not isinstance(clock, Asynchronous | None):
+        raise TypeError(
+            f'clock must be a gossip.Asynchronous(…), "live", or None for synchronous rounds, got clock={clock!r}'
+        )
+    return clock
+
+
+def name_clock(clock: Asynchronous | None) -> dict[str, str | None]:
+    """Return the setting of a simulation's clock, for `check_support`."""
+    if isinstance(clock, SimulatedLive):
+        return {"simulated_live": 'clock="live"'}
+    return {"asynchronous": None if clock is None else "clock=gossip.Asynchronous(…)"}
+
+
+@torch.no_grad()
+def _send_trial_message(algorithm: Algorithm, schedule: Schedule, x: Tensor) -> EndsNetwork:
+    """Return a network on which worker 0 has sent its first message, if it has a neighbour."""
+    net = EndsNetwork(schedule, 0, x[:1])
+    if schedule.n > 1:
+        net.enter_ends([End(0, 1, 0, 0)], [1], [0, 0])
+        algorithm.send(algorithm.init(x[:1].clone(), net), net)
+        net.take_sent()
+    return net

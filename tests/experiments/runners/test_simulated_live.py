@@ -1,0 +1,79 @@
+"""`clock=live` without `launch=workers` runs in simulated time."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+import gossip
+from experiments.config.options import make_config
+from experiments.jobs import job
+from experiments.record import records
+from experiments.runners.building import build
+from gossip.checkpoint.average import average_row
+
+SMALL = "task=quadratic n=4 dtype=float64 clock=live cost=wan cost/work=slow evaluate_every=5 track=off progress=false"
+METHODS = ["algorithm=adpsgd", "algorithm=choco compressor=topk compressor.ratio=0.5 faults=rejoin"]
+
+
+def run(words, folder):
+    options = f"{SMALL} {words}".split()
+    trajectory = job.run(make_config(options), Path(folder), keep=True, overrides=options)
+    return trajectory[-1], records.read(Path(folder))
+
+
+def test_command_without_final_rounds_equals_simulate(tmp_path):
+    words = "algorithm=adpsgd rounds=20 clock.consensus=0"
+    models, record = run(words, tmp_path)
+    setup = build(make_config(f"{SMALL} {words}".split()))
+    *_, last = gossip.simulate(setup.task, setup.algorithm, setup.schedule, 20, cost=setup.cost, clock="live")
+    torch.testing.assert_close(models, last.x, rtol=0, atol=1e-13)
+    assert (record.rows[-1]["simulated"], record.rows[-1]["bits"]) == (last.seconds, last.bits / 4)
+    assert record.rows[-1]["live/skipped"] > 0.4  # an exchange takes longer than two steps of the fast workers
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_finished_run_continues_exactly_although_it_ended_with_final_rounds(method, tmp_path):
+    method += " checkpoint_every=5"
+    if "rejoin" in method:
+        method += " faults.round=3 faults.back=8"
+    whole, record = run(f"{method} rounds=20", tmp_path / "whole")
+    ended, first = run(f"{method} rounds=10", tmp_path / "first")
+    resumed, second = run(f"{method} rounds=20 resume={tmp_path / 'first'}", tmp_path / "second")
+    torch.testing.assert_close(resumed, whole, rtol=0, atol=1e-13)
+    assert [second.rows[-1][key] for key in ("simulated", "bits")] == [
+        record.rows[-1][key] for key in ("simulated", "bits")
+    ]
+
+    last = first.rows[-1]
+    assert last["consensus/distance"] <= 1e-4 * last["live/before_final_rounds/consensus/distance"]
+    assert last["simulated"] > last["live/before_final_rounds/simulated"]
+    saved = gossip.checkpoint.read(tmp_path / "first" / "checkpoint.pt")
+    torch.testing.assert_close(average_row(saved, [1]), ended[1])
+    with pytest.raises(ValueError, match="is from a simulation"):
+        run(f"{method} rounds=20 resume={tmp_path / 'first'} launch=workers", tmp_path / "real")
+
+
+@pytest.mark.parametrize(("words", "final_rounds"), [("", 0), ("clock.consensus=3", 3)])
+def test_budget_pays_for_final_rounds_only_if_they_are_asked_for(words, final_rounds, tmp_path):
+    last = run(f"algorithm=adpsgd budget=simulated:0.5 {words}", tmp_path)[1].rows[-1]
+    assert 0.45 < last["simulated"] <= 0.5 + 1e-9
+    assert last["live/final_rounds"] == final_rounds
+
+
+def test_paces_are_the_step_times_without_a_cost_model(tmp_path):
+    words = "algorithm=adpsgd rounds=31 clock.pace=[0.1,0.01,0.01,0.01] clock.consensus=0"
+    options = [*SMALL.replace("cost=wan cost/work=slow", "").split(), *words.split()]
+    job.run(make_config(options), tmp_path, overrides=options)
+    last = records.read(tmp_path).rows[-1]
+    assert (last["simulated"], last["live/share/smallest"]) == pytest.approx((0.4, 4 / 124))
+
+
+def test_real_workers_ignore_the_cost_model():
+    setup = build(make_config(f"{SMALL} algorithm=adpsgd launch=workers".split()))
+    assert (setup.clock, setup.cost) == ("live", None)
+
+
+def test_asynchronous_run_names_the_live_clock_if_its_workers_wait(tmp_path, caplog):
+    run("algorithm=adpsgd rounds=5 clock=asynchronous", tmp_path)
+    assert caplog.text.count("clock=live simulates them") == 1
