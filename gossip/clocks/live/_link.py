@@ -5,6 +5,8 @@ receive of the next *frame* is always posted in advance, and a frame holds a who
 large message follows in pieces, whose arrival shows that the link is alive.
 """
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import itertools
@@ -75,7 +77,7 @@ class Link:
         failure: returns why the neighbour will not connect, or an empty string.
     """
 
-    def __init__(self, store: "dist.Store", rank: int, timeout: float, failure: Callable[[], str]) -> None:
+    def __init__(self, store: dist.Store, rank: int, timeout: float, failure: Callable[[], str]) -> None:
         self._peer = 1 - rank
         self._piece_seconds = liveness.compute_heartbeat_interval(timeout)
         self._tick = min(CHECK_INTERVAL, self._piece_seconds)
