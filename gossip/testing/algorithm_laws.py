@@ -234,7 +234,8 @@ def resume(case: Case) -> None:
 
 @LAWS.add(
     list,
-    "net.mean or net.gather, which are meant for metrics and are not metered. Use net.average and set averages_all = True.",
+    "net.mean or net.gather, which are meant for metrics and are not metered. Use net.average and set averages_all = True, "
+    "or net.send_to_all and set follows_rounds = True.",
 )
 def metering(case: Case) -> None:
     """Workers communicate only through metered messages, and the meter counts exactly the bytes that are sent."""
@@ -243,8 +244,10 @@ def metering(case: Case) -> None:
     net.begin_weighing()
     for when in run.advance():
         expect(not net.unmetered, f"{when}, the algorithm has called {net.unmetered}")
+        # These flags keep a method from the clocks under which workers exchange in pairs.
+        may_gather = run.algorithm.follows_rounds and not run.algorithm.overlaps and not net.averaged
         expect(
-            run.algorithm.averages_all or not net.collective,
+            run.algorithm.averages_all or may_gather or not net.collective,
             "the algorithm exchanges with all workers, but averages_all is False",
         )
         metered = int(net.meter.bits.sum())

@@ -88,17 +88,20 @@ class Weighing(Network):
         bits: the bits sent so far. For collectives, the meter is trusted.
         unmetered: the name of the last call that is not metered.
         collective: whether a collective among all workers has taken place.
+        averaged: whether one of those was an average.
     """
 
     bits = 0
     unmetered = ""
     collective = False
+    averaged = False
 
     def begin_weighing(self) -> None:
         """Reset the counts. Call this after `init`, which may communicate to compare the workers' initial models."""
         self.bits = int(self.meter.bits.sum())
         self.unmetered = ""
         self.collective = False
+        self.averaged = False
 
     def send(self, *parts: Tensor | Payload) -> None:
         senders = self.neighbours[self.neighbours >= 0]
@@ -120,6 +123,7 @@ class Weighing(Network):
         super()._meter_edges(edges, bits)
 
     def start_average(self, *arguments: Any, **options: Any) -> None:
+        self.averaged = True
         with self._among_all():
             super().start_average(*arguments, **options)
 

@@ -156,7 +156,11 @@ def features() -> str:
         "cannot continue after a [failure](../how-to/faults.md)": lambda a: not a.restarts,
     }
     instances = [made(cls) for cls in ALGORITHMS]
-    rows = [(what, ", ".join(f"`{type(a).__name__}`" for a in instances if has(a))) for what, has in tests.items()]
+    rows = []
+    for what, has in tests.items():
+        candidates = [gossip.ADPSGD(), *instances] if has in (asynchronous, live) else instances
+        names = sorted((type(a).__name__ for a in candidates if has(a)), key=str.lower)
+        rows.append((what, ", ".join(f"`{name}`" for name in names)))
     return table("the algorithm | classes", rows)
 
 

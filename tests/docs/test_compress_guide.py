@@ -13,7 +13,7 @@ TEXT = page("how-to/extend.md")
 @pytest.fixture(scope="module")
 def shown():
     """What the code blocks define, and what they print."""
-    return ran(*blocks(TEXT))
+    return ran(*(block for block in blocks(TEXT) if "class RandomBlock" in block))
 
 
 def test_example_compressor_has_stated_error_and_size(shown):

@@ -118,7 +118,6 @@ class AsynchronousRun:
         self.net = net
         self.graph = queue.graph
         self.meet = queue.meet
-        self._weigh = weigh
         self._reweight = reweight
         self.workers = self.net.placement.rows
         self._row_of = {worker: row for row, worker in enumerate(self.workers.tolist())}  # local workers only
@@ -131,6 +130,7 @@ class AsynchronousRun:
             state = algorithm.init(x, net)
             self._memory = self._list_edge_fields(state)
             state = expand_state(state, self._slot_count, self._memory)
+        self._weigh = weigh and hasattr(state, "w")  # a method may push without being push-sum
         self._scheduled_optimizers = self._find_scheduled_optimizers(state)
         no_losses = torch.full((len(x),), math.nan, dtype=torch.float64)
         self.progress = AsynchronousState(state, torch.zeros_like(x), no_losses, no_losses.clone())
