@@ -163,7 +163,8 @@ class LiveOptimizer(WrappedOptimizer):
         Args:
             rounds: the number of gossip rounds before the average. With 0, the models stay different.
             timeout: the seconds without a step of any worker, after which those that have not finished count as lost. By default
-                it is five times the timeout of `connect`.
+                it is five times the timeout of `connect`, and a tenth of that timeout while an exception from inside
+                `average_model` is being handled.
         """
         if timeout is not None:
             check_timeout(timeout)

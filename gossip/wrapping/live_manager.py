@@ -86,6 +86,7 @@ class LiveManager(Manager):
         self._warned_of_lateness = False
         self._has_warned_of_overshoot = False
         self._refuses_steps = False
+        self._error_in_average: int | None = None  # the id of the last exception that left `average_model`
         self._written_at: int | None = None  # the step count at the last accepted write
         self._has_left_loop = False  # whether a loop of steps has ended, and no step or loop has begun since
         self._met_with: Tensor | None = None  # a sketch of the weights at the first meeting since then
@@ -437,6 +438,9 @@ class LiveManager(Manager):
             self._refuses_steps = True
             try:
                 yield
+            except Exception as error:
+                self._error_in_average = id(error)
+                raise
             finally:
                 self._refuses_steps = False
 
@@ -499,6 +503,9 @@ class LiveManager(Manager):
         if isinstance(error, Exception) and self.transport.size > 1:
             arrival = arrival._replace(error=f"{type(error).__name__}: {error}".partition("\n")[0][:200])
             self.row.warn_once(f"Rank {self.worker} waits in finish() for the other ranks, after {arrival.error}")
+            if timeout is None and id(error) == self._error_in_average:
+                # The others may wait for this rank in the validation's own collective.
+                timeout = self.live.timeout / 10
         while not self.live._await_finish(timeout, attends=True):
             try:
                 self._attend(arrival)

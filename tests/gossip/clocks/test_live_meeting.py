@@ -8,6 +8,7 @@ import torch
 
 import gossip
 import graphs
+from gossip.clocks.live.liveness import StallWatch
 from gossip.clocks.live.protocol import NOTE, StatusTable
 from tests.gossip.wrapping.test_one_loop import warnings_with
 from tests.support import launch, values
@@ -77,3 +78,15 @@ def test_late_heartbeat_does_not_undo_the_loading_of_earlier_steps():
     for header in (late, sender.make_header(NOTE, 0)):
         receiver.update(header, 0)
     assert receiver.steps.tolist() == [11, 10]
+
+
+def test_finish_names_a_pending_exchange_and_waits_while_it_moves(caplog):
+    watch = StallWatch(0, timeout=1000.0)
+    watch.observe(5, [1])
+    watch._since = watch._moved_at = watch._since - 10_000
+    assert watch.has_expired
+    watch.observe(5, [1], in_transit=[1], moved=64)
+    assert not watch.has_expired
+    (message,) = caplog.messages
+    assert "exchange with rank 1 is still pending" in message
+    assert "collective" not in message

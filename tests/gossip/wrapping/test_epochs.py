@@ -15,7 +15,7 @@ from torch.utils import data
 import gossip
 import graphs
 from gossip.wrapping.base import get_manager
-from tests.support import NEVER, launch, until, values
+from tests.support import NEVER, launch, slow_unless, until, values
 from tests.support.wrapped_threads import wrapped_in_threads
 
 
@@ -253,7 +253,7 @@ def test_meeting_inside_the_steps_of_an_epoch_is_named_at_all_ranks(tmp_path):
         assert "ranks 0, 2 are at the end of an epoch, and rank 1 is at gossip.save inside the loop" in message
 
 
-def _comes_and_goes(process, _, store, folder, algorithm, fault):
+def _comes_and_goes(process, _, store, folder, algorithm, fault, place):
     """Process 3 is worker 2, started again. The run ends after its first epoch."""
     rank = min(process, 2)
     if process == 3:
@@ -265,7 +265,7 @@ def _comes_and_goes(process, _, store, folder, algorithm, fault):
     try:
         for epoch in optimizer.epochs(range(4), 10**6, checkpoint=folder / "run.pt"):
             for _ in epoch:
-                if process == 2 and epoch.number == 1 and fault:
+                if process == 2 and epoch.number == 1 and fault and place == "step":
                     os.kill(os.getpid(), fault)
                     fault = None
                 time.sleep(0.02)
@@ -273,6 +273,8 @@ def _comes_and_goes(process, _, store, folder, algorithm, fault):
             scheduler.step()
             best = copy.deepcopy(model.state_dict())
             with optimizer.average_model():
+                if process == 2 and place == "validation":
+                    os.kill(os.getpid(), fault)
                 seen.append((epoch.number, scheduler.last_epoch, optimizer.mean_steps, flat(model)))
                 is_back = optimizer.transport.sum_(torch.tensor([int(process == 3)]))
             model.load_state_dict(best)
@@ -288,11 +290,18 @@ def _comes_and_goes(process, _, store, folder, algorithm, fault):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("algorithm", "fault"),
-    [(gossip.ADPSGD(), signal.SIGKILL), (gossip.ADPSGD(), signal.SIGTERM), (gossip.DPSGD(), signal.SIGTERM)],
+    ("algorithm", "fault", "place"),
+    [
+        (gossip.ADPSGD(), signal.SIGKILL, "step"),
+        (gossip.DPSGD(), signal.SIGTERM, "step"),
+        slow_unless(False, gossip.ADPSGD(), signal.SIGTERM, "step"),
+        slow_unless(False, gossip.DPSGD(), signal.SIGKILL, "step"),
+        slow_unless(False, gossip.ADPSGD(), signal.SIGKILL, "validation"),
+        slow_unless(False, gossip.DPSGD(), signal.SIGKILL, "validation"),
+    ],
 )
-def test_elastic_run_continues_when_a_worker_leaves_and_returns(algorithm, fault, tmp_path):
-    outcomes = launch(_comes_and_goes, 4, tmp_path, tmp_path, algorithm, fault)
+def test_elastic_run_continues_when_a_worker_leaves_and_returns(algorithm, fault, place, tmp_path):
+    outcomes = launch(_comes_and_goes, 4, tmp_path, tmp_path, algorithm, fault, place)
     left = outcomes.pop(2)
     first, second, returned = values(outcomes)
     assert (left.value, left.exitcode) == ((0, 0) if fault == signal.SIGTERM else (None, -fault))

@@ -294,3 +294,25 @@ def _run_checks(rank, size, store, name, folder):
 def test_meetings_reconcile(name, tmp_path):
     outcomes = launch(_run_checks, SIZE, tmp_path, name, tmp_path)
     values(sorted(outcomes, key=lambda outcome: "PeerError" in (outcome.error or "")))  # the cause first
+
+
+def _fails_in_validation(rank, size, store):
+    worker = Worker(gossip.connect(rank, size, store, timeout=NEVER))
+    worker.step()
+    worker.optimizer.live.timeout = 3.0
+    try:
+        with worker.optimizer.average_model():
+            if rank == 1:
+                raise ValueError("planted")
+            worker.transport.barrier()
+    finally:
+        if rank == 1:
+            with mock.patch("gossip.clocks.live.liveness.STALL_TIMEOUTS", NEVER):
+                worker.optimizer.finish()
+        gossip.disconnect()
+
+
+def test_finish_after_an_exception_in_validation_does_not_outwait_its_collective(tmp_path):
+    errors = [outcome.error for outcome in launch(_fails_in_validation, SIZE, tmp_path)]
+    assert ["ValueError: planted" in error for error in errors] == [False, True, False]
+    assert "PeerError" in errors[0]
