@@ -1,5 +1,6 @@
 """Checks that keep NaN and infinity out of messages. They would spread to every worker, and no later step could repair that."""
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -43,7 +44,7 @@ def is_finite(x: Tensor) -> bool:
     >>> is_finite(torch.tensor([3e38, 3e38])), is_finite(torch.tensor([0.0, torch.inf, -torch.inf]))
     (True, False)
     """
-    return not x.is_floating_point() or bool(x.sum().isfinite()) or bool(x.isfinite().all())
+    return not x.is_floating_point() or math.isfinite(x.sum().item()) or bool(x.isfinite().all())
 
 
 class FiniteNetwork(Network):

@@ -45,6 +45,7 @@ class Exchange:
         self.sequence = 0
         # Whether rows with NaN or infinities may be sent. If so, a step's rows must all arrive before any is used.
         self.allows_nonfinite = False
+        self._is_checked = False  # whether the network has found the message that it is sending to be finite
         self.route: Route | None = None
         # Whether the background thread sends and receives all messages, so that waiting for them does not block the caller.
         self.relays = False
@@ -56,10 +57,14 @@ class Exchange:
         self.round = round
         self.sequence = sequence
 
+    @property
+    def _needs_check(self) -> bool:
+        return not (self.allows_nonfinite or self._is_checked)
+
     def start(self, route: Route) -> None:
         """Start the first steps of an exchange."""
         self.route = route
-        if not self.allows_nonfinite and route.own is not None and not route.own.head.buffer.is_cpu:
+        if self._needs_check and route.own is not None and not route.own.head.buffer.is_cpu:
             self._check_finite_on_device([part for step in route.steps for _, part in step.own])
         for message in route.leaving:
             message.head.write_header(self.round, self.rank, self.sequence)
@@ -150,7 +155,7 @@ class Exchange:
         if route is None or number >= len(route.steps):  # the exchange may have been abandoned meanwhile
             return
         step = route.steps[number]
-        if not self.allows_nonfinite:
+        if self._needs_check:
             for _, part in step.own:  # checking now is cheap, because sending reads the same memory
                 if part.is_cpu:
                     self.check_finite(part)

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gossip.checkpoint.schema import DIGESTED, compute_seal
 from gossip.network.transports.transport import Transport
 from gossip.state.optimizer import refuse_unless_row_wise
-from gossip.wrapping.parameters import is_sharded, is_torch_optimizer, list_parameters, local_shard
+from gossip.wrapping.parameters import is_sharded, is_torch_optimizer, list_addresses, list_parameters, local_shard
 from gossip.wrapping.writes import distance, sketch
 
 log = logging.getLogger("gossip")
@@ -135,6 +135,9 @@ class ParameterGuard:
         self._params = params
         self._model = model
         self._memory: list[tuple[Tensor, Tensor]] = []  # (parameter, its memory at `record_memory`)
+        self._watched: list[Tensor] = []  # those parameters
+        self._addresses: list[int] = []  # of that memory
+        self._ids = set(map(id, params))
         self._entries = self._list_entries()
 
     def _list_entries(self) -> list[_ModuleEntry]:
@@ -153,14 +156,22 @@ class ParameterGuard:
 
     def record_memory(self) -> None:
         """Record which memory each parameter uses now."""
-        self._memory = [(p, p.data) for p in self._params if not is_sharded(p)]
+        self._watched = [p for p in self._params if not is_sharded(p)]
+        self._memory = [(p, p.data) for p in self._watched]
+        self._addresses = list_addresses(self._watched)
+
+    def _find_elsewhere(self) -> list[tuple[Tensor, Tensor]]:
+        """Return (parameter, previous memory) for each parameter that no longer uses its recorded memory."""
+        if list_addresses(self._watched) == self._addresses:
+            return []
+        return [(p, previous) for p, previous in self._memory if p.data_ptr() != previous.data_ptr()]
 
     def find_moved(self) -> list[tuple[Tensor, Tensor]]:
         """Return (parameter, previous memory) for each parameter that has moved to new memory of the same kind.
 
         `flatten_parameters` and `p.data = …` move parameters. The kind is the dtype, device, shape and strides.
         """
-        moved = [(p, previous) for p, previous in self._memory if p.data_ptr() != previous.data_ptr()]
+        moved = self._find_elsewhere()
         if not moved:
             return moved
         taken = {previous.data_ptr() for _, previous in self._memory}
@@ -181,16 +192,16 @@ class ParameterGuard:
 
     def _describe_change(self) -> str | None:
         """Describe the first parameter or module that was removed, converted or replaced since `wrap`, or return None."""
-        if not set(map(id, list_parameters(self._optimizer))) >= set(map(id, self._params)):
+        if not self._ids.issubset(map(id, list_parameters(self._optimizer))):
             return (
                 "a parameter was removed from the optimizer after wrap (to stop training it, use requires_grad_(False))"
             )
-        for p, previous in self._memory:
-            if p.data_ptr() != previous.data_ptr():
-                return (
-                    f"a parameter of shape {tuple(previous.shape)} was given another dtype, device, shape or memory format after "
-                    "wrap (model.to), or the memory of another parameter"
-                )
+        if elsewhere := self._find_elsewhere():
+            _, previous = elsewhere[0]
+            return (
+                f"a parameter of shape {tuple(previous.shape)} was given another dtype, device, shape or memory format after "
+                "wrap (model.to), or the memory of another parameter"
+            )
         for registry, name, value, path in self._entries:
             if registry.get(name) is value:
                 continue

@@ -413,13 +413,17 @@ class Manager(ABC):
         # Two copies of a piece in float64 take four times its memory, so an eighth of x needs half as much as x.
         width = min(LARGEST_PIECE, max(SMALLEST_PIECE, -(-x.numel() // 8)))
 
+        pieces = x.detach().split(width, -1)
+        own = as_double(pieces[0].new_empty(pieces[0].numel()))
+        mean = torch.empty_like(own)
+
         def measure_piece(piece: Tensor, transport: Transport) -> Tensor:
-            piece = as_double(piece)
-            mean = self.average_over_model(piece.clone(), "consensus_distance: average", transport)
-            return mean.sub_(piece).square_().sum()
+            exact = own[: piece.numel()].copy_(piece.flatten().to(own.device))
+            average = self.average_over_model(mean[: len(exact)].copy_(exact), "consensus_distance: average", transport)
+            return average.sub_(exact).square_().sum()
 
         def measure(transport: Transport) -> float:
-            squares = torch.stack([measure_piece(piece, transport) for piece in x.detach().split(width, -1)])
+            squares = torch.stack([measure_piece(piece, transport) for piece in pieces])
             return float(self.average_over_model(squares.sum(), "consensus_distance: sum", transport))
 
         distance = self.run_collective(measure) or 0.0

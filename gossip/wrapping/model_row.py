@@ -4,8 +4,9 @@ import contextlib
 import dataclasses
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -30,7 +31,7 @@ from gossip.wrapping.guards import (
     refuse_unless_element_wise,
     refuse_unsupported_parameters,
 )
-from gossip.wrapping.parameters import is_sharded, list_parameters, local_shard, parameter_names
+from gossip.wrapping.parameters import is_sharded, list_addresses, list_parameters, local_shard, parameter_names
 from gossip.wrapping.weights import ModelWeights
 
 log = logging.getLogger("gossip")
@@ -323,47 +324,51 @@ class ModelRow(RowOptimizer):
         self.whole.step(x, g)
 
     @contextlib.contextmanager
-    def in_place(self, grads: Mapping[Tensor, Tensor | None] | None = None) -> Iterator[None]:
+    def in_place(self, grads: Sequence[Tensor | None] | None = None, indices: slice = slice(None)) -> Iterator[None]:
         """Within this context, make the optimizer's parameters views of the algorithm's row.
 
         Args:
-            grads: for a step, the parameters to step with their gradients. The others have no gradient inside.
+            grads: for a step, the gradients of `params[indices]`. The other parameters have no gradient inside.
         """
+        chosen = range(len(self.params))[indices][: None if grads is None else len(grads)]
+        stand_ins = self.stand_ins
         restore: list[tuple[Tensor, Tensor | None, Tensor | None]] = []  # (parameter, its data, its gradient)
-        for p, master in self._master_of.items():
+        for i, (p, master) in enumerate(zip(self.params, self.masters)):
             grad = None
-            if grads is not None and p.numel():
-                grad = grads.get(p)
-            if p in self.stand_ins:
+            if grads is not None and i in chosen and p.numel():
+                grad = grads[i - chosen.start]
+            if stand_ins and p in stand_ins:
                 vars(master).update(vars(p))
                 restore.append((master, None, None))
                 master.grad = grad
-            elif p.data_ptr() != master.data_ptr() and (grads is None or p in grads):
+            elif p.data_ptr() != master.data_ptr() and i in chosen:
                 restore.append((p, p.data, p.grad))
-                p.grad = None
-                p.data = master.data
-                p.grad = grad
+                _assign(p, master.data, grad)
             elif grads is not None and p.grad is not grad:
                 restore.append((p, None, p.grad))
                 p.grad = grad
         was_stepping = self._stepping
         self._stepping = True
-        self._replace_parameters(self.stand_ins)
-        stepped = [self.stand_ins.get(p, p) for p in (self.params if grads is None else grads)]
+        self._replace_parameters(stand_ins)
+        stepped = self.params[chosen.start : chosen.stop]
+        if stand_ins:
+            stepped = [stand_ins.get(p, p) for p in stepped]
         memory = [p.data for p in stepped]
+        addresses = list_addresses(stepped)
         try:
             yield
         finally:
-            for p, data in zip(stepped, memory):
-                if p.data_ptr() != data.data_ptr():  # the optimizer has assigned p.data = p.data - lr * p.grad
-                    p.data = data.copy_(p.data)
+            if list_addresses(stepped) != addresses:
+                for p, data in zip(stepped, memory):
+                    if p.data_ptr() != data.data_ptr():  # the optimizer has assigned p.data = p.data - lr * p.grad
+                        p.data = data.copy_(p.data)
             self._stepping = was_stepping
             self._replace_parameters({master: p for p, master in self.stand_ins.items()})
             for p, data, grad in restore:
-                if data is not None:
-                    p.grad = None
-                    p.data = data
-                p.grad = grad
+                if data is None:
+                    p.grad = grad
+                else:
+                    _assign(p, data, grad)
 
     def _replace_parameters(self, replacements: Mapping[Tensor, Tensor]) -> None:
         """Replace parameters in the optimizer's groups and state."""
@@ -375,6 +380,16 @@ class ModelRow(RowOptimizer):
         for old, new in replacements.items():
             if old in state:
                 state[new] = state.pop(old)
+
+
+def _assign(p: Tensor, data: Tensor, grad: Tensor | None) -> None:
+    """Give a parameter other memory and a gradient, which may have another dtype than it has now."""
+    if p.grad is grad and p.dtype is data.dtype:
+        p.data = data
+        return
+    p.grad = None
+    p.data = data
+    p.grad = grad
 
 
 class RowSlice:
@@ -420,10 +435,15 @@ class RowSlice:
         Without `read`, the result is the placeholder `own_gradient`, and nothing is copied. With `read`, for an algorithm that
         needs the values, they are copied into `g`, with zeros for parameters that have no gradient.
         """
-        self._grads = [None if p.grad is None else local_shard(p.grad).to(self.row.x.dtype) for p in self.params]
-        for grad in self._grads:
-            if scale is not None and grad is not None:
-                grad.div_(scale)  # in the parameter's own gradient too, as `GradScaler.unscale_` does
+        dtype = self.row.x.dtype
+        self._grads = [
+            grad if grad is None or (type(grad) is Tensor and grad.dtype is dtype) else local_shard(grad).to(dtype)
+            for grad in map(attrgetter("grad"), self.params)
+        ]
+        if scale is not None:
+            for grad in self._grads:
+                if grad is not None:
+                    grad.div_(scale)  # in the parameter's own gradient too, as `GradScaler.unscale_` does
         if not read:
             return self.own_gradient
         self._gather_gradients()
@@ -455,7 +475,7 @@ class RowSlice:
         if x.data_ptr() != self.masters[0].data_ptr():
             for master, view in zip(self.masters, self._layout.pieces(x[0])):
                 master.data = view
-        with self.row.storage_guard.watch_step(x), self.row.in_place(dict(zip(self.params, grads))), users_default():
+        with self.row.storage_guard.watch_step(x), self.row.in_place(grads, self._indices), users_default():
             self.row.optimizer.step()
         self.steps += 1
 

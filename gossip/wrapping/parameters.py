@@ -1,6 +1,8 @@
 """Helpers that inspect parameters, including sharded ones, and the optimizer that holds them."""
 
+from collections.abc import Iterable
 from numbers import Real
+from operator import methodcaller
 from typing import Any
 
 import torch
@@ -17,6 +19,11 @@ def is_sharded(p: Tensor) -> bool:
 def local_shard(p: Any) -> Tensor:
     """Return this rank's shard of a sharded tensor, or any other tensor unchanged."""
     return p.to_local() if is_sharded(p) else p
+
+
+def list_addresses(tensors: Iterable[Tensor]) -> list[int]:
+    """Return the address of each tensor. Comparing two such lists takes less time than a loop over the tensors."""
+    return list(map(methodcaller("data_ptr"), tensors))
 
 
 def mesh_coordinates(params: list[Any]) -> list[int] | None:

@@ -172,7 +172,10 @@ class WriteWatcher:
 
     def find_write(self, weights: Tensor) -> Write | None:
         """Compare `weights` (1, d) with the recorded values, and return the `Write` that explains the difference, or None."""
-        differences = _find_differences(sketch(weights), self._sketch)
+        new = sketch(weights)
+        if new.is_cpu and torch.equal(new, self._sketch) and not self._deferred:  # the usual case
+            return None
+        differences = _find_differences(new, self._sketch)
         measured = torch.stack([differences.norm(), self.last_step, self._deferred])
         length, last_step, deferred = measured.tolist()  # one wait for a device
         if deferred > 0:

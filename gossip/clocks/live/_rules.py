@@ -1,9 +1,11 @@
 """The decisions of the live protocol, which the real clock and its simulation share. They read no clock and change nothing."""
 
+import itertools
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeVar
 
+import torch
 from torch import Tensor
 
 from gossip import rng
@@ -42,6 +44,16 @@ def seconds_until_turn(starts: Iterable[float], now: float, patience: float) -> 
 def draw_choices(seed: int, restarts: int | Tensor, number: int | Tensor, ranks: Tensor) -> list[list[float]]:
     """Return, for each of the `ranks` (m,), the two uniform samples that decide its choice with this `number`, from 1."""
     return rng.uniform(rng.key(seed, "live", restarts, number, ranks), 2).tolist()
+
+
+def iterate_choices(seed: int, restarts: int, rank: int) -> Iterator[list[float]]:
+    """Yield the samples of one worker's choices in order. It draws many at once, which takes no longer than one.
+
+    >>> list(itertools.islice(iterate_choices(0, 1, 2), 99, 100)) == draw_choices(0, 1, 100, torch.tensor([2]))
+    True
+    """
+    for first in itertools.count(1, 64):
+        yield from draw_choices(seed, restarts, torch.arange(first, first + 64), torch.tensor([rank]))
 
 
 def choose(free: Sequence[T], samples: Sequence[float], drop: float) -> T | None:

@@ -187,7 +187,8 @@ class Live:
         self.step_counts = self.progress.steps
         self.lost: dict[int, str] = {}
         self.exchanges = self.answers = self.busy = self.dropped = self.left_out = 0
-        self._attempts = self._choices = self._exchanges_since_step = 0
+        self._attempts = self._exchanges_since_step = 0
+        self._choices = _rules.iterate_choices(seed, restarts, rank)
         self.waited = 0.0
         self._reply_seconds = 0.0
         self._overdue_seconds = 0.0  # the part of `_reply_seconds` during which an exchange was overdue
@@ -401,9 +402,7 @@ class Live:
             free = [e for e in free if e.peer_answers]
         if not free:
             return None
-        self._choices += 1
-        (samples,) = _rules.draw_choices(self.seed, self.restarts, self._choices, torch.tensor([self.rank]))
-        edge = _rules.choose(free, samples, self.drop)
+        edge = _rules.choose(free, next(self._choices), self.drop)
         if edge is None:
             self.dropped += 1
         return edge

@@ -181,6 +181,13 @@ class PairNetwork(FiniteNetwork):
         """Raise `Incompatible`, because the live clock has no collective operations over all workers."""
         return self.mean(values)
 
+    def _send(self, parts: tuple[Any, ...], addressed: bool) -> None:
+        # If `refuse` guards all parts, a second check would take another pass, or another wait for the device.
+        self._exchange._is_checked = self.refuse is not FiniteNetwork.refuse and all(
+            isinstance(p, Tensor) for p in parts
+        )
+        super()._send(parts, addressed)
+
     def use_buffers(self, buffers: PairBuffers) -> None:
         """Use these buffers for the next exchange."""
         self._staging = buffers
