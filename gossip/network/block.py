@@ -103,6 +103,14 @@ class Block:
             with nullcontext() if flat.device.type == "cpu" else full_precision():
                 flat.addmm_(self._matrix(flat), source.reshape(len(source), -1), alpha=scale)
 
+    def _assign(self, into: Tensor, source: Tensor) -> None:
+        """Zero `into` and call `add`. For a single row, that takes one pass instead of two."""
+        is_single = self.shape == (1, 1) and len(self.entries) == 1
+        if is_single and (source.dtype, source.device) == (into.dtype, into.device):
+            torch.mul(source, self.entries[0][2], out=into)
+        else:
+            self.add(into.zero_(), source)
+
     @property
     def _sparse(self) -> bool:
         return 4 * self.weight.numel() < self.shape[0] * self.shape[1]

@@ -392,8 +392,23 @@ class Network:
         # a thread if the caller computes meanwhile. A relay may be running in that thread already.
         in_relay = self._uncounted is not None
         if self.background and not in_relay and plain and not addressed and len(route.steps) > WINDOW:
-            self._sums = self._staging.zeroed_sums(specs, tensors)
-            self._exchange.run_steps_in_background(*self._make_sum_handlers(self._sums, 1.0), device)
+            self._sum_in_background(specs, tensors)
+
+    def _sum_in_background(self, specs: tuple[Spec, ...], tensors: tuple[Tensor, ...]) -> None:
+        """Let the background thread compute Σ_j W_ij sent_j − sent_i of the message in flight, into `_sums`."""
+        sums = self._sums = self._staging._get_sums(specs, tensors)
+        on_own, on_received = self._make_sum_handlers(sums, 1.0)
+
+        def assign_own(step: Step) -> None:
+            local, _ = self._weight_blocks()
+            for piece, part in step.own:
+                local._assign(piece.of(sums), part)
+
+        if type(self)._make_sum_handlers is Network._make_sum_handlers:
+            on_own = assign_own
+        else:  # a subclass's handlers add to the sums
+            self._staging.zeroed_sums(specs, tensors)
+        self._exchange.run_steps_in_background(on_own, on_received, tensors[0].device)
 
     def _forward(self, codec: MessageCodec, addressed: bool) -> None:
         """Send a message to all workers by forwarding it along the edges of the schedule."""

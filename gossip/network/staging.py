@@ -224,13 +224,15 @@ class Staging:
         return copy.copy_(x)
 
     def zeroed_sums(self, specs: tuple[Spec, ...], like: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """Return persistent, zeroed accumulators with the shapes of the tensors in `like`, in at least float32 precision."""
+        """Return the accumulators of `_get_sums`, filled with zeros."""
+        return tuple(total.zero_() for total in self._get_sums(specs, like))
+
+    def _get_sums(self, specs: tuple[Spec, ...], like: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """Return persistent accumulators with the shapes of the tensors in `like`, in at least float32 precision."""
         if specs not in self._sums:
             self._sums[specs] = tuple(
                 p.new_empty(p.shape, dtype=torch.promote_types(p.dtype, torch.float32)) for p in like
             )
-        for total in self._sums[specs]:
-            total.zero_()
         return self._sums[specs]
 
     @property
