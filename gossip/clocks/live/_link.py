@@ -25,7 +25,7 @@ from torch import Tensor
 from gossip.clocks.live import liveness
 from gossip.clocks.live._rules import FRAME_BYTES
 from gossip.network.transports.channels import Channel
-from gossip.network.transports.gloo import NEVER
+from gossip.network.transports.gloo import NEVER, _make_devices
 from gossip.network.transports.waiter import CHECK_INTERVAL, GRACE, start_waiting
 from gossip.network.transports.watched_store import CONNECT_TIMEOUT, WatchedStore
 
@@ -88,10 +88,15 @@ class Link:
         self._is_closed = self._has_sent_last_note = False
         self._receives_notes = True
         self._lanes: list[_Lane] = []
+        devices = []
+        with contextlib.suppress(AttributeError, TypeError):  # as in `make_group`
+            devices = _make_devices(lazy=False)
         for name in ("models", "notes"):
             # The store is polled, because a thread that blocks in it would keep the other threads from using it.
             watched = WatchedStore(dist.PrefixStore(name, store), failure, timeout)
-            self._lanes.append(_Lane(Channel(watched, rank, 2, min(timeout, CONNECT_TIMEOUT), lazy=False)))
+            self._lanes.append(
+                _Lane(Channel(watched, rank, 2, min(timeout, CONNECT_TIMEOUT), lazy=False, shared=devices))
+            )
         for lane in self._lanes:
             self._expect_frame(lane)
 

@@ -54,6 +54,9 @@ _SPARE_FILES = 8
 class Channel:
     """One gloo group, with the state of its connections.
 
+    Args:
+        shared: gloo's devices, if this group shares them with another of the same ranks. The two then end together.
+
     Attributes:
         group: the gloo group, or None after `close`.
         connected: the peers to which the group has a connection.
@@ -61,7 +64,9 @@ class Channel:
         addresses: the addresses that gloo has published, one for each network interface. A lazy group knows only its own.
     """
 
-    def __init__(self, store: dist.Store, rank: int, size: int, timeout: float, lazy: bool) -> None:
+    def __init__(
+        self, store: dist.Store, rank: int, size: int, timeout: float, lazy: bool, *, shared: Sequence[Any] = ()
+    ) -> None:
         self.rank = rank
         self.size = size
         self.lazy = lazy
@@ -73,7 +78,8 @@ class Channel:
         self._running_attempts = 0
         self._aborted = False
         self._is_stalled: Callable[[float], bool] | None = None
-        self.group: Any = make_group(self._store, rank, size, timeout, lazy)
+        self.group: Any = make_group(self._store, rank, size, timeout, lazy, shared)
+        self._connections_per_peer = self._interface_count * (2 if shared else 1)
         self.connected = set() if lazy else set(range(size)) - {rank}
         self._collectives: list[dist.Work] = []  # gloo's collectives that may still be running
         self._force_timeout = ForcedTimeout()
@@ -128,7 +134,7 @@ class Channel:
     def broken(self) -> bool:
         """Whether a connection has ended, which shows as a socket that gloo closed. False if the sockets are not recognised."""
         # Read before the sockets are counted: a peer that connects in between must not seem to be missing.
-        expected = len(self.connected) * self._interface_count
+        expected = len(self.connected) * self._connections_per_peer
         return self._recognises_sockets and self.sockets.count_connections() < expected
 
     def wait_each(self, works: Sequence[dist.Work], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:

@@ -21,7 +21,7 @@ import datetime
 import functools
 import os
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -40,17 +40,23 @@ def uses_libuv() -> bool:
     return sys.platform != "linux" or os.environ.get("GLOO_DEVICE_TRANSPORT") == "UV"
 
 
-def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> Any:
+def _make_devices(lazy: bool) -> list[Any]:
+    """Return a device for each network interface. Each has a port, and a thread that wakes a hundred times a second."""
+    gloo: Any = dist.ProcessGroupGloo
+    return [
+        gloo.create_device(interface=name, lazy_init=lazy) if name else gloo.create_default_device(lazy_init=lazy)
+        for name in interfaces()
+    ]
+
+
+def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool, devices: Sequence[Any] = ()) -> Any:
     """Create a gloo group that torch does not register, so that the names and numbers of the user's groups do not change."""
     gloo: Any = dist.ProcessGroupGloo
     limit = datetime.timedelta(seconds=timeout)
     try:
         # A group follows TORCH_GLOO_LAZY_INIT unless it is given explicit devices.
         options = gloo._Options()
-        options._devices = [
-            gloo.create_device(interface=name, lazy_init=lazy) if name else gloo.create_default_device(lazy_init=lazy)
-            for name in interfaces()
-        ]
+        options._devices = list(devices) or _make_devices(lazy)
         options._timeout = limit
         options._threads = 2 * len(options._devices)
     except (AttributeError, TypeError) as error:
