@@ -158,6 +158,13 @@ def test_interrupted_send_closes_the_connection():
         receiver.receive(torch.empty(LARGE))
 
 
+def test_lanes_share_a_device_and_each_watches_both_connections():
+    edge, _neighbour = connect_both()
+    for lane in edge._link._lanes:
+        assert lane.channel._connections_per_peer == 2
+        assert lane.channel.sockets.count_connections() == 4  # both ends are in this process
+
+
 def test_finished_clocks_leave_no_thread_or_socket():
     def count():
         gc.collect()
