@@ -165,14 +165,14 @@ def test_lanes_share_a_device_and_each_watches_both_connections():
         assert lane.channel.sockets.count_connections() == 4  # both ends are in this process
 
 
-def test_finished_clocks_leave_no_thread_or_socket():
-    def count():
+def test_finished_clocks_leave_no_thread_of_an_edge_and_no_socket():
+    def list_sockets():
         gc.collect()
-        working = [thread for thread in threading.enumerate() if thread.name != "gossip waits"]  # those are reused
-        return len(working), len(psutil.Process().net_connections("tcp"))
+        return {(each.laddr, each.raddr) for each in psutil.Process().net_connections("tcp")}
 
-    threads, sockets = count()
+    sockets = list_sockets()
+    threads = set(threading.enumerate())
     together(graphs.ring(3), lambda worker: step_and_exchange(worker) or worker.finish())
-    threads_after, sockets_after = count()
-    assert threads_after <= threads
-    assert sockets_after <= sockets
+    new_threads = {thread.name for thread in set(threading.enumerate()) - threads}
+    assert new_threads <= {"gossip waits", "gossip requests"}  # those serve the whole process, or the store
+    assert list_sockets() <= sockets
