@@ -27,7 +27,7 @@ def frequent_heartbeats(monkeypatch):
     monkeypatch.setattr("gossip.clocks.live.liveness.compute_heartbeat_interval", lambda timeout: 0.02)
 
 
-def connect(own, store):
+def connect(own, store) -> Any:
     net: Any = SimpleNamespace(forget=lambda: None)
     edge = Edge(own, 1 - own, net, {})
     edge.connect(store, "0-0", PATIENCE)
