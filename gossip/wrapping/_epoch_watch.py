@@ -2,12 +2,11 @@
 
 A fast worker may have begun the epoch that the loop sets next, and no attribute reveals a call that repeats the epoch. Users
 copy and save a sampler's attributes, so the watch adds none. Until that call, the sampler belongs to a subclass of its class, as
-a module does under `torch.nn.utils.parametrize`. Copies and pickles of it have the original class.
+a module does under `torch.nn.utils.parametrize`. Only `type` reveals that: its `__class__`, copies and pickles have the original.
 """
 
 import contextlib
 import functools
-import operator
 from typing import Any
 
 from torch.utils.weak import WeakIdKeyDictionary
@@ -52,6 +51,12 @@ def _make_watched_class(original: Any) -> type:
         __slots__ = ()
         _unwatched_class = original
 
+        def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+            return original(*args, **kwargs)
+
+        if not any("__class__" in vars(base) for base in original.__mro__[:-1]):
+            __class__ = property(lambda _: original, _set_class)  # Pickle and a dataclass's `==` compare it.
+
         def set_epoch(self, *args: Any, **kwargs: Any) -> Any:
             _CALLS[self] = _CALLS.get(self, 0) + 1
             _restore_class(self)
@@ -60,10 +65,9 @@ def _make_watched_class(original: Any) -> type:
         def __reduce_ex__(self, protocol: Any) -> Any:
             _restore_class(self)
             try:
-                build, arguments, *rest = original.__reduce_ex__(self, protocol)
+                return original.__reduce_ex__(self, protocol)
             finally:
                 _set_class(self, Watched)
-            return operator.call, (build, *arguments), *rest  # Pickle would compare a direct `build` with this class.
 
     for name in ("__module__", "__name__", "__qualname__", "__doc__"):
         setattr(Watched, name, getattr(original, name))

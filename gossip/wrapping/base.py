@@ -106,6 +106,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
         pass has used. That restores the order of a `DistributedSampler`, whereas `shuffle=True` draws a new order for the rest
         of the pass. Nothing is skipped if the loader has no length, or has its own `load_state_dict`.
 
+        To notice a `set_epoch` that repeats the epoch, a sampler belongs to a subclass of its class between two calls. Only
+        `type(sampler)` shows it, and `restart=True` leaves the class alone.
+
         Args:
             steps: where to stop. It counts from the start of the run, also after a resume.
             batches: a loader, whose batches are yielded epoch after epoch. Between epochs, `set_epoch` is called on
@@ -132,7 +135,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         finally:
             counts.close()
             if stream is not None:
-                stream.pause()
+                stream.pause(watches=not restart)
 
     def follow(self, scheduler: LRScheduler, every: int = 1) -> LRScheduler:
         """Return a scheduler to use in place of yours. Its `step` sets the learning rate that yours has at `mean_steps`.

@@ -89,10 +89,11 @@ class RepeatedBatches(Iterator[Batch]):
             position["batches"] = 0
             self._set_epochs()
 
-    def pause(self) -> None:
-        """Watch for calls of `set_epoch` until `unpause`."""
+    def pause(self, watches: bool = True) -> None:
+        """Note that a call of `until` has ended. With `watches`, watch for calls of `set_epoch` until `unpause`."""
         self._was_paused = True
-        self._watches += [EpochWatch(part) for part in self._shuffling if _needs_watch(part)]
+        if watches:
+            self._watches += [EpochWatch(part) for part in self._shuffling if _needs_watch(part)]
 
     def unpause(self) -> bool:
         """Stop watching, and return whether `set_epoch` was called."""

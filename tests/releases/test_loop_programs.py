@@ -1,6 +1,7 @@
 """Training loops to which 0.7.0 and 0.8.0 gave different meanings. Each meaning can be had, and the log names the argument."""
 
 import copy
+import dataclasses
 import gc
 import pickle
 import warnings
@@ -130,6 +131,33 @@ def test_a_sampler_is_copied_and_saved_between_two_calls(wrap):
     sampler.set_epoch(0)
     assert type(sampler) is data.DistributedSampler
     assert take(optimizer, 6, loader) == order[:2]
+
+
+@dataclasses.dataclass
+class Rotated(data.Sampler):
+    epoch: int = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter([(i + self.epoch) % 6 for i in range(6)])
+
+
+@pytest.mark.parametrize("restart", [None, True])
+def test_a_sampler_compares_and_pickles_as_before_between_two_calls(wrap, restart):
+    optimizer, sampler = wrap(), Rotated()
+    loader, before = data.DataLoader(range(6), sampler=sampler), pickle.dumps(sampler)
+    assert take(optimizer, 2, loader, restart=restart) == [0, 1]
+    assert sampler == Rotated()
+    assert pickle.dumps(sampler) == before
+    torch.save(sampler, "sampler.pt")
+    with torch.serialization.safe_globals([Rotated]):
+        assert torch.load("sampler.pt") == sampler
+    assert type(type(sampler)(3)) is type(dataclasses.replace(sampler)) is sampler.__class__ is Rotated
+    assert type(sampler) is Rotated or not restart
+    sampler.set_epoch(0)
+    assert take(optimizer, 4, loader, restart=restart) == [0, 1]
 
 
 def test_a_sampler_gets_its_class_back_when_the_optimizer_is_gone(wrap):
