@@ -55,6 +55,7 @@ Choose what to compare
                            the settings in which the rows differ and which their labels do not show.
   columns=partition.alpha  Each value of these config keys gets a column in the table and a panel in the figure. Bold type,
                            the baseline and the notes then apply within each column.
+  keep_graph=true          FedAvg gets a row for each graph that it was given, although it uses none.
   topology=ring seed=0,1   Any other config key selects the runs that have one of these values.
   --list                   Lists the metrics, axes and config keys of the runs.
 
@@ -131,7 +132,13 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
     if cores:
         cache.write_caches(folders)
     runs, unusable = find(folders)
-    for key in ("columns", "names", "percent", "last"):  # a custom training loop may record these as config keys
+    for key in (
+        "columns",
+        "names",
+        "percent",
+        "last",
+        "keep_graph",
+    ):  # a custom training loop may record these as config keys
         if key in options and _is_selection(key, options[key], runs):
             where[key] = options.pop(key)
     result = compare_runs(runs, unusable, Options(**_convert_options(options), where=where, figure=draw_figure))
@@ -188,7 +195,7 @@ def _convert_options(options: dict[str, str]) -> dict[str, Any]:
     """Convert the command-line options from strings to the types that `compare` expects."""
     converted: dict[str, Any] = dict(options)
     converted |= {key: _parse_number(key, options[key]) for key in ("target", "width") if key in options}
-    for key in ("best", "percent"):
+    for key in ("best", "percent", "keep_graph"):
         if key in options:
             if options[key] not in ("true", "false"):
                 raise ValueError(f"{key} must be true or false, got {options[key]!r}")

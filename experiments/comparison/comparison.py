@@ -154,6 +154,7 @@ def compare(
     names: Mapping[Any, str] | str | None = None,
     percent: bool = False,
     last: int = 1,
+    keep_graph: bool = False,
 ) -> Comparison:
     """Compare all runs under some folders, and return a table and a figure.
 
@@ -187,6 +188,7 @@ def compare(
         names: old name → new name, for rows, columns, config keys and metrics. The table follows the order of this mapping.
         percent: whether the result has accuracies in percent. `target` remains a fraction.
         last: the final value of a metric is its mean over this many evaluations at the end of each run.
+        keep_graph: whether FedAvg has a row for each graph that it was given, although it uses none.
 
     A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
     A row in which a run diverged or failed is not judged. One note names every setting in which the rows differ and which their
@@ -214,6 +216,7 @@ def compare(
         names=names,
         percent=percent,
         last=last,
+        keep_graph=keep_graph,
     )
     return compare_runs(*find(runs), options)
 
@@ -223,10 +226,13 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     user_names = read_names(options.names)
     all_runs, options = accept_hydra_keys(all_runs, options)
     all_runs, graph_notes = selection.with_used_graphs(all_runs)
+    if options.keep_graph:
+        all_runs = selection.with_kept_graphs(all_runs)
     chosen = labels.choices(all_runs)
     selected, selection_notes = selection.selected(all_runs, options.where or {}, chosen)
     unique, duplicate_notes = selection.without_duplicates(selected)
     first_notes = [*merge_unusable(unusable), *graph_notes, *selection_notes, *duplicate_notes]
+    first_notes += selection.describe_merged_graphs(selected)
     first_notes += versions.describe_versions(unique)
     percent_metrics = percent.find_shares(unique) if options.percent else []
     if percent_metrics:

@@ -1,7 +1,7 @@
 """Holds the options of a comparison, and resolves them to the metrics and axes that the runs have recorded."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from numbers import Integral
 from typing import Any, NamedTuple
 
@@ -36,6 +36,7 @@ class Options:
     names: Mapping[Any, str] | str | None = None
     percent: bool = False
     last: int = 1
+    keep_graph: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if isinstance(self.last, bool) or not isinstance(self.last, Integral) or self.last < 1:

@@ -16,8 +16,9 @@ from typing import Any
 from experiments.comparison import labels, remote, versions
 from experiments.comparison.left_out import LeftOut
 from experiments.comparison.marks import join_labels
+from experiments.deprecated import SAMPLING_CLIENTS
 from experiments.record import cache, records
-from experiments.record.effective import GRAPH, OWN_MIXING, class_of, is_derived
+from experiments.record.effective import GRAPH, KEEP_GRAPH, OWN_MIXING, class_of, is_derived
 from experiments.record.files import printable, resolve_latest
 from experiments.record.records import Run
 from experiments.record.settings import dump, extract_setting, find_seeds
@@ -36,6 +37,7 @@ OPTIONS = (
     "interval",
     "best",
     "last",
+    "keep_graph",
     "plot",
     "out",
     "width",
@@ -170,6 +172,22 @@ def with_used_graphs(runs: list[Run]) -> tuple[list[Run], list[str]]:
     names = join_labels(sorted(map(printable, refuted)))
     whose = "its" if len(refuted) == 1 else "their"
     return corrected, [f"{names} seemed to use no graph, but {whose} results depend on it"]
+
+
+def with_kept_graphs(runs: list[Run]) -> list[Run]:
+    """Return the runs, of which those of FedAvg count as different if they were given different graphs."""
+    return [replace(run, header=run.header | {KEEP_GRAPH: True}) for run in runs]
+
+
+def describe_merged_graphs(runs: list[Run]) -> list[str]:
+    """Return a note if FedAvg runs are merged whose release, one before format 7, gave each of their graphs a row."""
+    given: dict[str, set[str]] = defaultdict(set)
+    for run in runs:
+        if run.header.get("format", 1) < 7 and class_of(run.config.get("algorithm")) in SAMPLING_CLIENTS:
+            given[run.setting].add(dump([extract_setting(run.config.get(key)) for key in GRAPH]))
+    if all(len(each) == 1 for each in given.values()):
+        return []
+    return ["FedAvg uses no graph, so its runs on different graphs share a row. keep_graph=true keeps them apart"]
 
 
 def _share_own_mixing_between_seeds(runs: list[Run]) -> list[Run]:

@@ -10,6 +10,7 @@ from experiments.record.user_code import is_user_code
 IDENTITY = {"_target_": "gossip.Identity"}
 GRAPH = ("topology", "weights", "schedule")
 OWN_MIXING = "own_mixing"  # a header flag: the algorithm does not use the graph, which its config cannot show
+KEEP_GRAPH = "keep_graph"  # a header flag added for comparisons: the graph that FedAvg was given tells its runs apart
 
 
 def with_own_mixing(config: Mapping[str, Any], header: Mapping[str, Any]) -> Mapping[str, Any]:

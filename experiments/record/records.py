@@ -42,7 +42,14 @@ from typing import Any
 
 from experiments.record import graph
 from experiments.record.columns import Columns
-from experiments.record.effective import drop_unused_parts, uses_graph, with_deciding_topology, with_own_mixing
+from experiments.record.effective import (
+    KEEP_GRAPH,
+    drop_unused_parts,
+    uses_graph,
+    with_deciding_topology,
+    with_graph_of_clients,
+    with_own_mixing,
+)
 from experiments.record.files import FAST_DECODER, find_folders, parse_json_object, read_regular_file
 from experiments.record.identity import replace_options
 from experiments.record.notes import Note, read_notes
@@ -89,7 +96,8 @@ class Run:
         config = self.config
         if SAME_FILES in self.header:
             config = replace_options(config, self.header[SAME_FILES])
-        return with_deciding_topology(drop_unused_parts(with_own_mixing(config, self.header)), config)
+        used = with_deciding_topology(drop_unused_parts(with_own_mixing(config, self.header)), config)
+        return with_graph_of_clients(used, config) if self.header.get(KEEP_GRAPH) else used
 
     @cached_property
     def personalized(self) -> bool:

@@ -13,6 +13,7 @@ import gossip
 import graphs
 from experiments import tune
 from experiments.compare import compare
+from experiments.compare import main as compare_command
 from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record.summary import format_summary
@@ -32,6 +33,16 @@ def test_fedavg_has_a_row_for_each_topology_that_matters(name, rows):
     comparison = compare(name, by="topology", figure=False)
     assert len(comparison.rows) == rows
     assert ("complete" in comparison.table() and "path" in comparison.table()) == (rows == 2)
+
+
+def test_a_plain_sweep_of_fedavg_names_the_option_that_keeps_its_rows(capsys):
+    assert "keep_graph=true" in "".join(compare("plain", figure=False).notes)
+    assert "keep_graph" not in "".join(compare("routed", figure=False).notes)
+    said = []
+    words = ["plain", "by=algorithm,topology", "format=csv", "out=null", "keep_graph=true"]
+    assert compare_command(words, said.append) == 0
+    assert sorted(line.split(",")[0] for line in said[0].splitlines()[1:]) == ["fedavg complete", "fedavg path"]
+    assert "keep_graph" not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", commands.FEDAVG)
