@@ -44,7 +44,7 @@ NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
     "message_dtype": (None, WITH_NEWER_MESSAGE_DTYPE),
     "size": (None, {"cifar10", "cifar100", "digits", "fashion", "mnist"}),
     "column": (None, {"dirichlet"}),
-    "balance": (True, {"given"}),
+    "balance": (False, {"given"}),
     "threshold": (0.0, {"from_file"}),
     "key": (None, {"from_file"}),
     "unit": (None, {"table"}),

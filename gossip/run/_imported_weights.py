@@ -7,13 +7,14 @@ import numpy as np
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
-from gossip.run.used_mixing import Clock, is_synchronous
-from graphs import Schedule, as_schedule, cycle
+from gossip.run.used_mixing import Clock, are_weights_checked
+from graphs import Incompatible, Schedule, as_schedule, cycle
 from graphs.io._imported_weights import find_negligible
-from graphs.mixing._balance import balance_sums, measure_sums
+from graphs.mixing._balance import ROUNDING, balance_sums, measure_sums
+from graphs.properties import DUST
 
 log = logging.getLogger("gossip")
-_SUMS = frozenset({"row_stochastic", "column_stochastic", "doubly_stochastic"})
+_LIMIT = 2 * ROUNDING  # `given` corrects the rows on the diagonal, which adds their error to that of the columns.
 
 
 def make_run_schedule(algorithm: object, mixing: Any, clock: Clock = None, force: bool = False) -> Schedule:
@@ -35,22 +36,32 @@ def make_run_schedule(algorithm: object, mixing: Any, clock: Clock = None, force
         log.warning(
             "The mixing matrix: %s. To drop them, use graphs.given(graphs.from_adjacency(W, threshold=%g)).", *found
         )
-    if (
-        force
-        or not is_synchronous(algorithm, clock)
-        or not any(map(schedule.offence, _SUMS.intersection(algorithm.requires)))
-    ):
+    if force or not are_weights_checked(algorithm, clock) or schedule.offence("doubly_stochastic") is None:
         return schedule
-    matrices = []
+    error = 0.0
     for k in range(schedule.period):
-        matrices.append(balance_sums(schedule(k)))
-        if matrices[-1] is None:
+        if (error := max(error, *measure_sums(schedule(k)))) > _LIMIT + DUST:
             return schedule
-    error = max(max(measure_sums(schedule(k))) for k in range(schedule.period))
+    if _accepts(algorithm, schedule):
+        return schedule
+    matrices = [balance_sums(schedule(k), _LIMIT) for k in range(schedule.period)]
+    if any(W is None for W in matrices):
+        return schedule
+    balanced = cycle(matrices)
+    if not _accepts(algorithm, balanced):
+        return balanced  # The run's refusal then names what is missing besides the sums.
     log.warning(
         "The sums of the mixing weights differ from 1 by up to %.2g, which %s does not allow. The weights are assumed to be "
         "rounded, and their rows and columns have been balanced.",
         error,
         type(algorithm).__name__,
     )
-    return cycle(matrices)
+    return balanced
+
+
+def _accepts(algorithm: Algorithm, schedule: Schedule) -> bool:
+    try:
+        algorithm.check(schedule)
+    except Incompatible:
+        return False
+    return True

@@ -65,9 +65,11 @@ def find_used_schedule(algorithm: Algorithm, schedule: Schedule, clock: Clock) -
     return graphs.static(default)
 
 
-def is_synchronous(algorithm: Algorithm, clock: Clock) -> bool:
-    """Return whether a run has the lockstep clock, under which the algorithm checks the weights."""
-    return not isinstance(clock, Asynchronous) and _list_modes(algorithm, clock) == {"synchronous"}
+def are_weights_checked(algorithm: Algorithm, clock: Clock) -> bool:
+    """Return whether a run gives its weights to the algorithm's `check`, as all do but simulated exchanges in pairs."""
+    if isinstance(clock, Asynchronous):
+        return clock._mixes_many
+    return clock == "live" or algorithm.needs_asynchronous_clock is not True
 
 
 def _list_modes(algorithm: Algorithm, clock: Clock) -> set[str]:

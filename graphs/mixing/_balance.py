@@ -17,23 +17,26 @@ def measure_sums(W: Tensor) -> tuple[float, float]:
     return rows, columns
 
 
-def balance_sums(W: Tensor) -> Tensor | None:
+def balance_sums(W: Tensor, limit: float = ROUNDING) -> Tensor | None:
     """Scale the rows and columns of W (n, n) so that all sum to 1, and return the sparse result. No edge is added or lost.
 
     This is the limit of Sinkhorn's scaling. Newton's method finds it, as Sinkhorn's own iteration needs millions of rounds on a
-    graph that mixes slowly. If no scaling exists, missing self weights first get the size of the sums' error.
+    graph that mixes slowly. If no scaling exists, missing self weights first get the size of the sums' error. A negative self
+    weight of about that size is what a correction of rounded rows has left, and counts as missing.
 
-    Returns None if a sum is off by more than `ROUNDING`, or if no doubly stochastic matrix has these edges.
+    Returns None if a sum is off by more than `limit`, or if no doubly stochastic matrix has these edges.
 
     >>> W = balance_sums(torch.tensor([[0.75, 0.25], [0.26, 0.74]], dtype=torch.float64))
     >>> W.to_dense().numpy().round(4).tolist()
     [[0.745, 0.255], [0.255, 0.745]]
     """
     error = max(measure_sums(W))
-    if error > ROUNDING + DUST:
+    if error > limit + DUST:
         return None
     n = len(W)
     rows, columns, values = (each.numpy() for each in entries(W))
+    is_kept = (rows != columns) | (values > 0) | (values < -2 * error)
+    rows, columns, values = rows[is_kept], columns[is_kept], values[is_kept]
     if not _has_total_support(rows, columns, n):
         missing = np.setdiff1d(np.arange(n), rows[rows == columns])
         rows = np.append(rows, missing)

@@ -1,6 +1,5 @@
 """Builds a mixing matrix from the edge weights that a topology was loaded with."""
 
-import logging
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -14,8 +13,6 @@ from graphs.topology import Topology, checked_topology
 
 __all__ = ["given"]
 
-log = logging.getLogger(__name__)
-_SINKHORN_TOLERANCE = 2e-3  # Sinkhorn's scaling usually ends with exact rows, and columns within 1e-3.
 _UNREAD = "_unread_weights"
 
 
@@ -47,21 +44,19 @@ def note_unread_weights(topology: Topology, reason: str) -> Topology:
     return topology
 
 
-def given(topology: Topology, *, balance: bool = True) -> Tensor:
+def given(topology: Topology, *, balance: bool = False) -> Tensor:
     """Return the weights stored in `topology`, which come from a matrix or from weighted edges, as a mixing matrix.
 
     A matrix is read as W, so that x ← W x. The weight of an edge j → i is W_ij. Its rows or its columns must sum to 1. If the
     source has no self weights, they complete the rows: W_ii = 1 − Σ_j W_ij.
 
-    Sums that miss 1 by at most 0.02, as those of printed weights do, are corrected with a warning. The correction goes to the
-    diagonal if that is enough, as for a symmetric W. Otherwise, if rows and columns are both that near 1, both are scaled to 1.
-
-    Weights whose columns sum to 1 exactly may be meant for push-sum, and are returned as they are. So are those with exact rows
-    whose columns are off by more than 0.002. A run balances them if its algorithm needs the other sums, too.
+    Sums that miss 1 by at most 0.02, as those of printed weights do, are corrected on the diagonal with a warning. That makes a
+    symmetric W doubly stochastic. Of another W, it corrects only the rows, or the columns if only those are near 1. A run
+    balances such weights if its algorithm needs the other sums, too.
 
     Args:
         topology: a weighted graph from `from_file`, `from_adjacency`, `from_edges`, `from_networkx` or `from_data`.
-        balance: False corrects only the rows, on the diagonal, or the columns if only those are near 1.
+        balance: if rows and columns are both near 1, and the diagonal cannot correct both, scale both to 1.
 
     Returns:
         A sparse matrix (n, n), or (k, n, n) if the topology was read from a stack of k matrices, which a run uses in turn.
@@ -84,7 +79,6 @@ def given(topology: Topology, *, balance: bool = True) -> Tensor:
     is_stack = isinstance(topology, WeightsByRound)
     matrices = []
     largest_error = 0.0
-    imbalance = 0.0
     for k, weights in enumerate(stored):
         W, error = _to_stochastic(weights)
         if W is None:
@@ -95,41 +89,23 @@ def given(topology: Topology, *, balance: bool = True) -> Tensor:
                 f"Rescale the weights, or use a weight rule such as {rule}."
             )
         largest_error = max(largest_error, error)
-        if balance and (balanced := _balance(weights, W, error)) is not None:
-            imbalance = max(imbalance, measure_sums(W)[1])
-            W = balanced
+        if balance and max(measure_sums(W)) > TOLERANCE:
+            balanced = balance_sums(weights if max(measure_sums(weights)) <= ROUNDING + DUST else W)
+            W = W if balanced is None else balanced
         matrices.append(W)
     if largest_error > TOLERANCE:
         warnings.warn(
             f"The sums of the given weights differ from 1 by up to {largest_error:.2g}. The weights are assumed to be rounded, "
-            f"and {_describe_correction(matrices, bool(imbalance))}",
+            f"and {_describe_correction(matrices)}",
             stacklevel=2,
-        )
-    elif imbalance:
-        log.warning(
-            "The columns of the given weights differ from 1 by up to %.2g. The weights are assumed to be rounded, and %s",
-            imbalance,
-            _describe_correction(matrices, True),
         )
     return torch.stack(matrices).coalesce() if is_stack else matrices[0]
 
 
-def _balance(weights: Tensor, W: Tensor, error: float) -> Tensor | None:
-    """Return the doubly stochastic matrix that `weights` were rounded from, or None to keep W, their correction by `error`."""
-    column_error = measure_sums(W)[1]
-    if column_error <= TOLERANCE or (error <= TOLERANCE and column_error > _SINKHORN_TOLERANCE):
-        return None
-    return balance_sums(weights if max(measure_sums(weights)) <= ROUNDING + DUST else W)
-
-
-def _describe_correction(matrices: list[Tensor], was_balanced: bool) -> str:
-    if was_balanced:
-        return (
-            "their rows and columns have been balanced. To keep the columns as they are, pass balance=False to given."
-        )
+def _describe_correction(matrices: list[Tensor]) -> str:
     for name, errors in zip(("columns", "rows"), zip(*map(measure_sums, matrices))):
         if max(errors) > TOLERANCE:
-            return f"have been corrected in their {name} only."
+            return f"have been corrected in their {name} only. If the other sums are near 1, a run that needs them balances both."
     return "have been corrected."
 
 

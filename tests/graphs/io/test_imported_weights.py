@@ -15,6 +15,7 @@ import gossip
 import graphs
 from experiments.config.options import make_config
 from experiments.runners.building import build
+from gossip.run._imported_weights import make_run_schedule
 from graphs import delimited
 from graphs.__main__ import main
 from graphs.mixing._balance import balance_sums, measure_sums
@@ -49,22 +50,57 @@ def scale(W, tolerance):
 def test_a_printed_directed_matrix_is_balanced_as_by_sinkhorn(decimals):
     np.savetxt("W.txt", EXACT, fmt=f"%.{decimals}f")
     printed = np.loadtxt("W.txt")
-    with pytest.warns(UserWarning, match="rows and columns have been balanced.*balance=False"):
-        W = graphs.given(graphs.from_file("W.txt"))
+    with pytest.warns(UserWarning, match=r"have been corrected\.$"):
+        W = graphs.given(graphs.from_file("W.txt"), balance=True)
     np.testing.assert_allclose(W.to_dense(), scale(printed, 1e-14), atol=1e-11)
-    for algorithm in (gossip.DPSGD(), gossip.SGP()):
-        torch.testing.assert_close(mix(algorithm, W, 5), W.to_dense().matrix_power(3))
     with pytest.warns(UserWarning, match="in their rows only"):
-        former = graphs.given(graphs.from_file("W.txt"), balance=False)
-    np.testing.assert_allclose(former.to_dense(), printed + np.diag(1 - printed.sum(1)), atol=1e-15)
+        W = graphs.given(graphs.from_file("W.txt"))
+    corrected = printed + np.diag(1 - printed.sum(1))
+    np.testing.assert_allclose(W.to_dense(), corrected, atol=1e-15)
+    for algorithm in (gossip.DPSGD(), gossip.SGP()):
+        np.testing.assert_allclose(mix(algorithm, W, 5, rounds=1), scale(corrected, 1e-14), atol=1e-11)
 
 
-def test_a_scaled_matrix_with_exact_rows_is_balanced_with_a_logged_warning(caplog):
+def test_a_run_that_accepts_exact_rows_keeps_them(caplog):
     scaled = scale((EXACT > 0) * 1.0, 1e-3)
     with warnings.catch_warnings(action="error"):
         W = graphs.given(graphs.from_adjacency(scaled))
-    np.testing.assert_allclose(W.to_dense(), EXACT, atol=1e-11)
+    np.testing.assert_allclose(W.to_dense(), scaled, atol=1e-15)
+    with pytest.warns(UserWarning, match="forced"):
+        np.testing.assert_allclose(mix(gossip.DPSGD(), W, 5, rounds=1, force=True), scaled, atol=1e-14)
+    for algorithm in (gossip.SPICE(), gossip.SlowMo(period=1)):
+        np.testing.assert_allclose(make_run_schedule(algorithm, W)(0).to_dense(), scaled, atol=1e-15)
+    assert not caplog.records
+    np.testing.assert_allclose(mix(gossip.DPSGD(), W, 5, rounds=1), EXACT, atol=1e-11)
     assert caplog.text.count("have been balanced") == 1
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "clock"),
+    [
+        (gossip.SlowMo(period=4), None),
+        (gossip.AllReduce(by="neighbours"), None),
+        (gossip.ADPSGD(), "live"),
+        (gossip.DPSGD(), gossip.Asynchronous(waiting=(0.1, 0.5))),
+    ],
+)
+def test_every_run_that_checks_the_sums_gets_them_balanced(algorithm, clock):
+    algorithm.check(make_run_schedule(algorithm, [[0.75, 0.251], [0.25, 0.749]], clock))
+
+
+@pytest.mark.filterwarnings("ignore:The sums of the given weights")
+@pytest.mark.parametrize(
+    "printed",
+    [
+        [[0.5, 0.31, 0.21], [0.19, 0.5, 0.3], [0.29, 0.2, 0.5]],  # correcting row 0 leaves column 0 off by 0.04
+        [[0.0, 0.701, 0.3], [0.3, 0.2, 0.5], [0.7, 0.1, 0.2]],  # correcting row 0 gives a negative self weight
+    ],
+)
+def test_a_run_balances_what_the_correction_of_the_rows_has_left(printed):
+    W = mix(gossip.DPSGD(), graphs.given(graphs.from_adjacency(printed)), 3, rounds=1)
+    assert max(measure_sums(W)) < 1e-11
+    assert W.min() >= 0
+    np.testing.assert_allclose(W, printed, atol=0.02)
 
 
 def test_exact_columns_stay_for_push_sum_and_are_balanced_for_dpsgd(caplog):
