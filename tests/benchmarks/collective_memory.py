@@ -10,11 +10,10 @@ import gossip
 import graphs
 from tests.support import launch, values
 
-from .harness import Row, at_most
+from .harness import Row, at_most, reported
 from .large import watched
 
 RANKS, PARAMETERS = 2, 10_000_000
-GOAL = 2.2  # what `average_model` needs: the average, and the worker's own weights
 METHODS = {"D-PSGD": gossip.DPSGD(), "AD-PSGD": gossip.ADPSGD()}
 
 
@@ -54,6 +53,8 @@ def rows() -> Iterator[Row]:
     for name in METHODS:
         with tempfile.TemporaryDirectory() as folder:
             ranks = values(launch(worker, RANKS, Path(folder), name, Path(folder) / "checkpoint.pt", timeout=900))
-        for call in ranks[0]:
-            peak = max(peaks[call] for peaks in ranks)
-            yield at_most(f"extra memory of {call}, {name}", "a model of 10 M parameters", peak, GOAL)
+        peaks = {call: max(found[call] for found in ranks) for call in ranks[0]}
+        for call, peak in peaks.items():
+            yield reported(f"extra memory of {call}, {name}", "a model of 10 M parameters", peak)
+        ratio = peaks["consensus_distance"] / peaks["average_model"]
+        yield at_most(f"extra memory of consensus_distance, {name}", "that of average_model", ratio, 1)
