@@ -67,8 +67,9 @@ def epochs(
     at least one in each epoch. Each continues its pass over `batches` until that is used up, and then begins another. The
     loader is only iterated over, so call a sampler's `set_epoch(epoch.number)` yourself.
 
-    A `break` in the inner loop ends the epoch; in lockstep, all ranks must make it at the same step. After a `break` in the
-    outer loop, that epoch is not saved, and you call `finish` yourself.
+    A `break` in the inner loop ends the epoch. In lockstep, all ranks must make it at the same step. Under the live clock, the
+    next call that waits for other ranks must be a meeting, such as `average_model()`. After a `break` in the outer loop, that
+    epoch is not saved, and you call `finish` yourself.
 
     Args:
         batches: this worker's loader.
@@ -215,6 +216,8 @@ class _Loop(Generic[Batch]):
         if self._path is not None and self._path != manager.epochs_checkpoint:
             self._resume(self._path)
             manager.epochs_checkpoint = self._path
+            if 0 < count <= self._read_position().number and manager.transport.rank == 0:
+                log.warning("%s holds all %d epochs, so none is left. Delete it to train anew.", self._path, count)
         manager.epoch_position = self._read_position()._replace(steps=self._steps)
         manager.meet("epochs()")  # so that no live worker steps before all have read the run's progress
 
@@ -268,13 +271,16 @@ class _Loop(Generic[Batch]):
     def _find_end_in_lockstep(self, has_stepped: bool) -> int | None:
         """Save if SIGTERM has arrived. Return the run's progress if the epoch is over, and otherwise None."""
         manager = self._manager
-        is_over = manager.steps >= self._read_position().end
+        if manager.steps >= self._read_position().end:
+            return (
+                manager.steps
+            )  # The save follows the body. One at this place would resume with an epoch without batches.
         if has_stepped and self._path is not None:
             with host_as_default():
                 is_preempted = manager.preemption.should_save(manager)
             if is_preempted:
-                self._save(may_leave=not is_over)
-        return manager.steps if is_over else None
+                self._save(may_leave=True)
+        return None
 
     def _find_live_end(self, manager: LiveManager) -> int | None:
         """Meet the others if there is a reason. Return the run's progress if the epoch is over, and otherwise None."""
@@ -301,6 +307,8 @@ class _Loop(Generic[Batch]):
             progress = manager.steps
         if manager.epoch_position is position:  # The inner loop was left by `break`, and nothing was loaded.
             self._advance(progress)
+        if progress < self._read_position().start:  # `load_state_dict` has set the steps back, but not the epochs.
+            manager.epoch_position = self._read_position()._replace(start=progress)
         if self._path is None:
             return
         if isinstance(manager, LiveManager):

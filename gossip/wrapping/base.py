@@ -198,7 +198,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
         In lockstep it costs one small all-reduce about every second, and at most one per step. Under the live clock it polls the
         store. If the other workers have left the loop over `until` by then, the save waits for the next place where all can
-        make it. `epochs` makes these calls for you.
+        make it. For that, the first call after the loop must be a meeting such as `average_model()`, and not a collective of
+        your own. `epochs` has no such limit.
 
         The worker processes of a `DataLoader` survive the signal if they were started by `fork`, after `wrap`. They do not if
         they were started by `spawn` or `forkserver`, the defaults on macOS and in Python 3.14. On Linux, pass

@@ -317,6 +317,7 @@ class LiveStateManager(StateManager[LiveManager]):
         with live.hold():
             super().load_counts(steps, wire_bytes, progress)
             live.step_counts.copy_(torch.tensor(steps))
+            live._other_steps = 0
             if progress is not None:  # `mean_steps` stays, also on a graph of another size
                 total = (sum(steps) + progress["other_steps"]) * self._manager.schedule.n // progress["n"]
                 live._other_steps = total - sum(steps)

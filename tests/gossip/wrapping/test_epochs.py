@@ -159,6 +159,24 @@ def test_loading_a_checkpoint_in_the_body_repeats_the_epochs_since(wrap, tmp_pat
     assert seen == [(0, 2, 1), (1, 4, 2), (1, 4, 2), (2, 6, 3)]
 
 
+def test_loading_an_earlier_state_dict_does_not_lengthen_later_epochs(wrap):
+    model, optimizer = wrap()
+    start, lengths = copy.deepcopy(optimizer.state_dict()), []
+    for epoch in optimizer.epochs(range(2), 3):
+        lengths.append(len([take_step(model, optimizer, torch.ones(3)) for _ in epoch]))
+        optimizer.load_state_dict(start)
+    assert lengths == [2, 2, 2]
+
+
+def test_checkpoint_without_epochs_left_is_logged(wrap, tmp_path, caplog):
+    for run in range(2):
+        model, optimizer = wrap()
+        for epoch in optimizer.epochs([torch.ones(3)], 1, checkpoint=tmp_path / "run.pt"):
+            for inputs in epoch:
+                take_step(model, optimizer, inputs)
+        assert caplog.text.count("none is left") == run
+
+
 def test_resumes_from_the_checkpoint_of_another_loop_and_saves_registered_optimizers(wrap, tmp_path):
     (model, optimizer), (other_model, other) = wrap(), wrap()
     for _ in optimizer.until(4):

@@ -103,9 +103,11 @@ def _rolls_back(transport, folder):
             if clamps:
                 worker.counts.data.clamp_(max=2000 - worker.optimizer.steps)
         worker.read_average()
+        start = sum(transport.gather(worker.optimizer.steps)) // SIZE
         worker.model.load_state_dict({"counts": torch.full((SIZE,), 17.0)})
         if worker.rank == 1:  # The others take their steps first.
-            time.sleep(0.1)
+            worker.optimizer.live._post_notes()  # as a heartbeat would
+            until(lambda optimizer=worker.optimizer, start=start: optimizer.mean_steps >= start + 8)
         worker.train(8, size=0)
         assert worker.read_average() == pytest.approx([17] * SIZE)
         worker.optimizer.finish()
