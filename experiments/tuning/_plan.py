@@ -12,6 +12,7 @@ from experiments.tuning.ranges import Values
 
 _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 _UNEQUAL = 1.25  # the ratio between two methods' numbers of configurations that is unfair
+_FEWEST_VALUES = 3  # that cover a range: its ends and its middle
 
 
 def spread_points(space: Mapping[str, Values], trials: int) -> list[dict[str, Any]]:
@@ -68,6 +69,22 @@ class Plan(NamedTuple):
         """Return the distinct values that the points give to an option."""
         return list({repr(point[key]): point[key] for point in self.points or () if key in point}.values())
 
+    def count_if_sparse(self, key: str) -> int:
+        """Return the fewest values of a range that a combination of the lists gets, or 0 if they cover the range."""
+        span = self.space[key]
+        if isinstance(span, list):
+            return 0
+        lists = [other for other, values in self.space.items() if isinstance(values, list)]
+        tried: dict[str, set[Any]] = {}
+        for point in self.points or ():
+            if key in point:
+                tried.setdefault(repr([point.get(other) for other in lists]), set()).add(point[key])
+        enough = _FEWEST_VALUES
+        if all(type(value) is int for value in self.list_values(key)):
+            enough = min(enough, math.floor(span[1]) - math.ceil(span[0]) + 1)
+        fewest = min(map(len, tried.values()), default=0)
+        return fewest if fewest < enough else 0
+
     def _describe_option(self, key: str) -> str:
         values = self.space[key]
         if isinstance(values, list):
@@ -93,7 +110,7 @@ def format_plans(plans: Mapping[str, Plan], metric: str, seeds: int) -> str:
 
 
 def find_weaknesses(plans: Mapping[str, Plan]) -> list[str]:
-    """Return warnings if the methods get unequal numbers of configurations, or a wide range gets only two values."""
+    """Return warnings if the methods get unequal numbers of configurations, or a range gets too few values."""
     warnings = []
     counts = {name: plan.count for name, plan in plans.items()}
     fewest = min(counts, key=counts.__getitem__)
@@ -103,12 +120,18 @@ def find_weaknesses(plans: Mapping[str, Plan]) -> list[str]:
             f"{most} gets {counts[most]} configurations and {fewest} only {counts[fewest]}, which is unfair. For equal "
             f"numbers, give an option that all methods have a range, and pass trials={counts[most]} or more"
         )
-    for plan in plans.values():
-        for key, values in plan.space.items():
-            tried = plan.list_values(key)
-            if isinstance(values, list) or len(tried) != 2:
+    for name, plan in plans.items():
+        of_method = f" of {name}" if len(plans) > 1 else ""
+        combinations = math.prod(len(values) for values in plan.space.values() if isinstance(values, list))
+        remedy = f"For {_FEWEST_VALUES}, pass trials={_FEWEST_VALUES * combinations}"
+        for key in plan.space:
+            if not (count := plan.count_if_sparse(key)):
                 continue
-            is_complete = all(type(value) is int for value in tried) and values[1] - values[0] < 2
-            if not is_complete:
-                warnings.append(f"the range of {key} gets only two values. Raise trials=")
+            if len(plan.list_values(key)) == 2:
+                warnings.append(f"the range of {key}{of_method} gets only two values. {remedy}")
+            elif combinations > 1:
+                warnings.append(
+                    f"a combination of the lists{of_method} gets only {count} {'value' if count == 1 else 'values'} of {key}, "
+                    f"so the best one may lose through a poor {key}. {remedy}"
+                )
     return warnings

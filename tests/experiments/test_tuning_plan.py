@@ -54,13 +54,43 @@ def test_plan_is_printed_before_any_trial_and_names_unequal_numbers(tmp_path, mo
     over = "over={optimizer.lr: loguniform(0.01, 1), algorithm.gamma: [0.1, 0.2, 0.3, 0.4, 0.5, 1.0]}"
     with pytest.raises(ZeroDivisionError):
         tune._tune([*SMALL, "rounds=45", "algorithm=dpsgd,choco", "trials=3", over, f"out={tmp_path}"], lines.append)
-    assert lines[-2].splitlines() == [
+    assert lines[-3].splitlines() == [
         "plan: choose by eval/average/suboptimality, with 1 seed in each trial",
         "  algorithm=dpsgd: 3 configurations for 15 rounds, the best 1 for 45; optimizer.lr: 3 values from 0.01 to 1",
         "  algorithm=choco: 6 configurations for 15 rounds, the best 2 for 45; optimizer.lr: 6 values from 0.01 to 1; "
         "algorithm.gamma: 0.1, 0.2, 0.3, 0.4, 0.5, 1.0",
     ]
-    assert lines[-1].startswith("warning: algorithm=choco gets 6 configurations and algorithm=dpsgd only 3")
+    assert lines[-2].startswith("warning: algorithm=choco gets 6 configurations and algorithm=dpsgd only 3")
+    assert lines[-1].startswith(
+        "warning: a combination of the lists of algorithm=choco gets only 1 value of optimizer.lr"
+    )
+
+
+@pytest.mark.parametrize(
+    ("space", "trials", "warning", "enough"),
+    [
+        ({"lr": RATES, "a": [0, 1], "b": [0, 1]}, 4, "a combination of the lists gets only 1 value of lr,", 12),
+        ({"lr": RATES, "a": [0, 1], "b": [0, 1]}, 11, "a combination of the lists gets only 2 values of lr,", 12),
+        ({"lr": RATES, "gamma": RATES, "a": [0, 1, 2]}, 8, "the range of lr gets only two values", 9),
+        ({"lr": RATES}, 2, "the range of lr gets only two values", 3),
+    ],
+)
+def test_too_few_values_of_a_range_get_a_warning_whose_remedy_works(space, trials, warning, enough):
+    def find_weaknesses(trials):
+        points = _plan.spread_points(space, trials)
+        return _plan.find_weaknesses({"all": _plan.Plan(space, points, len(points), 45, True)})
+
+    first, *_ = find_weaknesses(trials)
+    assert first.startswith(warning)
+    assert first.endswith(f"pass trials={enough}")
+    assert find_weaknesses(enough) == []
+
+
+def test_a_range_of_two_integers_is_covered_by_both():
+    space = {"local_steps": (1.0, 2.0, False), "a": [0, 1]}
+    points = [{"local_steps": steps, "a": a} for steps in (1, 2) for a in (0, 1)]
+    assert _plan.find_weaknesses({"all": _plan.Plan(space, points, 4, 45, True)}) == []
+    assert _plan.find_weaknesses({"all": _plan.Plan(space, points[:3], 3, 45, True)}) != []
 
 
 def test_a_stored_search_keeps_the_ends_of_its_range(tmp_path, monkeypatch):
