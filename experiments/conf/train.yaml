@@ -96,8 +96,7 @@ hydra:
         gossip-sgd train recipe=choco_nearest  # a method with its tuned learning rate and γ
 
       n                 the number of workers
-      recipe            a method with its settings. recipe=fedavg is not gossip.FedAvg, and recipe=gasloc is not gossip.GASLoC;
-                        for these classes, give algorithm=fedavg or algorithm=gasloc
+      recipe            a method with its settings, which need not be the algorithm of the same name
       rounds            the length of the run. In a round, each worker takes local_steps gradient steps and then communicates
       interval          replaces local_steps: in a round, each worker takes as many steps as fit into this many simulated seconds.
                         The option cost sets each worker's speed
@@ -119,15 +118,13 @@ hydra:
       label_smoothing   the label smoothing of the training loss. The test loss is not smoothed
       objective         workers: minimise the mean of the workers' losses. samples: minimise the mean loss over all samples, which
                         weights each worker by its number of samples. This scales the gradients, which a local Adam ignores
-      clip              the maximum 2-norm of the vector that the optimizer gets. This is usually each worker's own gradient. It is
-                        the averaged gradient in allreduce, compressed_allreduce and powersgd, and the tracked gradient in gradient
-                        tracking. A run prints a note whenever it is not the worker's own gradient
+      clip              the maximum 2-norm of the vector that the optimizer gets. A note says if that is not the worker's own gradient
       overlap           true: a worker sends its message first, and computes its gradient while the message is in flight
       seed              the seed of the data split, the initial model and all sampling. Random graphs use topology.seed instead
       init              common: all workers start from one model. independent: each worker draws its own initial model
       launch            here: all workers run in this process. workers: one process per worker. blocks: several workers per process
       clock             lockstep: synchronous rounds. asynchronous, swarm, hybrid, adaptive, paced: workers step at their own pace,
-                        in simulated time. live: asynchronous training in real time, which needs launch=workers
+                        in simulated time. live: the protocol of real asynchronous workers, simulated or with launch=workers
       cost              the model of compute and network speed from which simulated seconds are computed: stragglers, lan, wan,
                         datacenter, routed, fibre, file, or none
       faults            failures of workers (kill, rejoin, pause) or of links (cut, drop), in a simulation or in real processes
@@ -146,8 +143,7 @@ hydra:
                         timed: the same, and the cost model times this all-reduce, which a budget then pays for
       checkpoint_every  rounds between checkpoints; with 0, no model is saved. resume=FOLDER continues from the last checkpoint
       resume_average    true: all workers resume from the averaged model, so n may differ from that of the checkpoint
-      count_idle        true: random-walk algorithms count the samples, seconds and models of idle workers too. This is set
-                        automatically when a run from before 0.5.0 is continued
+      count_idle        true: random-walk algorithms count the samples, seconds and models of idle workers too
       code              a version label for your own code, by default a hash of its files. compare averages only runs with the
                         same label
       measure_gap       true: record the method's effective gap even if that takes a simulation without gradients, as for CHOCO

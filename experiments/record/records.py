@@ -6,6 +6,22 @@ one. `run.json`: status, rounds done and planned, summary; replaced atomically. 
 as the strings "NaN", "Infinity" and "-Infinity", and read back as floats. Once a run has ended, `run.json` has a digest of both
 files.
 
+Details of the fields:
+- Each entry of `notes` in `run.json` has a `text`, a `level` ("note" or "warning"), and under `tune` the arguments of the command
+  that it suggests. Its `kind` is "caught" for a logged or raised warning, "no_graph" or "no_option" for an unused graph or
+  option, or empty.
+- `gradient_path` has a `name` ("closed form", "compiled", "vmap" or "loop") and a `reason`. It describes the first process, and
+  is missing for a task without a neural network.
+- `files` has a hash of each data file or folder, and `revisions` lists the corrections that were in effect.
+- `data_digest` has hashes of the partition, and of the size and 16 samples of each set, for a supervised task object in
+  `experiments.run`. A resumed run warns if they differ.
+- `spectral_gap` is null above 1,024 workers, and above 128 for a time-varying graph that is random or has a long period.
+  Asynchronous workers use only the edges of a graph, so their runs record the gap of these edges with the default weights.
+- Without `measure_gap`, `effective_gap` is recorded only if it is exact, cheap, and needs none of the user's code. That covers
+  D-PSGD and push-sum, and for up to 40 workers also lost messages and AD-PSGD with equal or exponential step times and unlimited
+  cards. It is always null for real live workers, under an attack, and for a method without a consensus rate.
+- `own_mixing` can change during a run, see `experiments.record.own_mixing`.
+
 A record may come from somebody else. So `read` treats it as plain data: it follows no link, waits for no pipe, and checks every
 type. `experiments.record.writing` writes records.
 

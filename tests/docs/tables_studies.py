@@ -2,7 +2,6 @@
 
 from functools import partial
 
-from experiments.comparison.standings import rank_entries
 from experiments.comparison.statistics import subtract
 from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import format_results, load_results, rank_results
@@ -16,7 +15,6 @@ HEADLINE = {
     "geant": "GÉANT, 37 workers",
 }
 BEER_SECTION = "Training results of the BEER paper"
-RINGS = ["ring_16_cnn", "ring_32", "ring_64", "ring_32_retuned", "ring_64_retuned"]
 
 
 def in_full(name):
@@ -44,24 +42,6 @@ def format_cell(name, entry):
     return f"{own.mean:.1f} ± {own.error:.1f}"
 
 
-def other_rings():
-    """Each entry's best known accuracy, and that of the averaged model if it differs by 0.1 points or more."""
-    entries = ["DeMuon", "DiLoCo", "compressed all-reduce", "CHOCO-SGD", "ceiling"]
-    rows = []
-    for name in RINGS:
-        own, averaged = find_accuracies(name), find_accuracies(name, averaged=True)
-        brackets = {
-            key: f" ({value.mean:.2f})" for key, value in averaged.items() if abs(value.mean - own[key].mean) >= 0.1
-        }
-        if name.endswith("_retuned"):
-            scores = {result.name: result.scores for result in load_results(name.replace("retuned", "alternatives"))}
-            best = rank_entries(scores, "eval/mean/accuracy", scale=100)[0].value
-            own["DiLoCo"] = max(own["DiLoCo"], best, key=lambda value: value.mean)
-        cells = {key: f"{value.mean:.2f} ± {value.error:.2f}{brackets.get(key, '')}" for key, value in own.items()}
-        rows.append([f"`{name}`", *(cells.get(entry, "–") for entry in entries)])
-    return table(" | ".join(["scenario", *entries]), rows)
-
-
 def against_all_reduce_sgd():
     entries = ["CHOCO-SGD", "D-PSGD", "AD-PSGD"]
     rows = []
@@ -87,7 +67,6 @@ def copy_beer_table():
 
 TABLES = {f"benchmark_{name}": partial(in_full, name) for name in SCENARIOS}
 TABLES["beer_accuracy"] = copy_beer_table
-TABLES["benchmark_rings"] = other_rings
 TABLES["benchmark_sgd"] = against_all_reduce_sgd
 TABLES["benchmark_headline"] = partial(
     headline,

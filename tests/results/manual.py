@@ -37,7 +37,7 @@ from experiments.studies.frontier import measuring, scores
 from experiments.studies.frontier.entries import BENCHMARKS, seeds_of
 from experiments.studies.published import beer
 from experiments.tuning.halving import words
-from tests.docs.tables_studies import BEER_SECTION, RINGS
+from tests.docs.tables_studies import BEER_SECTION
 from tests.results.tables import printed_row
 from tests.results.training import last_row
 
@@ -248,9 +248,7 @@ def of_benchmark():
                 )
                 quick = result.key == ("demuon" if name == "images_8" else cheapest)
                 quick = quick and name != "ring_16_cnn"  # it takes longer than all other quick rows together
-                section = "benchmark_rings" if name in RINGS else f"benchmark_{name}"
-                label = f"{name}, {result.name}" if name in RINGS else result.name
-                yield Row("benchmark", section, label, compute, quick, data, stored.copy)
+                yield Row("benchmark", f"benchmark_{name}", result.name, compute, quick, data, stored.copy)
 
 
 # -- published.md ------------------------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 python -m experiments.studies.benchmark                          the main scenario, images_8
 python -m experiments.studies.benchmark scenario=ring_16,geant
+python -m experiments.studies.benchmark stored=true              print the stored results, and run nothing
 python -m experiments.studies.benchmark only=choco,diloco trials=2 seeds=2 budget=simulated:1    a short trial run
 python -m experiments.studies.benchmark algorithm=mine.py:Mine topology=hypercube over='{algorithm.beta: uniform(0, 1)}'
                                                                  your method, beside the stored results of the others
@@ -11,6 +12,7 @@ With algorithm=… or recipe=…, further options of `gossip-sgd train` belong t
 scenario=…      images_8, images_32, ring_16, ring_32, ring_64, geant, calibrated, straggler, short_step, long_step,
                 ring_16_cnn, ring_32_retuned, ring_64_retuned, language_8, language_32, language_8_muon or language_32_muon.
                 Each takes up to about an hour on two cores.
+stored=true     Prints the stored tables and tuned options of the scenarios, by default of all that have any.
 only=…          The methods to run: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon, and ceiling, which is
                 an all-reduce whose messages take no time. Images also have allreduce_sgd. These run only if you name
                 them: powersgd, sparseloco and corrected_choco on images, and gasloc and spice on language.
@@ -21,12 +23,13 @@ jobs=0          The number of processes. 0 starts one per core.
 out=FOLDER      The folder for the trials, records and results (default: runs/benchmark). Repeat the command to resume.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
 
+from experiments.comparison.standings import format_standings, rank_entries
 from experiments.config.options import make_config, parse_count, split_options
 from experiments.record.keys import higher_is_better
 from experiments.runners.building import build
@@ -40,6 +43,7 @@ from experiments.tuning import ranges
 
 OWN = {
     "scenario": "images_8",
+    "stored": "false",
     "only": "",
     "over": "",
     "name": "",
@@ -51,6 +55,10 @@ OWN = {
 # What an entry may choose. All other options belong to the protocol.
 FREE = {"algorithm", "recipe", "compressor", "per_layer", "optimizer", "topology", "weights", "schedule", "clock"}
 FREE |= {"local_steps", "accumulate", "interval", "overlap", "force", "code", "device", "compile", "hydra"}
+_LEGEND = (
+    "± and […] are 95 % intervals, and differences are paired by seed. Bold: not significantly worse than the best.\n"
+    "The ceiling is the all-reduce with free messages. The processor time of compression and of Muon is left out."
+)
 
 
 class Request(NamedTuple):
@@ -75,6 +83,11 @@ def main(words: list[str]) -> None:
     """Tune and run the entries, and print a table for each scenario."""
     given, options = split_options(words, OWN)
     names = parse_choices("scenario", given["scenario"], SCENARIOS)
+    if given["stored"] != "false":
+        if given["stored"] != "true" or any(not word.startswith(("stored=", "scenario=")) for word in words):
+            raise ValueError("stored must be true or false, and stored=true takes no other option than scenario=….")
+        _print_stored(names if any(word.startswith("scenario=") for word in words) else filter(load_results, SCENARIOS))
+        return
     own = _read_own_entry(given, options)
     counts = {key: parse_count(key, given[key], "8") for key in ("trials", "seeds") if given[key]}
     jobs = parse_count("jobs", given["jobs"], "2", least=0)
@@ -87,10 +100,22 @@ def main(words: list[str]) -> None:
         rivals = _load_rivals(name, request) if own else []
         print(f"\n{name}\n{format_results(SCENARIOS[name], [*rivals, *results])}\n\n{format_options(results)}")
         print(f"\nfor the curves: gossip-sgd compare {request.folder / name / 'runs'} x=simulated")
-    print(
-        "± and […] are 95 % intervals, and differences are paired by seed. Bold: not significantly worse than the best.\n"
-        "The ceiling is the all-reduce with free messages. The processor time of compression and of Muon is left out."
-    )
+    print(_LEGEND)
+
+
+def _print_stored(names: Iterable[str]) -> None:
+    for name in names:
+        results = load_results(name)
+        if not results:
+            raise ValueError(f"scenario={name} has no stored results. Run it without stored=true.")
+        print(f"{name}\n{format_results(SCENARIOS[name], results)}\n\n{format_options(results)}\n")
+        if name.endswith("_retuned"):
+            others = load_results(name.replace("retuned", "alternatives"))
+            metric = "eval/mean/accuracy"
+            scores = {result.name: {metric: result.scores[metric]} for result in [*results, *others]}
+            table = format_standings(rank_entries(scores, metric, scale=100), {metric: "workers' accuracy, %"})
+            print(f"{name}, with the settings that tuning did not choose\n{table}\n")
+    print(_LEGEND)
 
 
 def run_scenario(name: str, request: Request) -> list[Result]:

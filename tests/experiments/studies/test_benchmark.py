@@ -293,3 +293,15 @@ def test_summary_uses_the_best_known_baseline_and_marks_the_final_all_reduce(net
     )
     (demuon,) = (result for result in load_results(f"{network}_retuned") if result.key == "demuon")
     assert "final_average=timed" in demuon.options
+
+
+def test_stored_tables_are_printed_without_a_run(capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    study.main(["stored=true"])
+    printed = capsys.readouterr().out
+    assert "| compressed all-reduce | **87.20** ± 0.18 |" in printed  # GÉANT
+    assert "84.58" in printed  # the best other setting of DiLoCo on the ring of 64
+    assert "short_step" not in printed
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(ValueError, match="no stored results"):
+        study.main(["stored=true", "scenario=short_step"])
