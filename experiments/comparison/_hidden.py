@@ -91,8 +91,10 @@ class HiddenSettings:
     def _list_values(self, key: str) -> str:
         """List the values of a key, each with the cells that have it."""
         texts: dict[_Cell, dict[str, None]] = defaultdict(dict)
+        plain = {setting.text for _, setting in self._hidden[key] if not setting.is_component}
         for cell, setting in self._hidden[key]:
-            texts[cell][setting.text] = None
+            is_ambiguous = setting.is_component and setting.text in plain  # a model may be given by its name alone
+            texts[cell][f"{setting.text} with options" if is_ambiguous else setting.text] = None
         cells: dict[str, list[_Cell]] = defaultdict(list)
         for cell, values in texts.items():
             cells[join_labels(sorted(values), _MOST_VALUES, " or ")].append(cell)
@@ -143,7 +145,7 @@ def _find_hidden(key: str, entries: Sequence[_Entry], of_problem: bool = False) 
 def _get_owner(entry: _Entry, parent: str) -> tuple[str, ...] | None:
     """Return what identifies the component `parent` of an entry, or None if it has none with options of its own."""
     setting = entry.settings.get(parent)
-    if setting is None or setting.is_implied:
+    if setting is None or setting.is_implied or not setting.is_component:
         return None
     return (setting.text,) if parent == "optimizer" else (*setting.family, setting.text)
 

@@ -24,7 +24,10 @@ def choices(runs: list[Run]) -> Choices:
                 continue
             path = group.split("/")
             key = path[-1]
-            chosen[key, dump(extract_setting(get(run.config, ".".join(path))))] = name
+            value = get(run.config, ".".join(path))
+            if group == "task/model" and isinstance(value, str):  # task.model=NAME has replaced the file's model
+                continue
+            chosen[key, dump(extract_setting(value))] = name
         graph = run.effective.get("topology")
         if graph != run.config.get("topology"):
             for group in files.keys() & {"weights", "schedule"}:

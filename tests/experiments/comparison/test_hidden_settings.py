@@ -130,6 +130,23 @@ def test_only_the_column_with_different_problems_loses_its_marks(tmp_path):
     assert re.findall(r"\*\*([\d.]+)", result.table("markdown")) == ["0.910"]
 
 
+@pytest.mark.parametrize(
+    ("model", "choice", "text"),
+    [
+        ("models.py:deep", "mlp", "models.py:deep"),
+        ({"_file_": "models.py:net", "_digest_": "0", "width": 4}, "models.py:net", "models.py:net with options"),
+    ],
+)
+def test_a_model_that_is_given_by_name_is_not_called_by_the_file_that_it_replaces(model, choice, text, tmp_path):
+    for algorithm, value, file in (("dpsgd", "models.py:net", "mlp"), ("sgp", model, choice)):
+        setting = copy.deepcopy(config(f"algorithm={algorithm}"))
+        setting["task"]["model"] = value
+        write_run(tmp_path / algorithm, setting, DEFAULT_CHOICES | {"algorithm": algorithm, "task/model": file}, 0.8)
+    note = get_note(compare(tmp_path, by="algorithm", figure=False))
+    assert note.startswith(f"the rows also differ in task.model (models.py:net for dpsgd; {text} for sgp).")
+    assert "mlp" not in str(compare(tmp_path, by="task", figure=False))
+
+
 def replace_value(setting, key, value):
     """Set a key, and its copies in other components, as an override of the command does."""
     changed = copy.deepcopy(setting)
