@@ -162,9 +162,9 @@ def _read_used_config(run: Run, shown: Collection[str]) -> dict[str, Any]:
     if config.get("compressor") == IDENTITY and "compressor" not in algorithm:
         del config["compressor"]
     given = run.config.get("topology")
+    if isinstance(config.get("faults"), Mapping) and "topology" in config["faults"]:  # a copy, see `drop_unused_parts`
+        config["faults"] = run.config["faults"]
     if config.get("topology") != given:
-        if isinstance(config.get("faults"), Mapping):
-            config["faults"] = run.config["faults"]
         if config.get("faults") or contains_part(config.get("cost"), given):  # the topology is the physical network
             config["topology"] = given
         elif not {"schedule", "weights"}.isdisjoint(shown):  # the label names the graph that has replaced it
