@@ -8,6 +8,7 @@ import contextlib
 import glob
 import json
 import os
+import shutil
 import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,11 +18,8 @@ from typing import NamedTuple
 _BLOCK = 32768
 _HEADER = struct.Struct("<IHB")  # of a fragment: checksum, length and kind. The header of the file is as long.
 _WHOLE, _LAST = 1, 4  # the kinds that end a record
-_APPENDS_SINCE = (
-    0,
-    28,
-    1,
-)  # the version of W&B from which `wandb sync` appends. Before, a part replaced those before it.
+# The version of W&B from which `wandb sync` appends. Before, a part replaced those before it.
+_APPENDS_SINCE = (0, 28, 1)
 
 
 class End(NamedTuple):
@@ -56,14 +54,21 @@ def mark_as_synced(parts: Sequence[Path]) -> None:
 
 
 def trim_killed(parts: Sequence[Path]) -> None:
-    """Cut off the incomplete record with which a killed offline part ends. At such a part, `wandb sync` gives up on the run."""
+    """Cut off the incomplete record with which a killed offline part ends. At such a part, `wandb sync` gives up on the run.
+
+    The bytes move to a file with the suffix `.cut`, since a damaged record in the middle of a part looks the same.
+    """
     for part in parts:
         with contextlib.suppress(OSError):
             end = max((end for _, end in _read_records(part)), default=0)
             if not end:
                 mark_as_synced([part])
             elif end < part.stat().st_size and _is_offline(part):
-                os.truncate(part, end)
+                with part.open("r+b") as file:
+                    file.seek(end)
+                    with part.with_name(f"{part.name}.cut").open("wb") as cut:
+                        shutil.copyfileobj(file, cut)
+                    file.truncate(end)
 
 
 def _is_offline(part: Path) -> bool:
@@ -72,8 +77,11 @@ def _is_offline(part: Path) -> bool:
 
 def read_rows(part: Path) -> Iterator[dict]:
     """Yield the rows of the history in a part's file, up to the first record that is incomplete or damaged."""
-    from google.protobuf.message import DecodeError
-    from wandb.proto.wandb_internal_pb2 import Record  # pyrefly: ignore
+    try:
+        from google.protobuf.message import DecodeError
+        from wandb.proto.wandb_internal_pb2 import Record  # pyrefly: ignore
+    except ImportError:  # W&B has no public reader. Without rows, the next part sends the whole record.
+        return
 
     with contextlib.suppress(OSError, ValueError, DecodeError):
         for data, _ in _read_records(part):

@@ -53,13 +53,21 @@ def summarize_status(folder: Path) -> dict[str, str]:
     stored = parse_json_object(read_regular_file(folder / records.RUN, records.MAX_BYTES[records.RUN]))
     status = {key: stored[key] for key in ("status", "done", "planned", "overrides", "notes") if key in stored}
     status["reason"] = (stored.get("reason") or "")[-_LONGEST_REASON:] or None
-    status["folder"] = folder.resolve().as_posix()  # `compare` lists runs in the order of their folders
+    status["folder"] = _shorten(folder)  # `compare` lists runs in the order of their folders
     return {
         "record/status": status["status"],
         "record/reason": records.last_line(status["reason"]),
         "record/notes": "\n".join(map(str, read_notes({}, status))),
         STATUS_KEY: json.dumps(status),
     }
+
+
+def _shorten(folder: Path) -> str:
+    """Return the folder's path below the working directory, or else its last three names. The server needs no more."""
+    folder = folder.resolve()
+    return (
+        folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else Path(*folder.parts[-3:])
+    ).as_posix()
 
 
 def read_status(summary: Mapping[str, Any]) -> dict[str, Any]:

@@ -50,6 +50,21 @@ def hold(folder: Path) -> Iterator[None]:
         os.close(handle)
 
 
+def _is_held_by_another(folder: Path) -> bool:
+    """Return whether another process holds the lock of a folder, without writing into it."""
+    if fcntl is None or folder.resolve() in _held:
+        return False
+    try:
+        handle = os.open(folder / LOCK, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        finally:
+            os.close(handle)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
 def _acquire(path: Path) -> int:
     """Lock the file at `path`, write this process's id into it, and return its file descriptor."""
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK

@@ -24,7 +24,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from experiments.record import _agent, _wandb_parts, _wandb_summary, keys, names, records, tensorboard
+from experiments.record import _agent, _wandb_parts, _wandb_summary, keys, lock, names, records, tensorboard
 from experiments.record._wandb_media import make_media
 from experiments.record.effective import drop_unused_parts, with_own_mixing
 from experiments.record.identity import read_origin
@@ -298,7 +298,7 @@ def _start_run(
         if run_id and _find_parts(run_id, config, folder) != former_parts:  # the service has begun a part
             _release_id(run_id)
         raise
-    parts = former_parts if run.id == run_id else []  # an agent's id replaces `run_id`
+    parts = _select_own_parts(former_parts, run.id, config, folder) if run.id == run_id else []  # or an agent's id
     end = _wandb_parts.End(run.summary.get("round") if continued else None)
     if not online:  # only now, as `init` has waited for the file of a part that has just ended
         _wandb_parts.trim_killed(parts)
@@ -352,10 +352,8 @@ def _find_open_run() -> Any:
         return None
     import wandb
 
-    runs = (
-        wandb.run,
-        getattr(wandb.setup(), "most_recent_active_run", None),
-    )  # reinit="create_new" sets only the second
+    # reinit="create_new" does not set `wandb.run`.
+    runs = (wandb.run, getattr(wandb.setup(), "most_recent_active_run", None))
     return next((run for run in runs if run is not None and run.id == requested_id), None)
 
 
@@ -373,9 +371,8 @@ def _borrow_run(run: Any, config: Mapping[str, Any], folder: Path, header: Mappi
             for key, value in _make_wandb_config(config, header).items()
             if key == CONFIG_KEY or key not in run.config
         }
-        if hasattr(
-            run, "_config_callback"
-        ):  # it leaves `run.config` as it is, which the user may unpack into arguments
+        # The public way also changes `run.config`, which the user may unpack into the arguments of another call.
+        if hasattr(run, "_config_callback"):
             run._config_callback(data=added)
         else:
             run.config.update(added, allow_val_change=True)
@@ -545,8 +542,23 @@ def _choose_run_id(config: Mapping[str, Any], folder: Path, online: bool, swept:
 
 
 def _find_parts(run_id: str, config: Mapping[str, Any], folder: Path) -> list[Path]:
+    return _wandb_parts.find_parts(run_id, _list_folders(config, folder))
+
+
+def _list_folders(config: Mapping[str, Any], folder: Path) -> list[Path]:
     resumed = config.get("resume")
-    return _wandb_parts.find_parts(run_id, [folder, Path(resumed)] if isinstance(resumed, str) else [folder])
+    return [folder, Path(resumed)] if isinstance(resumed, str) else [folder]
+
+
+def _select_own_parts(parts: Sequence[Path], run_id: str, config: Mapping[str, Any], folder: Path) -> list[Path]:
+    """Return the parts that this run continues: those of its folder, and of the run that it resumes, if that has ended.
+
+    WANDB_RUN_ID may have given the same id to another training or to a run of the user's, which may still write its file.
+    """
+    folders = [each.resolve() for each in _list_folders(config, folder) if not lock._is_held_by_another(each)]
+    if any(_stored_id(each) == run_id for each in folders):
+        return list(parts)
+    return [part for part in parts if part.parents[2] in folders]
 
 
 def _store_id(run_id: str, folder: Path) -> None:

@@ -1,5 +1,6 @@
 """`wandb sync` uploads offline runs to a stand-in server, where they say what their records say."""
 
+import fcntl
 import json
 import subprocess
 import sys
@@ -15,7 +16,7 @@ from experiments.comparison import remote
 from experiments.comparison.comparison import compare
 from experiments.config import options
 from experiments.jobs import job
-from experiments.record import _wandb_parts, records, tracking
+from experiments.record import _wandb_parts, lock, records, tracking
 from tests.experiments.record.test_online import server  # noqa: F401  (a fixture)
 from tests.support import PATIENCE
 from tests.support.wandb_server import ENTITY, PROJECT
@@ -84,11 +85,33 @@ def test_rows_that_a_killed_run_has_lost_are_sent_by_the_next_part(blocks, serve
     train(tmp_path / "run", "rounds=60", "checkpoint_every=60")
     wandb.teardown()
     (file,) = (tmp_path / "run").glob("wandb/offline-run-*/*.wandb")
-    file.write_bytes(file.read_bytes()[: blocks * 32768])  # W&B writes whole blocks
+    killed = file.read_bytes()[: blocks * 32768]  # W&B writes whole blocks
+    file.write_bytes(killed)
     assert len(list(_wandb_parts.read_rows(file))) in (range(1, 31) if blocks else [0])
     train(tmp_path / "run", "rounds=64")
+    assert b"".join(each.read_bytes() for each in (file, *file.parent.glob("*.cut"))) == killed
     sync(tmp_path)
     assert_whole(*server.runs.values(), tmp_path / "run")
+
+
+@pytest.mark.parametrize("resumes", [False, True], ids=["in WANDB_DIR", "resumed while it runs"])
+def test_another_training_with_the_same_id_is_left_alone(resumes, tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_RUN_ID", "same")
+    if not resumes:
+        monkeypatch.setenv("WANDB_DIR", str(tmp_path))
+    train(tmp_path / "first")
+    wandb.teardown()
+    (file,) = tmp_path.glob("**/offline-run-*/*.wandb")
+    file = file.parent.rename(file.parent.with_name("offline-run-20000101_000000-same")) / file.name
+    unfinished = file.read_bytes()[:-1]
+    file.write_bytes(unfinished)
+    with (tmp_path / "first" / lock.LOCK).open("w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        train(tmp_path / "second", "rounds=6", *[f"resume={tmp_path / 'first'}"] * resumes)
+    wandb.teardown()
+    assert file.read_bytes() == unfinished
+    (second,) = set(tmp_path.glob("**/offline-run-*/*.wandb")) - {file}
+    assert [row["round"] for row in _wandb_parts.read_rows(second) if "round" in row] == [0, 2, 4, 6]
 
 
 def test_a_recorder_continues_its_offline_run(server, tmp_path):  # noqa: F811
@@ -135,6 +158,7 @@ def test_an_uploaded_sweep_says_what_its_records_say(server, here, tmp_path):  #
         summary = json.loads(stored.summary)
         run = local[tuple(json.loads(summary["gossip_sgd_status"])["overrides"])]
         assert (summary["record/status"], summary["record/reason"]) == (run.status["status"], run.reason)
+        assert json.loads(summary["gossip_sgd_status"])["folder"] == run.folder.relative_to(tmp_path).as_posix()
         assert summary["record/notes"].splitlines() == list(map(str, run.notes))
         assert (stored.state == "finished") == run.complete
         is_asynchronous = "clock=asynchronous" in run.status["overrides"]
