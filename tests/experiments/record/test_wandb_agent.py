@@ -92,34 +92,66 @@ def test_the_manual_shows_the_shipped_sweep_file():
     assert yaml.safe_load(FILE.read_text())["parameters"].keys() == job("dpsgd").keys()
 
 
-@pytest.mark.integration
-def test_the_agent_command_outlasts_refused_and_stopped_jobs(sweep):
-    short = {"n": 4, "rounds": 4}
-    sweep.jobs = [
-        job("choco_block_sign", **short, topology="exponential"),
-        job("dpsgd", n=4, rounds=10**7, evaluate_every=100),
-        job("adpsgd", **short),
-        job("choco_block_sign", **short, optimizer={"weight_decay": 0.001}),
-    ]
-    sweep.stop = {"job1"}
-    environment = os.environ | {"WANDB_AGENT_MAX_INITIAL_FAILURES": "1"}
+def run_agent(served, *jobs):
+    """Let `wandb agent` run the jobs, and give up at the first failure. Return their records."""
+    served.jobs = list(jobs)
+    # By default, the agent kills a job that has not ended 30 s after the order to stop.
+    environment = os.environ | {"WANDB_AGENT_MAX_INITIAL_FAILURES": "1", "WANDB_AGENT_KILL_DELAY": f"{PATIENCE:.0f}"}
     environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment["PATH"]])
-    command = [sys.executable, "-m", "wandb", "agent", "--count", "4", SWEEP]
+    command = [sys.executable, "-m", "wandb", "agent", "--count", str(len(jobs)), SWEEP]
     agent = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=500, check=True)
-
-    assert [run.state for run in sweep.runs.values()] == ["failed", "finished", "finished", "finished"], agent.stderr
     runs = local_runs()
-    statuses = ["incompatible", "interrupted", "done", "done"]
-    assert summaries(sweep, "record/status") == [run.status["status"] for run in runs] == statuses
-    assert summaries(sweep, "record/reason") == [run.reason for run in runs]
-    assert [NO_GAMMA in notes for notes in summaries(sweep, "record/notes")] == [False, True, True, False]
-    choco = runs[3].config["algorithm"]
+    assert len(runs) == len(jobs), agent.stderr
+    assert summaries(served, "record/status") == [run.status["status"] for run in runs]
+    assert summaries(served, "record/reason") == [run.reason for run in runs]
+    return runs
+
+
+@pytest.mark.integration
+def test_the_agent_command_outlasts_a_stopped_job(sweep):
+    sweep.stop = {"job0"}
+    runs = run_agent(
+        sweep,
+        job("dpsgd", n=4, rounds=10**7, evaluate_every=100),
+        job("choco_block_sign", n=4, rounds=4, optimizer={"weight_decay": 0.001}),
+    )
+    assert [run.state for run in sweep.runs.values()] == ["finished", "finished"]
+    assert [run.status["status"] for run in runs] == ["interrupted", "done"]
+    assert [NO_GAMMA in notes for notes in summaries(sweep, "record/notes")] == [True, False]
+    choco = runs[1].config["algorithm"]
     assert (choco["gamma"], choco["optimizer"]["lr"], choco["optimizer"]["weight_decay"]) == (0.5, 0.3, 0.001)
-    for run in list(sweep.runs.values())[1:]:
-        assert sweep.sweep["metric"]["name"] in json.loads(run.summary)
+    assert all(sweep.sweep["metric"]["name"] in json.loads(run.summary) for run in sweep.runs.values())
+    assert len(assert_same_comparison(by="recipe").rows) == 2
+
+
+@pytest.mark.integration
+@pytest.mark.slow
+def test_the_agent_command_outlasts_a_refused_job(sweep):
+    short = {"n": 4, "rounds": 4}
+    runs = run_agent(sweep, job("choco_block_sign", **short, topology="exponential"), job("adpsgd", **short))
+    assert [run.state for run in sweep.runs.values()] == ["failed", "finished"]
+    assert [run.status["status"] for run in runs] == ["incompatible", "done"]
+    assert [NO_GAMMA in notes for notes in summaries(sweep, "record/notes")] == [False, True]
+    assert sweep.sweep["metric"]["name"] in json.loads(sweep.runs["job1"].summary)
     there = assert_same_comparison(by="recipe")
-    assert len(there.rows) == 3
+    assert len(there.rows) == 1
     assert f"{ADDRESS}/job0: incompatible, left out: {runs[0].reason}" in there.notes
+
+
+@pytest.mark.integration
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Exception ignored in.*config-job")  # W&B leaves the file open
+def test_the_function_of_the_manual_outlasts_a_refused_job(sweep, monkeypatch):
+    monkeypatch.setattr(pyagent.Agent, "HEARTBEAT_SLEEP_SECONDS", 0.2, raising=False)
+    monkeypatch.setenv("WANDB_AGENT_MAX_INITIAL_FAILURES", "0")
+    short = {"n": 4, "rounds": 4, "progress": False}
+    sweep.jobs = [job("choco_block_sign", **short, topology="exponential"), job("dpsgd", **short)]
+    names = {"wandb": wandb, "experiments": experiments, "gossip": gossip}
+    names |= {"model": "logreg", "train_set": DATA, "test_set": DATA}
+    page = (DOCS / "how-to" / "tracking.md").read_text()
+    exec(page[page.index("def train():") : page.index("wandb.agent(")], names)
+    wandb.agent(SWEEP, function=names["train"], count=2)
+    assert summaries(sweep, "record/status") == ["incompatible", "done"]
 
 
 @pytest.mark.integration
