@@ -1,8 +1,11 @@
 """The messages between two live workers, as point-to-point operations of two gloo groups: one for models, and one for notes.
 
 gloo sends nothing until it hears that the receive is posted, and on a slow link that notice waits behind the models. So the
-receive of the next *frame* is always posted in advance, and a frame holds a whole message unless that is large. The rest of a
+receive of the next *frame* is posted in advance, and a frame holds a whole message unless that is large. The rest of a
 large message follows in pieces, whose arrival shows that the link is alive.
+
+With libuv, each posted operation occupies a thread until it completes. There, a receive is posted only for a frame that is
+awaited, as one after the last message would keep its thread and its group for ever, and a message has fewer pieces.
 """
 
 from __future__ import annotations
@@ -25,12 +28,13 @@ from torch import Tensor
 from gossip.clocks.live import liveness
 from gossip.clocks.live._rules import FRAME_BYTES
 from gossip.network.transports.channels import Channel
-from gossip.network.transports.gloo import NEVER, _make_devices
+from gossip.network.transports.gloo import NEVER, _make_devices, uses_libuv
 from gossip.network.transports.waiter import CHECK_INTERVAL, GRACE, start_waiting
 from gossip.network.transports.watched_store import CONNECT_TIMEOUT, WatchedStore
 
 MODELS, NOTES = range(2)  # the lanes
 MAX_PIECES = 128
+MAX_LIBUV_PIECES = 8
 LARGE_BYTES = 1 << 22  # see `_split`
 TICKS_PER_CHECK = 20  # A check of a connection lists all sockets, so a wait makes few while notes still arrive.
 _FRAME_TAG, _PIECE_TAG = range(2)
@@ -62,7 +66,7 @@ class _Lane:
         self.borrows_until = 0  # the number of the last message that is sent from the caller's memory
         self.frame = torch.empty(_PREFIX.size + FRAME_BYTES, dtype=torch.uint8, device="cpu")
         self.frame_bytes = _view_bytes(self.frame)
-        self.next_frame: dist.Work | None = None  # None if the connection has ended
+        self.next_frame: dist.Work | None = None  # None if it is not posted
         self.unread = self.frame_bytes[:0]  # the part of the last frame that the caller has not taken
         self.rest = self.piece = 0  # the bytes that follow that frame, and the length of their pieces
 
@@ -87,6 +91,7 @@ class Link:
         self._wanted_piece = self._piece_for_peer = FRAME_BYTES
         self._is_closed = self._has_sent_last_note = False
         self._receives_notes = True
+        self._uses_libuv = uses_libuv()
         self._lanes: list[_Lane] = []
         devices = []
         with contextlib.suppress(AttributeError, TypeError):  # as in `make_group`
@@ -133,7 +138,7 @@ class Link:
             size += parts[0].nbytes
             inside.append(_view_bytes(parts.pop(0)))
         rest = parts[0].nbytes if parts else 0
-        piece = max(self._piece_for_peer, -(-rest // MAX_PIECES))
+        piece = max(self._piece_for_peer, -(-rest // (MAX_LIBUV_PIECES if self._uses_libuv else MAX_PIECES)))
         prefix = _PREFIX.pack(size, rest, piece, self._wanted_piece, *(each.received for each in self._lanes))
         frame = torch.frombuffer(bytearray().join([prefix, *inside]), dtype=torch.uint8)
         lane.sent += 1
@@ -201,14 +206,15 @@ class Link:
             lane.received += 1
 
     def _expect_frame(self, lane: _Lane) -> None:
-        with contextlib.suppress(RuntimeError):  # the neighbour may end as soon as it has sent its last message
-            lane.next_frame = lane.channel.group.recv([lane.frame], self._peer, _FRAME_TAG)
+        if not self._uses_libuv:
+            with contextlib.suppress(RuntimeError):  # the neighbour may end as soon as it has sent its last message
+                lane.next_frame = lane.channel.group.recv([lane.frame], self._peer, _FRAME_TAG)
 
     def _receive_frame(self, lane: _Lane, timeout: Callable[[], float]) -> None:
         handle = lane.next_frame
         lane.next_frame = None
         if handle is None:
-            raise RuntimeError("connection closed")
+            handle = lane.channel.group.recv([lane.frame], self._peer, _FRAME_TAG)
         for _ in self._wait_each(lane, [handle], NEVER, timeout):
             pass
         size, rest, piece, wanted, *received = _PREFIX.unpack_from(lane.frame_bytes)

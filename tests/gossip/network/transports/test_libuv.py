@@ -1,8 +1,11 @@
 """Real processes under the rules of gloo's transport on macOS, which `tests.support.libuv` imitates."""
 
 import datetime
+import gc
 import os
+import threading
 
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
@@ -12,6 +15,7 @@ import graphs
 from gossip.network.transports.channels import Channel
 from gossip.network.transports.errors import PeerError
 from gossip.network.transports.gloo import UNUSED_TAG
+from tests.gossip.clocks.test_live import start, step_and_exchange, together
 from tests.support import NEVER, launch, until, values
 from tests.support.libuv import imitate_libuv
 
@@ -85,6 +89,22 @@ def test_live_workers_with_messages_of_variable_length_end_with_the_same_model(t
     first, second = values(launch(train_live, 2, tmp_path))
     assert first.std() > 0.1
     torch.testing.assert_close(first, second)
+
+
+def exchange_large_models(_rank, _size, _store):
+    imitate_libuv()
+    before = start(2, 600_000)
+    _, x = together(graphs.path(2), lambda worker: step_and_exchange(worker) or worker.finish(rounds=1), before)
+    torch.testing.assert_close(x, before.mean(0).expand(2, -1), rtol=0, atol=1e-12)
+    gc.collect()
+    return threading.active_count(), len(psutil.Process().net_connections("tcp"))
+
+
+@pytest.mark.integration
+def test_finished_live_workers_leave_no_socket_and_few_threads(tmp_path):
+    ((threads, sockets),) = values(launch(exchange_large_models, 1, tmp_path))
+    assert sockets == 0
+    assert threads < 80  # with a piece for every 64 kB, there would be about 300
 
 
 def lose_last_rank(rank, size, store, algorithm, options):
