@@ -3,7 +3,8 @@
 import copy
 import dataclasses
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import zip_longest
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -14,12 +15,13 @@ from torch import Tensor
 
 from gossip import rng
 from gossip._once import in_trial
+from gossip.algorithms.state_gossip import StateGossip
 from gossip.faults import Drop
 from gossip.network.payload import NotFinite
 from gossip.rates._stand_in import FULL_LENGTH_ROUNDS, MAX_WORK, count_steps, estimate_work, is_lengthened, shorten
 from gossip.rates.method import ConsensusRate, Method
 from gossip.simulation import Record, consensus_distance, simulate
-from gossip.state.optimizer import sgd
+from gossip.state.optimizer import OptimizerFactory, sgd
 from gossip.traffic.dry_run import keep_generators
 
 _VANISHED = 1e-20  # relative consensus distances; float64 resolves about 1e-30
@@ -216,10 +218,21 @@ def _zero_gradient(x: Tensor, workers: Tensor, step: int) -> Any:
 _zero_gradient._measures_rate = True  # pyrefly: ignore  # `simulate` then gives no advice on training
 
 
+def _make_without_decay(factory: OptimizerFactory, params: Iterable[Tensor]) -> Any:
+    made = factory(params)
+    optimizer = made[0] if isinstance(made, tuple) else made
+    for group in optimizer.param_groups:
+        group.update({name: 0.0 for name in ("weight_decay", "lambd") if name in group})  # ASGD's decay is lambd
+    return made
+
+
 def _simulate(method: Method, x0: Tensor, seed: int, rounds: int, every: int = 1) -> Iterator[Record]:
     # The warnings of a lag watch concern training.
     algorithm = method.algorithm._copy_with(lag_watch=None, needs_lag_watch=lambda: False)
-    if algorithm.get_optimizer() is not None:  # weight decay would shrink the disagreement too
+    # Weight decay would shrink the disagreement too.
+    if isinstance(algorithm, StateGossip):  # its messages hold the buffers of its optimizer
+        algorithm = algorithm._copy_with(optimizer=partial(_make_without_decay, algorithm.optimizer))
+    elif algorithm.get_optimizer() is not None:
         algorithm = algorithm._copy_with(optimizer=sgd)
     return simulate(
         _zero_gradient,

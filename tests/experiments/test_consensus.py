@@ -204,7 +204,9 @@ def simulate_plainly(words, eps, rounds):
     x0 = torch.randn(config["n"], len(model), dtype=model.dtype, generator=torch.Generator().manual_seed(77))
     first = gossip.consensus_distance(x0)
     options = {key: config[key] for key in ("local_steps", "overlap")} | {"clock": setup.clock, "seed": 77}
-    algorithm = setup.algorithm._copy_with(optimizer=gossip.sgd, lag_watch=None, needs_lag_watch=lambda: False)
+    algorithm = setup.algorithm._copy_with(lag_watch=None, needs_lag_watch=lambda: False)
+    if not isinstance(algorithm, gossip.StateGossip):  # it sends its optimizer's buffers
+        algorithm = algorithm._copy_with(optimizer=gossip.sgd)
     for record in gossip.simulate(lambda x, *_: 0 * x, algorithm, setup.schedule, rounds, x0=x0, **options):
         if record.consensus <= eps**2 * first:
             return record.round, record.bits / 8e6 / config["n"]
@@ -236,6 +238,17 @@ def test_command_agrees_with_a_plain_simulation_of_each_recipe(recipe, capsys):
         assert int(predicted) == pytest.approx(rounds, rel=0.15, abs=2)
     assert float(megabytes) / int(predicted) == pytest.approx(sent / rounds, rel=0.1)
     assert "shorter model" not in printed.out
+
+
+@pytest.mark.parametrize(("buffers", "vectors"), [("null", 3), ("[exp_avg_sq]", 2), ("{exp_avg:2}", 1.5)])
+def test_command_counts_the_buffers_that_state_gossip_sends_and_ignores_weight_decay(buffers, vectors, capsys):
+    words = [*SMALL, "n=8", "optimizer=adam", "++optimizer.weight_decay=1", "out=null"]
+    assert consensus.main([*words, "algorithm=dpsgd"]) == 0
+    [plain] = read_rows(capsys.readouterr().out)
+    assert consensus.main([*words, "algorithm=state_gossip", f"++algorithm.buffers={buffers}"]) == 0
+    [row] = read_rows(capsys.readouterr().out)
+    assert row[2:6] == plain[2:6]
+    assert float(row[6]) == pytest.approx(vectors * float(plain[6]), rel=0.03)
 
 
 def test_command_does_not_promise_signs_the_rounds_of_a_short_model(capsys):
