@@ -35,7 +35,8 @@ from experiments.studies.benchmark.results import load_results
 from experiments.studies.benchmark.running import list_shared_options
 from experiments.studies.frontier import measuring, scores
 from experiments.studies.frontier.entries import BENCHMARKS, seeds_of
-from experiments.studies.published import beer
+from experiments.studies.published import beer, choco
+from experiments.studies.published.claim import checked
 from experiments.tuning.halving import words
 from tests.docs.tables_studies import BEER_SECTION
 from tests.results.tables import printed_row
@@ -272,7 +273,27 @@ def of_beer():
             )
 
 
-ROWS = [*of_robustness(), *of_fashion(), *of_stored_scores(), *of_benchmark(), *of_beer()]
+def in_choco(index):
+    [outcome] = checked([choco._list_a9a_claims()[index]])
+    assert outcome.claim.origin == "authors' code"
+    assert outcome.agrees, outcome.found
+    tolerance = outcome.claim.within * outcome.claim.published
+    close = {"abs": tolerance / 10}
+    return {
+        "authors' code": (outcome.claim.published, close),
+        "ours": (outcome.found, close),
+        "tolerance": (tolerance, {}),
+    }
+
+
+def of_choco():
+    labels = ["D-PSGD", "CHOCO-SGD, top-1", "CHOCO-SGD, QSGD with 16 levels", "CHOCO-SGD, random-1"]
+    for index, label in enumerate(labels):
+        quick = label.endswith("top-1")
+        yield Row("published", "The code of the CHOCO-SGD authors", label, partial(in_choco, index), quick, "beer_a9a")
+
+
+ROWS = [*of_robustness(), *of_fashion(), *of_stored_scores(), *of_benchmark(), *of_beer(), *of_choco()]
 
 
 def differences(row):

@@ -24,5 +24,5 @@ def printed_row(page, section, label):
     """{column: the first number in its cell}; NaN where there is none, as for a run that diverged."""
     head, *rows = tables(page)[section]
     (cells,) = (cells for cells in rows if cells[0] == label)
-    numbers = (re.search(r"-?\d+\.?\d*", cell.replace("−", "-")) for cell in cells[1:])
+    numbers = (re.search(r"-?\d+\.?\d*(e-?\d+)?", cell.replace("−", "-")) for cell in cells[1:])
     return {column: float(number[0]) if number else math.nan for column, number in zip(head[1:], numbers)}

@@ -6,10 +6,8 @@ from functools import partial
 import pytest
 
 from experiments.studies import __main__ as command
-from experiments.studies.published import choco, designed_graphs, heterogeneity, robustness, spectra
+from experiments.studies.published import designed_graphs, heterogeneity, robustness, spectra
 from experiments.studies.published.claim import Claim, checked
-from tests.support.guides import page
-from tests.support.outside import require
 
 
 def test_disagreeing_result_is_reported_with_exit_code_1(capsys, monkeypatch):
@@ -84,16 +82,3 @@ def test_gaps_of_the_choco_paper_agree_even_without_a_whole_a9a(
     assert "Expected values from: paper 9\n" in said
     assert reason in said
     assert ("did not run" in said) == bool(reason)
-
-
-@pytest.mark.data
-@pytest.mark.parametrize("row", [1, *(pytest.param(row, marks=pytest.mark.slow) for row in (0, 2, 3))])
-def test_losses_on_a9a_are_those_of_the_choco_authors_code_and_of_the_manual(row):
-    require("beer_a9a")
-    [outcome] = checked([choco._list_a9a_claims()[row]])
-    assert outcome.claim.origin == "authors' code"
-    assert outcome.agrees, outcome.found
-    lines = page("results/published.md").partition("| tolerance |")[2].splitlines()
-    theirs, ours, tolerance = map(float, lines[2 + row].split("|")[2:5])
-    assert outcome.claim.within * outcome.claim.published == pytest.approx(tolerance)
-    assert (theirs, ours) == pytest.approx((outcome.claim.published, outcome.found), abs=tolerance / 10)
