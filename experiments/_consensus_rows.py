@@ -142,7 +142,8 @@ def _rescale(sent: np.ndarray, method: Method, dtype: torch.dtype, seed: int) ->
 
 def _describe_curve(row: Row, eps: float) -> Iterator[str]:
     rate = row.rate
-    deepest = min(row.predicted, row.disagreement, np.array(rate._curve or [1.0]), key=np.min)
+    curves = (row.predicted, row.disagreement, np.array(rate._curve or [1.0]))
+    deepest = min(curves, key=np.min)
     if rate.factor > 1 and deepest.min() > max(0.1, eps):
         yield "the models drift apart"
     elif rate.factor > 1:
@@ -154,6 +155,8 @@ def _describe_curve(row: Row, eps: float) -> Iterator[str]:
     else:
         if not rate.single_rate:
             yield "the disagreement has no single rate, so the gap describes only its late decay"
+        if not rate.exact and any(_rebounds_near(curve, eps) for curve in curves):
+            yield "the disagreement rises and falls near the target, so its rounds depend widely on the seed. Try a larger eps="
         if rate.floor:
             yield f"the disagreement levels off at {rate.floor:.2g}"
         elif not rate.settled and rate.single_rate:
@@ -164,6 +167,12 @@ def _describe_curve(row: Row, eps: float) -> Iterator[str]:
             f"the disagreement is still {row.predicted[-1]:.2g} after {len(row.predicted) - 1} rounds. The prediction "
             "continues from there with the gap, and may be far off"
         )
+
+
+def _rebounds_near(curve: np.ndarray, eps: float) -> bool:
+    """Return whether the curve rises by half from a low that is within a factor of two of `eps`."""
+    low = np.minimum.accumulate(curve)
+    return bool(np.any((eps / 2 <= low) & (low <= 2 * eps) & (curve >= 1.5 * low)))
 
 
 def _describe_stand_in(rate: ConsensusRate, method: Method, simulated: Method) -> Iterator[str]:

@@ -221,13 +221,14 @@ def mark_recipe(path):
 @pytest.mark.parametrize("recipe", [mark_recipe(path) for path in sorted((CONF / "recipe").glob("*.yaml"))])
 def test_command_agrees_with_a_plain_simulation_of_each_recipe(recipe, capsys):
     words = [f"recipe={recipe}", "n=8"]
-    code = consensus.main([*words, "eps=0.01", "rounds=400", "out=null"])
+    eps = 0.03 if recipe == "choco_sign" else 0.01  # at 0.01, its plain simulations disagree with each other
+    code = consensus.main([*words, f"eps={eps}", "rounds=400", "out=null"])
     printed = capsys.readouterr()
     if code:
         assert explain_run_without_rate(make_config(words), build(make_config(words))) in printed.err
         return
     [(*_, kind, predicted, measured, megabytes)] = read_rows(printed.out)
-    plain = simulate_plainly(words, 0.01, 400)
+    plain = simulate_plainly(words, eps, 400)
     if plain is None:
         assert measured == "> 400"
         assert predicted == "never" or int(predicted) > 400
@@ -238,6 +239,14 @@ def test_command_agrees_with_a_plain_simulation_of_each_recipe(recipe, capsys):
         assert int(predicted) == pytest.approx(rounds, rel=0.15, abs=2)
     assert float(megabytes) / int(predicted) == pytest.approx(sent / rounds, rel=0.1)
     assert "shorter model" not in printed.out
+    assert "rises and falls" not in printed.out
+
+
+@pytest.mark.slow
+def test_command_says_that_the_rounds_of_signs_depend_on_the_seed_where_they_fluctuate(capsys):
+    words = ["recipe=choco_sign", "n=8"]
+    assert consensus.main([*words, "eps=0.01", "rounds=400", "out=null"]) == 0
+    assert "rises and falls near the target" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("buffers", "vectors"), [("null", 3), ("[exp_avg_sq]", 2), ("{exp_avg:2}", 1.5)])
@@ -292,6 +301,14 @@ def test_row_explains_a_disagreement_that_falls_and_then_grows():
     row = _consensus_rows.Row("ring", "mine", rate, np.array(curve), 2, np.array(curve), 2, np.arange(6.0), [])
     [note] = _consensus_rows._describe_curve(row, 1e-3)
     assert note.startswith("the disagreement falls first, to 0.0001 in round 2, and grows later")
+
+
+@pytest.mark.parametrize(("eps", "is_noted"), [(0.1, False), (0.01, True), (1e-4, False)])
+def test_row_notes_a_disagreement_that_fluctuates_near_the_target(eps, is_noted):
+    curve = np.array([1.0, 0.1, 0.012, 0.02, 0.009, 1e-3, 1e-4])
+    rate = gossip.ConsensusRate(0.5, exact=False)
+    row = _consensus_rows.Row("ring", "mine", rate, curve, 4, curve, 4, np.arange(7.0), [])
+    assert any("rises and falls" in note for note in _consensus_rows._describe_curve(row, eps)) == is_noted
 
 
 def test_figure_ends_a_diverging_curve_where_it_leaves_both_panels(capsys, monkeypatch):
