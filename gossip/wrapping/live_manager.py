@@ -254,6 +254,11 @@ class LiveManager(Manager):
             self.accept_writes()
         self._has_left_loop = True
 
+    @property
+    def is_awaited_in_loop(self) -> bool:
+        progress = self.live.progress
+        return progress.is_called() and not progress.is_called(urgently=True)
+
     def is_meeting_due(self) -> bool:
         """Return whether a worker that steps in an epoch should come to a meeting now.
 

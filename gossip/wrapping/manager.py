@@ -336,6 +336,11 @@ class Manager(ABC):
         finally:
             self.budget = self.until_at = None
 
+    @property
+    def is_awaited_in_loop(self) -> bool:
+        """Whether other workers wait in a meeting, and all of them inside their loop of steps."""
+        return False
+
     def begin_loop(self) -> None:
         """Prepare for the first batch of a loop."""
         self._accumulation.begin(self.steps)

@@ -6,6 +6,7 @@ workers agree in a meeting: `epochs` calls one, and a loop over `preempted()` co
 
 import contextlib
 import logging
+import math
 import signal
 import time
 from collections.abc import Iterator
@@ -32,6 +33,8 @@ class Preemptible(Protocol):
 
     @property
     def member(self) -> Member | None: ...
+    @property
+    def is_awaited_in_loop(self) -> bool: ...
     @property
     def mean_steps(self) -> int: ...
     @property
@@ -86,9 +89,12 @@ class Preemption:
             return False
         signalled, is_new_signal, _ = self.describe_signal()
         if manager.clock == "live":
-            # Once the budget of `until` is spent, the others have left its loop, and would not save at this place.
-            is_behind = self._has_given_way or (manager.budget is not None and manager.mean_steps >= manager.budget)
-            due = self._is_save_requested(manager, is_new_signal) and not is_behind
+            # Once the budget of `until` is spent, the others have left its loop, unless they wait in a save there.
+            is_spent = manager.budget is not None and manager.mean_steps >= manager.budget
+            if manager.is_awaited_in_loop:
+                is_spent = False
+                self._polled_at = -math.inf
+            due = self._is_save_requested(manager, is_new_signal) and not (is_spent or self._has_given_way)
         elif manager.steps >= self.poll.next:
             group = self._world or transport
             new_signals, signals = self.poll.count(group, manager.steps, is_new_signal, signalled)

@@ -95,6 +95,32 @@ def test_signal_in_the_last_step_of_a_straggler_lets_all_save_or_all_finish(epoc
         assert values(launch(_preempted_in_last_step, SIZE, tmp_path, path, None, validates, knows)) == ["done"] * SIZE
 
 
+def _preempted_before_the_last_step_of_others(rank, size, store, path):
+    worker = Worker(gossip.connect(rank, size, store, timeout=NEVER))
+    optimizer = worker.optimizer
+    worker.step()
+    with mock.patch("gossip.wrapping.preemption.STORE_POLL_SECONDS", 1e12):
+        assert not optimizer.preempted()
+        for _ in optimizer.until(5):
+            if rank == 1:
+                os.kill(os.getpid(), signal.SIGTERM)
+                worker.step()
+            else:
+                until(optimizer.live.progress.is_called)
+                for _ in range(5 * SIZE):
+                    worker.step()
+            assert optimizer.preempted()
+            gossip.save(path, optimizer)
+    torch.distributed.all_reduce(torch.ones(1))
+    with pytest.raises(SystemExit, match="143"):
+        worker.step()
+
+
+def test_ranks_in_their_last_step_join_a_save_that_waits_inside_the_loop(tmp_path):
+    values(launch(_preempted_before_the_last_step_of_others, SIZE, tmp_path, tmp_path / "run.pt"))
+    assert [worker["steps"] for worker in gossip.checkpoint.read(tmp_path / "run.pt")["workers"]] == [16, 2, 16]
+
+
 def _rolls_back(transport, folder):
     for algorithm, clamps in ((None, False), (None, True), (CHOCO, False)):
         worker = Worker(transport, algorithm)
