@@ -3,7 +3,7 @@
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ClassVar, overload
+from typing import Any, ClassVar, TypeVar, cast, overload
 
 import torch
 from torch import nn
@@ -22,6 +22,8 @@ from gossip.wrapping.state_manager import StateHooks, StateManager, share_groups
 from graphs.numbers import whole
 from graphs.subclasses import shadowable
 
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
 
 def manager_attribute(name: str) -> Any:
     """Return a property for a wrapped optimizer that reads and writes the attribute `name` of its manager."""
@@ -29,6 +31,23 @@ def manager_attribute(name: str) -> Any:
         lambda optimizer: getattr(get_manager(optimizer), name),
         lambda optimizer, value: setattr(get_manager(optimizer), name, value),
     )
+
+
+class _YieldingMethod:
+    """A method of a wrapped optimizer that does not hide an attribute of the same name on the user's optimizer."""
+
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self.__func__ = method
+
+    def __get__(self, optimizer: Any, owner: type | None = None) -> Any:
+        name = self.__func__.__name__
+        if optimizer is not None and hasattr(vars(optimizer).get("inner"), name):
+            return optimizer.__getattr__(name)
+        return self.__func__.__get__(optimizer, owner)
+
+
+def _yielding(method: _Method) -> _Method:
+    return cast("_Method", _YieldingMethod(method))
 
 
 class WrappedOptimizer(torch.optim.Optimizer):
@@ -276,6 +295,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         elif name in ("param_groups", "state"):
             setattr(inner, name, value)
             share_groups(self, inner)
+        elif isinstance(inspect.getattr_static(self, name, None), _YieldingMethod):
+            setattr(inner, name, value)
         elif name in vars(self) or hasattr(type(self), name):
             super().__setattr__(name, value)
         else:

@@ -16,7 +16,7 @@ from gossip.membership.group import View
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.transport import Transport, check_timeout
 from gossip.wrapping._epochs import epochs
-from gossip.wrapping.base import WrappedOptimizer, manager_attribute
+from gossip.wrapping.base import WrappedOptimizer, _yielding, manager_attribute
 from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.options import LiveKeywords, fill_defaults, show_options
@@ -90,7 +90,7 @@ class LiveOptimizer(WrappedOptimizer):
     local_steps: int = manager_attribute("local_steps")
     reweight: bool = manager_attribute("reweight")
     _manager: LiveManager  # pyrefly: ignore[bad-override]
-    epochs = epochs
+    epochs = _yielding(epochs)
 
     @show_options(LiveKeywords)
     def __init__(

@@ -16,7 +16,7 @@ from gossip.network.skipping import SkippingNetwork
 from gossip.network.transports.transport import Transport
 from gossip.state.metrics import average_metrics, read_metrics
 from gossip.wrapping._epochs import epochs
-from gossip.wrapping.base import WrappedOptimizer, get_manager, manager_attribute
+from gossip.wrapping.base import WrappedOptimizer, _yielding, get_manager, manager_attribute
 from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.frozen_parameters import ModelRounds
 from gossip.wrapping.lockstep_manager import LockstepManager
@@ -45,7 +45,7 @@ class GossipOptimizer(WrappedOptimizer):
     run: ModelRounds = manager_attribute("run")
     skipped: int = manager_attribute("skipped")
     _manager: LockstepManager  # pyrefly: ignore[bad-override]
-    epochs = epochs
+    epochs = _yielding(epochs)
 
     @show_options(LockstepKeywords)
     def __init__(

@@ -204,6 +204,13 @@ def test_handler_of_sigterm_lasts_as_long_as_the_loop(wrap, tmp_path):
     assert signal.getsignal(signal.SIGTERM) == before
 
 
+def test_attribute_of_the_same_name_on_the_users_optimizer_is_not_hidden(wrap):
+    _, optimizer = wrap()
+    optimizer.inner.epochs = 3
+    optimizer.epochs += 1
+    assert (optimizer.epochs, optimizer.inner.epochs) == (4, 4)
+
+
 def test_bad_arguments_are_refused(wrap):
     model, optimizer = wrap()
     with pytest.raises(TypeError, match="without a length"):
