@@ -156,7 +156,7 @@ def _describe_curve(row: Row, eps: float) -> Iterator[str]:
         if not rate.single_rate:
             yield "the disagreement has no single rate, so the gap describes only its late decay"
         if not rate.exact and any(_rebounds_near(curve, eps) for curve in curves):
-            yield "the disagreement rises and falls near the target, so its rounds depend widely on the seed. Try a larger eps="
+            yield "the disagreement rises and falls near the target, so its rounds may change widely with the seed or with eps="
         if rate.floor:
             yield f"the disagreement levels off at {rate.floor:.2g}"
         elif not rate.settled and rate.single_rate:

@@ -432,6 +432,10 @@ class Algorithm(ABC):
         """Return whether the mixing weights have no effect. That is unknown for a user's subclass, which may read them."""
         return type(self).__module__.startswith("gossip.") and getattr(self, "_ignores_weights", False)
 
+    def _sends_buffers(self) -> bool:
+        """Return whether messages hold the optimizer's buffers, so that no other optimizer can stand in for it."""
+        return False
+
     def _copy_with(self, **attributes: object) -> "Algorithm":
         """Return a copy with other attributes. Unlike `dataclasses.replace`, it keeps what `bind` has set. A property stays."""
         algorithm = copy.copy(self)

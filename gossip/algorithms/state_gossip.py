@@ -97,6 +97,9 @@ class StateGossip(Algorithm):
         state.opt.load(rows, state.opt.plain)  # Under `wrap` the buffers are copies, which must be written back.
         return state
 
+    def _sends_buffers(self) -> bool:
+        return True
+
     def _buffers_to_average(self, buffers: dict[str, Tensor], round: int) -> list[Tensor]:
         """Return the optimizer buffers that are averaged in this round. Each has the size of the model."""
         rows = {name: buffer for name, buffer in buffers.items() if buffer.ndim == 2}

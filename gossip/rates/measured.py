@@ -15,7 +15,6 @@ from torch import Tensor
 
 from gossip import rng
 from gossip._once import in_trial
-from gossip.algorithms.state_gossip import StateGossip
 from gossip.faults import Drop
 from gossip.network.payload import NotFinite
 from gossip.rates._stand_in import FULL_LENGTH_ROUNDS, MAX_WORK, count_steps, estimate_work, is_lengthened, shorten
@@ -230,10 +229,9 @@ def _simulate(method: Method, x0: Tensor, seed: int, rounds: int, every: int = 1
     # The warnings of a lag watch concern training.
     algorithm = method.algorithm._copy_with(lag_watch=None, needs_lag_watch=lambda: False)
     # Weight decay would shrink the disagreement too.
-    if isinstance(algorithm, StateGossip):  # its messages hold the buffers of its optimizer
-        algorithm = algorithm._copy_with(optimizer=partial(_make_without_decay, algorithm.optimizer))
-    elif algorithm.get_optimizer() is not None:
-        algorithm = algorithm._copy_with(optimizer=sgd)
+    if (factory := algorithm.get_optimizer()) is not None:
+        factory = partial(_make_without_decay, factory) if algorithm._sends_buffers() else sgd
+        algorithm = algorithm._copy_with(optimizer=factory)
     return simulate(
         _zero_gradient,
         copy.deepcopy(algorithm),  # a user's algorithm or compressor may have state
