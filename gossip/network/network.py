@@ -392,9 +392,9 @@ class Network:
         # a thread if the caller computes meanwhile. A relay may be running in that thread already.
         in_relay = self._uncounted is not None
         if self.background and not in_relay and plain and not addressed and len(route.steps) > WINDOW:
-            self._sum_in_background(specs, tensors)
+            self._sum_in_background(route, specs, tensors)
 
-    def _sum_in_background(self, specs: tuple[Spec, ...], tensors: tuple[Tensor, ...]) -> None:
+    def _sum_in_background(self, route: Route, specs: tuple[Spec, ...], tensors: tuple[Tensor, ...]) -> None:
         """Let the background thread compute Σ_j W_ij sent_j − sent_i of the message in flight, into `_sums`."""
         sums = self._sums = self._staging._get_sums(specs, tensors)
         on_own, on_received = self._make_sum_handlers(sums, 1.0)
@@ -404,9 +404,13 @@ class Network:
             for piece, part in step.own:
                 local._assign(piece.of(sums), part)
 
-        if type(self)._make_sum_handlers is Network._make_sum_handlers:
+        # Processes with different numbers of rows split a message differently, so received columns may come before local ones.
+        is_aligned = route.own is not None and all(
+            {piece for _, piece, _ in step.others} <= {piece for piece, _ in step.own} for step in route.steps
+        )
+        if is_aligned and type(self)._make_sum_handlers is Network._make_sum_handlers:  # a subclass's add to the sums
             on_own = assign_own
-        else:  # a subclass's handlers add to the sums
+        else:
             self._staging.zeroed_sums(specs, tensors)
         self._exchange.run_steps_in_background(on_own, on_received, tensors[0].device)
 

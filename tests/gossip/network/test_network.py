@@ -287,6 +287,20 @@ def test_chunked_mixing_is_correct_for_any_w_placement_dtype_and_shape(data):
     assert edges == brute_edges(W, 2 * bits, 2)
 
 
+@pytest.mark.parametrize("blocks", [((0,), (1, 2, 3)), ((0, 1), (2, 3))])
+def test_background_sums_are_exact_however_the_processes_split_their_messages(blocks):
+    def rank(placement, transport):
+        net = Network(graphs.as_schedule(graphs.complete(4)), placement, transport, chunk=512)
+        net.background = True
+        for seed in (0, 1):  # the second exchange finds the sums of the first
+            x = rows(4, 500, seed=seed)[placement.rows]
+            net.send(x)
+            net.receive(x)
+        return x
+
+    assert torch.allclose(collected(blocks, in_threads(blocks, rank)), rows(4, 500, seed=1).mean(0), rtol=0, atol=1e-12)
+
+
 @pytest.mark.parametrize("shape", [(), (3,), (2, 3)])
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_small_16_bit_tensor_is_mixed_alongside_chunked_tensor(shape, dtype):
