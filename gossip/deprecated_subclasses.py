@@ -19,6 +19,7 @@ from gossip.cost.links import Links
 from gossip.cost.model import Cost
 from gossip.network.network import Network
 from gossip.planning import Planned
+from gossip.rates.method import ConsensusRate
 from gossip.state.by_shape import ByShape
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping.base import WrappedOptimizer
@@ -48,6 +49,8 @@ LATER_FIELDS: dict[str, tuple[type, Callable[[Any], bool]]] = {
     "message_dtype": (algorithms.AllReduce, lambda value: value is None or str(value).removeprefix("torch.") in HALVES),
     "relay": (Cost, lambda value: isinstance(value, bool)),
     "kernels": (ByShape, lambda value: isinstance(value, bool)),
+    "single_rate": (ConsensusRate, lambda value: isinstance(value, bool)),
+    "stand_in": (ConsensusRate, lambda value: value is None or isinstance(value, int)),
 }
 # Renamed methods: old name → (class, new name). The library calls the new name, which forwards to an override of the old one.
 RENAMED_METHODS: dict[str, tuple[type, str]] = {"heal": (RowOptimizer, "reset_nonfinite"), "room": (Network, "scratch")}

@@ -37,6 +37,8 @@ class Exchange:
         meter: counts the bytes on the wire.
     """
 
+    _is_checked = False  # whether the network has found the message that it is sending to be finite
+
     def __init__(self, transport: Transport | None, rank: int, meter: Meter) -> None:
         self.transport = transport
         self.rank = rank
@@ -45,7 +47,6 @@ class Exchange:
         self.sequence = 0
         # Whether rows with NaN or infinities may be sent. If so, a step's rows must all arrive before any is used.
         self.allows_nonfinite = False
-        self._is_checked = False  # whether the network has found the message that it is sending to be finite
         self.route: Route | None = None
         # Whether the background thread sends and receives all messages, so that waiting for them does not block the caller.
         self.relays = False
