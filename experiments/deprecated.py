@@ -20,6 +20,7 @@ SAMPLING_CLIENTS = {"FedAvg"}
 IGNORING_WEIGHTS = frozenset({"RelaySGD", "RelayGrad", "RobustGossip"})
 # Records before format 7 have no effective gap. For these methods it is the spectral gap.
 PLAIN_GOSSIP = frozenset({"DPSGD", "SGP"})
+_NEVER_PUSHING = frozenset({"adpsgd", "DPSGD", "Choco"})  # under the asynchronous clock, these exchange in pairs
 GOSSIPING_BETWEEN_AVERAGES = {"SlowMo"}
 TRACKERS = {"AugDGM", "BEER", "DIGing", "GradientTracking", "GTHSGD", "MomentumTracking", "PushDIGing"}
 

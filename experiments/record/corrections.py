@@ -11,7 +11,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from experiments.data.traits import CHAT_TEMPLATE, MIXED_LABELS, NO_HEADER, REORDERED_BATCHES
-from experiments.deprecated import AVERAGED_ALL_WITHOUT_BY, GOSSIPING_BETWEEN_AVERAGES, SAMPLING_CLIENTS, TRACKERS
+from experiments.deprecated import (
+    _NEVER_PUSHING,
+    AVERAGED_ALL_WITHOUT_BY,
+    GOSSIPING_BETWEEN_AVERAGES,
+    SAMPLING_CLIENTS,
+    TRACKERS,
+)
 from experiments.record.data_traits import Traits
 from experiments.record.effective import class_of
 from experiments.record.upgrade import is_walk, may_have_batchnorm
@@ -209,7 +215,7 @@ def _may_queue_asynchronous_messages(config: Config) -> bool:
     bandwidth = links.get("bandwidth")
     if class_of(links) == "routed" or str(bandwidth).lower() in _UNLIMITED:
         return False
-    may_push = class_of(_get_part(config, "algorithm")) not in ("adpsgd", "DPSGD", "Choco")
+    may_push = class_of(_get_part(config, "algorithm")) not in _NEVER_PUSHING
     return not isinstance(bandwidth, int | float) or (may_push and not clock.get("wait", True))
 
 

@@ -246,7 +246,7 @@ def test_sweeps_that_cannot_use_the_pool_run_in_the_main_process(command, monkey
     Path("conf/study/basic.yaml").write_text("# @package _global_\ndefaults: [override /hydra/launcher: basic]")
     ran = []
     monkeypatch.setattr(pool, "start_context", lambda preloaded: None)
-    monkeypatch.setattr(job, "main", lambda config, conf: ran.append(config.seed))
+    monkeypatch.setattr(job, "main", lambda config, conf, **_: ran.append(config.seed))
     with pytest.raises(SystemExit):  # as these jobs leave no record
         command(*SMALL, "seed=0,1", words, "--config-dir", "conf")
     assert sorted(set(ran)) == [0, 1]
