@@ -4,8 +4,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from torch import Tensor
-from torch.nn.modules.batchnorm import _NormBase
+from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from gossip.network.transports.transport import PeerError, Transport
@@ -53,7 +52,7 @@ class FinalBuffers:
         own_buffers = []
         for name, average in self._averages.items():
             buffers[name].copy_(average)
-            if not isinstance(model.get_submodule(name.rpartition(".")[0]), _NormBase):
+            if not isinstance(model.get_submodule(name.rpartition(".")[0]), nn.modules.batchnorm._NormBase):
                 own_buffers.append(name)
         if own_buffers:
             self._row.warn_once(

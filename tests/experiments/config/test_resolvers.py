@@ -6,7 +6,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 from omegaconf.errors import UnsupportedInterpolationType
 
-from experiments.config import options, resolvers
+from experiments.config import hydra_support, options, resolvers
 from experiments.config.options import make_config
 from experiments.config.resolvers import register_resolvers
 
@@ -59,7 +59,7 @@ def test_user_resolvers_win_in_either_order_and_do_not_reach_built_in_configs(cl
 def test_former_names_and_built_in_configs_work_without_the_private_names_of_omegaconf(clean_registry, monkeypatch):
     expected = make_config(USES_ALL)
     monkeypatch.setattr(resolvers, "Container", object)
-    monkeypatch.setattr(options, "BaseContainer", object)
+    monkeypatch.setattr(hydra_support, "BaseContainer", object)
     OmegaConf.register_new_resolver("mul", lambda *_: "mine")
     register_resolvers()
     assert all(map(OmegaConf.has_resolver, FORMER))
