@@ -71,8 +71,10 @@ class Averaging(gossip.AllReduce):
 def has_own_mixing(folder):
     """Return the header's flag, after checking that everything that depends on it agrees."""
     record = records.read(folder)
-    graph = [record.header["mixing"], record.fields["spectral_gap"], record.effective["topology"]]
-    assert [part is None for part in graph] == [record.header["own_mixing"]] * 3
+    graph = [record.header["mixing"], record.fields["spectral_gap"]]
+    assert [part is None for part in graph] == [record.header["own_mixing"]] * 2
+    # The topology also decides which workers continue after a fault.
+    assert (record.effective["topology"] is None) == (record.header["own_mixing"] and not record.config["faults"])
     return record.header["own_mixing"]
 
 
