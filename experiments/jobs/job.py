@@ -494,8 +494,8 @@ def _record_failure(
 
 def _track_failure(folder: Path, cfg: DictConfig, overrides: list[str]) -> None:
     """Show in W&B why a job of a sweep has never begun. A single run tells that only to its console."""
-    hydra_config: Any = HydraConfig.get()
-    in_sweep = hydra_config.mode == RunMode.MULTIRUN
+    hydra_config: Any = HydraConfig.get() if HydraConfig.initialized() else None
+    in_sweep = hydra_config is not None and hydra_config.mode == RunMode.MULTIRUN
     if not in_sweep and not _agent.is_job():
         return
     varied = sweep.find_varied_overrides(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
