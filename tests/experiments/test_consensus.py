@@ -329,7 +329,7 @@ def test_command_takes_more_workers_than_the_task_has_samples(capsys):
 
 
 def test_command_expands_a_glob(capsys):
-    assert consensus.main([*SMALL, "-m", "topology=glob(*tar)", "out=null"]) == 0
+    assert consensus.main([*SMALL, "-m", "topology=glob(s*ar)", "out=null"]) == 0
     assert "star, 16 workers" in [row[0] for row in read_rows(capsys.readouterr().out)]
 
 
