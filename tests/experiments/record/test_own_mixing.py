@@ -74,7 +74,7 @@ def has_own_mixing(folder):
     graph = [record.header["mixing"], record.fields["spectral_gap"]]
     assert [part is None for part in graph] == [record.header["own_mixing"]] * 2
     # The topology also decides which workers continue after a fault.
-    assert (record.effective["topology"] is None) == (record.header["own_mixing"] and not record.config["faults"])
+    assert (record.effective["topology"] is None) == (record.header["own_mixing"] and not record.config.get("faults"))
     return record.header["own_mixing"]
 
 
