@@ -14,8 +14,9 @@ scenario=…      images_8, images_32, ring_16, ring_32, ring_64, geant, calibra
                 Each takes up to about an hour on two cores.
 stored=true     Prints the stored tables and tuned options of the scenarios, by default of all that have any.
 only=…          The methods to run: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon, and ceiling, which is
-                an all-reduce whose messages take no time. Images also have allreduce_sgd. These run only if you name
-                them: powersgd, sparseloco and corrected_choco on images, and gasloc and spice on language.
+                an all-reduce whose messages take no time. Images also have allreduce_sgd, and diloco_sgd, which runs
+                by default in images_8, images_32, ring_16 and geant. These run only if you name them: powersgd, sparseloco and
+                corrected_choco on images, and gasloc and spice on language.
 over=…          The options of your method to tune besides the learning rate, as for `gossip-sgd tune`.
 name=…          The name of your method in the tables.
 trials=, seeds= The numbers of tuning trials and of final runs, instead of those of the protocol.

@@ -72,7 +72,7 @@ _FOUR_BITS = "compressor=nearest compressor.bits=4"
 _CHOCO = "algorithm=choco compressor=block_sign algorithm.gamma=1.0 topology=hypercube overlap=1"
 _DEMUON = f"algorithm=beer {_FOUR_BITS} algorithm.gamma=1.0 topology=hypercube overlap=1"
 _DPSGD = f"algorithm=dpsgd {_BFLOAT16} schedule=one_peer_exponential topology=hypercube local_steps=2 overlap=1"
-_ADPSGD = f"algorithm=adpsgd {_BFLOAT16} clock.wait=false"
+_ADPSGD = f"algorithm=adpsgd {_BFLOAT16} clock=live"
 
 
 # -- images --------------------------------------------------------------------------------------------------------------
@@ -95,6 +95,20 @@ _ALLREDUCE = _entry_with_muon(
     _sgd(0.21, 0.8),
     _muon(3.0, 0.6),
 )
+# Muon is the outer optimizer here: on these skewed data it fails along a worker's own gradient.
+_DILOCO = _entry_with_muon(
+    "DiLoCo",
+    f"{_FOUR_BITS} optimizer.momentum=0.0",
+    "",
+    (
+        "algorithm=diloco local_steps=6 overlap=2 optimizer.lr=0.12 algorithm.outer.lr=1.5 algorithm.outer.momentum=0.85",
+        f"{_STEPS}, {_RATE}, {_OVERLAP}, {_OUTER_RATE}, {_OUTER_MOMENTUM}, {_BITS}",
+    ),
+    (
+        f"algorithm=diloco/outer_muon local_steps=3 overlap=3 optimizer.lr=0.03 {OUTER_MUON_RATE}=1.5",
+        f"{OUTER_MUON_RATE}: loguniform(0.1, 16), {_RATE}, {_OUTER_MUON_MOMENTUM}, {_STEPS}, {_OVERLAP}, {_BITS}",
+    ),
+)
 ON_IMAGES = {
     "allreduce": _ALLREDUCE,
     # The baseline of the papers on D-PSGD, AD-PSGD and CHOCO-SGD. It may not choose Muon, so it has their optimizer.
@@ -106,20 +120,7 @@ ON_IMAGES = {
         _sgd(0.12, 0.8),
         _muon(2.0, 0.8),
     ),
-    # Muon is the outer optimizer here: on these skewed data it fails along a worker's own gradient.
-    "diloco": _entry_with_muon(
-        "DiLoCo",
-        f"{_FOUR_BITS} optimizer.momentum=0.0",
-        "",
-        (
-            "algorithm=diloco local_steps=6 overlap=2 optimizer.lr=0.12 algorithm.outer.lr=1.5 algorithm.outer.momentum=0.85",
-            f"{_STEPS}, {_RATE}, {_OVERLAP}, {_OUTER_RATE}, {_OUTER_MOMENTUM}, {_BITS}",
-        ),
-        (
-            f"algorithm=diloco/outer_muon local_steps=3 overlap=3 optimizer.lr=0.03 {OUTER_MUON_RATE}=1.5",
-            f"{OUTER_MUON_RATE}: loguniform(0.1, 16), {_RATE}, {_OUTER_MUON_MOMENTUM}, {_STEPS}, {_OVERLAP}, {_BITS}",
-        ),
-    ),
+    "diloco": _DILOCO,
     "dpsgd": _entry_with_muon(
         "D-PSGD",
         _DPSGD,
@@ -130,7 +131,7 @@ ON_IMAGES = {
     "adpsgd": _entry_with_muon(
         "AD-PSGD",
         f"{_ADPSGD} topology=complete local_steps=1",
-        f"{_RATE}, {_STEPS}, {_GRAPH}, clock.wait: [false, true]",
+        f"{_RATE}, {_STEPS}, {_GRAPH}",
         _sgd(0.065, 0.9),
         _muon(0.4, 0.9),
     ),
@@ -149,6 +150,8 @@ ON_IMAGES = {
     CEILING: _entry_with_muon("ceiling", "algorithm=allreduce", _RATE, _sgd(0.1, 0.9), _muon(1.0, 0.9)),
 }
 FURTHER_ON_IMAGES = {
+    # Global averaging with the optimizer, the local steps and the overlap of the gossip methods.
+    "diloco_sgd": _DILOCO._replace(name="DiLoCo with SGD", with_muon=None),
     "powersgd": _entry(
         "PowerSGD",
         "algorithm=powersgd algorithm.rank=4 accumulate=2 optimizer.lr=0.11",

@@ -161,6 +161,20 @@ def _with_conv_net(parent_name: str) -> Scenario:
     )
 
 
+def _with_diloco_sgd(scenario: Scenario) -> Scenario:
+    """Return the scenario with DiLoCo on SGD alone among its entries.
+
+    Where DiLoCo has a pace, this entry takes it too, and has a second start with a short overlap, whose averages are less stale.
+    """
+    key = "diloco_sgd"
+    if "diloco" in scenario.paces:
+        scenario = scenario._replace(
+            paces={**scenario.paces, key: scenario.paces["diloco"]}, second_paces={key: "overlap=2"}
+        )
+    further = {other: entry for other, entry in scenario.further.items() if other != key}
+    return scenario._replace(entries={**scenario.entries, key: scenario.further[key]}, further=further)
+
+
 def _on_language(title: str, options: str) -> Scenario:
     options = f"study=benchmark_language {options}".strip()
     return Scenario(title, options, "loss", entries.ON_LANGUAGE, seeds=5, further=entries.FURTHER_ON_LANGUAGE)
@@ -233,3 +247,4 @@ SCENARIOS["ring_32_retuned"] = _retune_ring("ring_32", f"{entries.OUTER_MUON_DEC
 SCENARIOS["ring_64_retuned"] = _retune_ring(
     "ring_64", f"{entries.OUTER_MUON_DECAY}=0.15 local_steps=50 optimizer.lr=0.06", prior_trials=11
 )
+SCENARIOS |= {name: _with_diloco_sgd(SCENARIOS[name]) for name in ("images_8", "images_32", "ring_16", "geant")}
