@@ -94,6 +94,7 @@ def _make_simulated_live(config: RunConfig) -> SimulatedLive:
         paces=tuple(pace or 0.0 for pace in live._read_paces(config)),
         least_interval=parse_interval(config.get("interval")) or 0.0,
         final_rounds=None if rounds is None else whole("clock.consensus", rounds, 0),
+        handshake=bool(node.get("handshake", True)),
     )
 
 

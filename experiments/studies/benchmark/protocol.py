@@ -229,6 +229,7 @@ SCENARIOS = {
             "compressed_allreduce": "accumulate=5",
             "diloco": "local_steps=5 overlap=5",
             "dpsgd": "local_steps=3 overlap=3",
+            "adpsgd": "+clock.handshake=true",
             "choco": "local_steps=2 overlap=2",
             "demuon": "accumulate=3",
         },

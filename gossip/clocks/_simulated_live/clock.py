@@ -35,12 +35,14 @@ class SimulatedLive(Asynchronous):
         paces: the minimum seconds of each worker's steps, or 0. Without a cost model, a step takes its pace, or else a second.
         least_interval: the minimum seconds between the exchanges that a worker begins.
         final_rounds: see `LiveRun`. None takes as many as real workers do.
+        handshake: False leaves out gloo's handshake, as synchronous rounds do unless their links have `handshake`.
     """
 
     _: KW_ONLY
     paces: Sequence[float] = ()
     least_interval: float = 0.0
     final_rounds: int | None = 0
+    handshake: bool = True
 
     def check(self, algorithm: Algorithm, schedule: Schedule, force: bool = False) -> None:
         """Raise `Incompatible` for what real workers refuse."""
@@ -77,6 +79,7 @@ class SimulatedLive(Asynchronous):
             is_small=2 * sum(tensor.nbytes for tensor in tensors) <= _rules.SMALL,  # an exchange has two messages
             paces=paces,
             interval=self.least_interval,
+            handshake=self.handshake,
         )
         if trial.meter.varies:
             queue.unsized = []

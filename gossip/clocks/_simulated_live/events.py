@@ -43,6 +43,7 @@ class LiveQueue(EventQueue):
         is_small: whether a worker answers any number of messages at once. Large ones are read and answered in turn.
         paces: the minimum seconds of each worker's steps.
         interval: the minimum seconds between the exchanges that a worker begins.
+        handshake: whether a long message's header, and the notice that its receiver is ready, take time.
 
     Attributes:
         ends: the ends of all edges.
@@ -68,6 +69,7 @@ class LiveQueue(EventQueue):
         is_small: bool,
         paces: Sequence[float],
         interval: float,
+        handshake: bool = True,
     ) -> None:
         n = graph.n
         self.ends = list_ends(graph)
@@ -75,6 +77,7 @@ class LiveQueue(EventQueue):
         for index, end in enumerate(self.ends):
             self._ends_of[end.worker].append(index)
         self._is_small = is_small
+        self._handshake = handshake
         self._paces = paces
         self._least_interval = interval
         self._samples: list[tuple[int, int, list[list[float]]]] = [(0, 0, [])] * n  # restarts, first number, values
@@ -272,7 +275,7 @@ class LiveQueue(EventQueue):
             self._transmit(*message)
             return
         self._left_at[index] = math.inf
-        self._push_at(self._carry(index, 0.0), HEADER_ARRIVED, self.ends[index].peer, message)
+        self._push_at(self._carry_notice(index), HEADER_ARRIVED, self.ends[index].peer, message)
 
     def _on_header(self, worker: int, message: Link) -> None:
         is_request = message[2]
@@ -284,12 +287,15 @@ class LiveQueue(EventQueue):
 
     def _report_ready(self, message: Link) -> None:
         sender = self.ends[message[0]]
-        self._push_at(self._carry(sender.opposite, 0.0), READY_ARRIVED, sender.worker, message)
+        self._push_at(self._carry_notice(sender.opposite), READY_ARRIVED, sender.worker, message)
 
     def _transmit(self, index: int, number: int, is_request: bool, size: float) -> None:
         self._push_at(self._carry(index, size), MODEL_ARRIVED, self.ends[index].peer, (index, number, is_request))
         self._left_at[index] = self.time if size <= _rules.FRAME_BYTES else self._messages.left_at
         self._end_turn(index)
+
+    def _carry_notice(self, index: int) -> float:
+        return self._carry(index, 0.0) if self._handshake else self.time
 
     def _carry(self, index: int, size: float) -> float:
         """Send bytes from an end now, and return the time at which they arrive. An edge keeps their order."""

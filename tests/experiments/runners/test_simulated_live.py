@@ -77,3 +77,11 @@ def test_real_workers_ignore_the_cost_model():
 def test_asynchronous_run_names_the_live_clock_if_its_workers_wait(tmp_path, caplog):
     run("algorithm=adpsgd rounds=5 clock=asynchronous", tmp_path)
     assert caplog.text.count("clock=live simulates them") == 1
+
+
+@pytest.mark.parametrize(("option", "latencies"), [("", 3), ("+clock.handshake=false", 1)])
+def test_long_message_takes_a_round_trip_more_unless_the_handshake_is_left_out(option, latencies, tmp_path):
+    words = f"algorithm=adpsgd n=2 task.d=10000 cost/work=constant rounds=20 clock.consensus=0 {option}"
+    _, record = run(words, tmp_path)
+    # The two workers' messages always cross, and only worker 0 counts these exchanges as its own.
+    assert 2 * record.rows[-1]["live/seconds_per_exchange"] == pytest.approx(latencies * 0.01 + 80_000 / 12.5e6)
