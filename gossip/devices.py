@@ -73,6 +73,7 @@ def pins(device: torch.device) -> bool:
 def upload(x: Tensor, device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
     """Return `x.to(device, dtype)` without making the host wait for the device. The caller may modify x immediately.
 
+    >>> from gossip.devices import upload
     >>> upload(torch.tensor([0.5], dtype=torch.float64), torch.device("cpu"), torch.float32)
     tensor([0.5000])
     """

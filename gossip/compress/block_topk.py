@@ -26,7 +26,7 @@ class BlockTopK:
     message is k_b · b values (the last block padded with zeros) and one index per block, packed if that is smaller.
 
     Args:
-        ratio: the fraction of blocks that is *kept*, in (0, 1].
+        ratio: the fraction of blocks that is kept, in (0, 1].
         block: b, coordinates per block.
         indices: see `TopK`.
 

@@ -25,7 +25,7 @@ class RandK:
     E‖C(x) − x‖² = ω ‖x‖² with ω = d/k − 1. A message is k values and one 64-bit key, from which the receiver draws the indices.
 
     Args:
-        ratio: the fraction of coordinates that is *kept*, in (0, 1].
+        ratio: the fraction of coordinates that is kept, in (0, 1].
         unbiased: multiply by d/k. This is a contraction only if k > d/2, so do not use it in CHOCO-SGD.
 
     Raises:

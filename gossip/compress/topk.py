@@ -33,7 +33,7 @@ class TopK:
     index takes 32 bits, or about 2 + log₂(d/k) if packed.
 
     Args:
-        ratio: the fraction of coordinates that is *kept*, in (0, 1].
+        ratio: the fraction of coordinates that is kept, in (0, 1].
         indices: "packed", "plain" (int32, int64 above 2³¹), or "auto", the smaller of both.
         chunk: cut the row into chunks of this many coordinates (the last one may be shorter), and apply top-k to each, so that
             every part of a model is sent; None for the whole row.

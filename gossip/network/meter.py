@@ -14,7 +14,7 @@ from gossip.network.routing import Collective, Edges
 class Meter:
     """Counts the messages and bits that the workers in this process send.
 
-    `bits` counts the data of messages per edge between *workers*, even if both are in the same process, so it is the same for
+    `bits` counts the data of messages per edge between workers, even if both are in the same process, so it is the same for
     every placement. `wire_bytes` counts the bytes between processes, with headers and padding, so it depends on the placement.
 
     Attributes:
