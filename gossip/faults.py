@@ -1,4 +1,18 @@
-"""Faults of simulations and real runs: workers die, pause and return, links are cut, and messages are lost."""
+"""Faults of simulations and real runs: workers die, pause and return, links are cut, and messages are lost.
+
+Under the asynchronous clock, every method that exchanges in pairs supports `Kill` and `Drop`:
+
+- A round stays n · local_steps gradients, so the survivors also compute the share of an absent worker.
+- The survivors choose among their remaining neighbours. A returning worker copies a neighbour's model and optimizer.
+- An exchange is lost as a whole, and the worker takes a local step. As in synchronous rounds, a lost message costs neither bytes
+  nor waiting.
+
+CHOCO-SGD can lose messages only under the asynchronous or the live clock, where each link has its own public copies. The live
+clock also simulates cuts and pauses. No clock simulates faults with groups, synchronous phases or a parameter server.
+
+If an algorithm only ever sends along its own W, the simulated failure of a link does not restart it. Instead, the run warns
+when a message crosses the failed link.
+"""
 
 import math
 from collections.abc import Sequence

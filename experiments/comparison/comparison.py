@@ -195,6 +195,23 @@ def compare(
     labels do not show. If such a setting changes the problem, as the data, the graph or the number of workers do, no row
     is judged.
 
+    The settings of the problem include the task, the partition, `batch`, `validation`, `cost` and `faults`. A method's own
+    options are not named. Other notes warn of few or missing seeds, of "seconds" in `x` for simulations, and of simulated times
+    that the table omits although they differ by a factor of two. Notes refer to a row with a long label by its number. An equal
+    difference in a metric on only two seeds is not significant. Runs of different versions of your code are never averaged.
+
+    With `columns`, a method that does not use the key appears in every column, and one that was tuned for each column keeps one
+    row. CSV and Parquet have one line for each method, with fields such as `alpha = 0.1: eval/average/accuracy`. A cell without
+    runs shows `n/a`, and is empty in CSV.
+
+    In `x`, "rounds" and "epochs" are the axes "round" and "epoch", unless the runs differ in that option. With a config key in
+    `x`, a setting in which no run reaches `target` has no point. If each seed has its own random graph, the point lies at the
+    mean gap of the seeds. With "spectral_gap", a note names the methods whose effective gap differs from it by more than 20 %.
+    Both gaps are those of the intact graph, and a note says if a death or a cut has changed it.
+
+    No row gets the asterisk of a best trade-off if all would. In CSV, the column `pareto` marks every row that no other row
+    dominates significantly, which is a weaker condition.
+
     Raises ValueError if there are no runs, or if no run has one of the keys. The message then suggests similar keys.
     """
     options = Options(

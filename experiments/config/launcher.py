@@ -17,6 +17,12 @@ User code is any Python file that an option names, any `_target_` or model funct
 plugin in the user's folders. In the pool, it has the start method of a single run, so a `DataLoader` can start workers. Its
 open files are flushed after each job. Each process runs the `atexit` handlers when it ends, and is killed if they take more
 than a minute.
+
+Each process imports the user's files once and then runs several jobs. So a random generator must be seeded in a function, from
+the run's `seed`, and not at the top of a file. Several processes may write to one file at once, and `breakpoint()` and `input()`
+fail.
+
+A sweep reads its config files before its first job, unless its sweeper works in batches.
 """
 
 import contextlib

@@ -1,4 +1,12 @@
-"""Resumes a run: finds its folder and its recorded evaluations, and checks the options that must not change."""
+"""Resumes a run: finds its folder and its recorded evaluations, and checks the options that must not change.
+
+A run may be resumed with another `batch`, `accumulate`, `local_steps` or `n`, and continues with the first sample that it has not
+used yet. There are two restrictions:
+
+- If `n` changes, continuing at that sample needs `partition=iid` or `reshuffled`, and a run without held-out samples, attackers
+  or noise for privacy. Otherwise, the new workers read their own parts of the data.
+- If the run has a cosine learning rate schedule, the number of steps of that schedule must stay the same.
+"""
 
 import contextlib
 import os

@@ -7,7 +7,9 @@ An adapter refers to its base model by name. If that name does not load the run'
 model to the subfolder `base-model`. This happens if the base model had random weights, or if training has changed its BatchNorm
 statistics. If your own file built such a base model, name that file again with `task.model=FILE.py:NAME`.
 
-An adapter's class names are in `base_config.json`.
+An adapter's class names are in `base_config.json`. Load an adapter with the call that the export prints. Given only the folder, a
+pipeline takes the class names, the tokenizer and the image processor from the base model. The call also has the tokens at which
+generation stops, which an adapter cannot store.
 """
 
 import json

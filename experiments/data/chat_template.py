@@ -2,6 +2,14 @@
 
 The chat is formatted with a numbered mark after each message's content, which shows where the template has put it. A response
 starts after the generation prompt that follows the previous message. It ends with the token that would end it as the last turn.
+
+If the template writes no such token, the model learns the tokenizer's end token. An export stops generating at these tokens and
+at those of the base model. A template that asks for today's date gets 26 July 2024, so that a run has the same samples on every
+day.
+
+The run checks every row. The trained tokens must decode to the response and an end token, and the other tokens must contain the
+other messages. Otherwise a warning gives the number of such rows and an example. For instance, some templates remove the
+reasoning from a response. To train on it, use another template, or write the rows as the texts `prompt` and `completion`.
 """
 
 import re

@@ -150,13 +150,16 @@ def transformers(
 ) -> nn.Module:
     """Load a transformers model from the Hugging Face Hub or a folder, with the head that the task needs.
 
+    If a pretrained classifier has the data's class names in another order, a task matches its outputs to the classes by name,
+    ignoring letter case.
+
     Args:
         name: the model's name or folder. Without `pretrained` it may also be an architecture, such as "llama".
         vocabulary: the vocabulary size, which text tasks pass. Without it, the model classifies images.
         padding: the pad token's id, which text classification tasks pass. Without it, a text model predicts the next token.
         pretrained: load the weights. Otherwise they are random.
         gradient_checkpointing: recompute the activations in the backward pass, to save memory.
-        options: overrides of the model's config, such as `num_hidden_layers`.
+        options: overrides of the model's config, such as `num_hidden_layers`. An unknown one gives a warning.
     """
     library = import_transformers()
     if vocabulary is None:

@@ -1,4 +1,11 @@
-"""Low-rank adapters (Hu et al. 2021, arXiv 2106.09685) by peft, for `task.lora`."""
+"""Low-rank adapters (Hu et al. 2021, arXiv 2106.09685) by peft, for `task.lora`.
+
+If peft has no default layers for an architecture, the adapters are added to all linear layers below the head, or to the
+convolutions if there are no such layers. A model that does not come from transformers needs `target_modules`.
+
+The head of a classifier is trained in full, whatever library it comes from. If a user's model takes the number of classes as an
+argument, its head is the last layer with that many outputs. A checkpoint in which the head was frozen resumes with a frozen head.
+"""
 
 import dataclasses
 import difflib

@@ -6,6 +6,9 @@ method `draw_initial(seed)` may return the parameter vector instead.
 
 Frozen parameters stay the same for all workers. If your function loads pretrained weights, only its new layers differ between
 the workers, and a warning says so.
+
+The option is an error for algorithms that keep one common model, and for those that never average their models. In CHOCO-SGD, the
+public copies of the models start at zero, because the workers do not know their neighbours' initial models.
 """
 
 from collections.abc import Callable

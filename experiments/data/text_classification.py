@@ -1,4 +1,8 @@
-"""Text classification with fixed-length padding, so that an accelerator computes all workers' batches in one pass."""
+"""Text classification with fixed-length padding, so that an accelerator computes all workers' batches in one pass.
+
+On a GPU, `task=hf` pads every training batch to the length of the longest training text. This works for causal models, BERT,
+RoBERTa, XLM-RoBERTa, CamemBERT, DistilBERT, ALBERT and ELECTRA.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple

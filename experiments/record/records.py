@@ -20,6 +20,7 @@ Details of the fields:
 - Without `measure_gap`, `effective_gap` is recorded only if it is exact, cheap, and needs none of the user's code. That covers
   D-PSGD and push-sum, and for up to 40 workers also lost messages and AD-PSGD with equal or exponential step times and unlimited
   cards. It is always null for real live workers, under an attack, and for a method without a consensus rate.
+  For a finished sweep, add `measure_gap=true` together with one more seed: `compare` uses that gap for all seeds of a setting.
 - `own_mixing` can change during a run, see `experiments.record.own_mixing`.
 
 A record may come from somebody else. So `read` treats it as plain data: it follows no link, waits for no pipe, and checks every

@@ -4,6 +4,19 @@
 (`experiments.record.records`) does not need it. W&B's variables (WANDB_MODE, WANDB_PROJECT, WANDB_ENTITY, WANDB_DIR, WANDB_NAME,
 WANDB_RUN_GROUP, …) work as usual. WANDB_FINISH_TIMEOUT limits the last upload. W&B's system monitor is always off. If an offline
 run is resumed in its own folder, `wandb sync` joins the parts into one run, see `experiments.record._wandb_parts`.
+
+An online run also keeps its id if it is resumed in another folder with the same settings. After a failure of the server, each
+call of `experiments.run` tries it anew.
+
+A job of W&B's sweep agent follows the rules of a job in a Hydra sweep:
+
+- Parameters are options of `gossip-sgd train`, with dotted keys or nested. One that the sweep's command does not pass on still
+  takes effect. If the run has another value than the agent has chosen, a warning names both.
+- An option that only other choices have, such as `algorithm.gamma` with D-PSGD, is left out with a note.
+- If the agent sweeps over a config group such as `algorithm`, that key in W&B's config holds only the name of the choice. Its
+  options are under `gossip_sgd.config`.
+- W&B shows a job that was stopped early as finished, with the `record/status` `interrupted`. If the agent stops a Python
+  function, the sweep goes on, but the agent marks that run as failed.
 """
 
 import contextlib

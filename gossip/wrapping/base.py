@@ -196,6 +196,10 @@ class WrappedOptimizer(torch.optim.Optimizer):
         module="ema")` returns its average. A loop over `epochs` saves the other objects too. In any other loop, pass their
         state to `gossip.save` as extras.
 
+        A module's whole `state_dict` is saved, and its parameters must not be sharded by FSDP2. A part of `model=` that your loop
+        updates, such as a momentum teacher, is saved and exported without being registered. To evaluate its average, enter
+        `average_model(also=[model.teacher])`.
+
         A worker that joins an elastic run gets the state of all of them from a neighbour.
 
         Call it between `wrap` and the first step. If a state has been loaded or received before, the objects get it now.

@@ -42,6 +42,10 @@ class LiveOptimizer(WrappedOptimizer):
     one, a worker answers no exchange until its next step or loop, so weights that all ranks load there are those from which
     training continues. If the ranks make different calls, each gets an error that names them.
 
+    A meeting waits for a late worker until the timeout. A lost worker that comes to a meeting after all is connected again.
+    `state_dict` and `GossipState` wait for nothing, so their states may miss steps or hold them twice. Use them directly after
+    the steps of an epoch, or after `average_model`.
+
     Call `finish` on every rank at the end. It keeps exchanging with the other workers until all have finished, and then gives all
     of them the same model. If you do not call it, `gossip.disconnect` does. If a process ends before that, for example by an
     exception, its neighbours continue without it.
@@ -159,6 +163,10 @@ class LiveOptimizer(WrappedOptimizer):
 
         If a worker was lost, the others approximate their average by some rounds of gossip. In an elastic run, they average
         exactly. If another rank calls `average_model` or `gossip.save` meanwhile, that call raises at once.
+
+        If no worker steps for a tenth of the timeout, a warning names the missing ranks. After a loss, another says that the
+        model is not the average of all workers, and each worker keeps its own buffers. The returned report has the entries
+        `skipped`, `final rounds`, `final bits` and `training bits`, among others.
 
         Args:
             rounds: the number of gossip rounds before the average. With 0, the models stay different.

@@ -39,6 +39,9 @@ def read(
     A row with too many cells raises ValueError. A row with too few cells is assumed to lack its last ones, or is skipped with
     a warning if that is doubtful.
 
+    A stray quotation mark does not join rows. If every line has the same number of tabs and the quotes break the rules of CSV,
+    as in GLUE's files, all quotes are read as text.
+
     Args:
         path: a text file, which may be compressed (.gz, .bz2, .xz).
         is_header: recognises the header by its names. Lines above the header are skipped.

@@ -60,6 +60,9 @@ def from_file(
     skipped. Non-numeric labels are numbered in the order in which they appear. The name of the column of lengths may have
     a unit, as in `length_m`. A third column without a name can serve as weights if no value is larger than 1.
 
+    A first line `0,1` is read as an edge. pandas writes such a line as the header of unnamed columns, and in that case you must
+    set `header=True`.
+
     In a GraphML or GML file, the length of an edge is its `length`, or else the great circle between the coordinates of its
     nodes, or else its `dist` or `distance`. The topology has `lengths` only if all are known, but `routed` uses those that are.
 

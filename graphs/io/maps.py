@@ -2,6 +2,10 @@
 
 A map often states them for only some lines. A `Topology` has lengths for all edges or for none, so a `Map` keeps the rest.
 
+- The length of a link is the first of these that the map gives: `length` in km, the great-circle distance between the sites'
+  coordinates, and `dist` or `distance` in km. A link without any gets the median of the other links.
+- Its bandwidth is `LinkSpeedRaw` in bit/s, or else `LinkSpeed`, `capacity` or `bandwidth` with a unit. A link without any gets
+  `cost.links.bandwidth` if that is set, and otherwise the median of the other links.
 - The latency of a link is the time that light needs for its length in optical fibre. If a map has no lengths at all, its links
   have no latency. To give all links the same latency instead, set `cost.links.latency` in seconds.
 - If a map has no bandwidths at all, the command assumes 100 Mbit/s.

@@ -52,7 +52,8 @@ def given(topology: Topology, *, balance: bool = False) -> Tensor:
 
     Sums that miss 1 by at most 0.02, as those of printed weights do, are corrected on the diagonal with a warning. That makes a
     symmetric W doubly stochastic. Of another W, it corrects only the rows, or the columns if only those are near 1. A run
-    balances such weights if its algorithm needs the other sums, too.
+    balances such weights if its algorithm needs the other sums, too. With `weights.balance=true`, it does so for every
+    algorithm.
 
     Args:
         topology: a weighted graph from `from_file`, `from_adjacency`, `from_edges`, `from_networkx` or `from_data`.

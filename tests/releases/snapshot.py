@@ -3,6 +3,8 @@
     python -m tests.releases.snapshot tests/releases/snapshots/VERSION
 
 Run it once for each release, and never change an earlier snapshot. The tests beside this file check all snapshots.
+
+A snapshot includes a module only if the module has a public name or the manual mentions it.
 """
 
 import ast

@@ -6,6 +6,11 @@ caller's seed, so a batch is the same in every process and after a resume.
 A deterministic Dataset of pairs is loaded into memory once if it has at most 16 MiB and 65,536 samples. If a partition or a named
 model needs all labels, a Dataset is read once at the start, unless it has the attribute `targets`, as those of torchvision do.
 A test stream without `__len__` may have at most 100,000 samples.
+
+A `collate_fn` also makes the test batches, so a random one causes a warning. Define `test_collate_fn` in the task's file, or pass
+it in `data`, to collate the test set differently. `test_collate_fn = None` stacks the plain samples. If a `collate_fn` mixes or
+one-hot encodes the classes, the partition uses the data set's own labels. A `collate_fn` may also sort or shuffle its batch. To
+match labels to samples, the run calls it once on each single sample at the start.
 """
 
 import copy

@@ -10,6 +10,13 @@ only if the other labels are 0, 1, 2, … and each is at least twice as frequent
 
 Chats need no `task.kind` unless the columns also make another task, as Alpaca's additional column `text` does. Such a run
 prints a note. It warns if it would read another column, such as `source`, in place of the chats.
+
+For language modelling and completion, held-out rows come from equal stretches of the data, so that every client contributes its
+share. A single text file is always tested on its last lines.
+
+A completion task counts the rows that `task.context` truncates or drops. If a value of `category` or of `partition.column` loses
+most of its rows, a warning names it and a context that keeps them. Rows are padded on the right, so that the simulator can
+process the workers together.
 """
 
 import warnings

@@ -103,6 +103,16 @@ def connect(
     none (see `gossip.local_device`). `backend="nccl"` sends models straight from GPU to GPU, and needs one GPU for each process.
     "auto" takes NCCL if every process has its own GPU. "gloo" works everywhere, through CPU memory.
 
+    NCCL has these restrictions:
+
+    - `overlap` hides only the first hop of an all-reduce that takes several. This affects DiLoCo with a compressor or a
+      `message_dtype`, and the all-reduce algorithms "doubling" and "direct". With gloo, all hops overlap. A cost model assumes
+      gloo's behaviour, unless you set `relay=False`.
+    - With `overlap`, each worker needs GPU memory for a whole message from each of its neighbours.
+    - While an exchange is in flight, your own NCCL calls must use only the default process group.
+    - If you combine `buckets` with `join()`, a worker must not run out of data before it has exchanged with each neighbour once.
+      Otherwise NCCL waits until the timeout. Choose gloo if that can happen.
+
     With `elastic=True`, workers may start late, leave and return. `rank` is then a stable worker id, and `size` is the number of
     nodes of the graph. `store` must outlive the workers: pass the "tcp://HOST:PORT" of `gossip-sgd store`, or a file if all run
     on one machine. The workers find each other in `wrap(…, on_loss="continue")`. The run starts when all n have arrived, or when

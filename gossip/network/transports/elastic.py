@@ -1,4 +1,17 @@
-"""What `connect(…, elastic=True)` returns: a connection to the store of a run whose workers come and go."""
+"""What `connect(…, elastic=True)` returns: a connection to the store of a run whose workers come and go.
+
+Such a run responds to events as follows:
+
+- If a process dies, the other workers notice at their next exchange, and continue.
+- If a host stops responding, the others continue after `timeout` seconds. If it comes back, its workers get a `PeerError`.
+- A worker that receives SIGTERM exits with status 0 during one of its next calls of `step()`. If it reaches none within 20 s, it
+  exits with status 143.
+- A worker that joins with a different model, algorithm or graph gets a `ValueError`, and the run continues.
+- A worker that joins a finished run gets `gossip.RunFinished`. To start a new run, give it a new name with `run=`.
+- If the store dies or stops responding, training and saving continue after a pause of up to 10 s. If a worker then joins or is
+  lost, the workers wait for the store up to the timeout, and then raise `PeerError`.
+- If a starting worker and the other hosts cannot reach each other, it gets a `PeerError`, and the others log a warning.
+"""
 
 import math
 import os

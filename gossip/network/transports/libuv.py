@@ -9,6 +9,9 @@ libuv breaks assumptions 5 to 7 of `gloo.py`:
 
 Nothing interrupts a wait in gloo. The thread of a failed operation therefore keeps waiting, and keeps its buffer, until the
 process ends. That also protects gloo, which may abort the process if the buffer of an unfinished operation is freed.
+
+The tests imitate these rules on Linux. Under them, lockstep runs give the same models as without them, live runs end in
+consensus, and a dead worker is noticed without waiting for the timeout.
 """
 
 from __future__ import annotations
