@@ -22,6 +22,7 @@ from gossip import devices
 from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.replica import assign, copied
+from gossip.state._contributors import Contributors
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -110,22 +111,24 @@ class Result(os.PathLike):
                 "flat parameters."
             )
         attack = self.config.get("attack")
-        attackers = instantiate(attack).workers if attack else ()
-        honest_workers = [i for i, row in enumerate(self.models) if i not in attackers and not row.isnan().all()]
-        averaged_workers = honest_workers
-        worker_buffers = [self._buffers[i] for i in honest_workers]
-        pool = self.config["batchnorm"] == "pool"
-        if self._selected is not None:
-            averaged_workers = [i for i in self._selected if i not in attackers] or self._selected
-            is_averaged = [i in averaged_workers for i in honest_workers]
-            pooled = self._sources.pool(worker_buffers, self._sources.weigh(honest_workers, is_averaged))
-            worker_buffers = [pooled] * len(honest_workers)
-        module = copied(task_model, shared=()).eval()
-        weights = self._sources.sample_weights or [1.0] * len(self.models)
-        mean = devices.widen(self.models[averaged_workers]).mean(0).to(self._task.initial())
-        assign(
-            module, average_buffers(self._task, mean, honest_workers, own=worker_buffers, pool=pool, weights=weights)
+        sources = self._sources
+        contributors = Contributors(
+            range(len(self.models)),
+            selected=self._selected or (),
+            absent=[i for i, row in enumerate(self.models) if row.isnan().all()],
+            attackers=instantiate(attack).workers if attack else (),
+            trainers=sources.trainers or (),
+            samples=sources.sample_weights,
         )
+        workers = contributors.evaluated
+        buffers = [self._buffers[i] for i in workers]
+        if self._selected is not None:
+            buffers = [sources.pool(self._buffers, list(contributors.buffer_weights.values()))] * len(workers)
+        module = copied(task_model, shared=()).eval()
+        weights = list(contributors.data_weights.values())
+        mean = devices.widen(self.models[contributors.averaged]).mean(0).to(self._task.initial())
+        pool = self.config["batchnorm"] == "pool"
+        assign(module, average_buffers(self._task, mean, workers, own=buffers, pool=pool, weights=weights))
         average = layout.views(mean)
         with torch.no_grad():
             for name, values in average.items():  # the layout excludes frozen parameters

@@ -22,7 +22,7 @@ from experiments.record.settings import flatten_config
 from experiments.record.upgrade import upgrade_config
 from experiments.runners.building import task_of
 from experiments.runners.checkpointing import with_estimated_statistics
-from gossip.checkpoint.average import average_row, list_workers
+from gossip.checkpoint.average import _read_contributors, average_row
 from gossip.checkpoint.exporting import build_state_dict, read_tables
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.replica import copied
@@ -150,11 +150,10 @@ class ExportedRun:
                 f"BatchNorm's statistics are pooled over the workers instead of estimated from data, as {self.no_task}."
             )
             return weights
-        left_out = {*table.get("attackers", ()), *table.get("stale", ())}
-        counted = [each for each in list_workers(table) if each not in left_out]  # idle workers have data, too
         if self._stored.get("n") != self.task.n:  # the data are split differently than in the run
             return with_estimated_statistics(self.task, weights, range(self.task.n))
-        return with_estimated_statistics(self.task, weights, counted, table.get("sample_weights"))
+        contributors = _read_contributors(table)
+        return with_estimated_statistics(self.task, weights, contributors.evaluated, contributors.samples)
 
     @torch.no_grad()
     def compare_loss(self, weights: Mapping[str, Tensor]) -> str:

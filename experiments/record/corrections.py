@@ -219,6 +219,11 @@ def _may_queue_asynchronous_messages(config: Config) -> bool:
     return not isinstance(bandwidth, int | float) or (may_push and not clock.get("wait", True))
 
 
+def _may_resume_from_other_average(config: Config) -> bool:
+    """Return whether a run resumes from an average that may have had attackers, or BatchNorm statistics of unequal weight."""
+    return bool(config.get("resume_average") and (config.get("attack") or _may_weigh_batchnorm_unequally(config)))
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _may_weigh_batchnorm_unequally),
@@ -243,6 +248,7 @@ CORRECTIONS = (
     Correction(3, "the first row of tables without a header", _may_have_lost_first_row, trait=NO_HEADER),
     Correction(3, "the bytes of a live run's final gossip rounds", _ends_with_gossip_rounds),
     Correction(4, "the queues of asynchronous messages", _may_queue_asynchronous_messages),
+    Correction(4, "the workers that resume_average averages", _may_resume_from_other_average),
 )
 
 

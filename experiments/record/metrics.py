@@ -38,6 +38,7 @@ from experiments.record.workers import MAX_WORKERS, Evaluation
 from gossip import devices
 from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import buffers_of
+from gossip.state._contributors import Contributors
 
 COLUMNS = 1 << 20  # how many elements of each model are converted to float64 at a time
 
@@ -260,14 +261,13 @@ def measure_models(
         counted: a mask (m,) of the workers that make up the averaged model, if not all do. Statistics over workers cover only
             these. Metrics on local samples are the exception: for them, the other workers use the averaged model.
     """
-    # Under an attack only the honest workers count, unless the averaged model consists of attackers alone.
-    honest = getattr(net, "honest", None)
-    if honest is not None and (counted is None or counted[honest].any()):
-        x = x[honest]
-        losses = losses[honest]
+    if (honest := getattr(net, "honest", None)) is not None:  # an attack is simulated with all workers in one process
+        chosen = () if counted is None else counted.nonzero()[:, 0].tolist()
+        workers = Contributors(range(net.n), chosen, attackers={*range(net.n)} - {*honest.tolist()}).evaluated
+        x = x[workers]
+        losses = losses[workers]
         net = LocalNetwork()
-        workers = honest.tolist()
-        counted = None if counted is None else counted[honest]
+        counted = None if counted is None else counted[workers]
     average, squared, norm = measure_consensus(net, x, counted)
     buffers = buffers_of(task)
     rows = range(len(x)) if isinstance(net, LocalNetwork) else net.workers.tolist()

@@ -44,9 +44,7 @@ def restore_buffers(
         if not saved:
             return
         if average:
-            # The checkpoint may already be resharded, so its "n" need not be the number of saved buffers.
-            fields = {key: state_dict[key] for key in ("alive", "trainers", "sample_weights") if key in state_dict}
-            pooled = buffers.pool(saved, weigh_buffers(fields | {"n": len(saved)}))
+            pooled = buffers.pool(saved, state_dict.get("buffer_weights") or weigh_buffers(state_dict))
             buffers.load(workers, [pooled] * len(rows))
         else:
             buffers.load(workers, [saved[row] for row in rows.tolist()])

@@ -1,7 +1,7 @@
 """Averages the models and buffers of saved workers, loading one worker at a time."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import compress
+from itertools import compress, repeat
 from typing import Any
 
 import torch
@@ -9,20 +9,20 @@ from torch import Tensor
 
 from gossip.checkpoint.lazy import CHUNK, LazyTensor, load_tensors
 from gossip.devices import widest
+from gossip.state._contributors import Contributors
 from gossip.state.buffers import SINGULAR
 
 
-def mean(tensors: Iterable[Any]) -> Tensor:
-    """Return the mean of tensors of one shape. It is computed in float64 if their device supports that."""
-    stream = map(load_tensors, tensors)
-    total = next(stream)
-    count = 1
+def mean(tensors: Iterable[Any], weights: Iterable[float] | None = None) -> Tensor:
+    """Return the mean of tensors of one shape, by default with equal weights. It sums in float64 if their device allows that."""
+    stream = zip(map(load_tensors, tensors), repeat(1) if weights is None else weights)
+    total, count = next(stream)
     dtype = total.dtype
-    total = total.to(widest(total.device), memory_format=torch.contiguous_format, copy=True)
-    for tensor in stream:
-        count += 1
+    total = total.to(widest(total.device), memory_format=torch.contiguous_format, copy=True).mul_(count)
+    for tensor, weight in stream:
+        count += weight
         for total_chunk, chunk in zip(total.view(-1).split(CHUNK // 8), tensor.reshape(-1).split(CHUNK // 8)):
-            total_chunk.add_(chunk)  # chunks limit the size of the temporary float64 copy
+            total_chunk.add_(chunk, alpha=weight)  # chunks limit the size of the temporary float64 copy
     return total.div_(count).to(dtype)
 
 
@@ -36,34 +36,39 @@ def list_workers(table: Mapping[str, Any]) -> list[int]:
     return list(range(table["n"]))
 
 
+def _read_contributors(table: Mapping[str, Any]) -> Contributors:
+    """Return the workers of a checkpoint's averaged model."""
+    workers = list_workers(table)
+    selected = list(compress(workers, table.get("model_weights") or [1] * len(workers)))
+    # Under the other clocks no algorithm selects workers, and a weight of 0 marks a failed one.
+    absent = {*workers} - {*selected} if "trace" in table or "stale" in table else ()
+    return Contributors(
+        workers,
+        selected,
+        absent,
+        table.get("attackers", ()),
+        table.get("trainers", ()),
+        table.get("sample_weights") or None,
+    )
+
+
 def find_model_rows(table: Mapping[str, Any]) -> list[int]:
     """Return the indices of the checkpoint's rows whose mean is the run's model.
-
-    These are the rows that the algorithm includes in its model. Attackers are left out, unless no other row is included.
 
     >>> find_model_rows({"n": 4, "alive": [0, 2, 3, 5], "model_weights": [1.0, 1.0, 0.0, 1.0], "attackers": [5]})
     [0, 1]
     """
-    workers = list_workers(table)
-    attackers = set(table.get("attackers", ()))
-    weights = table.get("model_weights") or [1.0] * len(workers)
-    counted = [row for row, weight in enumerate(weights) if weight] or list(range(len(workers)))
-    return [row for row in counted if workers[row] not in attackers] or counted
+    contributors = _read_contributors(table)
+    return contributors.find_rows(contributors.averaged)
 
 
 def weigh_buffers(table: Mapping[str, Any]) -> list[float]:
-    """Return each worker's weight for averaging the model's buffers.
-
-    Only the workers that trained last (`trainers`) count. If none are recorded, those of `find_model_rows` do.
+    """Return the weight of each row's buffers in the averaged model.
 
     >>> weigh_buffers({"n": 3, "model_weights": [0.0, 1.0, 1.0], "trainers": [0, 2], "sample_weights": [5.0, 1.0, 2.0]})
     [5.0, 0.0, 2.0]
     """
-    workers = list_workers(table)
-    weights = table.get("sample_weights")
-    trainers = set(table.get("trainers", ())) - set(table.get("attackers", ()))
-    counted = trainers.intersection(workers) or {workers[row] for row in find_model_rows(table)}
-    return [float(worker in counted) * (weights[worker] if weights else 1) for worker in workers]
+    return list(_read_contributors(table).buffer_weights.values())
 
 
 def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> Tensor:
@@ -104,17 +109,12 @@ def average_buffers(buffers: Mapping[str, Sequence[Any]], weights: Sequence[floa
         can_average = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
         if not can_average or any(tuple(other.shape) != first.shape for other in values):
             result[name] = first.clone()
-        elif weights is not None and len(set(weights)) > 1:
-            total = _weighted_mean(values, weights)
-            if name.endswith("running_var") and means is not None:
-                center = _weighted_mean(means, weights)
-                total += _weighted_mean([(local - center).square() for local in load_tensors(list(means))], weights)
-            result[name] = total.to(first.dtype)
         elif name.endswith("running_var") and means is not None:
-            spread = torch.stack(load_tensors(list(means))).double().var(0, correction=0)
-            result[name] = (mean(values) + spread).to(first.dtype)
+            local_means = torch.stack(load_tensors(list(means))).double()
+            spread = mean((local_means - mean(local_means, weights)).square(), weights)
+            result[name] = (mean(values, weights) + spread).to(first.dtype)
         else:
-            result[name] = mean(values)
+            result[name] = mean(values, weights)
     return result
 
 
@@ -157,12 +157,6 @@ def _is_singular_vector(key: str, state_dict: Mapping[str, Any]) -> bool:
         return False
     vector = load_tensors(state_dict[key]).squeeze()
     return vector.ndim <= 1 and abs(float(vector.double().norm()) - 1) < 0.01
-
-
-def _weighted_mean(tensors: Sequence[Any], weights: Sequence[float]) -> Tensor:
-    """Return the weighted mean of the tensors in float64."""
-    parts = [load_tensors(tensor).double() * weight for tensor, weight in zip(tensors, weights)]
-    return torch.stack(parts).sum(0) / sum(weights)
 
 
 def average_nested(values: Sequence[Any]) -> Any:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip.checkpoint.lazy import LazyTensor
+from gossip.state._contributors import Contributors
 
 Table = dict[str, Any]
 
@@ -50,7 +51,7 @@ def merge_live_tables(tables: Mapping[int, Table]) -> Table:
         lost = [w for w, table in tables.items() if not table.get("final") or table["progress"] != newest["progress"]]
     else:
         lost = newest.get("lost", ())
-    counted = [worker for worker in tables if worker not in lost] or list(tables)
+    counted = Contributors(list(tables), absent=lost).averaged
     leaves = {
         name: LazyTensor.cat([LazyTensor.of(table["leaves"][name]) for table in tables.values()])
         for name, leaf in newest["leaves"].items()

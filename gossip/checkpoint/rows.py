@@ -5,7 +5,6 @@ A table can be restored however the workers are spread over processes.
 
 import warnings
 from collections.abc import Iterable, Mapping
-from itertools import compress
 from typing import Any
 
 import torch
@@ -13,7 +12,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint._mismatch import OptionMismatch
-from gossip.checkpoint.average import mean
+from gossip.checkpoint.average import _read_contributors, mean
 from gossip.checkpoint.lazy import load_tensors, merge_parts
 from gossip.checkpoint.migrations import VERSION, drop_step_counts, upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_malformed
@@ -168,15 +167,19 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
     _check_leaves(saved, {k: saved[k] if k in per_neighbour else leaf for k, leaf in nodes.items()})
     state = tree.map_nodes(lambda name, node: saved[name] if isinstance(node, Tensor) else node, state)
     models = algorithm.params(state)
-    start = mean(compress(models, table.get("model_weights") or [1] * len(models)))
+    contributors = _read_contributors(table)
+    start = mean(models[row] for row in contributors.find_rows(contributors.averaged))
     rows = torch.arange(n) % len(x)
     restarted = tree.nodes(algorithm.restart(state, start.expand(n, -1).clone(), rows, Network(schedule)))
     leaves = {name: node for name, node in restarted.items() if isinstance(node, Tensor)}
+    honest_rows = contributors.find_rows(contributors.evaluated)
     for name, leaf in buffers.items():
-        leaves[name] = mean(list(leaf)).expand(n, *leaf.shape[1:]).clone() if leaf.ndim else leaf
+        leaves[name] = mean(leaf[row] for row in honest_rows).expand(n, *leaf.shape[1:]).clone() if leaf.ndim else leaf
     warn_of_average(table, n, algorithm, nodes)
-    # The schedule and the model weights describe the saved workers.
-    table = {k: v for k, v in table.items() if k not in ("schedule", "model_weights")}
+    # These describe the saved workers. All start again, including those that had failed.
+    dropped = ("schedule", "model_weights", "trainers", "alive", "returned", "sent", "sent_messages")
+    table = {k: v for k, v in table.items() if k not in dropped}
+    table["buffer_weights"] = list(contributors.buffer_weights.values())  # of `buffers`, which only the model can pool
     plain = {name: _spread_first_row(options, n) for name, options in table["plain"].items()}
     return table | {"n": n, "leaves": leaves, "plain": plain, "meter": average_meter(table, n)}
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from gossip.network.transports.transport import Transport
+from gossip.wrapping.manager import Manager
 from gossip.wrapping.writes import distance, sketch
 
 _BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -35,19 +36,23 @@ def differing(transport: Transport, tensors: Mapping[str, Tensor]) -> dict[str, 
     return {name: tensors[name] for name in shared if any(other[name] != first[name] for other in others)}
 
 
-def mean(transport: Transport, tensor: Tensor) -> Tensor:
-    """Return the average of `tensor` over all ranks, as a new tensor."""
+def mean(transport: Transport, tensor: Tensor, manager: Manager | None = None) -> Tensor:
+    """Return the average of `tensor` as a new tensor: over the workers of the `manager`'s model, or else over all ranks."""
     total = tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
+    if manager is not None:
+        return manager.average_over_model(total, "average the derived weights").to(tensor.dtype)
     return transport.sum_(total, "average the derived weights").div_(transport.size).to(tensor.dtype)
 
 
 @contextlib.contextmanager
-def averaged(transport: Transport, tensors: Mapping[str, Tensor]) -> Iterator[list[Tensor]]:
-    """Within this context, set the tensors to their average over all ranks. Yield the list of those that were changed."""
+def averaged(
+    transport: Transport, tensors: Mapping[str, Tensor], manager: Manager | None = None
+) -> Iterator[list[Tensor]]:
+    """Within this context, set the tensors to their `mean`. Yield the list of those that were changed."""
     originals = [(tensor, tensor.data, tensor.data.clone()) for tensor in differing(transport, tensors).values()]
     try:
         for tensor, memory, _ in originals:
-            memory.copy_(mean(transport, tensor))
+            memory.copy_(mean(transport, tensor, manager))
         yield [tensor for tensor, _, _ in originals]
     finally:
         for tensor, memory, values in originals:

@@ -15,6 +15,7 @@ from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.schema import CheckpointError
 from gossip.integrations import derived
 from gossip.integrations.training import Graph, Training, extra, metrics_of
+from gossip.wrapping.base import get_manager
 from gossip.wrapping.live_manager import LEAVE_FRAMEWORK
 from gossip.wrapping.several import find_model_owners, saving_parameters_once
 from graphs import Incompatible
@@ -204,9 +205,9 @@ class GossipStrategy(DDPStrategy):
                 transport, {path: t.detach() for path, t in found.items() if t.shape in shapes}
             )
             if local_weights:
-                checkpoint = derived.with_tensors(
-                    checkpoint, {k: derived.mean(transport, t) for k, t in local_weights.items()}
-                )
+                manager = get_manager(self._trainings[0].optimizer)
+                means = {path: derived.mean(transport, t, manager) for path, t in local_weights.items()}
+                checkpoint = derived.with_tensors(checkpoint, means)
             if local_weights and "optimizer_states" in checkpoint:
                 checkpoint[OWN] = transport.collect(local_weights, "collect the derived weights")
         self._write_checkpoint(checkpoint, *args, **kwargs)

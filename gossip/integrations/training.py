@@ -162,7 +162,7 @@ class Training:
         if self._inside or self.finished:
             yield
             return
-        with at_average(self.optimizer), derived.averaged(self.optimizer.transport, self._derived()) as self._changed:
+        with at_average(self.optimizer), self._average(self._derived()) as self._changed:
             self._inside = True
             try:
                 yield
@@ -190,8 +190,10 @@ class Training:
 
     def swapped_in_averaged(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context that averages the model's current weights, even those a callback swapped in, bypassing the row."""
-        transport = self.optimizer.transport
-        return contextlib.nullcontext() if transport.closed else derived.averaged(transport, self._weights())
+        return contextlib.nullcontext() if self.optimizer.transport.closed else self._average(self._weights())
+
+    def _average(self, tensors: Mapping[str, Tensor]) -> contextlib.AbstractContextManager[list[Tensor]]:
+        return derived.averaged(self.optimizer.transport, tensors, get_manager(self.optimizer))
 
     def load_derived(self, saved: Mapping[str, Tensor]) -> None:
         """Load the derived parameters that checkpoints up to 0.6.0 hold beside the optimizer's state."""
@@ -220,11 +222,13 @@ class Training:
         """
         if not self.finished:
             self._end_exchanges()
+        if not self.optimizer.transport.closed:
+            self._set_to_average(self._weights())
+
+    def _set_to_average(self, tensors: Mapping[str, Tensor]) -> None:
         transport = self.optimizer.transport
-        if transport.closed:
-            return
-        for tensor in derived.differing(transport, self._weights()).values():
-            tensor.data.copy_(derived.mean(transport, tensor))
+        for tensor in derived.differing(transport, tensors).values():
+            tensor.data.copy_(derived.mean(transport, tensor, get_manager(self.optimizer)))
 
     def _end_exchanges(self) -> None:
         self.optimizer.finish()
@@ -234,6 +238,7 @@ class Training:
             for buffer, average in zip(buffers, averages):
                 buffer.copy_(average)
         if isinstance(self.optimizer, GossipOptimizer):
+            self._set_to_average(self._derived())  # before the restart, after which other workers may hold the model
             # The outer momentum stays, as the run may be continued.
             get_lockstep_manager(self.optimizer).restart_at_average(keep_outer_momentum=True)
         self._finished_at = self.optimizer.steps

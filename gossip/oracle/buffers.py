@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from gossip.oracle.calls import mapped
 from gossip.oracle.replica import Buffers, Replica, Slots
+from gossip.state._contributors import Contributors
 from gossip.state.batchnorm import training_norms
 from gossip.state.buffers import (
     MixedBuffers,
@@ -145,18 +146,10 @@ class WorkerBuffers:
         return self._to_model_device([found[i] for i in range(net.n)])
 
     def weigh(self, workers: Sequence[int], counted: Sequence[bool] | None = None) -> list[float]:
-        """Return the weight of each worker's buffers in the averaged model.
-
-        If any of `workers` is among the `trainers`, only those contribute. Otherwise, the workers marked in `counted` contribute.
-        The default of `counted` is the `model_workers`, or all workers if `workers` has none of them. A contributing worker has
-        its `sample_weights` entry as its weight, and any other worker has 0.
-        """
-        contributes = [worker in (self.trainers or ()) for worker in workers]
-        if not any(contributes):
-            default = (self.model_workers or frozenset()).intersection(workers) or set(workers)
-            contributes = [worker in default for worker in workers] if counted is None else counted
-        weights = self.sample_weights
-        return [float(flag) * (1 if weights is None else weights[worker]) for worker, flag in zip(workers, contributes)]
+        """Return the weight of each worker's buffers in the model that the mask `counted`, or else `model_workers`, selects."""
+        selected = self.model_workers or () if counted is None else list(compress(workers, counted))
+        contributors = Contributors(workers, selected, trainers=self.trainers or (), samples=self.sample_weights)
+        return list(contributors.buffer_weights.values())
 
     def average(self, each: Sequence[Buffers] | None = None) -> Buffers:
         """Return the buffers of the average model, like `average_model` of `gossip.wrap`.

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
-from gossip.clocks.idle import has_idle_workers
 from gossip.devices import host_as_default
 from gossip.membership.group import View
 from gossip.membership.lockstep import LockstepMember
@@ -21,6 +20,7 @@ from gossip.network.skipping import choose_network
 from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
+from gossip.state._contributors import Contributors
 from gossip.state.buffers import MixedBuffers, find_mixable, reset_nonfinite_statistics
 from gossip.state.sources import is_handed_on
 from gossip.step_size.search import prepare
@@ -106,20 +106,18 @@ class LockstepManager(Manager):
     def note_last_step(self, has_stepped: bool) -> None:
         self.run.stepped = torch.tensor([has_stepped], device="cpu")
 
-    def find_trainers(self, transport: Transport) -> list[int] | None:
+    def _gather_contributors(self, transport: Transport) -> Contributors:
         run = self.run
         model = self.row.model
+        alone = super()._gather_contributors(transport)
         weight = self.find_model_weight()
-        if weight is None or not has_idle_workers(run.algorithm) or self.mixed_buffers is not None:
-            return None
-        if model is None or not find_mixable(model):
-            return None
+        if weight is None or model is None or not find_mixable(model):
+            return alone
         status = (self.worker, int(weight), int(run.stepped is not None and bool(run.stepped)))
-        statuses = transport.gather(status, "name the model's trainers")
-        workers, counted, stepped = torch.tensor(statuses, device="cpu").T
-        if not is_handed_on(counted > 0, stepped > 0):
-            return None
-        return workers[stepped > 0].tolist()
+        workers, counted, stepped = torch.tensor(transport.gather(status, "name the model's trainers"), device="cpu").T
+        is_stale = self.mixed_buffers is None and is_handed_on(counted > 0, stepped > 0)
+        trainers = workers[stepped > 0].tolist() if is_stale else ()
+        return Contributors(workers.tolist(), workers[counted > 0].tolist(), trainers=trainers, samples=alone.samples)
 
     def compare_workers(self) -> None:
         super().compare_workers()

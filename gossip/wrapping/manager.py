@@ -24,6 +24,7 @@ from gossip.network.meter import Meter
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import Transport, ranks_of
 from gossip.state import tree
+from gossip.state._contributors import Contributors
 from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import MixedBuffers, find_mixable
 from gossip.state.optimizer import RowOptimizer
@@ -384,7 +385,11 @@ class Manager(ABC):
 
         Every rank must call it.
         """
-        return None
+        return list(self._gather_contributors(transport).trainers) or None
+
+    def _gather_contributors(self, transport: Transport) -> Contributors:
+        """Return the workers of the average model, or only this one if the others do not matter. Every rank must call it."""
+        return Contributors([self.worker], samples=get_sample_counts(self.describe_run().algorithm))
 
     def note_last_step(self, has_stepped: bool) -> None:  # noqa: B027
         """Restore from a checkpoint whether this worker took the last local step."""
@@ -470,17 +475,14 @@ class Manager(ABC):
 
     def _average_buffers(self, batches: Iterable[Any] | None, forward: Forward | None) -> None:
         """Average the model's buffers over the workers that trained it. With `batches`, re-estimate BatchNorm statistics too."""
-        counts = get_sample_counts(self.describe_run().algorithm)
-        weight = self.find_model_weight()
-        samples = None if counts is None else float(counts[self.worker])
-        if weight is not None:
-            if (trainers := self.find_trainers(self.transport)) is not None:
-                weight = float(self.worker in trainers)
-            self._pool_buffers(weight * (samples or 1))
+        contributors = self._gather_contributors(self.transport)
+        selects = self.find_model_weight() is not None
+        if selects:
+            self._pool_buffers(contributors.buffer_weights[self.worker])
         if batches is not None:
             self.estimate_batchnorm(batches, forward)
-        if batches is not None or weight is None:
-            self._pool_buffers(samples)
+        if batches is not None or not selects:
+            self._pool_buffers(None if contributors.samples is None else contributors.data_weights[self.worker])
 
     def _pool_buffers(self, weight: float | None) -> None:
         model = self.row.model

@@ -210,6 +210,8 @@ def test_study_reuses_cached_results_until_data_changes():
         ("task=csv task.path=a.csv task.target=1 task.header=false", 0),
         ("task=hf task.path=json task.target=null task.model=transformers:folder", 0),
         ("task=hf task.path=folder task.data_files=a.tsv", 2),
+        ("resume_average=true", 0),
+        ("resume_average=true attack=label_flip", 1),
         ("cost=routed", 0),
         ("cost=routed cost.links.path=map.gml", 1),
         ("cost=routed algorithm=allreduce", 1),
