@@ -424,7 +424,7 @@ def _record_asynchronous(
 ) -> Iterator[Record]:
     worker_buffers = buffers.held
     for round in recorded_rounds:
-        run.advance(updates=round * run.graph.n * run.queue.local_steps)
+        run.advance_to(round)
         if buffers:
             run.evaluate_begun()
         alive = list(run.alive)

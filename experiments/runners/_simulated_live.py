@@ -9,14 +9,14 @@ from torch import Tensor
 from experiments.record import metrics
 from experiments.record.live import BEFORE_FINAL_ROUNDS, FINAL_ROUNDS, SKIPPED
 from experiments.run_config import RunConfig
-from experiments.runners.faults import FaultyEventRun
+from experiments.runners.asynchronous import EventRun
 from experiments.runners.loop import Emit
 from experiments.runners.setup import Setup
 from gossip.clocks._simulated_live.ending import run_final_rounds
 from gossip.clocks._simulated_live.run import LiveRun
 
 
-class SimulatedLiveRun(FaultyEventRun):
+class SimulatedLiveRun(EventRun):
     """A live run with all workers in this process.
 
     Its last checkpoint holds the run as it was before the final rounds, so that a longer run continues exactly. The models after
@@ -24,7 +24,7 @@ class SimulatedLiveRun(FaultyEventRun):
     """
 
     def __init__(self, config: RunConfig, setup: Setup, emit: Emit) -> None:
-        super().__init__(config, setup, emit)
+        super().__init__(config, setup, emit=emit)
         self.live = cast("LiveRun", self.events)
         self._final_models: Tensor | None = None
         self._last_checkpoint: dict[str, Any] | None = None
@@ -66,7 +66,7 @@ class SimulatedLiveRun(FaultyEventRun):
 
     def collect_metrics(self) -> dict[str, float]:
         """Return the run's metrics. At the end, these include the means over the present workers of their exchanges' counts."""
-        values = super().collect_metrics()
+        values = super().collect_metrics() | {"workers": len(self.alive)}
         if not self.finished:
             return values
         queue = self.live.queue

@@ -5,7 +5,7 @@ One round is the same amount of work as in a synchronous run: n · local_steps g
 
 import logging
 import math
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -16,20 +16,29 @@ import gossip
 from experiments.record import metrics
 from experiments.run_config import RunConfig
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
+from experiments.runners.loop import Emit, _emit_event, _find_next_stop
 from experiments.runners.setup import Setup
 from experiments.runners.starts import make_initial_rows
 from gossip import checkpoint
 from gossip.checkpoint._mismatch import OptionMismatch
+from gossip.faults import remaining_subgraph
 from gossip.membership.sigterm import SignalPoll
 from gossip.oracle.buffers import buffers_of
 from gossip.run._waiting import note_waiting
+from gossip.run.asynchronous_faults import inject_faults
 from gossip.run.final_average import AverageCost, price_final_average
 
 log = logging.getLogger(__name__)
 
 
 class EventRun:
-    """A simulated asynchronous run that implements `experiments.runners.loop.TrainingRun`."""
+    """A simulated asynchronous run that implements `experiments.runners.loop.TrainingRun`.
+
+    The events keep a row for a failed worker. `net`, `models` and `losses`, which evaluations use, have only the present ones.
+
+    Args:
+        emit: receives {"event": text} whenever a worker fails or rejoins.
+    """
 
     def __init__(
         self,
@@ -37,6 +46,8 @@ class EventRun:
         setup: Setup,
         placement: gossip.Placement | None = None,
         transport: gossip.Transport | None = None,
+        *,
+        emit: Emit = lambda entry: None,
     ) -> None:
         clock: Any = setup.clock
         local_workers = range(config["n"]) if placement is None else placement.rows.tolist()
@@ -59,6 +70,8 @@ class EventRun:
         self.net = self.events.net
         self.queue = self.events.queue
         self.updates_per_round = self.net.n * config["local_steps"]
+        if setup.faults is not None:
+            inject_faults(self.events, setup.faults, self.buffers, partial(_emit_event, emit))
 
     @property
     def round(self) -> float:
@@ -67,10 +80,9 @@ class EventRun:
         It is fractional if evaluations are scheduled in simulated seconds, because each evaluation in a record needs a distinct
         round.
         """
-        updates = self.queue.updates
         if self.every_seconds is None:
-            return updates // self.updates_per_round
-        return updates / self.updates_per_round
+            return self.events.round
+        return self.queue.updates / self.updates_per_round
 
     @property
     def mean_steps(self) -> float:
@@ -85,17 +97,17 @@ class EventRun:
     @property
     def finished(self) -> bool:
         """Whether all gradients are applied."""
-        return self.queue.updates >= self.config["rounds"] * self.updates_per_round
+        return self.events.round >= self.config["rounds"]
 
     @property
     def models(self) -> Tensor:
         """The flat parameters of the local workers, shape (m, d)."""
-        return self.events.models
+        return self.events.models[list(self.alive)] if self.queue.absent else self.events.models
 
     @property
     def losses(self) -> Tensor:
         """The loss of each local worker's last applied gradient, shape (m,)."""
-        return self.events.progress.losses
+        return self.events.progress.losses[list(self.alive)] if self.queue.absent else self.events.progress.losses
 
     @property
     def bits(self) -> Tensor:
@@ -124,11 +136,12 @@ class EventRun:
     def advance(self) -> bool:
         """Train until an evaluation or a checkpoint is due. Return whether an evaluation is due."""
         queue = self.queue
-        evaluate_every = self.config["evaluate_every"]
-        round_before = queue.updates // self.updates_per_round
-        last_update = self._find_next_stop(round_before) * self.updates_per_round
+        evaluate_every = self.config["evaluate_every"] if self.every_seconds is None else 0
+        round_before = self.events.round
+        last_update = _find_next_stop(self.config, round_before, evaluate_every, self.poll) * self.updates_per_round
         evaluation_time = self._find_next_evaluation_time()
         self.events.advance(updates=last_update, seconds=evaluation_time)
+        self._select_present_workers()
         if self.buffers:
             self.events.evaluate_begun()
         stopped_by_time = queue.updates < last_update
@@ -140,18 +153,13 @@ class EventRun:
             return True
         if self.every_seconds is not None:
             return stopped_by_time
-        round_after = queue.updates // self.updates_per_round
-        return round_after // evaluate_every > round_before // evaluate_every
+        return self.events.round // evaluate_every > round_before // evaluate_every
 
-    def _find_next_stop(self, round: int) -> int:
-        """Return the first round after `round` at which the run ends, evaluates, saves, or polls for SIGTERM."""
-        periods = [self.config["checkpoint_every"]]
-        if self.every_seconds is None:
-            periods.append(self.config["evaluate_every"])
-        stops = [self.config["rounds"], *((round // period + 1) * period for period in periods if period)]
-        if self.poll.next > round:
-            stops.append(self.poll.next)
-        return min(stops)
+    def _select_present_workers(self) -> None:
+        self.net = self.events.net
+        if self.queue.absent:
+            self.net = gossip.Network(remaining_subgraph(self.events.graph.topology, self.alive).schedule)
+            self.net.meter.continue_from(self.events.net.meter, self.alive)
 
     def _find_next_evaluation_time(self) -> float:
         """Return the next multiple of `every_seconds`, skipping periods without events, or infinity if it is not set."""
@@ -167,7 +175,8 @@ class EventRun:
         values = {"train/loss": float(self.net.gather(self.losses).nanmean())}
         idle = torch.tensor([self.queue.idle[w] for w in self.alive], dtype=torch.float64)
         values |= metrics.summarize_idle_time(idle, self.queue.time)
-        return values | metrics.summarize_staleness(self.queue.staleness) | self.events.gather_metrics()
+        values |= metrics.summarize_staleness(self.queue.staleness) | self.events.gather_metrics()
+        return values if self.setup.faults is None else values | {"workers": len(self.alive)}
 
     def gather_checkpoint(self) -> dict[str, Any]:
         """Gather a copy of the complete checkpoint. Every process must call this."""
@@ -175,7 +184,7 @@ class EventRun:
 
     def capture_checkpoint(self) -> dict[str, Any]:
         """Return this process's shard of the checkpoint. Every process must call this."""
-        state_dict = self.events.part(self.queue.updates // self.updates_per_round)
+        state_dict = self.events.part(self.events.round)
         return state_dict | gather_buffers(self.buffers, self.events.net, self.events.workers)
 
     def restore(self, state_dict: dict[str, Any]) -> int:
@@ -187,6 +196,7 @@ class EventRun:
                 "Resume with the same faults.",
             )
         restore_buffers(self.buffers, state_dict, self.events.workers, self.events.workers)
+        self._select_present_workers()
         return round
 
     def disconnect(self) -> None:

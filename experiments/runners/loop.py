@@ -38,6 +38,16 @@ MAX_STALLED_RECOVERIES = 3
 Emit = Callable[[dict[str, Any]], None]  # adds an evaluation or an event to the record
 
 
+def _emit_event(emit: Emit, event: str, lost: list[int]) -> None:
+    emit({"event": event, "lost": lost} if lost else {"event": event})
+
+
+def _find_next_stop(config: RunConfig, round: int, evaluate_every: int, poll: SignalPoll) -> int:
+    """Return the first round after `round` at which a run ends, evaluates, saves, or polls for SIGTERM."""
+    stops = [(round // period + 1) * period for period in (evaluate_every, config["checkpoint_every"]) if period]
+    return min([config["rounds"], *stops, *([poll.next] if poll.next > round else [])])
+
+
 class TrainingRun(Protocol):
     """The interface that `TrainingLoop` needs from a synchronous or asynchronous run."""
 

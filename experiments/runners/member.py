@@ -11,11 +11,10 @@ from torch import Tensor
 import gossip
 import graphs
 from experiments.run_config import RunConfig
-from experiments.runners.checkpointing import restore_buffers
-from experiments.runners.faults import FaultyRun
 from experiments.runners.loop import Emit
 from experiments.runners.setup import Setup
 from experiments.runners.supervisor import SupervisedWorker
+from experiments.runners.synchronous import SynchronousRun
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.faults import Subgraph
 from gossip.membership.group import Statuses, View
@@ -27,14 +26,14 @@ from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 
 
-class MemberRun(FaultyRun):
+class MemberRun(SynchronousRun):
     """The synchronous run of one worker whose peers may die and be restarted. It implements `Worker` for its `LockstepMember`.
 
     Scheduled deaths and rejoins take place between two rounds, so the results match a simulation. Any other death raises a
     `PeerError`, after which the training loop calls `recover` and evaluates, in every process.
 
     Args:
-        emit: see `FaultyRun`; every process reports what it notices.
+        emit: see `SynchronousRun`; every process reports what it notices.
         supervised: the link to the launcher, which detects deaths.
         resumed: the checkpoint that is about to be loaded.
 
@@ -56,7 +55,7 @@ class MemberRun(FaultyRun):
         self._paused: set[int] = set()  # the indices of the pauses that have taken place
         self._scheduler_lags: dict[str, int] = {}  # how many steps each scheduler is behind the run, between two rounds
         self._recovery_pending = False  # whether it has regrouped with processes that are in `recover`
-        super().__init__(config, setup, emit, resumed["round"] if resumed else 0)
+        super().__init__(config, setup, emit=emit, resumed=resumed["round"] if resumed else 0)
 
     def start(self, x: Tensor, placement: gossip.Placement | None) -> None:
         """Connect to the other workers. A worker that was restarted, or is dead in the checkpoint, waits to be readmitted."""
@@ -192,27 +191,17 @@ class MemberRun(FaultyRun):
             tree.optimizers(self.engine.state),
             self.steps,
             buffers=portable(self.buffers[self.supervised.worker]),
-            retired=self.retired,
-            taken=None if self.activity is None else self.activity.taken.tolist(),
             poll=self.poll.next,
-            used_links=self.used_links,
-            returned=[kill in self.returned for kill in self.faults.kills],
-            timeline=None if self.timeline is None else self.timeline.state_dict(),
+            run=self.state_dict(),
         )
 
     def load(self, handover: Handover) -> None:
         state, extra = handover
         load_optimizers(tree.optimizers(self.engine.state), state)
         self.engine.steps = state.steps
-        self.retired = extra["retired"].clone()
         self.poll.next = extra["poll"]
-        self.used_links = extra["used_links"]
-        if self.activity is not None:
-            self.activity.load(extra["taken"])
         self.buffers.load([self.supervised.worker], [extra["buffers"]])
-        self.returned = {kill for kill, returned in zip(self.faults.kills, extra["returned"]) if returned}
-        if self.timeline is not None:
-            self.timeline.load_state_dict(extra["timeline"])
+        self.load_state_dict(extra["run"])
 
     def adopt(self, view: View) -> None:
         """Do nothing, because `connect_view` has already switched to the new view."""
@@ -239,12 +228,8 @@ class MemberRun(FaultyRun):
             return
         net = gossip.Network(saved.schedule)
         row = torch.tensor([saved.workers.index(self.supervised.worker)])
-        state = self.make_state(self.task.initial().expand(net.n, -1).clone(), net)
-        self.engine.steps = gossip.checkpoint.restore(state_dict, state, net) * self.local_steps
-        self.engine.state = state
-        if self.activity is not None:
-            self.activity.load(state_dict.get("steps_taken", self.step_counts))
-        restore_buffers(self.buffers, state_dict, row, self.workers)
+        state = self._make_initial_state(net)
+        self._load_rows(state_dict, state, net, row)
         remaining = self.restrict(self.alive, self.round - 1)
         self.engine.restart(
             self.connect(remaining.workers, remaining.schedule), self.algorithm.params(state)[row].clone(), row

@@ -1,4 +1,4 @@
-"""A run in synchronous rounds, with all workers or a block of them in this process."""
+"""A run in synchronous rounds, with all workers or a block of them in this process, and with simulated faults."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -13,16 +13,21 @@ from experiments.record import metrics
 from experiments.run_config import RunConfig
 from experiments.runners.activity import with_all_workers_counted
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
+from experiments.runners.loop import Emit, _emit_event, _find_next_stop
 from experiments.runners.setup import Setup, make_options
 from experiments.runners.starts import make_initial_rows
 from gossip import checkpoint
+from gossip.algorithm import State
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.rows import find_models_leaf
 from gossip.clocks.idle import find_model_rows, refuse_empty_model
+from gossip.faults import Subgraph, remaining_subgraph
+from gossip.membership.schedules import restrict
 from gossip.membership.sigterm import SignalPoll
 from gossip.run.final_average import AverageCost, price_final_average
 from gossip.run.lockstep import LEFT_OUT, LockstepRun
 from gossip.state.metrics import gather_metrics
+from graphs import Topology
 
 
 class SynchronousRun(LockstepRun):
@@ -32,6 +37,8 @@ class SynchronousRun(LockstepRun):
         config: the resolved config.
         setup: the components built from the config.
         placement, transport: the local workers, and the connection to the other processes. None if all workers are local.
+        emit: receives {"event": text} whenever a worker fails or rejoins. Without it, these events are logged.
+        resumed: the round of the checkpoint that is about to be loaded.
 
     Attributes:
         restored_schedule: the schedule on which the checkpoint passed to `restore` must have been saved.
@@ -43,7 +50,12 @@ class SynchronousRun(LockstepRun):
         setup: Setup,
         placement: gossip.Placement | None = None,
         transport: gossip.Transport | None = None,
+        *,
+        emit: Emit | None = None,
+        resumed: int = 0,
     ) -> None:
+        self.emit = emit
+        self.resumed = resumed
         self.config = config
         self.setup = setup
         self.restored_schedule = setup.schedule
@@ -73,24 +85,22 @@ class SynchronousRun(LockstepRun):
     def advance(self) -> bool:
         """Train until an evaluation or a checkpoint is due. Return whether an evaluation is due."""
         evaluate_every = self.config["evaluate_every"]
-        stops = [self.config["rounds"]]
-        for period in (evaluate_every, self.config["checkpoint_every"]):
-            if period:
-                stops.append((self.round // period + 1) * period)
-        if self.poll.next > self.round:
-            stops.append(self.poll.next)
-        self.advance_to(min(stops))
+        self.advance_to(_find_next_stop(self.config, self.round, evaluate_every, self.poll))
         return self.round % evaluate_every == 0 or self.finished
 
     def collect_metrics(self) -> dict[str, float]:
-        """Return the algorithm's metrics, idle fractions if time is simulated, and the count of skipped non-finite models."""
+        """Return the algorithm's metrics and, where they apply, idle fractions and counts of skipped models and of workers."""
         values = gather_metrics(self.algorithm, self.engine.state, self.net)
         if self.watch is not None:
             values |= metrics.summarize_idle_time(self.watch.timeline.idle, self.watch.timeline.seconds)
         if self.options.nonfinite == "skip":
-            counts = torch.cat((self.net.gather(self.counts), self.retired))
-            values["nonfinite/left_out"] = int(counts[:, LEFT_OUT].sum())
+            values["nonfinite/left_out"] = self._count_left_out()
+        if self.setup.faults is not None:
+            values["workers"] = len(self.alive)
         return values
+
+    def _count_left_out(self) -> int:
+        return int(torch.cat((self.net.gather(self.counts), self.retired))[:, LEFT_OUT].sum())
 
     def gather_participation(self) -> tuple[Tensor | None, Tensor | None]:
         """Gather the step counts of all workers, and return which local workers take part. Every process must call this.
@@ -109,14 +119,18 @@ class SynchronousRun(LockstepRun):
             refuse_empty_model(self.algorithm, int(self.net.gather(counted).sum()))
         return stepped, counted
 
-    @property
-    def used_links(self) -> list[bool]:
-        """Two flags: whether the algorithm has communicated over the graph, and whether over links that it chooses itself."""
-        return [self.engine.used_graph, self.engine.used_own_links]
+    def apply_changes(self) -> bool:
+        """Apply the faults that are due, except before the resumed round, since the checkpoint already reflects those."""
+        return self.round < self.resumed or super().apply_changes()
 
-    @used_links.setter
-    def used_links(self, used: list[bool]) -> None:
-        self.engine.used_graph, self.engine.used_own_links = used
+    def report_loss(self, lost: list[int], remaining: Subgraph, round: int) -> None:
+        super().report_loss(lost, remaining, max(round, self.resumed))
+
+    def announce(self, event: str, lost: list[int]) -> None:
+        if self.emit is None:
+            super().announce(event, lost)
+        else:
+            _emit_event(self.emit, event, lost)
 
     def gather_checkpoint(self) -> dict[str, Any]:
         """Gather a copy of the complete checkpoint. Every process must call this."""
@@ -130,35 +144,80 @@ class SynchronousRun(LockstepRun):
         _, counted = self.gather_participation()
         if counted is not None:
             state_dict["model_weights"] = self.net.gather(counted).double().tolist()
-        if self.buffers.trainers is not None:
-            state_dict["trainers"] = sorted(self.buffers.trainers)
-        if self.activity is not None:
-            state_dict["steps_taken"] = self.activity.taken.tolist()
         if self.intervals is not None:
             state_dict["worker_steps"] = self.step_counts
-        if self.watch is not None:
-            state_dict["timeline"] = self.watch.timeline.state_dict()
+        if self.setup.faults is not None:
+            state_dict["alive"] = list(self.alive)
+        _ = self.simulated  # brings the timeline up to date
+        state_dict |= self.state_dict()
+        if self.options.nonfinite == "skip":  # the network of a resumed run counts from 0
+            state_dict["left_out"] = self._count_left_out()
         return state_dict
 
     def restore(self, state_dict: dict[str, Any]) -> int:
-        """Load a checkpoint and return its round."""
+        """Load a checkpoint, with the workers that were alive when it was saved, and return its round."""
         if "trace" in state_dict:
             clock = state_dict["trace"].get("clock", "asynchronous")
             raise OptionMismatch(
                 f"The checkpoint in {self.config['resume']} was saved under the {clock} clock. It holds gradients in flight.",
                 "Resume it with the same clock.",
             )
-        round = checkpoint.restore(state_dict, self.engine.state, self.net)
-        restore_buffers(self.buffers, state_dict, self.net.workers, self.workers, self.config["resume_average"])
-        if "trainers" in state_dict and not self.config["resume_average"]:
-            self.buffers.trainers = frozenset(state_dict["trainers"])
-        self.used_links = state_dict.get("used_links", self.used_links)
-        self.engine.steps = round * self.config["local_steps"]
-        if self.activity is not None:
-            self.activity.load(state_dict.get("steps_taken", self.step_counts))
-        if self.watch is not None and "timeline" in state_dict:
-            self.watch.timeline.load_state_dict(state_dict["timeline"])
+        round = state_dict["round"]
+        if self.setup.faults is None:
+            self._load_rows(state_dict, self.engine.state, self.net, self.net.workers)
+            return round
+        alive = tuple(state_dict.get("alive", range(self.schedule.n)))
+        remaining = self.restrict(alive, round - 1 if "alive" in state_dict else -1)
+        saved = self._find_legacy_subgraph(state_dict, alive, remaining) or remaining
+        self.load_state(state_dict, saved)
+        # The checkpoint does not know of returns if it is of an earlier version, or of a run with other faults.
+        self._note_returned(alive, round)
+        self.restored_schedule = saved.schedule
+        if self.net.schedule is not remaining.schedule and self.alive == alive:
+            self.change_graph(remaining)
+        self.check_plan_again()
         return round
+
+    def load_state(self, state_dict: dict[str, Any], saved: Subgraph) -> None:
+        """Load the state of the local workers, on the subgraph `saved` on which it was saved."""
+        net = self.connect(saved.workers, saved.schedule)
+        self.engine.net = net
+        self._load_rows(state_dict, self._make_initial_state(net), net, net.workers)
+
+    def _make_initial_state(self, net: gossip.Network) -> State:
+        return self.make_state(self.task.initial().expand(len(net.workers), -1).clone(), net)
+
+    def _load_rows(self, state_dict: dict[str, Any], state: State, net: gossip.Network, rows: Tensor) -> None:
+        """Load a checkpoint into `state` and `net`, and continue from it. `rows` are the local workers' rows in it."""
+        self.engine.steps = checkpoint.restore(state_dict, state, net) * self.local_steps
+        self.engine.state = state
+        restore_buffers(self.buffers, state_dict, rows, self.workers, self.config["resume_average"])
+        self.load_state_dict(state_dict)
+
+    def _find_legacy_subgraph(
+        self, state_dict: dict[str, Any], alive: tuple[int, ...], remaining: Subgraph
+    ) -> Subgraph | None:
+        """Return the subgraph that an earlier release built after a fault, if the checkpoint was saved on it, or else None.
+
+        Before 0.6.0, a schedule lost all cut links or none. Before 0.3.0, a static graph replaced any schedule.
+        """
+        topology = self.setup.topology
+        saved_digest = state_dict.get("schedule", remaining.schedule.digest)
+        if saved_digest == remaining.schedule.digest:
+            return None
+        cuts = (self.cut, frozenset()) if self.cut else ()
+        for cut in cuts:
+            legacy = restrict(
+                self.schedule, alive, self.algorithm, cut=cut, loss=self.faults.loss, seed=self.options.seed
+            )
+            if legacy.schedule.digest == saved_digest:
+                return legacy
+        if not isinstance(topology, Topology):
+            return None
+        if topology.n != self.schedule.n or (len(alive) == topology.n and not self.cut):
+            return None
+        legacy = remaining_subgraph(topology, alive, self.cut, self.faults.loss, self.options.seed)
+        return legacy if legacy.schedule.digest == saved_digest else None
 
     def disconnect(self) -> None:
         """Do nothing, because the launcher disconnects this process."""

@@ -17,7 +17,6 @@ from experiments.runners import live, preemption
 from experiments.runners._simulated_live import SimulatedLiveRun
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
-from experiments.runners.faults import FaultyEventRun, FaultyRun
 from experiments.runners.loop import CHECKPOINT, Emit, TrainingLoop
 from experiments.runners.member import MemberRun
 from experiments.runners.supervisor import SupervisedWorker
@@ -51,14 +50,10 @@ def start_run(
     if isinstance(setup.clock, SimulatedLive):
         return SimulatedLiveRun(config, setup, emit)
     if isinstance(setup.clock, gossip.Asynchronous):
-        if setup.faults is not None:
-            return FaultyEventRun(config, setup, emit)
-        return EventRun(config, setup, placement, transport)
+        return EventRun(config, setup, placement, transport, emit=emit)
     if supervised is not None:
         return MemberRun(config, setup, emit, supervised, resumed)
-    if setup.faults is not None:
-        return FaultyRun(config, setup, emit, resumed["round"] if resumed else 0)
-    return SynchronousRun(config, setup, placement, transport)
+    return SynchronousRun(config, setup, placement, transport, emit=emit, resumed=resumed["round"] if resumed else 0)
 
 
 def find_resume_round(config: RunConfig, setup: Setup, closing: bool = False) -> int:
@@ -104,8 +99,6 @@ def read_checkpoint(config: RunConfig, algorithm: gossip.Algorithm, schedule: Sc
             "Resume with the same interval.",
         )
     if config["resume_average"]:
-        # All workers start again, including those that had failed.
-        state_dict = {key: value for key, value in state_dict.items() if key not in ("alive", "sent")}
         return checkpoint.reshard(checkpoint.stack_workers(state_dict), algorithm, schedule)
     return state_dict
 

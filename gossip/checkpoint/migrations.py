@@ -34,7 +34,8 @@ total of steps has beyond those of the saved workers. In a loop over `epochs`, `
 are no modules, and the state of a loader that has one.
 
 It also added the busy periods of network cards and links to an asynchronous simulation's `trace`. Without them, all are idle.
-A simulated live run also has its `messages` in flight, and after its final rounds the leaf `final_models`.
+A simulated live run also has its `messages` in flight, and after its final rounds the leaf `final_models`. The command's
+synchronous runs have all keys of `LockstepRun.state_dict`, of which `sent_messages`, `left_out` and `returned` are new.
 """
 
 import math

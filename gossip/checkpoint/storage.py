@@ -43,7 +43,7 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     - `stages`: the numbers of workers, batch sizes and steps of a run that was resumed with other ones.
     - `steps_taken` and `model_weights`: with idle workers, the steps of each worker, and 1 for each row of the averaged model.
     - `trainers` and `sample_weights`: the workers whose buffers make up the model's, and their weights. Both go by worker id.
-    - `used_links`: whether a run with faults or a user's algorithm has used its graph, and whether it has used other links.
+    - `used_links`: whether the algorithm has used its graph, and whether it has used other links.
     - `peft`: for a model with adapters, its base model, the adapters' configs and the sum of each frozen weight.
     - `frozen_factors`: the A matrices of LoRA, if they are not trained.
     - `inputs`: the class names and the preprocessing of a model of transformers.

@@ -240,7 +240,7 @@ class _Search:
         self.planned = planned
         if isinstance(run, LockstepRun):
             run.gradient = torch.enable_grad()(run.gradient)
-        done = _rounds_done(run)
+        done = run.round
         initial_cost = self._read_cost(run)
         self.estimate = 2 * max(planned, done)  # a placeholder until a round has cost something
 
@@ -260,16 +260,13 @@ class _Search:
 
     def _run_rounds(self, run: AnyRun, needs_fixed_sizes: bool = False) -> Iterator[float]:
         """Advance the run, and yield after each round the total cost that it would report if it ended there."""
-        if isinstance(run, LockstepRun) and self.budget.axis == "simulated" and run.simulated is None:
+        if self.budget.axis == "simulated" and run.simulated is None:
             raise ValueError(
                 f"budget={self.budget} without a cost model: synchronous rounds have no simulated time. Pass a cost "
                 "(cost=wan in the command, cost=gossip.Cost(…) in Python), or a budget such as megabytes:10."
             )
-        for round in count(_rounds_done(run) + 1):
-            if isinstance(run, LockstepRun):
-                run.advance_to(round)
-            else:
-                run.advance(updates=round * _updates_per_round(run))
+        for round in count(run.round + 1):
+            run.advance_to(round)
             if needs_fixed_sizes and run.net.meter.varies:
                 raise _NeedsGradients
             yield self._read_cost(run)
@@ -294,7 +291,7 @@ class _Search:
     def _count(self, costs: Iterator[float], run: AnyRun, stop: float = math.inf) -> int:
         """Return the last round whose cost is within the budget, at most `stop`. Raise if no round fits, or too many do."""
         budget = self.budget
-        first = _rounds_done(run) + 1
+        first = run.round + 1
         round = first - 1
         spent = 0.0
         last_paid = first - 1
@@ -334,21 +331,9 @@ class _Search:
 def read_cost(run: AnyRun, axis: str, final_bits: Callable[[int], float] = lambda workers: 0.0) -> float:
     """Return what a run with all its workers in this process has spent so far. For `final_bits`, see `fit_budget`."""
     if axis == "simulated":
-        if isinstance(run, AsynchronousRun):
-            return run.queue.time
         return run.simulated or 0.0
-    bits = run.bits if isinstance(run, LockstepRun) else run.net.meter.bits[list(run.alive)]
+    bits = run.bits
     return (float(bits.double().mean()) + final_bits(len(bits))) / 8e6
-
-
-def _updates_per_round(run: AsynchronousRun) -> int:
-    return run.graph.n * run.queue.local_steps
-
-
-def _rounds_done(run: AnyRun) -> int:
-    if isinstance(run, LockstepRun):
-        return run.round
-    return run.queue.updates // _updates_per_round(run)
 
 
 def _is_timed_by_queue(run: AsynchronousRun) -> bool:
@@ -361,8 +346,8 @@ def _is_timed_by_queue(run: AsynchronousRun) -> bool:
 def _time_events(run: AsynchronousRun) -> Iterator[float]:
     """Yield the simulated time at the end of each round. Only the event queue is advanced, since it determines the times."""
     queue = run.queue
-    updates = _updates_per_round(run)
-    for round in count(_rounds_done(run) + 1):
+    updates = run.graph.n * queue.local_steps
+    for round in count(run.round + 1):
         while queue.updates < round * updates:
             queue.advance()
         yield queue.time

@@ -3,7 +3,7 @@
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from itertools import compress
 from typing import Any
@@ -228,6 +228,48 @@ class LockstepRun:
         """The simulated seconds so far, or None without a cost model. All processes must read it in the same round."""
         return None if self.watch is None else self.watch.timeline.seconds
 
+    @property
+    def used_links(self) -> list[bool]:
+        """Two flags: whether the algorithm has communicated over the graph, and whether over links that it chooses itself."""
+        return [self.engine.used_graph, self.engine.used_own_links]
+
+    @used_links.setter
+    def used_links(self, used: list[bool]) -> None:
+        self.engine.used_graph, self.engine.used_own_links = used
+
+    # -- state -----------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what the run remembers besides the workers' own state, for a checkpoint or for a returning worker.
+
+        It does not communicate, so what concerns other processes is as of their last gathering.
+        """
+        state = {
+            "sent": self.retired[:, BITS].clone(),
+            "sent_messages": self.retired[:, MESSAGES].clone(),
+            "left_out": int(self.retired[:, LEFT_OUT].sum()),
+            "returned": [[kill.worker, kill.back] for kill in self.faults.kills if kill in self.returned],
+            "used_links": self.used_links,
+            "trainers": None if self.buffers.trainers is None else sorted(self.buffers.trainers),
+            "steps_taken": None if self.activity is None else self.activity.taken.tolist(),
+            "timeline": None if self.timeline is None else self.timeline.state_dict(),
+        }
+        return {key: value for key, value in state.items() if value is not None}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the result of `state_dict`, once the engine is at its step. Checkpoints of earlier versions lack some keys."""
+        self.retired[:, BITS] = state.get("sent", 0)
+        self.retired[:, MESSAGES] = state.get("sent_messages", 0)
+        self.retired[:, LEFT_OUT] = 0
+        self.retired[0, LEFT_OUT] = state.get("left_out", 0)  # only the sum is reported, and n may have changed
+        self.returned = {kill for kill in self.faults.kills if [kill.worker, kill.back] in state.get("returned", ())}
+        self.used_links = state.get("used_links", self.used_links)
+        self.buffers.trainers = frozenset(state["trainers"]) if "trainers" in state else None
+        if self.activity is not None:
+            self.activity.load(state.get("steps_taken", self.step_counts))
+        if self.timeline is not None and "timeline" in state:
+            self.timeline.load_state_dict(state["timeline"])
+
     # -- rounds ----------------------------------------------------------------------------------------------------
 
     def advance_to(self, stop: int) -> None:
@@ -421,9 +463,12 @@ class LockstepRun:
 
     def report_return(self, workers: list[int], round: int) -> None:
         """Announce returning workers, and record that they have rejoined."""
+        self._note_returned(workers, round)
+        self.announce(describe_return(workers, round), [])
+
+    def _note_returned(self, workers: Collection[int], round: int) -> None:
         kills = (kill for kill in self.faults.kills if kill.worker in workers)
         self.returned |= {kill for kill in kills if kill.back is not None and kill.back <= round}
-        self.announce(describe_return(workers, round), [])
 
     def announce(self, event: str, lost: list[int]) -> None:
         """Log a change of membership. `lost` lists the workers whose failure it reports, for subclasses that record them."""

@@ -163,6 +163,25 @@ class AsynchronousRun:
             return self.progress.state.x
         return self.algorithm.params(self.progress.state)
 
+    @property
+    def round(self) -> int:
+        """The number of completed rounds. One round is n · local_steps gradients, computed by any workers."""
+        return self.queue.updates // (self.graph.n * self.queue.local_steps)
+
+    @property
+    def bits(self) -> Tensor:
+        """The bits that each local worker has sent. Absent workers are left out."""
+        return self.net.meter.bits[[worker for worker in self._row_of if worker not in self.queue.absent]]
+
+    @property
+    def simulated(self) -> float:
+        """The simulated seconds so far."""
+        return self.queue.time
+
+    def advance_to(self, stop: int) -> None:
+        """Run until `stop` rounds are complete."""
+        self.advance(updates=stop * self.graph.n * self.queue.local_steps)
+
     def gather_metrics(self) -> dict[str, float]:
         """Return the algorithm's metrics over all workers, or none with a parameter server. Every process must call this."""
         if self.meet == "server":

@@ -11,15 +11,16 @@ from tests.support.wrapped_threads import wrapped_in_threads
 
 def test_derived_weights_are_those_of_the_worker_that_holds_a_walking_model():
     def work(transport):
-        model = nn.ParameterDict({"trained": torch.zeros(2), "copy": nn.Parameter(torch.zeros(2), requires_grad=False)})
+        transport.closed = False
+        model = nn.ParameterDict({"trained": torch.zeros(2), "echo": nn.Parameter(torch.zeros(2), requires_grad=False)})
         sgd = torch.optim.SGD([model["trained"]], lr=0.5)
         training = Training(sgd, gossip.RandomWalk(), graphs.ring, model, 3, {"transport": transport})
         for _ in range(5):
             training.optimizer.zero_grad()
             (model["trained"] - transport.rank - 1).square().sum().backward()
             training.optimizer.step()
-            model["copy"].data.copy_(model["trained"])
-        own = model["copy"].tolist()
+            model["echo"].data.copy_(model["trained"])
+        own = model["echo"].tolist()
         with training.averaged():
             evaluated = [model[name].tolist() for name in model]
         training.finish()
