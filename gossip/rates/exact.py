@@ -56,7 +56,12 @@ def compute_factor(method: Method) -> float | None:
     return contraction(schedule)
 
 
-def _compute_in_pairs(method: Method, clock: Asynchronous) -> float | None:
+def _estimate_factor(method: Method) -> float | None:
+    """Return the factor of an asynchronous method if its workers took turns, although cards or lost messages disturb these."""
+    return None if method.clock is None else _compute_in_pairs(method, method.clock, exact=False)
+
+
+def _compute_in_pairs(method: Method, clock: Asynchronous, exact: bool = True) -> float | None:
     algorithm = method.algorithm
     n = method.schedule.n
     cost = method.cost or Cost()
@@ -72,7 +77,8 @@ def _compute_in_pairs(method: Method, clock: Asynchronous) -> float | None:
     if _takes_turns(cost, n):
         # A worker whose exchange is lost does not wait for a reply, and a busy card delays some workers. Both end the turns.
         has_cards = bool(np.isfinite(cost.links.cards(n)).any())
-        return None if has_cards or (method.loss and takes_time) else contraction_in_turns(graph, method.loss)
+        is_disturbed = has_cards or (method.loss and takes_time)
+        return None if exact and is_disturbed else contraction_in_turns(graph, method.loss)
     means = _find_exponential_means(cost.work, n)
     if means is not None and method.local_steps == 1 and not cost.processing and not takes_time:
         return contraction_at_random_times(graph, 1 / means, method.loss)

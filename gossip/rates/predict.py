@@ -15,7 +15,7 @@ from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.cost.model import Cost
 from gossip.faults import Drop, Fault, Faults
 from gossip.rates._stand_in import depends_on_length, is_lengthened
-from gossip.rates.exact import compute_factor
+from gossip.rates.exact import _estimate_factor, compute_factor
 from gossip.rates.measured import count_affordable_rounds, measure_rate
 from gossip.rates.method import ConsensusRate, Method, explain_missing_rate
 from gossip.run._imported_weights import make_run_schedule
@@ -118,10 +118,10 @@ def consensus_rate(
     rate = find_rate(method, seed, rounds)
     if not rate.settled:
         message = f"The measured gap of {rate.gap:.2g} had not settled, and is probably too large. Increase rounds=."
-        if not is_lengthened(method):
+        if not is_lengthened(method) and _estimate_factor(method) is None:
             warnings.warn(message, stacklevel=2)
         elif rate.single_rate:
-            log.warning(message)  # short models settle sooner, and a program that ran with those must not fail here
+            log.warning(message)  # a program that ran with short models or with the estimate must not fail here
     if not rate.single_rate:
         log.warning("The disagreement has no single rate: the gap of %.2g describes only the last rounds.", rate.gap)
     if rate.stand_in and depends_on_length(method):
@@ -132,9 +132,19 @@ def consensus_rate(
 def find_rate(method: Method, seed: int = 0, rounds: int | None = None) -> ConsensusRate:
     """Return the exact rate of a method if it is known, and otherwise measure it."""
     factor = compute_factor(method)
-    if factor is None:
-        return measure_rate(method, seed, rounds)
-    return ConsensusRate(float(factor), exact=True)
+    if factor is not None:
+        return ConsensusRate(float(factor), exact=True)
+    try:
+        if rounds is None:
+            count_affordable_rounds(method)
+    except ValueError:
+        if (factor := _estimate_factor(method)) is None:
+            raise
+        log.warning(
+            "The gap assumes that the workers take turns, as a measurement would take long. Set rounds= to measure it."
+        )
+        return ConsensusRate(float(factor), exact=False)
+    return measure_rate(method, seed, rounds)
 
 
 def _check_only_drops(faults: Faults | Fault | Sequence[Fault] | None) -> Faults | None:

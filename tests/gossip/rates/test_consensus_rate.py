@@ -169,3 +169,15 @@ def test_ten_thousand_workers_get_an_exact_rate_or_a_reason():
 def test_runs_without_a_rate_are_refused(algorithm, options, message):
     with pytest.raises(ValueError, match=message):
         consensus_rate(algorithm, RING, **options)
+
+
+@pytest.mark.filterwarnings("error")
+def test_adpsgd_with_cards_neither_raises_nor_warns_where_workers_nearly_take_turns(monkeypatch, caplog):
+    cost = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(1e-4, nic=125e6))
+    rate = partial(gossip.consensus_rate, gossip.ADPSGD(), graphs.ring(8), 8)
+    assert not rate(cost=cost, rounds=20).settled
+    assert "had not settled" in caplog.text
+    monkeypatch.setattr("gossip.rates.measured.MAX_WORK", 1)  # as with 200 workers
+    estimate = rate(cost=cost)
+    assert (estimate.factor, estimate.exact) == (rate().factor, False)
+    assert "assumes that the workers take turns" in caplog.text
