@@ -36,7 +36,7 @@ class SimulatedLiveRun(EventRun):
 
     def advance(self) -> bool:
         evaluation_is_due = super().advance()
-        if self.finished and self.live.final_rounds:
+        if self.finished and (self.live.final_rounds or not self.config.get("budget")):
             self._end()
         return evaluation_is_due
 
@@ -45,6 +45,16 @@ class SimulatedLiveRun(EventRun):
         checkpoint = self.gather_checkpoint() if self.config["checkpoint_every"] else None
         self.live.complete_exchanges()
         self._select_present_workers()
+        if self.live.final_rounds:
+            self._evaluate_before_final_rounds()
+        self._final_models = run_final_rounds(self.live)
+        self._select_present_workers()
+        if checkpoint is not None:
+            leaves = checkpoint["leaves"] | {"final_models": self._final_models.cpu()}
+            rows = list(range(self.config["n"]))
+            self._last_checkpoint = checkpoint | {"leaves": leaves, "models": "final_models", "rows": rows}
+
+    def _evaluate_before_final_rounds(self) -> None:
         before = metrics.measure_models(
             self.setup.task, self.net, self.models, self.losses, self.alive, individually=self.setup.tests_workers
         )
@@ -54,12 +64,6 @@ class SimulatedLiveRun(EventRun):
                 self._before_final_rounds[BEFORE_FINAL_ROUNDS + key] = value
         if self.setup.algorithm.get_compressor() is not None:  # the final rounds do not use it
             self._before_final_rounds |= metrics.compression_ratio(self.models, *metrics.count_traffic(self.net))
-        self._final_models = run_final_rounds(self.live)
-        self._select_present_workers()
-        if checkpoint is not None:
-            leaves = checkpoint["leaves"] | {"final_models": self._final_models.cpu()}
-            rows = list(range(self.config["n"]))
-            self._last_checkpoint = checkpoint | {"leaves": leaves, "models": "final_models", "rows": rows}
 
     def capture_checkpoint(self) -> dict[str, Any]:
         return self._last_checkpoint or super().capture_checkpoint()
@@ -77,5 +81,5 @@ class SimulatedLiveRun(EventRun):
         values["live/seconds_per_exchange"] = fmean(queue.reply_seconds[w] / max(1, queue.exchanges[w]) for w in alive)
         values["live/share/smallest"] = min(queue.steps) / max(1, queue.updates)
         values["live/share/largest"] = max(queue.steps) / max(1, queue.updates)
-        values[FINAL_ROUNDS] = 0 if self._final_models is None else self.live.final_rounds
+        values[FINAL_ROUNDS] = self.live.final_rounds
         return values | self._before_final_rounds

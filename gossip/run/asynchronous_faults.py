@@ -12,13 +12,14 @@ from gossip.clocks._simulated_live.clock import SimulatedLive
 from gossip.clocks._simulated_live.run import LiveRun
 from gossip.clocks.asynchronous.options import Asynchronous, choose_exchange_kind
 from gossip.clocks.asynchronous.run import AsynchronousRun
-from gossip.faults import Drop, Faults, Kill, remaining_subgraph
+from gossip.faults import Cut, Drop, Faults, Kill, remaining_subgraph
 from gossip.membership.group import View, describe_loss, describe_return
 from gossip.membership.handover import choose_donors
 from gossip.network.meter import ring_edges
 from gossip.network.routing import Edges
 from gossip.network.subset import SubsetNetwork
 from gossip.oracle.buffers import WorkerBuffers
+from gossip.run.cuts import get_lines
 from graphs import Incompatible
 
 log = logging.getLogger("gossip")
@@ -64,6 +65,10 @@ def inject_faults(
     run.queue.loss = faults.loss
     if isinstance(run, LiveRun) and faults.events:
         run.queue.faults = faults
+        if get_lines(run.queue.cost) is not None and any(isinstance(fault, Cut) for fault in faults.events):
+            log.warning(
+                "Under the live clock, a cut parts only its two workers. Routed messages of others still cross it."
+            )
 
     def change_members(round: int) -> None:
         alive = set(run.alive)

@@ -22,14 +22,28 @@ def run(words, folder):
     return trajectory[-1], records.read(Path(folder))
 
 
-def test_command_without_final_rounds_equals_simulate(tmp_path):
-    words = "algorithm=adpsgd rounds=20 clock.consensus=0"
-    models, record = run(words, tmp_path)
-    setup = build(make_config(f"{SMALL} {words}".split()))
+def test_command_equals_simulate_until_its_end(tmp_path):
+    options = f"{SMALL} algorithm=adpsgd rounds=25".split()
+    models = job.run(make_config(options), tmp_path, keep=True, overrides=options)[-2]
+    *_, row, final_row = records.read(tmp_path).rows
+    setup = build(make_config(options))
     *_, last = gossip.simulate(setup.task, setup.algorithm, setup.schedule, 20, cost=setup.cost, clock="live")
     torch.testing.assert_close(models, last.x, rtol=0, atol=1e-13)
-    assert (record.rows[-1]["simulated"], record.rows[-1]["bits"]) == (last.seconds, last.bits / 4)
-    assert record.rows[-1]["live/skipped"] > 0.4  # an exchange takes longer than two steps of the fast workers
+    assert (row["simulated"], row["bits"]) == (last.seconds, last.bits / 4)
+    assert final_row["live/skipped"] > 0.4  # an exchange takes longer than two steps of the fast workers
+
+
+def test_exchanges_in_flight_complete_also_without_final_rounds(tmp_path):
+    words = "algorithm=adpsgd topology=star cost.links.nic=1000 rounds=10"
+    without, with_one = (run(f"{words} clock.consensus={k}", tmp_path / str(k))[1].rows[-1] for k in (0, 1))
+    for key in ("simulated", "bits", "consensus/distance"):
+        assert without[key] == pytest.approx(with_one[f"live/before_final_rounds/{key}"])
+    assert without["live/exchanges"] == without["live/answers"]
+
+
+def test_cut_of_a_routed_network_says_that_traffic_takes_no_detour(tmp_path, caplog):
+    run("algorithm=adpsgd rounds=4 cost=routed cost.links.latency=0.01 faults=cut", tmp_path)
+    assert "Routed messages of others still cross it" in caplog.text
 
 
 @pytest.mark.parametrize("method", METHODS)
