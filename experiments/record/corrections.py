@@ -249,6 +249,7 @@ CORRECTIONS = (
     Correction(3, "the bytes of a live run's final gossip rounds", _ends_with_gossip_rounds),
     Correction(4, "the queues of asynchronous messages", _may_queue_asynchronous_messages),
     Correction(4, "the workers that resume_average averages", _may_resume_from_other_average),
+    Correction(4, "the final average under an attack", lambda c: bool(c.get("attack") and c.get("final_average"))),
 )
 
 

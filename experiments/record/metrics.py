@@ -222,14 +222,24 @@ def average_rows(net: Any, x: Tensor, counted: Tensor | None = None) -> Tensor:
     return net.mean(x.masked_fill(~counted.to(x.device)[:, None], 0)) * len(everyone) / int(everyone.sum())
 
 
+def _find_attacked_model(net: Any, counted: Tensor | None) -> Contributors | None:
+    """Return the workers of the averaged model if the run is attacked, in which case all are in this process."""
+    if (honest := getattr(net, "honest", None)) is None:
+        return None
+    selected = () if counted is None else counted.nonzero()[:, 0].tolist()
+    return Contributors(range(net.n), selected, attackers={*range(net.n)} - {*honest.tolist()})
+
+
 def final_average(net: Any, x: Tensor, n: int, counted: Tensor | None = None) -> tuple[Tensor, float]:
     """Return the models x (m, d) after an exact average over all n workers, and the bits per worker of that ring all-reduce.
 
-    With the mask `counted` (m,), every worker gets the average of the selected models.
+    With the mask `counted` (m,), every worker gets the average of the selected models. Attackers do not count.
 
     >>> final_average(LocalNetwork(), torch.tensor([[1.0], [3.0]]), 2)[1]
     32.0
     """
+    if (attacked := _find_attacked_model(net, counted)) is not None:
+        counted = torch.isin(torch.arange(n), torch.tensor(attacked.averaged))
     rows = x.new_empty(x.shape)
     for columns, averaged in zip(x.split(COLUMNS, 1), rows.split(COLUMNS, 1)):
         averaged.copy_(average_rows(net, devices.widen(columns), counted))
@@ -261,9 +271,8 @@ def measure_models(
         counted: a mask (m,) of the workers that make up the averaged model, if not all do. Statistics over workers cover only
             these. Metrics on local samples are the exception: for them, the other workers use the averaged model.
     """
-    if (honest := getattr(net, "honest", None)) is not None:  # an attack is simulated with all workers in one process
-        chosen = () if counted is None else counted.nonzero()[:, 0].tolist()
-        workers = Contributors(range(net.n), chosen, attackers={*range(net.n)} - {*honest.tolist()}).evaluated
+    if (attacked := _find_attacked_model(net, counted)) is not None:
+        workers = attacked.evaluated
         x = x[workers]
         losses = losses[workers]
         net = LocalNetwork()

@@ -35,7 +35,7 @@ are no modules, and the state of a loader that has one.
 
 It also added the busy periods of network cards and links to an asynchronous simulation's `trace`. Without them, all are idle.
 A simulated live run also has its `messages` in flight, and after its final rounds the leaf `final_models`. The command's
-synchronous runs have all keys of `LockstepRun.state_dict`, of which `sent_messages`, `left_out` and `returned` are new.
+synchronous runs have all keys of `LockstepRun.state_dict`, of which `left_out` and `returned` are new.
 """
 
 import math

@@ -177,7 +177,7 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
         leaves[name] = mean(leaf[row] for row in honest_rows).expand(n, *leaf.shape[1:]).clone() if leaf.ndim else leaf
     warn_of_average(table, n, algorithm, nodes)
     # These describe the saved workers. All start again, including those that had failed.
-    dropped = ("schedule", "model_weights", "trainers", "alive", "returned", "sent", "sent_messages")
+    dropped = ("schedule", "model_weights", "trainers", "alive", "returned", "sent")
     table = {k: v for k, v in table.items() if k not in dropped}
     table["buffer_weights"] = list(contributors.buffer_weights.values())  # of `buffers`, which only the model can pool
     plain = {name: _spread_first_row(options, n) for name, options in table["plain"].items()}

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from gossip.network.transports.transport import Transport
-from gossip.wrapping.manager import Manager
 from gossip.wrapping.writes import distance, sketch
 
 _BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -36,23 +35,25 @@ def differing(transport: Transport, tensors: Mapping[str, Tensor]) -> dict[str, 
     return {name: tensors[name] for name in shared if any(other[name] != first[name] for other in others)}
 
 
-def mean(transport: Transport, tensor: Tensor, manager: Manager | None = None) -> Tensor:
-    """Return the average of `tensor` as a new tensor: over the workers of the `manager`'s model, or else over all ranks."""
+def mean(transport: Transport, tensor: Tensor, weight: float | None = None) -> Tensor:
+    """Return the average of `tensor` over all ranks, as a new tensor. All ranks pass their `weight`, or all None."""
     total = tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
-    if manager is not None:
-        return manager.average_over_model(total, "average the derived weights").to(tensor.dtype)
-    return transport.sum_(total, "average the derived weights").div_(transport.size).to(tensor.dtype)
+    count = transport.size
+    if weight is not None:
+        count = float(transport.sum_(total.new_full((1,), weight), "add the weights of the workers"))
+        total = total.mul_(weight) if weight else total.zero_()
+    return transport.sum_(total, "average the derived weights").div_(count).to(tensor.dtype)
 
 
 @contextlib.contextmanager
 def averaged(
-    transport: Transport, tensors: Mapping[str, Tensor], manager: Manager | None = None
+    transport: Transport, tensors: Mapping[str, Tensor], weight: float | None = None
 ) -> Iterator[list[Tensor]]:
     """Within this context, set the tensors to their `mean`. Yield the list of those that were changed."""
     originals = [(tensor, tensor.data, tensor.data.clone()) for tensor in differing(transport, tensors).values()]
     try:
         for tensor, memory, _ in originals:
-            memory.copy_(mean(transport, tensor, manager))
+            memory.copy_(mean(transport, tensor, weight))
         yield [tensor for tensor, _, _ in originals]
     finally:
         for tensor, memory, values in originals:

@@ -205,8 +205,8 @@ class GossipStrategy(DDPStrategy):
                 transport, {path: t.detach() for path, t in found.items() if t.shape in shapes}
             )
             if local_weights:
-                manager = get_manager(self._trainings[0].optimizer)
-                means = {path: derived.mean(transport, t, manager) for path, t in local_weights.items()}
+                weight = get_manager(self._trainings[0].optimizer).find_model_weight()
+                means = {path: derived.mean(transport, t, weight) for path, t in local_weights.items()}
                 checkpoint = derived.with_tensors(checkpoint, means)
             if local_weights and "optimizer_states" in checkpoint:
                 checkpoint[OWN] = transport.collect(local_weights, "collect the derived weights")

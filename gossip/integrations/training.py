@@ -147,10 +147,8 @@ class Training:
         """Return the parameters that no optimizer trains. The module may compute them from the others, like a moving average."""
         return {name: p for name, p in self._parameters().items() if not self.optimizer.row.holds(p)}
 
-    def _weights(self) -> dict[str, Tensor]:
-        return self._parameters() | {
-            name: get_writable_view(self._model.get_buffer(name)) for name in find_mixable(self._model)
-        }
+    def _buffers(self) -> dict[str, Tensor]:
+        return {name: get_writable_view(self._model.get_buffer(name)) for name in find_mixable(self._model)}
 
     def marks(self) -> derived.Marks:
         """Return `Marks` of the parameters, which tell later whether a callback has written to them."""
@@ -188,12 +186,22 @@ class Training:
         for tensor, values in kept:
             tensor.data.copy_(values)
 
-    def swapped_in_averaged(self) -> contextlib.AbstractContextManager[Any]:
-        """Return a context that averages the model's current weights, even those a callback swapped in, bypassing the row."""
-        return contextlib.nullcontext() if self.optimizer.transport.closed else self._average(self._weights())
+    @contextlib.contextmanager
+    def swapped_in_averaged(self) -> Iterator[None]:
+        """Within this context, average the model's current weights, even those a callback swapped in, bypassing the row."""
+        transport = self.optimizer.transport
+        if transport.closed:
+            yield
+            return
+        manager = get_manager(self.optimizer)
+        weight = None
+        if manager.find_model_weight() is not None:
+            weight = manager._gather_contributors(transport).buffer_weights[manager.worker]
+        with self._average(self._parameters()), derived.averaged(transport, self._buffers(), weight):
+            yield
 
     def _average(self, tensors: Mapping[str, Tensor]) -> contextlib.AbstractContextManager[list[Tensor]]:
-        return derived.averaged(self.optimizer.transport, tensors, get_manager(self.optimizer))
+        return derived.averaged(self.optimizer.transport, tensors, get_manager(self.optimizer).find_model_weight())
 
     def load_derived(self, saved: Mapping[str, Tensor]) -> None:
         """Load the derived parameters that checkpoints up to 0.6.0 hold beside the optimizer's state."""
@@ -223,12 +231,12 @@ class Training:
         if not self.finished:
             self._end_exchanges()
         if not self.optimizer.transport.closed:
-            self._set_to_average(self._weights())
+            self._set_to_average(self._parameters() | self._buffers())
 
     def _set_to_average(self, tensors: Mapping[str, Tensor]) -> None:
         transport = self.optimizer.transport
         for tensor in derived.differing(transport, tensors).values():
-            tensor.data.copy_(derived.mean(transport, tensor, get_manager(self.optimizer)))
+            tensor.data.copy_(derived.mean(transport, tensor, get_manager(self.optimizer).find_model_weight()))
 
     def _end_exchanges(self) -> None:
         self.optimizer.finish()

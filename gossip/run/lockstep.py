@@ -246,7 +246,6 @@ class LockstepRun:
         """
         state = {
             "sent": self.retired[:, BITS].clone(),
-            "sent_messages": self.retired[:, MESSAGES].clone(),
             "left_out": int(self.retired[:, LEFT_OUT].sum()),
             "returned": [[kill.worker, kill.back] for kill in self.faults.kills if kill in self.returned],
             "used_links": self.used_links,
@@ -258,9 +257,9 @@ class LockstepRun:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the result of `state_dict`, once the engine is at its step. Checkpoints of earlier versions lack some keys."""
-        self.retired[:, BITS] = state.get("sent", 0)
-        self.retired[:, MESSAGES] = state.get("sent_messages", 0)
-        self.retired[:, LEFT_OUT] = 0
+        self.retired.zero_()
+        if len(state.get("sent", ())) == len(self.retired):  # survivors may also resume as a run with a smaller n
+            self.retired[:, BITS] = state["sent"]
         self.retired[0, LEFT_OUT] = state.get("left_out", 0)  # only the sum is reported, and n may have changed
         self.returned = {kill for kill in self.faults.kills if [kill.worker, kill.back] in state.get("returned", ())}
         self.used_links = state.get("used_links", self.used_links)

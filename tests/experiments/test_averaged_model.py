@@ -18,6 +18,7 @@ WALK = {"algorithm": "random_walk"}
 CASES = {  # the options, and the workers whose parameters count unless the algorithm draws them
     "plain": ({}, [0, 1, 2, 3]),
     "attackers": (ATTACK, [1, 3]),
+    "attackers, final average": (ATTACK | {"final_average": True}, [1, 3]),
     "CHOCO, attackers, unequal data": (ATTACK | UNEQUAL | {"algorithm": "choco"}, [1, 3]),
     "failure, unequal data": (KILL | UNEQUAL, [0, 2, 3]),
     "AD-PSGD, straggler, failure": (KILL | {"algorithm": "adpsgd", "cost": "stragglers"}, [0, 2, 3]),

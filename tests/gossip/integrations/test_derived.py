@@ -13,6 +13,7 @@ def test_derived_weights_are_those_of_the_worker_that_holds_a_walking_model():
     def work(transport):
         transport.closed = False
         model = nn.ParameterDict({"trained": torch.zeros(2), "echo": nn.Parameter(torch.zeros(2), requires_grad=False)})
+        model.register_buffer("mark", torch.tensor([float(transport.rank)]))
         sgd = torch.optim.SGD([model["trained"]], lr=0.5)
         training = Training(sgd, gossip.RandomWalk(), graphs.ring, model, 3, {"transport": transport})
         for _ in range(5):
@@ -23,6 +24,11 @@ def test_derived_weights_are_those_of_the_worker_that_holds_a_walking_model():
         own = model["echo"].tolist()
         with training.averaged():
             evaluated = [model[name].tolist() for name in model]
+            mark = model.mark.item()
+        with training.swapped_in_averaged():
+            assert (
+                model.mark.item() == mark
+            )  # that of the worker that trained last, and not of the one that holds the model
         training.finish()
         return own, evaluated, [model[name].tolist() for name in model]
 
