@@ -145,7 +145,7 @@ def test_resumed_processes_equal_unbroken_ones(features, algorithm, tmp_path):
 
 
 def test_survivors_resume_as_a_smaller_run_without_faults(tmp_path):
-    words = [*COMMON.split(), "partition=iid", "scheduler=none", f"task._target_={__name__}.Spiking"]
+    words = [*COMMON.split(), "partition=iid", "scheduler=constant", f"task._target_={__name__}.Spiking"]
     train.run(configs.config(*words, "faults=kill", "faults.round=2", "rounds=3"), tmp_path / "first")
     with pytest.warns(UserWarning, match="another graph"):
         train.run(configs.config(*words, "n=3", "rounds=5", f"resume={tmp_path / 'first'}"), tmp_path / "second")
