@@ -42,14 +42,20 @@ def format_cell(name, entry):
     return f"{own.mean:.1f} ± {own.error:.1f}"
 
 
-def against_all_reduce_sgd():
+def against(baseline, scenarios):
     entries = ["CHOCO-SGD", "D-PSGD", "AD-PSGD"]
     rows = []
-    for name, title in (HEADLINE | {"straggler": "WAN, 8 workers, a straggler"}).items():
+    for name, title in scenarios.items():
         own = find_accuracies(name)
-        leads = [subtract(own[entry], own["all-reduce SGD"]) for entry in entries]
-        rows.append([title, *(f"{lead.mean:+.2f} ± {lead.error:.2f}" for lead in leads)])
-    return table(" | ".join(["network", *entries]), rows)
+        leads = [subtract(own[entry], own[baseline]) for entry in entries]
+        rows.append([title, baseline, *(f"{lead.mean:+.2f} ± {lead.error:.2f}" for lead in leads)])
+    return rows
+
+
+def against_sgd():
+    rows = against("DiLoCo with SGD", HEADLINE)
+    rows += against("all-reduce SGD", HEADLINE | {"straggler": "WAN, 8 workers, a straggler"})
+    return table("network | baseline | CHOCO-SGD | D-PSGD | AD-PSGD", rows)
 
 
 def headline(entries):
@@ -67,7 +73,7 @@ def copy_beer_table():
 
 TABLES = {f"benchmark_{name}": partial(in_full, name) for name in SCENARIOS}
 TABLES["beer_accuracy"] = copy_beer_table
-TABLES["benchmark_sgd"] = against_all_reduce_sgd
+TABLES["benchmark_sgd"] = against_sgd
 TABLES["benchmark_headline"] = partial(
     headline,
     {
@@ -78,6 +84,7 @@ TABLES["benchmark_headline"] = partial(
         "compressed all-reduce": "compressed all-reduce",
         "DiLoCo": "DiLoCo",
         "all-reduce": "all-reduce",
+        "DiLoCo with SGD": "DiLoCo with SGD",
         "all-reduce SGD": "all-reduce SGD",
         "ceiling": "all-reduce with free messages",
     },

@@ -213,8 +213,6 @@ def of_stored_scores():
 def in_benchmark(scenario, result):
     """The first seed of an entry."""
     options = [*list_shared_options(scenario, result.key, ()), *result.options, f"seed={scenario.first_seed}"]
-    if result.key == "adpsgd" and "cost=routed" not in scenario.options:  # the page says that these rows have no queues
-        options += ["cost.links.nic=inf", "cost.links.bandwidth=12.5e6"]
     row = last_row(" ".join(options))
     metric = f"eval/average/{scenario.metric}"
     tolerance = {"abs": 0.015 if scenario.metric == "accuracy" else 0.03}

@@ -11,7 +11,7 @@ With algorithm=… or recipe=…, further options of `gossip-sgd train` belong t
 
 scenario=…      images_8, images_32, ring_16, ring_32, ring_64, geant, calibrated, straggler, short_step, long_step,
                 ring_16_cnn, ring_32_retuned, ring_64_retuned, language_8, language_32, language_8_muon or language_32_muon.
-                Each takes up to about an hour on two cores.
+                Most take up to about an hour on two cores, and those on language with 32 workers longer.
 stored=true     Prints the stored tables and tuned options of the scenarios, by default of all that have any.
 only=…          The methods to run: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon, and ceiling, which is
                 an all-reduce whose messages take no time. Images also have allreduce_sgd, and diloco_sgd, which runs

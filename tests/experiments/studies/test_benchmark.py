@@ -54,10 +54,10 @@ def test_scenarios_can_be_sent_to_other_processes():
 
 
 @pytest.mark.parametrize("name", ["images_8", "language_32"])
-def test_every_entry_but_all_reduce_sgd_has_a_start_with_muon(name):
+def test_every_entry_but_the_baselines_with_sgd_has_a_start_with_muon(name):
     for key, entry in SCENARIOS[name].entries.items():
         starts = running.plan_starts(SCENARIOS[name], key, entry, None)
-        assert any(uses_muon(options) for options, _ in starts) == (key != "allreduce_sgd")
+        assert any(uses_muon(options) for options, _ in starts) == (key not in ("allreduce_sgd", "diloco_sgd"))
 
 
 @pytest.mark.integration
