@@ -196,7 +196,7 @@ class Training:
         manager = get_manager(self.optimizer)
         weight = None
         if manager.find_model_weight() is not None:
-            weight = manager._gather_contributors(transport).buffer_weights[manager.worker]
+            weight = manager.gather_contributors(transport).buffer_weights[manager.worker]
         with self._average(self._parameters()), derived.averaged(transport, self._buffers(), weight):
             yield
 

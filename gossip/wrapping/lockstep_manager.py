@@ -106,10 +106,10 @@ class LockstepManager(Manager):
     def note_last_step(self, has_stepped: bool) -> None:
         self.run.stepped = torch.tensor([has_stepped], device="cpu")
 
-    def _gather_contributors(self, transport: Transport) -> Contributors:
+    def gather_contributors(self, transport: Transport) -> Contributors:
         run = self.run
         model = self.row.model
-        alone = super()._gather_contributors(transport)
+        alone = super().gather_contributors(transport)
         weight = self.find_model_weight()
         if weight is None or model is None or not find_mixable(model):
             return alone

@@ -385,9 +385,9 @@ class Manager(ABC):
 
         Every rank must call it.
         """
-        return list(self._gather_contributors(transport).trainers) or None
+        return list(self.gather_contributors(transport).trainers) or None
 
-    def _gather_contributors(self, transport: Transport) -> Contributors:
+    def gather_contributors(self, transport: Transport) -> Contributors:
         """Return the workers of the average model, or only this one if the others do not matter. Every rank must call it."""
         return Contributors([self.worker], samples=get_sample_counts(self.describe_run().algorithm))
 
@@ -475,7 +475,7 @@ class Manager(ABC):
 
     def _average_buffers(self, batches: Iterable[Any] | None, forward: Forward | None) -> None:
         """Average the model's buffers over the workers that trained it. With `batches`, re-estimate BatchNorm statistics too."""
-        contributors = self._gather_contributors(self.transport)
+        contributors = self.gather_contributors(self.transport)
         selects = self.find_model_weight() is not None
         if selects:
             self._pool_buffers(contributors.buffer_weights[self.worker])
