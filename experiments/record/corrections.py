@@ -24,7 +24,8 @@ from experiments.record.upgrade import is_walk, may_have_batchnorm
 from experiments.record.user_code import is_user_code
 
 Config = Mapping[str, Any]
-RELEASES = {1: "0.6.0", 2: "0.7.0", 3: "0.8.0", 4: "0.9.0"}  # revision → the release that began it
+# revision → the release that began it
+RELEASES = {1: "0.6.0", 2: "0.7.0", 3: "0.8.0", 4: "0.9.0", 5: "0.10.0"}
 REVISION = max(RELEASES)
 _UNLIMITED = ("none", "inf", "infinity")  # a rate that sets no limit, as text
 

@@ -49,7 +49,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 8
+VERSION = 9
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
