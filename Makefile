@@ -1,4 +1,4 @@
-# `make demo` runs the main job on real data; `make test` checks lint, types and most tests. Both set everything up first.
+# `make demo` runs the main job on real data; `make test` checks lint, types and the main tests. Both set everything up first.
 PYTHON ?= python3
 VENV := .venv
 RUN := $(VENV)/bin/python
@@ -11,7 +11,7 @@ AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0 --durations 20
 # The test files that use a mark. Collecting only these saves time, and tests/support/tiers.py refuses a test that this would miss.
 files_with = $$(grep -rlF --include='test_*.py' mark.$(1) tests | sort)
 
-.PHONY: demo test test-integration test-quick test-gpu test-data test-all test-oldest test-newest verify lint bench docs data clean
+.PHONY: demo test test-unit test-integration test-quick test-gpu test-data test-all test-oldest test-newest verify lint bench docs data clean
 
 # Pip would compile the bytecode on one core. Like pip, ignore the few files that are written for another version of Python.
 $(VENV)/.installed: pyproject.toml constraints.txt
@@ -29,20 +29,21 @@ lint: $(VENV)/.installed
 	$(RUN) -m ruff format --check .
 	$(RUN) -m pyrefly check
 
-# Each test that is not slow belongs to exactly one of test, test-integration and test-data.
+# Each test that is not slow belongs to exactly one of test, test-unit, test-integration and test-data. `.ci/run` runs all four.
 test: lint
-	$(RUN) -m pytest -m "not slow and not data and not integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
+	$(RUN) -m pytest -m "not slow and not data and quick" -rfEs -o faulthandler_timeout=630 -n 2 --dist worksteal \
+		--max-worker-restart 0 $$(grep '^[a-z]' tests/quick.txt)
 
-# Most of the tests that start processes or record whole runs, and the longest of the others. `.ci/run` runs them after `make test`.
+test-quick: test
+
+# All other tests without a mark.
+test-unit: $(VENV)/.installed
+	$(RUN) -m pytest -m "not slow and not data and not quick and not integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE) tests
+
+# Most of the tests that start processes or record whole runs, and the longest of the others.
 test-integration: $(VENV)/.installed
-	$(RUN) -m pytest -m "not slow and not data and integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE) \
+	$(RUN) -m pytest -m "not slow and not data and not quick and integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE) \
 		$(call files_with,integration)
-
-# The doctests, the formulas of the algorithms, compressors and mixing matrices, and the laws. A test that would start a process skips.
-QUICK := graphs gossip experiments tests/gossip/algorithms tests/gossip/compress tests/graphs/mixing \
-	tests/laws/test_laws.py tests/laws/test_compress_laws.py tests/laws/test_identities.py
-test-quick: lint
-	$(RUN) -m pytest -m "not slow and not data" -rfE --no-processes -n 2 --dist worksteal $(QUICK)
 
 # The tests that need data sets from outside: those of `make data`, and those in $GOSSIP_DATA.
 test-data: $(VENV)/.installed

@@ -15,8 +15,7 @@ from tests.support import PATIENCE, cached_hydra, seed_generators
 from tests.support.cluster import hide_cluster
 from tests.support.command import here  # noqa: F401  (a fixture)
 from tests.support.preloaded import always_preload
-from tests.support.quick import NoProcesses
-from tests.support.tiers import check_marks
+from tests.support.tiers import check_marks, mark_quick
 from tests.support.wandb_settings import confine
 
 EXAMPLES = int(os.environ.get("GOSSIP_EXAMPLES", 25))  # for each property; `make test-all` uses more
@@ -35,18 +34,10 @@ collect_ignore = ["benchmarks", "fuzz"]  # programs, not tests: each process wou
 gc.disable()  # during collection, in which nearly all objects stay alive
 
 
-def pytest_addoption(parser):
-    parser.addoption("--no-processes", action="store_true", help="skip each test that would start a process")
-
-
-def pytest_configure(config):
-    if config.getoption("--no-processes", False):
-        config.pluginmanager.register(NoProcesses())
-
-
 @pytest.hookimpl(tryfirst=True)  # before -m deselects any
 def pytest_collection_modifyitems(items):
     check_marks(items)
+    mark_quick(items)
 
 
 @pytest.hookimpl(tryfirst=True)

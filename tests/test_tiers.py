@@ -11,8 +11,8 @@ from tests.support import tiers
 from tests.support.guides import ROOT
 
 MAKEFILE = (ROOT / "Makefile").read_text(encoding="utf-8")
-TIERS = ["test", "test-integration", "test-data"]
-MARKS = ("slow", "integration", "data")
+TIERS = ["test", "test-unit", "test-integration", "test-data"]
+MARKS = ("slow", "quick", "integration", "data")
 
 
 def recipe(target):
@@ -25,7 +25,7 @@ def selects(target, marks):
     return eval(expression, {name: name in marks for name in (*MARKS, "verify")})
 
 
-@pytest.mark.parametrize("marks", [marks for k in range(4) for marks in itertools.combinations(MARKS, k)], ids=str)
+@pytest.mark.parametrize("marks", [marks for k in range(5) for marks in itertools.combinations(MARKS, k)], ids=str)
 def test_a_test_runs_in_exactly_one_tier_unless_it_is_slow(marks):
     chosen = [tier for tier in TIERS if selects(tier, marks)]
     assert len(chosen) == (0 if "slow" in marks else 1)
@@ -57,3 +57,28 @@ def test_a_mark_that_the_makefile_would_miss_is_refused(mark, tmp_path):
     tiers.check_marks(items("test_own.py", f"@pytest.mark.{mark}"))
     with pytest.raises(pytest.UsageError, match=f"test_imported.py is marked {mark}"):
         tiers.check_marks(items("test_imported.py", "from tests.other import long_running"))
+
+
+def test_make_test_collects_exactly_what_is_marked_quick():
+    search = re.search(r"\$\$\((.*)\)", recipe("test"))[1]
+    assert subprocess.check_output(["sh", "-c", search], cwd=ROOT, text=True).split() == tiers.QUICK
+    assert {"graphs", "gossip", "experiments"} <= set(tiers.QUICK), "no other tier collects the doctests"
+    for entry in tiers.QUICK:
+        path, _, function = entry.partition("::")
+        assert (ROOT / path).exists()
+        assert not function or f"def {function}(" in (ROOT / path).read_text(encoding="utf-8")
+
+
+def test_only_listed_tests_are_quick():
+    def is_quick(nodeid):
+        marks = []
+        tiers.mark_quick([SimpleNamespace(nodeid=nodeid, add_marker=marks.append)])
+        return marks == ["quick"]
+
+    function = next(entry for entry in tiers.QUICK if "::" in entry)
+    assert all(
+        map(is_quick, [function, f"{function}[1]", "gossip/rng.py::gossip.rng", "tests/test_tiers.py::test_new"])
+    )
+    assert not any(map(is_quick, [f"{function}_too", "tests/gossip/test_new.py::test_new"]))
+    with pytest.raises(pytest.UsageError, match="List it in tests/quick.txt"):
+        tiers.check_marks([SimpleNamespace(nodeid="test_new", iter_markers=lambda: [pytest.mark.quick])])

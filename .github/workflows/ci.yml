@@ -16,7 +16,7 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
-        tier: [test, test-integration, test-data]
+        tier: [test, test-unit, test-integration, test-data]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -1,13 +1,25 @@
-"""Makes sure that `make test-integration` and `make test-data` find their tests.
+"""Makes sure that each tier of the Makefile finds its tests.
 
-They collect only the files whose text has their mark. `make test` collects all, and so sees a test that they would miss.
+`make test` collects only what tests/quick.txt lists, and `make test-integration` and `make test-data` only the files whose text
+has their mark. `make test-unit` collects all files, and so sees a test that they would miss.
 """
 
 import functools
+import re
+from pathlib import Path
 
 import pytest
 
 SEARCHED_MARKS = ("integration", "data")
+QUICK = re.findall(r"^[a-z].*", (Path(__file__).parents[1] / "quick.txt").read_text(encoding="utf-8"), re.MULTILINE)
+_QUICK_ID = re.compile(rf"({'|'.join(map(re.escape, QUICK))})($|/|::|\[)")
+
+
+def mark_quick(items) -> None:
+    """Mark the tests of `make test`, so that the other tiers can leave them out."""
+    for item in items:
+        if _QUICK_ID.match(item.nodeid):
+            item.add_marker("quick")
 
 
 @functools.cache
@@ -20,6 +32,8 @@ def check_marks(items) -> None:
     """Raise if a test has a mark that its file does not spell out, such as one that it has imported."""
     for item in items:
         for mark in item.iter_markers():
+            if mark.name == "quick":
+                raise pytest.UsageError(f"{item.nodeid} is marked quick by hand. List it in tests/quick.txt instead.")
             if mark.name in SEARCHED_MARKS and not is_found(item.path, mark.name):
                 raise pytest.UsageError(
                     f"{item.nodeid} is marked {mark.name}, but `make test-{mark.name}` would not find it. "
