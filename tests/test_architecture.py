@@ -22,6 +22,7 @@ DOORS = (
 )  # the only places that know torch.distributed
 # Inside gossip a room imports from rooms further up in this list, and from itself.
 ROOMS = (
+    "_caveat",
     "_once",
     "devices",
     "rng",

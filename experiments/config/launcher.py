@@ -185,7 +185,7 @@ class PoolLauncher(BasicLauncher):
                 "overrides": job.overrides,
             }
             with contextlib.suppress(OSError, ValueError):  # it may have died before it wrote a record
-                status["notes"] = [note._asdict() for note in records.read(job.folder).notes]
+                status["notes"] = [note._to_json() for note in records.read(job.folder).notes]
             with contextlib.suppress(OSError):  # the summary then counts the job as unfinished
                 writing.write_status(job.folder, status)
             result = JobReturn(overrides=job.overrides, status=JobStatus.COMPLETED)  # like every job that has failed

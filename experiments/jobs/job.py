@@ -51,6 +51,7 @@ from experiments.runners.devices import Backend, backend_for, devices_of, reserv
 from experiments.runners.loop import Emit
 from experiments.runners.supervisor import DeathReporter
 from experiments.runners.trainer import Setup, build, run_rank, train
+from gossip._caveat import Caveat
 from gossip.compress.compressor import lossless
 from gossip.network.transports.connecting import report_ready
 
@@ -303,10 +304,11 @@ def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]
     if has_gamma_and_compressor and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
         name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # the layout lists every layer
-        notes.warn(
+        text = (
             f"algorithm.gamma={value} is beyond the stability limit of {name} on this graph, even without "
             "gradients. The models may drift apart. Lower it, or let algorithm.gamma=auto find one."
         )
+        notes.warn(Caveat(text, "algorithm.gamma is beyond the stability limit, so the models may drift apart"))
     return config
 
 
@@ -322,6 +324,7 @@ def _is_gamma_unstable(setup: Setup) -> bool:
         log.warning(
             "γ of %s is not checked for stability, because a trial without gradients failed. If the models drift apart, lower γ.",
             name,
+            extra={"caveat": "algorithm.gamma could not be checked for stability"},
         )
         log.debug("the stability trial of γ failed: %s", format_error(error))
         return False
@@ -487,7 +490,7 @@ def _record_failure(
             planned = None
         fields: dict[str, Any] = {"status": status, "reason": reason, "planned": planned, "overrides": overrides}
         if notes:
-            fields["notes"] = [note._asdict() for note in notes]
+            fields["notes"] = [note._to_json() for note in notes]
         writing.write_status(folder, fields)
         _track_failure(folder, cfg, overrides)
 

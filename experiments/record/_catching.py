@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, BinaryIO, NamedTuple
 
-from experiments.record.notes import CAUGHT, REPORTED, Note, NoteLog
+from experiments.record.notes import CAUGHT, REPORTED, Note, NoteLog, _find_caveat, _mark
 from experiments.record.warning_lines import WarningHandler, print_warning
 
 MOST_PER_PLACE = 20  # different warnings from one line of code; further ones are only logged
@@ -40,6 +40,7 @@ class Caught(NamedTuple):
         text: the message.
         summary: the text of its note. A log record can bring one without measurements, which is equal for a sweep's jobs.
         is_printed: whether the process that caught it has printed it.
+        caveat: the reason that it gives to doubt the result, if it is marked with one.
     """
 
     logger: str
@@ -47,10 +48,11 @@ class Caught(NamedTuple):
     text: str
     summary: str
     is_printed: bool = False
+    caveat: str = ""
 
     def to_note(self) -> Note:
         """Return the note that the record keeps."""
-        return Note(" ".join(self.summary.split()), CAUGHT, "warning")
+        return Note(_mark(" ".join(self.summary.split()), self.caveat), CAUGHT, "warning")
 
 
 class Listener:
@@ -239,7 +241,7 @@ class _Handler(logging.Handler):
             return False
         place = f"{record.filename}:{record.lineno}"
         listener = _find_listener()
-        warning = Caught(record.name, place, text, str(getattr(record, "summary", text)))
+        warning = Caught(record.name, place, text, str(getattr(record, "summary", text)), caveat=_find_caveat(record))
         if listener is None or (listener.take(warning) and listener.prints):
             print_unless_logging_does(logging.getLogger(record.name), text)
         return True
@@ -257,7 +259,8 @@ class _ShowWarning:
         listener = _find_listener()
         is_nested = getattr(_state, "is_showing", False)  # a user's hook lies between two of these
         if listener is not None and not is_nested:
-            warning = Caught(_RAISED, f"{os.path.basename(filename)}:{lineno}", str(message), str(message))
+            place = f"{os.path.basename(filename)}:{lineno}"
+            warning = Caught(_RAISED, place, str(message), str(message), caveat=_find_caveat(message))
             _write_to_log_files(warning)
             if not (listener.take(warning) and listener.prints):
                 return

@@ -3,6 +3,9 @@
 A run adds each note to its `NoteLog`, which shows, logs and records it. A sweep reads the notes from the records
 of its jobs, wherever these ran, and prints each once (`merge_notes`). `experiments.jobs.notes` finds the notes on
 settings and results, and `experiments.record._catching` makes a note of every warning that is logged or raised.
+
+A note that bears on the result has a `caveat`, which `compare` and `tune` repeat. The code that warns marks its text with
+`gossip._caveat.Caveat`, or logs it with `extra={"caveat": …}`.
 """
 
 import logging
@@ -24,6 +27,28 @@ REPORTED = {
 _MOST_NAMES = 4
 
 
+class _MarkedText(str):
+    """A text with a caveat, like `gossip._caveat.Caveat`, for readers of records, which do not import torch."""
+
+    caveat: str
+
+
+def _mark(text: str, caveat: str) -> str:
+    if not caveat:
+        return text
+    marked = _MarkedText(text)
+    marked.caveat = caveat
+    return marked
+
+
+def _find_caveat(warning: logging.LogRecord | Warning | str) -> str:
+    """Return the caveat with which a logged or raised warning is marked, or ""."""
+    arguments = getattr(warning, "args", None)
+    parts = [warning, getattr(warning, "msg", None), *(arguments if isinstance(arguments, tuple) else ())]
+    marks = (getattr(part, "caveat", "") for part in parts if part is warning or isinstance(part, str))
+    return next((mark for mark in marks if mark and isinstance(mark, str)), "")
+
+
 class Note(NamedTuple):
     """One note or warning about a run.
 
@@ -41,6 +66,14 @@ class Note(NamedTuple):
     kind: str = ""
     level: str = "note"
     tune: tuple[str, ...] = ()
+
+    @property
+    def _caveat(self) -> str:
+        """The reason to doubt the run's result, in brief, or "" if the note gives none."""
+        return _find_caveat(self.text)
+
+    def _to_json(self) -> dict[str, Any]:
+        return self._asdict() | ({"caveat": self._caveat} if self._caveat else {})
 
     def __str__(self) -> str:
         line = printable(f"{self.level}: {self.text}", 2000)
@@ -168,10 +201,14 @@ def read_notes(header: Mapping[str, Any], status: Mapping[str, Any]) -> list[Not
     entries = status["notes"]
     if not isinstance(entries, list) or not all(map(_is_note, entries)):
         raise ValueError(f"notes must be a list of objects with text, kind, level and tune, got {entries!r:.40}")
-    return [Note(entry["text"], entry["kind"], entry["level"], tuple(entry["tune"])) for entry in entries]
+    return [
+        Note(_mark(entry["text"], entry.get("caveat", "")), entry["kind"], entry["level"], tuple(entry["tune"]))
+        for entry in entries
+    ]
 
 
 def _is_note(entry: Any) -> bool:
     if not isinstance(entry, dict) or not isinstance(entry.get("tune"), list):
         return False
-    return all(isinstance(value, str) for value in (*map(entry.get, ("text", "kind", "level")), *entry["tune"]))
+    texts = (*map(entry.get, ("text", "kind", "level")), entry.get("caveat", ""), *entry["tune"])
+    return all(isinstance(text, str) for text in texts)

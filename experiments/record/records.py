@@ -45,6 +45,9 @@ Format 8 added these fields:
 - `single_rate` and `stand_in` in a measured `effective_gap`, see `gossip.ConsensusRate`. `stand_in` is null if a shorter model
   has the same rate.
 
+Format 9 added these fields:
+- `caveat` in a note that bears on the result, see `experiments.record.notes`.
+
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """
 

@@ -138,7 +138,7 @@ class Writer:
 
     def store_notes(self, notes: Sequence[Note]) -> None:
         """Replace the notes in run.json."""
-        self._status["notes"] = [note._asdict() for note in notes]
+        self._status["notes"] = [note._to_json() for note in notes]
         write_status(self.folder, self._status)
 
     def replace_header(self, header: Mapping[str, Any]) -> None:

@@ -21,9 +21,10 @@ def note_waiting(run: AsynchronousRun, setting: str) -> None:
         return
     advice = f"Real workers do not wait, and skip exchanges instead. {setting} simulates them"
     summary = f"the simulated workers spent much of their time waiting for replies. {advice}"
+    caveat = f"the simulated workers waited for replies, which real ones do not ({setting} simulates those)"
     log.warning(
         "The simulated workers spent %.0f %% of their time waiting for replies. %s.",
         100 * share,
         advice,
-        extra={"summary": summary},
+        extra={"summary": summary, "caveat": caveat},
     )

@@ -111,7 +111,7 @@ class LagWatch:
                 self.exchanges,
                 100 * float(residual[worst] / norm[worst]),
                 remedy,
-                extra={"summary": summary},
+                extra={"summary": summary, "caveat": "compressed gossip did not keep the models in sync"},
             )
 
     def _sample(self, state: Any, row: int) -> Any:

@@ -1,9 +1,16 @@
 """Notes in a run's record."""
 
+import json
+import logging
+import pickle
+import warnings
+
 import pytest
 
 from experiments.record import records, writing
-from experiments.record.notes import Note
+from experiments.record._catching import Caught, keep_warnings, listen
+from experiments.record.notes import Note, NoteLog
+from gossip._caveat import Caveat
 
 
 def test_notes_are_read_back(tmp_path):
@@ -23,3 +30,33 @@ def test_malformed_notes_are_refused(tmp_path, notes):
     writing.Writer(tmp_path, writing.make_header({}), notes=notes).finish()
     with pytest.raises(ValueError, match="notes must be a list"):
         records.read(tmp_path)
+
+
+def warn_in_every_way():
+    log = logging.getLogger("gossip")
+    log.warning(Caveat("worker %d", "format"), 3)
+    log.warning("%s", Caveat("as an argument", "argument"))
+    log.warning("with an extra", extra={"caveat": "extra"})
+    warnings.warn(Caveat("as a warning", "raised"), stacklevel=1)
+    log.warning("%(what)s", {"what": "unmarked"})
+    return ["format", "argument", "extra", "raised", ""]
+
+
+@pytest.mark.filterwarnings("default")
+def test_caveat_reaches_the_record_however_it_is_raised(tmp_path):
+    notes = NoteLog(print)
+    with writing.Writer(tmp_path, writing.make_header({})) as writer, keep_warnings(notes):
+        notes.store_with(writer.store_notes)
+        expected = warn_in_every_way()
+        notes.warn(pickle.loads(pickle.dumps(Caveat("as a note", "note"))))
+    stored = pickle.loads(pickle.dumps(records.read(tmp_path).notes))
+    assert [note._caveat for note in stored] == [*expected, "note"]
+    assert stored[0].text == "worker 3"
+
+
+@pytest.mark.filterwarnings("default")
+def test_caveat_survives_being_sent_to_another_process():
+    sent = []
+    with listen(lambda warning: sent.append(json.dumps(warning))):
+        expected = warn_in_every_way()
+    assert [Caught(*json.loads(line)).to_note()._caveat for line in sent] == expected
