@@ -31,6 +31,7 @@ from experiments.jobs.job import run as run_job
 from experiments.jobs.notes import TuneAdvice, find_option_notes
 from experiments.record import _agent, records, tracking
 from experiments.record._catching import listen
+from experiments.record._phases import time_job
 from experiments.record.described import describe_object, hash_tensors
 from experiments.record.notes import NoteLog
 from experiments.record.settings import flatten_config, format_override
@@ -55,6 +56,7 @@ class _DefaultRounds(int):
 
 @_unwrap_hydra_errors()
 @listen()  # the record also keeps the warnings that precede the job, such as those on the data
+@time_job()
 def run(
     model: Any,
     train: Any = None,

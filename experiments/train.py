@@ -36,6 +36,7 @@ from experiments.config.options import replace_config_dir
 from experiments.config.schema import CONF
 from experiments.record import _agent
 from experiments.record._catching import Caught, Listener, listen
+from experiments.record._phases import time_job
 from experiments.record.settings import format_override
 from experiments.run_config import RunConfig
 from experiments.runners.outcome import under_torchrun
@@ -71,7 +72,7 @@ def cli() -> None:
     """Run `gossip-sgd train` with the arguments in `sys.argv`."""
     command_line.prepare_console()
     rank = os.environ["RANK"] if under_torchrun() else "0"
-    with listen(prints=rank == "0") as listener:
+    with listen(prints=rank == "0") as listener, time_job():
         _run_command(listener)
 
 

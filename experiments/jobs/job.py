@@ -34,11 +34,14 @@ from experiments.config.command_line import format_error
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
 from experiments.jobs import live_job
+from experiments.jobs._evaluation_cost import SLOW_EVALUATION
+from experiments.jobs._model_line import describe_model_and_schedule
 from experiments.jobs._other_ranks import Outbox
 from experiments.jobs.notes import TuneAdvice, find_notes, find_option_notes
 from experiments.jobs.recording import run_with_record
 from experiments.record import _agent, lock, records, tracking, writing
 from experiments.record._catching import Caught, forget_shown_warnings, keep_warnings, print_unless_logging_does
+from experiments.record._phases import get_stopwatch, time_job
 from experiments.record.data_files import watch_data_folders
 from experiments.record.description import format_shared, list_facts
 from experiments.record.keys import higher_is_better, tuning_metric
@@ -50,7 +53,7 @@ from experiments.runners._failure import Failure, find_divergence
 from experiments.runners.devices import Backend, backend_for, devices_of, reserve_gpus
 from experiments.runners.loop import Emit
 from experiments.runners.supervisor import DeathReporter
-from experiments.runners.trainer import Setup, build, run_rank, train
+from experiments.runners.trainer import Setup, _run_rank_with_phases, build, run_rank, train
 from gossip._caveat import Caveat
 from gossip.compress.compressor import lossless
 from gossip.network.transports.connecting import report_ready
@@ -116,7 +119,7 @@ def run(
         notes = NoteLog(partial(_print_note, say=say) if say is _say_nothing else lambda note: say(str(note)))
     if given is None:
         given = options.get("overrides") or ()
-    with keep_warnings(notes) if _find_rank() == 0 else outbox.collect():
+    with keep_warnings(notes) if _find_rank() == 0 else outbox.collect(), time_job(get_stopwatch()):
         return _run(config, folder, keep, progress, say, setup, objects, notes, outbox, given, tune_advice, options)
 
 
@@ -149,8 +152,9 @@ def _run(
         setup = build(config, objects)
     if _find_rank() == 0:
         description = format_shared([list_facts(config, setup.algorithm.get_gamma())])
-        log.info("%s", description)
-        say(description)
+        for line in (description, describe_model_and_schedule(config, setup)):
+            log.info("%s", line)
+            say(line)
     notes.add(*find_notes(config, setup, given, tune_advice))
     if differences := _agent.describe_differences(config, options.get("choices") or {}):
         notes.warn(differences)
@@ -175,7 +179,7 @@ def _run(
     def train_in_children(emit: Emit) -> torch.Tensor | None:
         deaths = DeathReporter(emit, config["rounds"])
         trajectories = launch.run_processes(
-            run_rank,
+            _run_rank_with_phases,
             (config, str(folder), keep),
             processes,
             receive=deaths,
@@ -352,9 +356,11 @@ def main(cfg: DictConfig, conf: Path, *, earlier: Sequence[Caught] = ()) -> floa
                     writing.refuse_former(folder)
             except (ValueError, OSError) as error:
                 sys.exit(f"error: {format_error(error)}")
-        notes = NoteLog(
-            _say_nothing if in_sweep else partial(print, flush=True)
-        )  # a sweep prints them from the records
+        if in_sweep:
+            stack.enter_context(time_job())
+            notes = NoteLog(partial(_print_urgent_note, job=hydra_config.job.num))
+        else:
+            notes = NoteLog(partial(print, flush=True))
         try:
             forget_shown_warnings()
             with keep_warnings(notes, prints=rank == 0 and not in_sweep, earlier=earlier):
@@ -384,6 +390,12 @@ def main(cfg: DictConfig, conf: Path, *, earlier: Sequence[Caught] = ()) -> floa
     if exit_code:
         sys.exit(exit_code)
     return objective(folder) if in_sweep and rank == 0 else None
+
+
+def _print_urgent_note(note: Note, job: int) -> None:
+    """Print a note that would come too late at the end of a sweep, where the notes of all its records are printed."""
+    if note.kind == SLOW_EVALUATION:
+        print(f"job {job}: {note}", flush=True)
 
 
 def _print_error(error: Exception, rank: int, folder: Path) -> None:

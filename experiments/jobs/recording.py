@@ -17,9 +17,11 @@ from experiments.config.resumed_data import digest_data
 from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.data.protocols import HasPartition, report_of, supports
+from experiments.jobs._evaluation_cost import EvaluationForecast, make_evaluation_note
 from experiments.jobs.notes import find_graph_notes, find_result_notes, make_budget_note
 from experiments.jobs.rate import describe_job_mixing
 from experiments.record import records, spending, tracking, writing
+from experiments.record._phases import format_seconds, get_stopwatch, read_seconds, receive_phases
 from experiments.record.data_traits import get_traits
 from experiments.record.divergence import Divergence
 from experiments.record.effective import with_own_mixing
@@ -38,6 +40,7 @@ from gossip.state.by_shape import bind_layout
 from gossip.state.optimizer import get_final_step
 
 log = logging.getLogger(__name__)
+_STORE_TIME_EVERY = 5.0  # the fewest seconds between two updates of the times in run.json, for a run that gets killed
 
 
 def run_with_record(
@@ -59,7 +62,7 @@ def run_with_record(
 
     Args:
         run: the training function. It passes evaluations and events, {"event": sentence, "lost": workers}, to `emit`.
-            An event may have a "warning" for the notes.
+            An event may have a "warning" for the notes. {"phase": name} begins a phase of the job's stopwatch.
         begun: the evaluations of the run that is resumed.
         say: prints the task's report before the run and a summary after it.
         notes: the run's notes so far. They are stored in the record, as are those that are added during the run.
@@ -90,14 +93,16 @@ def run_with_record(
     resumed = config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
     mixing_header = MixingHeader(header)
+    stopwatch = get_stopwatch()
     if resumed is not None and begun:
         mixing_header.resume(records.read_header(Path(resumed)), begun)
         _keep_former_warnings(Path(resumed), notes)
+        stopwatch.add(_read_former_time(Path(resumed), begun[-1].get("seconds", 0.0)))
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars
     # The tracker opens once the folder is locked, and closes last: the record and the summary never wait for its server.
     with contextlib.ExitStack() as tracker_stack:
         with writing.Writer(
-            folder, mixing_header.current, planned, in_place, begun, overrides=overrides or []
+            folder, mixing_header.current, planned, in_place, begun, overrides=overrides or [], time=stopwatch.read()
         ) as writer:
             notes.store_with(writer.store_notes)
             tracker = tracker_stack.enter_context(
@@ -107,13 +112,15 @@ def run_with_record(
             )
             link_latest(folder)  # not before: resume=runs/latest means the run before this one
             with tqdm(total=planned, desc=progress or "rounds", unit="round", leave=not progress, disable=quiet) as bar:
-                reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(config, setup), mixing_header, notes)
+                reporter = _Reporter(writer, tracker, bar, config, setup, mixing_header, notes)
                 result = _run_training(run, reporter, begun)
             notes._flush()
             notes.add(*find_graph_notes(with_own_mixing(config, mixing_header.current), given))
             if reporter.divergence is None:
                 notes.add(*find_result_notes(config, setup, writer.last, reporter.chance))
             _set_status(reporter, config, notes)
+        log.info("%s", reporter.time_line)
+        say(reporter.time_line)
         say(_summarize_run(writer.last, folder))
         tracker.finish(failed=reporter.divergence is not None)  # only this state keeps a run out of W&B's averages
     return result
@@ -127,12 +134,20 @@ def _keep_former_warnings(resumed: Path, notes: NoteLog) -> None:
                 notes.keep(note)
 
 
+def _read_former_time(resumed: Path, trained: float) -> dict[str, float]:
+    try:
+        return read_seconds(records.read(resumed).status, trained)
+    except (OSError, ValueError):  # a damaged status does not prevent resuming
+        return read_seconds({}, trained)
+
+
 def _run_training(run: Callable[["_Reporter"], Any], reporter: "_Reporter", begun: list[dict[str, Any]]) -> Any:
     """Run the training and return its result, or None if a divergence ended it with an exception."""
     for evaluation in begun:
         reporter(evaluation)
     try:
-        result = run(reporter)
+        with receive_phases(reporter.enter_phase):
+            result = run(reporter)
     except RuntimeError as error:
         if (reason := reporter.divergence or find_divergence(error)) is None:
             raise
@@ -141,6 +156,8 @@ def _run_training(run: Callable[["_Reporter"], Any], reporter: "_Reporter", begu
     except gossip.NotFinite as error:
         result = None
         reporter.divergence = find_divergence(error)
+    finally:
+        reporter.stop_time()
     return result
 
 
@@ -169,7 +186,8 @@ class _Reporter:
         writer: writing.Writer,
         tracker: tracking.NullTracker,
         bar: tqdm,
-        rate: Callable[[float], float] | None,
+        config: RunConfig,
+        setup: Setup,
         mixing_header: MixingHeader,
         notes: NoteLog,
     ):
@@ -178,7 +196,12 @@ class _Reporter:
         self.writer = writer
         self.tracker = tracker
         self.bar = bar
-        self.rate = rate
+        self.rate = _make_lr_lookup(config, setup)
+        self.stopwatch = get_stopwatch()
+        self.forecast = EvaluationForecast(config, self.stopwatch, writer.last.get("round", 0))
+        self.evaluation_note = make_evaluation_note(config, setup)
+        self.time_line = ""
+        self._time_stored_at = self.stopwatch.read()["total"]
         self.events: list[str] = []
         self.divergence: str | None = None  # why the run has diverged
         self.diverged = Divergence()
@@ -186,6 +209,9 @@ class _Reporter:
 
     def __call__(self, evaluation: dict[str, Any]) -> None:
         self.notes._flush()
+        if "phase" in evaluation:
+            self.enter_phase(evaluation["phase"])
+            return
         if "event" in evaluation:
             if evaluation["event"] in self.events:  # every survivor reports a failure, as any of them may die next
                 return
@@ -202,12 +228,38 @@ class _Reporter:
         if isinstance(evaluation, Evaluation):
             self.mixing_header.update(evaluation.used_links, [self.writer, self.tracker])
             self.chance = evaluation.chance
-        self.writer.log(evaluation)
-        self.tracker.log(evaluation)
+        with self.stopwatch.measure("saving"):
+            self.writer.log(evaluation)
+            self.tracker.log(evaluation)
+            self._store_time_if_due()
         self.divergence = self.divergence or self.diverged(evaluation)
         self.bar.update(int(evaluation["round"]) - self.bar.n)
         shown = {k.split("/")[-1]: v for k, v in evaluation.items() if k.startswith("eval/average/")}
         self.bar.set_postfix({k: f"{v:.4g}" for k, v in shown.items()})
+        if isinstance(evaluation, Evaluation) and self.forecast.dominates_after(evaluation):
+            self._note_slow_evaluation()
+
+    def enter_phase(self, phase: str) -> None:
+        self.stopwatch.enter(phase)
+        self._store_time_if_due()
+        if phase == "evaluation" and self.forecast.dominates_before_evaluation():
+            self._note_slow_evaluation()
+
+    def stop_time(self) -> None:
+        seconds = self.stopwatch.read()
+        self.writer._set_time(seconds)
+        self.time_line = format_seconds(seconds, self.stopwatch.overlaps)
+
+    def _store_time_if_due(self) -> None:
+        seconds = self.stopwatch.read()
+        if seconds["total"] >= self._time_stored_at + _STORE_TIME_EVERY:
+            self._time_stored_at = seconds["total"]
+            self.writer._set_time(seconds, store=True)
+
+    def _note_slow_evaluation(self) -> None:
+        if self.evaluation_note not in self.notes.notes:
+            self.bar.clear()
+            self.notes.add(self.evaluation_note)
 
 
 def _make_lr_lookup(config: RunConfig, setup: Setup) -> Callable[[float], float] | None:

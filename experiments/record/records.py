@@ -9,7 +9,7 @@ files.
 Details of the fields:
 - Each entry of `notes` in `run.json` has a `text`, a `level` ("note" or "warning"), and under `tune` the arguments of the command
   that it suggests. Its `kind` is "caught" for a logged or raised warning, "no_graph" or "no_option" for an unused graph or
-  option, or empty.
+  option, "slow_evaluation", or empty.
 - `gradient_path` has a `name` ("closed form", "compiled", "vmap" or "loop") and a `reason`. It describes the first process, and
   is missing for a task without a neural network.
 - `files` has a hash of each data file or folder, and `revisions` lists the corrections that were in effect.
@@ -46,6 +46,7 @@ Format 8 added these fields:
   has the same rate.
 
 Format 9 added these fields:
+- `time` in `run.json`: the seconds of `training`, `evaluation`, `saving` and `startup`, and their `total`.
 - `caveat` in a note that bears on the result, see `experiments.record.notes`.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.

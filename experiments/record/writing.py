@@ -141,6 +141,13 @@ class Writer:
         self._status["notes"] = [note._to_json() for note in notes]
         write_status(self.folder, self._status)
 
+    def _set_time(self, seconds: Mapping[str, float], store: bool = False) -> None:
+        """Set the seconds of each phase. Without `store`, they reach run.json when it is next written."""
+        self._status["time"] = dict(seconds)
+        if store:
+            with self._file():  # raises if the folder is no longer this run's
+                write_status(self.folder, self._status)
+
     def replace_header(self, header: Mapping[str, Any]) -> None:
         """Replace the header of the running record atomically, and keep its evaluations."""
         with self._file():  # raises if the file is no longer this run's

@@ -7,6 +7,7 @@ from typing import Any, cast
 from torch import Tensor
 
 from experiments.record import metrics
+from experiments.record._phases import enter_phase
 from experiments.record.live import BEFORE_FINAL_ROUNDS, FINAL_ROUNDS, SKIPPED
 from experiments.run_config import RunConfig
 from experiments.runners.asynchronous import EventRun
@@ -46,7 +47,9 @@ class SimulatedLiveRun(EventRun):
         self.live.complete_exchanges()
         self._select_present_workers()
         if self.live.final_rounds:
+            enter_phase("evaluation")
             self._evaluate_before_final_rounds()
+            enter_phase("training")
         self._final_models = run_final_rounds(self.live)
         self._select_present_workers()
         if checkpoint is not None:

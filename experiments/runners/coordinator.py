@@ -44,6 +44,7 @@ from pathlib import Path
 from typing import IO
 
 from experiments.record._catching import Caught, relay
+from experiments.record._phases import get_stopwatch
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live, preemption
 from experiments.runners.connection import Connection, ConnectionLost, Message, receive_exactly
@@ -98,6 +99,7 @@ class Coordinator:
         self.address = Address(host, self._server.getsockname()[1], secrets.token_bytes(16))
         self._listener = threading.Thread(target=self._accept_workers, name="gossip coordinator", daemon=True)
         self._spool: Spool | None = None
+        self._stopwatch = get_stopwatch()
         self._tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         # Shared by all threads, under the lock:
         self._lock = threading.RLock()
@@ -126,6 +128,7 @@ class Coordinator:
             Preempted: the workers have saved and ended on SIGTERM.
         """
         self._emit = emit
+        self._stopwatch.overlaps = True
         self._spool = Spool(self._folder / SPOOL)
         self._pending = PendingEvaluations(self._spool, self._config["n"], self._recorded)
         self._report_missing_checkpoints()
@@ -188,10 +191,13 @@ class Coordinator:
         if complete is None:
             return False
         round, snapshots = complete
-        self._emit(evaluate_snapshots(self._config, self._setup, round, snapshots))
+        with self._stopwatch.measure("evaluation"):
+            evaluation = evaluate_snapshots(self._config, self._setup, round, snapshots)
+        self._emit(evaluation)
         self._pending.mark_done(round)
         if round >= self._config["rounds"] and self._config["checkpoint_every"]:
-            live.save_average_buffers(self._folder, snapshots[0].worker, self._setup)
+            with self._stopwatch.measure("saving"):
+                live.save_average_buffers(self._folder, snapshots[0].worker, self._setup)
         return True
 
     def _report_missing_checkpoints(self) -> None:
@@ -302,6 +308,7 @@ class Coordinator:
                     self._handle_connection_error(worker, ConnectionLost("it did not connect within launch.timeout"))
             if not missing:
                 self._started = True
+                self._stopwatch.enter("training")
                 self._broadcast_state()
 
     # -- the threads of the connections ----------------------------------------------------------------------------
@@ -349,7 +356,8 @@ class Coordinator:
         if kind == "snapshot":
             self._receive_snapshot(worker, message, body)
         elif kind == "checkpoint":
-            with replace_atomically(name_live_file(self._folder, worker), keep=2) as file:
+            mean_of_workers = self._stopwatch.measure("saving", weight=1 / self._config["n"])
+            with mean_of_workers, replace_atomically(name_live_file(self._folder, worker), keep=2) as file:
                 file.writelines(body)
             connection.send({"kind": "confirm"})  # only after the file is in place, because the worker may then exit
         elif kind == "ready":
@@ -359,6 +367,8 @@ class Coordinator:
             with self._lock:  # so that no "end" overtakes the confirmation
                 connection.send({"kind": "confirm"})
                 self._left.add(worker)
+                if len({*self._left, *self._lost}) == self._config["n"]:
+                    self._stopwatch.enter(None)
         elif kind == "skip":
             reason = f"the network is too slow for the models of worker {worker}"
             self._tasks.put(partial(self._skip_evaluations, message["rounds"], reason))

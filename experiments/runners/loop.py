@@ -14,6 +14,7 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics, privacy
+from experiments.record._phases import enter_phase
 from experiments.record.divergence import Divergence
 from experiments.record.own_mixing import UsedLinks, may_have_own_mixing, merge_used_links
 from experiments.run_config import RunConfig
@@ -226,10 +227,10 @@ class TrainingLoop:
                     action = due.pop(0)
                     action()
                     if self._has_diverged:
-                        checkpoint.wait()
+                        self._finish_saving()
                         return
                 elif run.finished:
-                    checkpoint.wait()
+                    self._finish_saving()
                     run.disconnect()
                     return
                 else:
@@ -238,6 +239,15 @@ class TrainingLoop:
                 if self.recover is None:
                     raise
                 peer_failure = get_reason(error)  # not the error itself, whose frames would keep the connections open
+
+    def _enter_phase(self, phase: str) -> None:
+        if self.run.net is not None and self.run.net.placement.rank == 0:
+            enter_phase(phase)
+
+    def _finish_saving(self) -> None:
+        self._enter_phase("saving")
+        checkpoint.wait()
+        self._enter_phase("startup")  # ending the processes counts with starting them
 
     def _advance_run(self) -> list[Callable[[], None]]:
         """Advance the run, and return the actions (evaluate, save, stop) that are then due.
@@ -295,6 +305,7 @@ class TrainingLoop:
     @contextlib.contextmanager
     def _time_training(self) -> Iterator[None]:
         """Add the duration of the `with` block to the training time, which excludes evaluations and checkpoints."""
+        self._enter_phase("training")
         start = time.perf_counter()
         try:
             yield
@@ -324,7 +335,7 @@ class TrainingLoop:
 
     def _stop_after_sigterm(self) -> None:
         # No process ends before all have written their part: a launcher may kill the rest as soon as one has ended.
-        checkpoint.wait()
+        self._finish_saving()
         if (transport := self._transport) is not None:
             with contextlib.suppress(gossip.PeerError):  # the first processes to pass the barrier exit at once
                 transport.barrier("end on SIGTERM")
@@ -332,6 +343,7 @@ class TrainingLoop:
 
     def evaluate(self) -> None:
         """Evaluate the models, emit the metrics, and check for divergence. All processes agree on whether the run diverged."""
+        self._enter_phase("evaluation")
         run = self.run
         net = self.run.net
         stepped = None
@@ -375,6 +387,7 @@ class TrainingLoop:
 
     def save(self) -> None:
         """Write a checkpoint into the folder of rank 0."""
+        self._enter_phase("saving")
         transport = self._transport
         folder = str(self.folder)
         if transport is not None:

@@ -10,6 +10,7 @@ import torch
 
 import gossip
 from experiments.data.protocols import HasDigest, supports
+from experiments.record._phases import receive_phases
 from experiments.record.data_files import watch_data_folders
 from experiments.record.settings import flatten_config, refuse_another_run
 from experiments.run_config import RunConfig, get_resume_folder
@@ -177,3 +178,11 @@ def run_rank(
         agree_on_run(transport, config, setup)
     trajectory = train(config, setup, emit, placement, transport, folder, keep, supervised)
     return None if trajectory is None else trajectory.cpu()  # the launcher may have another GPU
+
+
+def _run_rank_with_phases(
+    rank: int, transport: gossip.Transport, emit: Emit, *arguments: Any, **options: Any
+) -> torch.Tensor | None:
+    """Call `run_rank` in a child process, and emit {"phase": name} for the stopwatch of the launcher."""
+    with receive_phases(lambda phase: emit({"phase": phase})):
+        return run_rank(rank, transport, emit, *arguments, **options)

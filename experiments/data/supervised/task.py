@@ -156,7 +156,9 @@ class Supervised:
         self._flipped: dict[int, int] = {}  # {worker: highest class}, for labels that are flipped as they are read
         self._partition_samples(train, partition, batch, labels, columns)
 
-        trial = Trial(module, self.prepared(mapped(torch.clone, self.train.first()), 0, 0))
+        first_batch = self.prepared(mapped(torch.clone, self.train.first()), 0, 0)
+        self._input_shapes = [tuple(inputs.shape[1:]) for inputs in tensors(first_batch[0])]
+        trial = Trial(module, first_batch)
         if isinstance(loss, nn.Module):  # its class weights need the model's device and dtype
             loss = copy.deepcopy(loss).to(self.device, self.dtype)
         self.loss = loss or trial.loss()

@@ -1,0 +1,111 @@
+"""A run says what it trains, and where its time went."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from experiments import train
+from experiments.config.options import make_config
+from experiments.jobs._model_line import describe_model_and_schedule
+from experiments.record import _phases, metrics, records
+from experiments.runners import loop, trainer
+
+pytestmark = pytest.mark.integration
+SMALL = ["task=quadratic", "n=2", "rounds=8", "evaluate_every=2", "checkpoint_every=4", "track=off", "progress=false"]
+
+
+def run(folder, *options, say=lambda text: None):
+    train.run(make_config([*SMALL, *options]), folder, say=say)
+    return records.read(folder)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """A clock that only moves by the seconds of a start, a round, an evaluation or a checkpoint."""
+    clock = SimpleNamespace(now=0.0, start=7, round=100, evaluation=10, checkpoint=1, interrupt_at=None)
+    monkeypatch.setattr(_phases, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+
+    def charge(owner, name, price):
+        function = getattr(owner, name)
+
+        def charged(*arguments, **options):
+            before = arguments[0].round if price == "round" else None
+            result = function(*arguments, **options)
+            clock.now += getattr(clock, price) * (1 if before is None else arguments[0].round - before)
+            if clock.now == clock.interrupt_at:
+                raise KeyboardInterrupt
+            return result
+
+        monkeypatch.setattr(owner, name, charged)
+
+    charge(loop.TrainingLoop, "__init__", "start")
+    charge(trainer.SynchronousRun, "advance", "round")
+    charge(trainer.EventRun, "advance", "round")
+    charge(metrics, "measure_models", "evaluation")
+    charge(loop.checkpoint, "save", "checkpoint")
+    return clock
+
+
+@pytest.mark.parametrize(
+    ("options", "evaluations"),
+    [("algorithm=choco", 5), ("algorithm=adpsgd cost=stragglers", 5), ("clock=live clock.consensus=2", 6)],
+)
+def test_each_second_counts_towards_its_phase(options, evaluations, clock, tmp_path):
+    record = run(tmp_path, *options.split(), say=(said := []).append)
+    tested = 10 * evaluations
+    assert record.status["time"] == {
+        "training": 800,
+        "evaluation": tested,
+        "saving": 2,
+        "startup": 7,
+        "total": 809 + tested,
+    }
+    assert (
+        said[-2]
+        == f"time: {809 + tested}.0 s in all; training 800.0 s, evaluation {tested}.0 s, saving 2.0 s, start-up 7.0 s"
+    )
+    assert "slow_evaluation" not in [note.kind for note in record.notes]
+
+
+def test_a_resumed_run_adds_the_time_before_its_interruption(clock, tmp_path):
+    clock.interrupt_at = 7 + 600 + 40 + 1  # in the evaluation of round 6, after the checkpoint of round 4
+    with pytest.raises(KeyboardInterrupt):
+        run(tmp_path)
+    seconds = run(tmp_path, f"resume={tmp_path}").status["time"]
+    assert seconds == {"training": 1000, "evaluation": 60, "saving": 2, "startup": 14, "total": 1076}
+
+
+@pytest.mark.parametrize("stored", [{}, {"time": {"training": "long"}}])
+def test_a_record_without_valid_times_passes_on_its_seconds_of_training(stored, clock, tmp_path):
+    trained = run(tmp_path, "rounds=4").rows[-1]["seconds"]
+    (tmp_path / records.RUN).write_text(json.dumps({"status": "running", **stored}))
+    assert run(tmp_path, f"resume={tmp_path}").status["time"]["training"] == pytest.approx(400 + trained, abs=1e-5)
+
+
+@pytest.mark.parametrize(("round", "evaluation", "noted_at"), [(1, 30, [39]), (30, 30, []), (0.1, 8, [])])
+def test_slow_evaluation_of_a_long_run_is_noted_before_the_second_one(round, evaluation, noted_at, clock, tmp_path):
+    clock.round = round
+    clock.evaluation = evaluation
+    said = []
+    run(tmp_path, say=lambda text: said.append((clock.now, text)))
+    assert [now for now, text in said if "a larger evaluate_every, evaluate_workers=false" in text] == noted_at
+
+
+@pytest.mark.parametrize("options", ["launch=blocks launch.processes=2", "launch=workers clock=live"])
+def test_processes_report_every_phase(options, tmp_path):
+    seconds = run(tmp_path, *options.split(), say=(said := []).append).status["time"]
+    total = seconds.pop("total")
+    assert all(0 < part < total for part in seconds.values())
+    if "live" in options:
+        assert said[-2].endswith("overlap training)")
+    else:
+        assert sum(seconds.values()) == pytest.approx(total, abs=1e-4)
+
+
+def test_the_second_line_names_the_model_its_inputs_and_the_schedule():
+    config = make_config(["scheduler=step", "warmup_epochs=5", "optimizer.momentum=0.9", "optimizer.nesterov=true"])
+    assert describe_model_and_schedule(config, trainer.build(config)) == (
+        "model: mlp(hidden=[128]), 9,610 parameters, inputs of 64; "
+        "schedule: StepLR(step_size=100, gamma=0.1), warm-up of 5 epochs, Nesterov momentum"
+    )
