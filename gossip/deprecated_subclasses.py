@@ -48,6 +48,7 @@ FIELD_COUNTS: dict[type, tuple[int, ...]] = {
 LATER_FIELDS: dict[str, tuple[type, Callable[[Any], bool]]] = {
     "message_dtype": (algorithms.AllReduce, lambda value: value is None or str(value).removeprefix("torch.") in HALVES),
     "relay": (Cost, lambda value: isinstance(value, bool)),
+    "all_gradients": (Cost, lambda value: isinstance(value, bool)),
     "kernels": (ByShape, lambda value: isinstance(value, bool)),
     "single_rate": (ConsensusRate, lambda value: isinstance(value, bool)),
     "stand_in": (ConsensusRate, lambda value: value is None or isinstance(value, int)),

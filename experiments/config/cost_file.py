@@ -40,10 +40,10 @@ def format_cost_file(steps: Sequence[Sequence[float]], links: gossip.Links, conf
     return "".join(f"# {line}\n" for line in head) + yaml.safe_dump(node, sort_keys=False)
 
 
-def read(path: str, processing: float = 0.0, relay: bool = True) -> gossip.Cost:
+def read(path: str, processing: float = 0.0, relay: bool = True, *, all_gradients: bool = False) -> gossip.Cost:
     """Read a cost model from a file written by `experiments.calibrate`. No code in the file is run.
 
-    `processing` and `relay` are passed to `gossip.Cost`. The step times include the calibrated algorithm's compression.
+    The other arguments are passed to `gossip.Cost`. The step times include the calibrated algorithm's compression.
 
     Raises ValueError if the file does not exist, or has unknown keys or non-numeric values.
     """
@@ -75,7 +75,7 @@ def read(path: str, processing: float = 0.0, relay: bool = True) -> gossip.Cost:
             f"cost.path={path} is not a valid cost file ({reason}). It must hold the step time and the links' parameters. "
             "Create one with gossip-sgd calibrate out=cost.yaml."
         ) from None
-    return replace(cost, processing=processing, relay=relay)
+    return replace(cost, processing=processing, relay=relay, all_gradients=all_gradients)
 
 
 def exchange_seconds(path: str) -> dict[str, float]:

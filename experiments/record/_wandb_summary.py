@@ -51,7 +51,11 @@ def summarize_status(folder: Path) -> dict[str, str]:
     if not (folder / records.RUN).exists():
         return {}
     stored = parse_json_object(read_regular_file(folder / records.RUN, records.MAX_BYTES[records.RUN]))
-    status = {key: stored[key] for key in ("status", "done", "planned", "overrides", "notes") if key in stored}
+    status = {
+        key: stored[key]
+        for key in ("status", "done", "planned", "overrides", "notes", "gradients_per_step")
+        if key in stored
+    }
     status["reason"] = (stored.get("reason") or "")[-_LONGEST_REASON:] or None
     status["folder"] = _shorten(folder)  # `compare` lists runs in the order of their folders
     return {

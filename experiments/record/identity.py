@@ -33,6 +33,7 @@ NEWER_KEYS: dict[str, Any] = {
     "label_smoothing": 0.0,
     "cost.processing": 0.0,
     "cost.relay": True,
+    "cost.all_gradients": False,
     "budget": None,
     "fitted": None,
     "init": "common",

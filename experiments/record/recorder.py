@@ -19,6 +19,7 @@ from experiments.record.lock import Locked
 from experiments.record.own_mixing import MixingHeader, UsedLinks, may_have_own_mixing, merge_used_links
 from experiments.record.settings import flatten_config
 from experiments.record.upgrade import is_walk
+from experiments.record.workers import Evaluation
 from gossip.checkpoint.transfer import catch_error, raise_together
 from gossip.integrations.training import Wrapped, at_average, metrics_of
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
@@ -125,8 +126,11 @@ class Recorder:
         # Write after the last collective, so that a failed write leaves no other rank waiting in this call.
         if not alone:
             self._update_header(merge_used_links(used_links))
+            recorded = Evaluation(evaluation)
+            if isinstance(manager, LockstepManager) and manager._gradient_steps:
+                recorded._gradients_per_step = manager._gradients / manager._gradient_steps
             for sink in self._sinks:
-                sink.log(evaluation)
+                sink.log(recorded)
         self._since = time.perf_counter()
         return evaluation
 

@@ -47,6 +47,9 @@ Format 8 added these fields:
 
 Format 9 added these fields:
 - `time` in `run.json`: the seconds of `training`, `evaluation`, `saving` and `startup`, and their `total`.
+- `gradients_per_step` in `run.json`: the mean number of gradients or losses that a local step has computed for its batch. It
+  describes the first process, since the last resume.
+- `search` in the header of a run whose recipe `tune` has written: the number of `configurations`, and the tuned `keys`.
 - `caveat` in a note that bears on the result, see `experiments.record.notes`.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
@@ -339,6 +342,11 @@ def validate_header(value: dict[str, Any]) -> dict[str, Any]:
         raise ValueError(f"revisions must be a non-empty list of integers, got {revisions!r:.40}")
     if not isinstance(value.get("data_traits"), list | None):
         raise ValueError(f"data_traits must be a list or null, got {value['data_traits']!r:.40}")
+    match value.get("search"):
+        case None | {"configurations": int(), "keys": list()}:
+            pass
+        case search:
+            raise ValueError(f"search must have a number of configurations and a list of keys, got {search!r:.40}")
     if len(repr(value.get("config"))) > 10**6:
         raise ValueError("the config is longer than a million characters")
     _check_keys(value.get("config", {}))
@@ -371,7 +379,7 @@ def validate_status(value: dict[str, Any]) -> dict[str, Any]:
     """Return the contents of run.json unchanged, or raise `ValueError` if a field is invalid."""
     if value.get("status") not in STATUSES:
         raise ValueError(f"status must be one of {', '.join(STATUSES)}, got {value.get('status')!r:.40}")
-    for key in ("done", "planned"):
+    for key in ("done", "planned", "gradients_per_step"):
         number = value.get(key, 0)
         if number is not None and (type(number) not in (int, float) or not 0 <= number < math.inf):
             raise ValueError(f"{key} must be a finite number >= 0, got {number!r:.40}")

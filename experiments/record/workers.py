@@ -26,6 +26,7 @@ class Evaluation(dict[str, float]):
         each: maps each metric to its values per worker, and "workers" to their ids.
         steps: the number of local steps per worker so far, which determines the learning rate.
         gradient_path: the `name` and the `reason` of `gossip.Oracle.gradient_path`.
+        _gradients_per_step: how often the steps so far have evaluated their batch, on average.
         used_links: which links a user-defined algorithm has used so far.
         chance: the share of the most frequent class, if the test set is not held in memory.
     """
@@ -33,6 +34,7 @@ class Evaluation(dict[str, float]):
     each: Mapping[str, Sequence[float]]
     steps: float = 0.0
     gradient_path: dict[str, str] | None = None
+    _gradients_per_step: float = 1.0
     used_links: UsedLinks = UsedLinks()
     chance: float | None = None
 

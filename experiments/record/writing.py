@@ -131,6 +131,8 @@ class Writer:
         workers.write(self.folder, evaluation)
         self._write(evaluation)
         self.last = decode(encode(evaluation))
+        if isinstance(evaluation, workers.Evaluation):
+            self._status["gradients_per_step"] = evaluation._gradients_per_step
         path = getattr(evaluation, "gradient_path", None)
         if path is not None and path != self._status.get("gradient_path"):
             self._status["gradient_path"] = path

@@ -30,6 +30,7 @@ from gossip.membership.sigterm import SignalPoll
 from gossip.network.transports._timeouts import get_reason
 from gossip.run.activity import Activity
 from gossip.run.final_average import AverageCost
+from gossip.run.lockstep import LockstepRun
 from gossip.simulation import spread_rows
 
 CHECKPOINT = "checkpoint.pt"
@@ -371,6 +372,8 @@ class TrainingLoop:
         )
         evaluation, models = evaluate_models(self.config, run.setup, net, point)
         evaluation |= run.collect_metrics()
+        if isinstance(run, LockstepRun):
+            evaluation._gradients_per_step = run._gradients.per_step
         if (used_links := self._gather_used_links()) is not None:
             evaluation.used_links = used_links
         all_models = net.gather(models) if self.keep else None

@@ -36,6 +36,8 @@ class Cost:
             them. They depend on the model and on the algorithm, and `gossip.measure_processing` measures them.
         relay: whether overlap hides all steps of an average, as under gloo. With False, as under NCCL, the second hop of a
             compressed average waits for the local steps, and so do the later steps by "doubling" and "direct".
+        all_gradients: whether a step that calls `grad` or `grad.loss` k times takes k times the seconds of `work`. A call counts
+            for all workers whose rows it gets. An `interval` keeps its number of steps, so its round lasts k times as long.
 
     >>> import torch, gossip
     >>> cost = Cost(gossip.work.Slow(gossip.work.Constant(0.1), factor=10, workers=(0,)), Links(1e-3, 12.5e6))
@@ -48,6 +50,7 @@ class Cost:
     average: str = "ring"
     processing: float = 0.0
     relay: bool = field(default=True, kw_only=True)
+    all_gradients: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         is_number = isinstance(self.processing, NUMBER) and not isinstance(self.processing, bool)
@@ -58,6 +61,8 @@ class Cost:
             )
         if not isinstance(self.relay, bool) and not is_redefined(type(self), "relay"):
             raise ValueError(f"relay must be True (for gloo) or False (for NCCL), got {self.relay!r}.")
+        if not isinstance(self.all_gradients, bool) and not is_redefined(type(self), "all_gradients"):
+            raise ValueError(f"all_gradients must be True or False, got {self.all_gradients!r}.")
         if not callable(self.work) or not isinstance(self.links, Links):
             raise ValueError(
                 "work must be callable, such as gossip.work.Constant(0.1), and links must be a gossip.Links, got "

@@ -50,7 +50,8 @@ class Watch:
     def round(self, k: int, steps: range | None = None, active: Tensor | None = None) -> None:
         """Record the messages of round k, which has just ended.
 
-        See `Timeline.round` for `steps` and `active`. Here `active` (steps, m) covers the local workers only.
+        See `Timeline.round` for `steps` and `active`. Here `active` (steps, m) covers the local workers only. It may
+        also hold the factors by which their steps take longer.
         """
         if active is not None:
             self._active[len(self._pending)] = active
@@ -156,7 +157,7 @@ class Watch:
         if not local_masks:
             return {}
         gathered = self.net.gather(torch.cat(list(local_masks.values())).T.contiguous())
-        all_workers = torch.zeros(gathered.shape[1], self._timeline.n, dtype=torch.bool)
+        all_workers = torch.zeros(gathered.shape[1], self._timeline.n, dtype=gathered.dtype)
         all_workers[:, self._workers] = gathered.T
         return dict(zip(local_masks, all_workers.split([len(steps) for steps in local_masks.values()])))
 

@@ -31,6 +31,7 @@ from gossip.network.skipping import SkippingNetwork, choose_network
 from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.oracle.buffers import buffers_of
+from gossip.run._gradient_count import GradientCount, charges_all_gradients
 from gossip.run.activity import ActiveRowsGradient, Activity
 from gossip.run.cuts import Cuts, find_detours, get_lines
 from gossip.run.options import RunOptions
@@ -99,6 +100,8 @@ class LockstepRun:
         self._uncounted_steps = 0
         self.activity = Activity(schedule.n) if has_idle_workers(algorithm) else None
         self._active_gradient = ActiveRowsGradient()
+        self._gradients = GradientCount(algorithm, schedule.n, options.cost)
+        self._step_factors: list[Tensor] = []  # if all gradients are charged: their numbers (m,) in this round's steps
         self.intervals: Intervals | None = None
         self.timeline = None
         cost = options.cost
@@ -289,11 +292,15 @@ class LockstepRun:
             count = whole("local_steps", count(round, self.models), 1)
         if self.activity is not None:
             self.activity.of_round.clear()
+        self._step_factors.clear()
         for steps_to_follow in reversed(range(count)):
             self.compute(counts=steps_to_follow < self.local_steps)
         self.exchange()
         if self.watch is not None:
             active = None if self.activity is None else torch.stack(self.activity.of_round)
+            if self._step_factors:
+                factors = torch.stack(self._step_factors)
+                active = factors if active is None else factors * active
             self.watch.round(round, range(first_step, first_step + count), active)
 
     def compute(self, counts: bool = True) -> None:
@@ -305,7 +312,8 @@ class LockstepRun:
             return
         step = self.steps
         if self.activity is None:
-            grad = BatchGradient(lambda x: checked_gradient(self._evaluate, x, step), self._without_side_effects)
+            evaluate = self._gradients.watch(lambda x: checked_gradient(self._evaluate, x, step), self.workers)
+            grad = BatchGradient(evaluate, self._without_side_effects)
         else:
             grad = SelectableGradient(lambda rows: self._make_gradient(rows, step))
         self.engine.compute(grad, counts)
@@ -316,6 +324,8 @@ class LockstepRun:
     def _count_activity(self, steps: int | Tensor) -> None:
         if self.activity is not None and self.stepped is not None:
             self.activity.count(self.workers, self.stepped, steps)
+        if charges_all_gradients(self.options.cost):
+            self._step_factors.append(self._gradients.pop_factors(self.workers, steps))
 
     def exchange(self) -> None:
         """Exchange the models, and then the model buffers."""
@@ -362,7 +372,7 @@ class LockstepRun:
                 self.losses[rows] = losses
             return result
 
-        return BatchGradient(evaluate, self._without_side_effects)
+        return BatchGradient(self._gradients.watch(evaluate, self.workers[rows]), self._without_side_effects)
 
     @contextlib.contextmanager
     def _without_side_effects(self) -> Iterator[None]:

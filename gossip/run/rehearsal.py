@@ -18,6 +18,7 @@ from gossip.cost.links import Links
 from gossip.cost.model import Cost
 from gossip.network.network import Network
 from gossip.oracle import Oracle
+from gossip.run._gradient_count import charges_all_gradients
 from gossip.run.lockstep import LockstepRun
 from gossip.traffic.recording import Noise, Recording, Traffic, stop_schedulers
 
@@ -50,13 +51,25 @@ def remove_gradients(run: LockstepRun | AsynchronousRun, noisy: bool = False) ->
     if isinstance(run, AsynchronousRun):
         run.gradient = lambda x, workers, steps: torch.zeros_like(x)
         run._scheduled_optimizers = []
-    elif has_idle_workers(run.algorithm):  # it must really run, as its state decides who is active in the next round
+    elif has_idle_workers(run.algorithm) or _may_pay_for_further_gradients(run):
+        # It must really run, as its state decides who is active in the next round, or how long a step takes.
         run.gradient = lambda x, workers, steps: (torch.zeros_like(x), workers.to(x) * 0)
         stop_schedulers(run.engine.state)
     else:
         run.intervals = None  # the timeline still knows how long a round takes, so its steps need not be counted
         replay = _Replay(run.engine.algorithm, drifts=run.options.faults is not None, noisy=noisy)
         run.engine.algorithm = cast("Algorithm", replay)
+
+
+def _may_pay_for_further_gradients(run: LockstepRun) -> bool:
+    may_repeat = run.algorithm.reevaluates or not _is_built_in(run.algorithm)
+    return may_repeat and charges_all_gradients(run.options.cost)
+
+
+def _has_own_step_times(run: LockstepRun | AsynchronousRun) -> bool:
+    """Return whether the user's code decides how many gradients are charged. That may depend on the data, as in a line search."""
+    is_custom = run.algorithm.reevaluates and not _is_built_in(run.algorithm)
+    return is_custom and isinstance(run, LockstepRun) and charges_all_gradients(run.options.cost)
 
 
 def extrapolate(costs: Iterator[float], run: LockstepRun, timed: bool) -> Iterator[float]:

@@ -22,6 +22,7 @@ class Closure:
 
     def __init__(self, function: Callable[[], Any], row: ModelRow) -> None:
         self.function = function
+        self._repeats = 0
         self.row = row
         self._random = _get_random_state(row.x.device)
         with torch.enable_grad(), users_default():
@@ -32,6 +33,7 @@ class Closure:
 
         The parameters keep the resulting gradients. The weights and buffers are restored.
         """
+        self._repeats += 1
         for p in self.row.params:
             p.grad = None
         with self._replay_random_state(), self._swap_in(x), torch.enable_grad(), users_default():

@@ -61,6 +61,8 @@ class LockstepManager(Manager):
         self.skipped = 0
         self._inside_no_sync = False
         self._inside_join = False
+        self._gradient_steps = 0
+        self._gradients = 0  # that these steps have computed
         self._interval = options["interval"] or 0.0
         self._last_exchange = time.perf_counter()
         self._unprepared_algorithm = algorithm
@@ -170,6 +172,8 @@ class LockstepManager(Manager):
             run.compute(None, counts)
         else:
             run.compute(LoopGradient(self.row.whole, run.algorithm, evaluated, scale), counts)
+            self._gradient_steps += 1
+            self._gradients += 1 if evaluated is None else 1 + evaluated._repeats
         if not self.was_active():  # a scheduler warns unless the optimizer has stepped first
             vars(self.row.optimizer)["_opt_called"] = True
         self._exchange_if_due(counts)

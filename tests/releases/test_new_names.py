@@ -18,6 +18,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 # Reviewed names, each with the reason for which it is public. Empty both after a release.
 MODULES = {"experiments.studies.published.choco": "its name is that of a group of gossip-sgd studies"}
 MEMBERS = {  # "Class.member", by the class that defines it
+    "Cost.all_gradients": "the option that charges every gradient of a step",
     "GossipOptimizer.epochs": "the training loop of the manual",
     "LiveOptimizer.epochs": "the training loop of the manual",
     "ConsensusRate.single_rate": "users must know that a gap describes only the late decay",

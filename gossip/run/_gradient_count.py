@@ -1,0 +1,66 @@
+"""Counts how often the local steps of a synchronous run evaluate their batch. Asynchronous steps do so exactly once."""
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip._once import warn_once
+from gossip.algorithm import Algorithm
+from gossip.cost.model import Cost
+
+log = logging.getLogger("gossip")
+
+
+def charges_all_gradients(cost: Cost | None) -> bool:
+    """Return `cost.all_gradients`. A subclass's non-boolean field of that name counts as False."""
+    return cost is not None and cost.all_gradients is True
+
+
+class GradientCount:
+    """Counts the calls of `grad` and `grad.loss` by the workers of this process, among n in all."""
+
+    def __init__(self, algorithm: Algorithm, n: int, cost: Cost | None) -> None:
+        self._name = type(algorithm).__name__
+        self._is_free = cost is not None and not charges_all_gradients(cost)
+        self._steps = 0
+        self._calls = 0
+        self._further = torch.zeros(n, dtype=torch.float64)  # the calls beyond a step's first, since `pop_factors`
+
+    @property
+    def per_step(self) -> float:
+        """The mean number of calls in a worker's step."""
+        return self._calls / self._steps if self._steps else 1.0
+
+    def watch(self, evaluate: Callable[[Tensor], Any], workers: Tensor) -> Callable[[Tensor], Any]:
+        """Return `evaluate`, which serves one step of `workers`, with its calls counted."""
+        is_first = True
+
+        def counted(x: Tensor) -> Any:
+            nonlocal is_first
+            self._calls += workers.shape[0]
+            if is_first:
+                self._steps += workers.shape[0]
+                is_first = False
+            else:
+                self._count_further(workers)
+            return evaluate(x)
+
+        return counted
+
+    def pop_factors(self, workers: Tensor, steps: int | Tensor) -> Tensor:
+        """Return the mean number of calls (m,) in the `steps` that each of `workers` has taken since this was last called."""
+        factors = 1 + self._further[workers] / steps
+        self._further.zero_()
+        return factors
+
+    def _count_further(self, workers: Tensor) -> None:
+        self._further[workers] += 1
+        if self._is_free:
+            warn_once(
+                log,
+                f"{self._name} computes several gradients or losses in a step, but the simulated time counts one. "
+                "To count all, set cost.all_gradients=true, or Cost(all_gradients=True) in Python.",
+            )
