@@ -11,8 +11,9 @@ from typing import Any, NamedTuple, cast
 from omegaconf import DictConfig, flag_override
 
 from experiments.config import optional_compressor, own_files
-from experiments.record.effective import IDENTITY, class_of
+from experiments.record.effective import IDENTITY, class_of, is_simulated_live
 from experiments.record.upgrade import (
+    FORMER_EAGER_BYTES,
     FORMER_HF_OPTIONS,
     counted_idle_workers,
     is_hf_task,
@@ -71,6 +72,16 @@ def _pool_batchnorm(config: RunConfig) -> RunConfig:
     return {**config, "batchnorm": "pool"} if may_have_batchnorm(config) else config
 
 
+def _had_early_handshake(stored: StoredConfig) -> bool:
+    return is_simulated_live(stored) and stored["clock"].get("eager_bytes", FORMER_EAGER_BYTES) == FORMER_EAGER_BYTES
+
+
+def _restore_early_handshake(config: RunConfig) -> RunConfig:
+    if not is_simulated_live(config):
+        return config
+    return {**config, "clock": config["clock"] | {"eager_bytes": FORMER_EAGER_BYTES}}
+
+
 def _make_hf_default(key: str) -> FormerDefault:
     """Return the former default of an option of task=hf."""
     former = FORMER_HF_OPTIONS[key]
@@ -122,6 +133,12 @@ FORMER_DEFAULTS = {
     ),
     "test_on_last_rows": _make_hf_default("test_rows"),  # before 0.7.0
     "minus_one_is_a_class": _make_hf_default("unlabelled"),  # before 0.7.0
+    "handshake_above_64_kib": FormerDefault(  # 0.9.0
+        options=("clock.eager_bytes",),
+        predates=lambda stored: is_simulated_live(stored) and "eager_bytes" not in stored["clock"],
+        shown_by=_had_early_handshake,
+        restore=_restore_early_handshake,
+    ),
 }
 
 

@@ -98,6 +98,8 @@ def _describe_unused_when_live(config: Mapping[str, Any]) -> Iterator[str]:
         yield "cost=… has no effect with clock=live launch=workers, whose seconds are real. clock.pace slows down the steps"
     if is_real and config["clock"].get("handshake") is False:
         yield "clock.handshake=false has no effect with launch=workers, where gloo needs its handshake"
+    if is_real and config["clock"].get("eager_bytes") is not None:
+        yield "clock.eager_bytes=… has no effect with launch=workers, whose limit is 4 MiB"
     if is_real and config.get("checkpoint_sharded") and config["checkpoint_every"]:
         yield "checkpoint_sharded=true has no effect with clock=live, where rank 0 writes one file for each worker"
     if is_real and config.get("final_average") == "timed":

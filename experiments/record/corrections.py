@@ -183,6 +183,19 @@ def _ends_with_gossip_rounds(config: Config) -> bool:
     return class_of(clock) == "live" and clock.get("consensus") != 0
 
 
+def _may_have_ignored_live_faults(config: Config) -> bool:
+    """Return whether a live run has a fault that lasts into its final rounds, or a worker that returns during a cut."""
+    faults = list(_list_parts(config.get("faults")))
+    cuts = [fault for fault in faults if class_of(fault) == "Cut"]
+    returns = [fault.get("back") for fault in faults if class_of(fault) == "Kill"]
+    if cuts and any(returns) and class_of(config.get("clock")) == "live":
+        return True
+    rounds = config.get("rounds")
+    ends = [cut.get("until") for cut in cuts]
+    has_lasting_cut = any(isinstance(end, int) and (not isinstance(rounds, int) or end > rounds) for end in ends)
+    return _ends_with_gossip_rounds(config) and (has_lasting_cut or None in returns or "Drop" in map(class_of, faults))
+
+
 def _may_use_chat_template(config: Config) -> bool:
     task = _get_part(config, "task")
     kind = task.get("kind", "auto")
@@ -251,6 +264,7 @@ CORRECTIONS = (
     Correction(4, "the queues of asynchronous messages", _may_queue_asynchronous_messages),
     Correction(4, "the workers that resume_average averages", _may_resume_from_other_average),
     Correction(4, "the final average under an attack", lambda c: bool(c.get("attack") and c.get("final_average"))),
+    Correction(5, "the faults in a live run's final rounds and restarts", _may_have_ignored_live_faults),
 )
 
 

@@ -1,8 +1,8 @@
 """Brings a stored config up to date: renamed `_target_`s get their current names, and newer keys their defaults.
 
 The defaults are read from `experiments/conf`, so a new key needs no entry here. Its default must be the behaviour from before
-the key existed; `batchnorm`, `count_idle`, an algorithm's `compressor` and `FORMER_HF_OPTIONS` are the exceptions. Nothing that
-a config names is imported, and no stored file is changed.
+the key existed; `batchnorm`, `count_idle`, `clock.eager_bytes`, an algorithm's `compressor` and `FORMER_HF_OPTIONS` are the
+exceptions. Nothing that a config names is imported, and no stored file is changed.
 """
 
 import copy
@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from experiments import deprecated
-from experiments.record.effective import IDENTITY, class_of
+from experiments.record.effective import IDENTITY, class_of, is_simulated_live
 
 CONF = Path(__file__).parent.parent / "conf"
 FORMER_HF_OPTIONS = {"test_rows": "last", "unlabelled": None}  # what task=hf did before 0.7.0
+FORMER_EAGER_BYTES = 1 << 16  # clock.eager_bytes of the simulated live clock before 0.10.0
 
 
 def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None = None) -> dict[str, Any]:
@@ -40,6 +41,8 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
         root["batchnorm"] = "pool"
     if is_hf_task(root):
         root["task"] |= {key: value for key, value in FORMER_HF_OPTIONS.items() if key not in root["task"]}
+    if is_simulated_live(root):
+        root["clock"].setdefault("eager_bytes", FORMER_EAGER_BYTES)
     _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _get_kind(node)})
     added: list[tuple[dict[str, Any], str]] = []
     _add_defaults(root, _load_file("", "train"), "", choices or {}, added)

@@ -13,7 +13,7 @@ from experiments.run_config import RunConfig
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.loop import Emit
 from experiments.runners.setup import Setup
-from gossip.clocks._simulated_live.ending import run_final_rounds
+from gossip.clocks._simulated_live.ending import count_final_rounds, run_final_rounds
 from gossip.clocks._simulated_live.run import LiveRun
 
 
@@ -37,7 +37,7 @@ class SimulatedLiveRun(EventRun):
 
     def advance(self) -> bool:
         evaluation_is_due = super().advance()
-        if self.finished and (self.live.final_rounds or not self.config.get("budget")):
+        if self.finished and (self.live.final_rounds != 0 or not self.config.get("budget")):
             self._end()
         return evaluation_is_due
 
@@ -46,7 +46,7 @@ class SimulatedLiveRun(EventRun):
         checkpoint = self.gather_checkpoint() if self.config["checkpoint_every"] else None
         self.live.complete_exchanges()
         self._select_present_workers()
-        if self.live.final_rounds:
+        if self.live.final_rounds != 0:
             enter_phase("evaluation")
             self._evaluate_before_final_rounds()
             enter_phase("training")
@@ -84,5 +84,5 @@ class SimulatedLiveRun(EventRun):
         values["live/seconds_per_exchange"] = fmean(queue.reply_seconds[w] / max(1, queue.exchanges[w]) for w in alive)
         values["live/share/smallest"] = min(queue.steps) / max(1, queue.updates)
         values["live/share/largest"] = max(queue.steps) / max(1, queue.updates)
-        values[FINAL_ROUNDS] = self.live.final_rounds
+        values[FINAL_ROUNDS] = count_final_rounds(self.live)
         return values | self._before_final_rounds

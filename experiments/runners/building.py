@@ -33,6 +33,7 @@ from experiments.data.supervised.held_out import hold_out
 from experiments.record.data_files import watch_data_folders
 from experiments.record.effective import is_simulated_live
 from experiments.record.files import resolve_latest
+from experiments.record.upgrade import FORMER_EAGER_BYTES
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live
 from experiments.runners.data_progress import with_progress
@@ -89,12 +90,14 @@ def _make_simulated_live(config: RunConfig) -> SimulatedLive:
         "budget"
     ):  # runs of equal cost are compared with methods that have no final rounds
         rounds = 0
+    eager_bytes = node.get("eager_bytes", FORMER_EAGER_BYTES)  # without the key, its record is read as an older one
     return SimulatedLive(
         reweight=bool(node.get("reweight")),
         paces=tuple(pace or 0.0 for pace in live._read_paces(config)),
         least_interval=parse_interval(config.get("interval")) or 0.0,
         final_rounds=None if rounds is None else whole("clock.consensus", rounds, 0),
         handshake=bool(node.get("handshake", True)),
+        eager_bytes=None if eager_bytes is None else whole("clock.eager_bytes", eager_bytes, 0),
     )
 
 

@@ -136,6 +136,15 @@ def train_worker(
     # The checkpoint arrives before this worker reports ready, so that a slow transfer gives nobody a head start.
     resumed = uplink.await_checkpoint()
     uplink.await_start()
+    worker: WorkerLoop | None = None
+
+    def find_cut() -> frozenset[tuple[int, int]]:
+        if worker is None:  # a restarted worker is asked for its state before its loop exists
+            return faults.cut(next((kill.back or 0 for kill in faults.kills if kill.worker == rank), 0))
+        return faults.cut(
+            min(worker.round, config["rounds"])
+        )  # workers overshoot the end by different numbers of steps
+
     clock = Live(
         setup.algorithm,
         make_initial_rows(setup.task, config, [rank]),
@@ -144,7 +153,7 @@ def train_worker(
         store,
         seed=config["seed"],
         drop=faults.loss,
-        cut=lambda: faults.cut(worker.round),
+        cut=find_cut,
         restarts=restarts,
         returning=frozenset(kill.worker for kill in faults.kills if kill.back is not None),
         timeout=config["launch"]["timeout"],

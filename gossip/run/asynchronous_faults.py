@@ -19,7 +19,7 @@ from gossip.network.meter import ring_edges
 from gossip.network.routing import Edges
 from gossip.network.subset import SubsetNetwork
 from gossip.oracle.buffers import WorkerBuffers
-from gossip.run.cuts import get_lines
+from gossip.run.cuts import _warn_of_cut_off_newcomers, get_lines
 from graphs import Incompatible
 
 log = logging.getLogger("gossip")
@@ -75,7 +75,9 @@ def inject_faults(
         planned = set(faults.alive(run.graph.n, round))
         dying = sorted(alive - planned)
         restarted = {kill.worker for kill in faults.kills if kill.back is not None and kill.back <= round}
-        remaining = remaining_subgraph(run.graph.topology, tuple(sorted((alive | restarted) & planned)))
+        remaining = remaining_subgraph(
+            run.graph.topology, tuple(sorted((alive | restarted) & planned)), faults.cut(round)
+        )
         if remaining.workers == run.alive:
             return
         returning = sorted(set(remaining.workers) - alive)
@@ -85,6 +87,7 @@ def inject_faults(
             announce(describe_return(returning, round), [])
         view = View(0, remaining.workers, remaining.schedule, newcomers=tuple(returning))
         donors = choose_donors(view, alive.intersection(remaining.workers) or alive)
+        _warn_of_cut_off_newcomers(view, faults.cut(round))
         run.evaluate_begun()  # it updates the buffers
         buffers.update(donors, buffers.of(donors.values()))
         run.restart(remaining.workers, donors, _RestartNetwork(run.net, remaining.workers))

@@ -338,7 +338,7 @@ def read_cost(run: AnyRun, axis: str, final_bits: Callable[[int], float] = lambd
 
 def _is_timed_by_queue(run: AsynchronousRun) -> bool:
     """Return whether the run's event queue alone gives the time at which a run of each length ends."""
-    if isinstance(run, LiveRun) and (run.final_rounds or run.queue.unsized is not None):
+    if isinstance(run, LiveRun) and (run.final_rounds != 0 or run.queue.unsized is not None):
         return False
     return not run._hook_rounds
 

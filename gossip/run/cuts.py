@@ -12,6 +12,7 @@ from gossip.algorithm import Algorithm
 from gossip.clocks.rounds import Rounds
 from gossip.cost.model import Cost
 from gossip.faults import Cut, Faults
+from gossip.membership.group import View
 from gossip.membership.schedules import CutLinks, links_of
 from gossip.network.network import Network
 from gossip.network.routing import Edges
@@ -169,6 +170,19 @@ def _find_pairs(pairs: Collection[Pair], source: np.ndarray, target: np.ndarray)
     """Return a mask (E,) of the edges that join one of the pairs (i, j), i < j, in either direction."""
     edge_keys = np.minimum(source, target) << 32 | np.maximum(source, target)
     return np.isin(edge_keys, [i << 32 | j for i, j in pairs])
+
+
+def _warn_of_cut_off_newcomers(view: View, cut: CutLinks) -> None:
+    """Warn of returning workers that get a model although all their links are cut."""
+    for worker in view.newcomers:
+        if not any(worker in pair for pair in cut):
+            continue
+        if view.workers.index(worker) not in links_of(view.schedule, Faults()).target:
+            log.warning(
+                "Worker %d returns while its links are cut, and gets a model as if they worked.",
+                worker,
+                extra={"caveat": "a returning worker's model crosses a cut link"},
+            )
 
 
 def find_detours(cut: Collection[Pair], lines: Lines) -> list[Pair]:

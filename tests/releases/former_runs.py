@@ -21,6 +21,7 @@ CASES = {
     "paper_compressor": ("4bef6b6", "task=quadratic local_steps=2", "sparseloco"),
     "optional_compressor": ("3d27f86", "task=quadratic compressor=sign local_steps=2", "choco,diloco,noloco"),
     "batchnorm": ("3d27f86", f"{RESNET} batch=8", "dpsgd"),
+    "handshake": ("9423c22", "task=digits n=2 clock=live cost=wan cost.links.latency=0.002", "adpsgd"),
 }
 METRICS = ("eval/average/suboptimality", "eval/average/loss", "consensus/distance", "bits")
 
@@ -44,13 +45,15 @@ def results(run):
 
 def store(name):
     with tempfile.TemporaryDirectory() as scratch, tarfile.open(FOLDER / f"{name}.tar.xz", "w:xz") as tar:
-        for words in (sweep(name, "sweep", "1"), sweep(name, "longer", "1,2", rounds=4)):
+        for words in (sweep(name, "sweep", "1"), sweep(name, "longer", "1,2", rounds=4), sweep(name, "wider", "1,2")):
             subprocess.run([sys.executable, "-m", "experiments.train", *words], cwd=scratch, check=True, timeout=600)
-        expected = {key: value for run in Path(scratch).glob("longer/[0-9]") for key, value in results(run).items()}
+        # The short runs come last, as a live run's last evaluation follows its final rounds.
+        runs = [*Path(scratch).glob("longer/[0-9]"), *Path(scratch).glob("wider/[0-9]")]
+        expected = {key: value for run in runs for key, value in results(run).items()}
         Path(scratch, "expected.json").write_text(json.dumps(expected))
         for file in sorted(Path(scratch).rglob("*")):
             kept = file.suffix == ".json" or file.name in ("metrics.jsonl", "checkpoint.pt", "overrides.yaml")
-            if kept and "longer" not in file.parts:
+            if kept and {"longer", "wider"}.isdisjoint(file.parts):
                 tar.add(file, file.relative_to(scratch))
 
 

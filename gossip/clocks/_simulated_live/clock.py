@@ -16,13 +16,14 @@ from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.asynchronous.run import WorkerGradient
 from gossip.clocks.live import _rules
 from gossip.clocks.live.checks import check_arguments, edges_of
-from gossip.clocks.live.edge import count_last_rounds
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.cost.compute import Constant
 from gossip.cost.model import Cost
 from gossip.network.placement import Placement
 from gossip.network.transports.transport import Transport
 from graphs import Schedule
+
+ALWAYS_SMALL = 1 << 20  # bytes of an exchange's buffers that need no turn, however low `eager_bytes` is
 
 
 @dataclass(frozen=True)
@@ -34,8 +35,9 @@ class SimulatedLive(Asynchronous):
     Args:
         paces: the minimum seconds of each worker's steps, or 0. Without a cost model, a step takes its pace, or else a second.
         least_interval: the minimum seconds between the exchanges that a worker begins.
-        final_rounds: see `LiveRun`. None takes as many as real workers do.
+        final_rounds: see `LiveRun`.
         handshake: False leaves out gloo's handshake, as synchronous rounds do unless their links have `handshake`.
+        eager_bytes: if the run's messages are no longer than this, they need no handshake. None is the limit of real workers.
     """
 
     _: KW_ONLY
@@ -43,6 +45,7 @@ class SimulatedLive(Asynchronous):
     least_interval: float = 0.0
     final_rounds: int | None = 0
     handshake: bool = True
+    eager_bytes: int | None = None
 
     def check(self, algorithm: Algorithm, schedule: Schedule, force: bool = False) -> None:
         """Raise `Incompatible` for what real workers refuse."""
@@ -70,21 +73,26 @@ class SimulatedLive(Asynchronous):
         trial = _send_trial_message(algorithm, schedule, x)
         net.form = trial.form
         tensors = trial.form.tensors if trial.form else ()
+        message_bytes = sum(tensor.nbytes for tensor in tensors)
+        eager_bytes, small = _rules.EAGER_BYTES, _rules.SMALL
+        if self.eager_bytes is not None:
+            eager_bytes = self.eager_bytes
+            small = max(ALWAYS_SMALL, 2 * eager_bytes)
         queue = LiveQueue(
             graph,
             cost or Cost(Constant(tuple(pace or 1.0 for pace in paces))),
             seed,
             local_steps=local_steps,
             size=max(trial.sizes, default=0.0),
-            is_small=2 * sum(tensor.nbytes for tensor in tensors) <= _rules.SMALL,  # an exchange has two messages
+            is_small=2 * message_bytes <= small,  # an exchange has two messages
             paces=paces,
             interval=self.least_interval,
-            handshake=self.handshake,
+            handshake=self.handshake and message_bytes > eager_bytes,
         )
         if trial.meter.varies:
             queue.unsized = []
         run = LiveRun(algorithm, gradient, queue, net, x, self.reweight)
-        run.final_rounds = count_last_rounds(graph.topology) if self.final_rounds is None else self.final_rounds
+        run.final_rounds = self.final_rounds if schedule.n > 1 else self.final_rounds or 0
         return run
 
 

@@ -1,11 +1,14 @@
 """The end of a simulated live run: its last exchanges complete, and synchronous gossip rounds follow."""
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from gossip.clocks._simulated_live.run import LiveRun
+from gossip.clocks.live import _rules
+from gossip.clocks.live.edge import count_last_rounds
 from gossip.cost.timeline import Sent, Timeline
 from gossip.network.block import full_precision
 from gossip.network.routing import Edges
@@ -21,27 +24,26 @@ class FinalCost(NamedTuple):
 
 def run_final_rounds(run: LiveRun) -> Tensor:
     """Return the models (n, d) after the run's final rounds, and count their time and messages. Complete its exchanges first."""
-    graph = _find_remaining_graph(run)
-    W = metropolis(graph)
+    run.final_rounds = count_final_rounds(run)
     x = run.models
-    with full_precision():
-        x = W.to_dense().matrix_power(run.final_rounds).to(x.dtype).to(x.device) @ x
-    edges = Edges(graph.source, graph.target, torch.ones_like(graph.source))
-    run.net.meter.record(edges, 8 * x[0].nbytes * run.final_rounds, run.final_rounds)
-    run.queue.time += _time_rounds(run, W)
+    for graph, rounds in _iterate_graphs(run):
+        with full_precision():
+            x = metropolis(graph).to_dense().matrix_power(rounds).to(x.dtype).to(x.device) @ x
+        edges = Edges(graph.source, graph.target, torch.ones_like(graph.source))
+        run.net.meter.record(edges, 8 * x[0].nbytes * rounds, rounds)
+    run.queue.time += _price_rounds(run).seconds
     return x
 
 
 def price_ending(run: LiveRun, rounds_cache: dict[object, FinalCost]) -> FinalCost:
     """Return what the end would cost if the run ended now. `rounds_cache` keeps the cost of its rounds between calls."""
-    if not run.final_rounds:
+    if run.final_rounds == 0:
         return FinalCost(0.0, 0.0)
     alive = run.alive
-    if alive not in rounds_cache:
-        graph = _find_remaining_graph(run)
-        bits = 8 * run.models[0].nbytes * run.final_rounds * len(graph.source) / len(alive)
-        rounds_cache[alive] = FinalCost(_time_rounds(run, metropolis(graph)), bits)
     queue = run.queue
+    network = alive, queue.cut
+    if network not in rounds_cache:
+        rounds_cache[network] = _price_rounds(run)
     saved = queue.state_dict()
     unsized = queue.unsized
     queue.unsized = None
@@ -52,19 +54,37 @@ def price_ending(run: LiveRun, rounds_cache: dict[object, FinalCost]) -> FinalCo
     seconds = queue.time - saved["time"]
     queue.load_state_dict(saved)
     queue.unsized = unsized
-    rounds = rounds_cache[alive]
+    rounds = rounds_cache[network]
     return FinalCost(rounds.seconds + seconds, rounds.bits + 8 * queue.size * answers / len(alive))
 
 
 def _find_remaining_graph(run: LiveRun) -> Topology:
-    """Return the graph of all n workers without the edges of absent ones."""
-    edges = run.graph.topology.edge_index
-    is_closed = torch.isin(edges, torch.tensor(sorted(run.queue.absent), dtype=torch.int64)).any(0)
-    return Topology(run.graph.n, edges[:, ~is_closed])
+    return _rules.find_remaining_graph(run.graph.topology, run.queue.absent, run.queue.cut)
 
 
-def _time_rounds(run: LiveRun, W: Tensor) -> float:
+def count_final_rounds(run: LiveRun) -> int:
+    return count_last_rounds(_find_remaining_graph(run)) if run.final_rounds is None else run.final_rounds
+
+
+def _iterate_graphs(run: LiveRun) -> Iterator[tuple[Topology, int]]:
+    """Yield the graphs of the final rounds in order, each with the number of rounds for which it lasts."""
+    graph = _find_remaining_graph(run)
+    rounds = count_final_rounds(run)
+    if not (run.queue.loss and rounds and len(graph.source)):
+        yield graph, rounds
+        return
+    for is_used in _rules.draw_final_rounds(run.queue.seed, graph.edge_index, rounds, run.queue.loss).T:
+        yield Topology(graph.n, graph.edge_index[:, is_used]), 1
+
+
+def _price_rounds(run: LiveRun) -> FinalCost:
     timeline = Timeline(run.queue.cost, run.graph.n).copy_for_messages()
-    for round in range(run.final_rounds):
-        timeline.round(round, W, Sent(run.models[0].nbytes))
-    return timeline.seconds
+    size = run.models[0].nbytes
+    done = messages = 0
+    for graph, rounds in _iterate_graphs(run):
+        W = metropolis(graph)
+        for round in range(done, done + rounds):
+            timeline.round(round, W, Sent(size))
+        done += rounds
+        messages += rounds * len(graph.source)
+    return FinalCost(timeline.seconds, 8 * size * messages / len(run.alive))

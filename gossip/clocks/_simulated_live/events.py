@@ -105,6 +105,11 @@ class LiveQueue(EventQueue):
         """Whether nothing is left to happen, which needs `stop_stepping`."""
         return not self._heap
 
+    @property
+    def cut(self) -> frozenset[tuple[int, int]]:
+        """The links that are cut now."""
+        return frozenset() if self.faults is None else self.faults.cut(self._progress)
+
     def advance(self) -> list[Event]:
         """Process the next entry of the queue and the messages that follow it at the same time, and return their events."""
         return super().advance() + self._deliver_now()
@@ -222,14 +227,14 @@ class LiveQueue(EventQueue):
         """Return a random free end, or None if an exchange is still in flight, no end is free, or the exchange is lost."""
         self.attempts[worker] += 1
         pending = self._pending[worker]
-        if pending and _rules.seconds_until_turn(pending.values(), self.time, self._patience(worker)):
+        if any(self._holds_up(self.ends[index], begun) for index, begun in pending.items()):
             self.busy[worker] += 1
             return None
         free = self._ends_of[worker]
         if pending or self.unsized is not None or self.size > _rules.FRAME_BYTES:
             free = [index for index in free if index not in pending and self._left_at[index] <= self.time]
         if self.faults is not None:
-            cut = self.faults.cut(self._progress)
+            cut = self.cut
             peers = ((index, self.ends[index].peer) for index in free)
             free = [
                 i for i, peer in peers if peer not in self.absent and (min(worker, peer), max(worker, peer)) not in cut
@@ -238,6 +243,10 @@ class LiveQueue(EventQueue):
             return None
         self._choices[worker] += 1
         return _rules.choose(free, self._draw_choice(worker), self.loss)
+
+    def _holds_up(self, end: End, begun: float) -> bool:
+        has_paused_since = self._paused_until[end.peer] > begun
+        return _rules.holds_up(begun, self.time, self._patience(end.worker), has_paused_since)
 
     def _draw_choice(self, worker: int) -> list[float]:
         number = self._choices[worker]

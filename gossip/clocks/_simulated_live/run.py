@@ -28,12 +28,13 @@ class LiveRun(AsynchronousRun):
     """A live run in simulated time, with all workers in this process.
 
     Attributes:
-        final_rounds: the number of synchronous gossip rounds with which the run is to end.
+        final_rounds: the number of synchronous gossip rounds with which the run is to end, or None for as many as its
+            remaining graph needs.
     """
 
     queue: LiveQueue  # pyrefly: ignore[bad-override-mutable-attribute]
     net: EndsNetwork  # pyrefly: ignore[bad-override-mutable-attribute]
-    final_rounds = 0
+    final_rounds: int | None = 0
 
     def __init__(
         self,

@@ -1,8 +1,9 @@
 """The messages between two live workers, as point-to-point operations of two gloo groups: one for models, and one for notes.
 
 gloo sends nothing until it hears that the receive is posted, and on a slow link that notice waits behind the models. So the
-receive of the next *frame* is posted in advance, and a frame holds a whole message unless that is large. The rest of a
-large message follows in pieces, whose arrival shows that the link is alive.
+receives of the next *frames* are posted in advance, and a frame holds a whole message unless that is large. The rest of a
+large message follows in pieces, whose arrival shows that the link is alive. Their receives are also posted in advance if the
+receiver has an `Inbox` for them. Otherwise they wait for a round trip.
 
 With libuv, each posted operation occupies a thread until it completes. There, a receive is posted only for a frame that is
 awaited, as one after the last message would keep its thread and its group for ever, and a message has fewer pieces.
@@ -26,7 +27,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossip.clocks.live import liveness
-from gossip.clocks.live._rules import FRAME_BYTES
+from gossip.clocks.live._inbox import INBOXES, Inbox, list_tags
+from gossip.clocks.live._rules import EAGER_BYTES, FRAME_BYTES
 from gossip.network.transports.channels import Channel
 from gossip.network.transports.gloo import NEVER, _make_devices, uses_libuv
 from gossip.network.transports.waiter import CHECK_INTERVAL, GRACE, start_waiting
@@ -35,12 +37,13 @@ from gossip.network.transports.watched_store import CONNECT_TIMEOUT, WatchedStor
 MODELS, NOTES = range(2)  # the lanes
 MAX_PIECES = 128
 MAX_LIBUV_PIECES = 8
-LARGE_BYTES = 1 << 22  # see `_split`
+LARGE_BYTES = EAGER_BYTES  # see `_split`
 TICKS_PER_CHECK = 20  # A check of a connection lists all sockets, so a wait makes few while notes still arrive.
 _FRAME_TAG, _PIECE_TAG = range(2)
 # The bytes in the frame and after it, the length of their pieces, the length that the sender wants for those that it receives,
-# and the number of messages that it has received in each lane.
-_PREFIX = struct.Struct("=6q")
+# the inbox of the pieces, and the number of messages that the sender has received in each lane.
+_PREFIX = struct.Struct("=7q")
+_NO_INBOX = -1
 
 
 class Silence(RuntimeError):
@@ -64,10 +67,15 @@ class _Lane:
         self.posted: deque[_Posted] = deque()  # the messages that are not known to have left
         self.has_left = 0  # the number of messages that are known to have left
         self.borrows_until = 0  # the number of the last message that is sent from the caller's memory
-        self.frame = torch.empty(_PREFIX.size + FRAME_BYTES, dtype=torch.uint8, device="cpu")
-        self.frame_bytes = _view_bytes(self.frame)
-        self.next_frame: dist.Work | None = None  # None if it is not posted
-        self.unread = self.frame_bytes[:0]  # the part of the last frame that the caller has not taken
+        self.has_been_read = 0  # the number of messages that the neighbour is known to have read
+        # The frames take turns, like the inboxes. A handle is None if its receive is not posted.
+        self.frames = list(torch.empty(INBOXES, _PREFIX.size + FRAME_BYTES, dtype=torch.uint8, device="cpu"))
+        self.frame_handles: list[dist.Work | None] = [None] * INBOXES
+        self.inboxes: list[Inbox] = []
+        self.peer_capacity = 0  # the bytes of each of the neighbour's inboxes
+        self.last_in_inbox = [0] * INBOXES  # the number of the last message that was sent to each of them
+        self.inbox = _NO_INBOX  # that of the pieces after the last frame
+        self.unread = memoryview(b"")  # the part of the last frame that the caller has not taken
         self.rest = self.piece = 0  # the bytes that follow that frame, and the length of their pieces
 
 
@@ -79,9 +87,12 @@ class Link:
         rank: 0 for one of them, and 1 for the other.
         timeout: the longest wait for the neighbour to connect.
         failure: returns why the neighbour will not connect, or an empty string.
+        message_bytes: the largest length of the run's usual messages, which sizes the inboxes.
     """
 
-    def __init__(self, store: dist.Store, rank: int, timeout: float, failure: Callable[[], str]) -> None:
+    def __init__(
+        self, store: dist.Store, rank: int, timeout: float, failure: Callable[[], str], message_bytes: int = 0
+    ) -> None:
         self._peer = 1 - rank
         self._piece_seconds = liveness.compute_heartbeat_interval(timeout)
         self._tick = min(CHECK_INTERVAL, self._piece_seconds)
@@ -96,14 +107,31 @@ class Link:
         devices = []
         with contextlib.suppress(AttributeError, TypeError):  # as in `make_group`
             devices = _make_devices(lazy=False)
+        has_inboxes = (
+            FRAME_BYTES // 2 < message_bytes <= EAGER_BYTES and not self._uses_libuv
+        )  # a frame also has a header
+        capacity = message_bytes if has_inboxes else 0
+        store.set(f"inbox/{rank}", str(capacity))  # gloo would abort the process for a message that does not fit
         for name in ("models", "notes"):
+            begun = time.monotonic()
             # The store is polled, because a thread that blocks in it would keep the other threads from using it.
             watched = WatchedStore(dist.PrefixStore(name, store), failure, timeout)
             self._lanes.append(
                 _Lane(Channel(watched, rank, 2, min(timeout, CONNECT_TIMEOUT), lazy=False, shared=devices))
             )
-        for lane in self._lanes:
-            self._expect_frame(lane)
+            self._connect_seconds = time.monotonic() - begun  # for the second lane, a few round trips
+        models = self._lanes[MODELS]
+        models.peer_capacity = int(store.get(f"inbox/{self._peer}"))
+        if has_inboxes:
+            models.inboxes = [Inbox(models.channel.group, self._peer, number, capacity) for number in range(INBOXES)]
+        for lane, turn in itertools.product(self._lanes, range(INBOXES)):
+            self._expect_frame(lane, turn)
+        self._heard_at = time.monotonic()
+
+    def is_silent(self, seconds: float) -> bool:
+        """Return whether nothing has arrived for these seconds, and for longer than a heartbeat can take."""
+        heartbeat_seconds = 1.5 * self._piece_seconds + 2 * self._connect_seconds
+        return time.monotonic() - self._heard_at > max(seconds, heartbeat_seconds)
 
     def count_received(self, index: int) -> int:
         """Return the number of bytes that have arrived in a lane."""
@@ -139,7 +167,13 @@ class Link:
             inside.append(_view_bytes(parts.pop(0)))
         rest = parts[0].nbytes if parts else 0
         piece = max(self._piece_for_peer, -(-rest // (MAX_LIBUV_PIECES if self._uses_libuv else MAX_PIECES)))
-        prefix = _PREFIX.pack(size, rest, piece, self._wanted_piece, *(each.received for each in self._lanes))
+        inbox = lane.sent % INBOXES
+        if 0 < rest <= lane.peer_capacity and lane.last_in_inbox[inbox] <= lane.has_been_read:
+            lane.last_in_inbox[inbox] = lane.sent + 1
+            piece -= piece % FRAME_BYTES
+        else:
+            inbox = _NO_INBOX
+        prefix = _PREFIX.pack(size, rest, piece, self._wanted_piece, inbox, *(each.received for each in self._lanes))
         frame = torch.frombuffer(bytearray().join([prefix, *inside]), dtype=torch.uint8)
         lane.sent += 1
         posted = _Posted(lane.sent, [], [])
@@ -149,9 +183,10 @@ class Link:
         if not parts:
             return
         lane.borrows_until = lane.sent
-        for position, buffer in enumerate(_split(parts[0], piece)):
+        tags = itertools.repeat(_PIECE_TAG) if inbox == _NO_INBOX else list_tags(inbox, rest, piece)
+        for position, (buffer, tag) in enumerate(zip(_split(parts[0], piece), tags)):
             handles = posted.later if position else posted.first
-            handles.append(group.send([buffer], self._peer, _PIECE_TAG))
+            handles.append(group.send([buffer], self._peer, tag))
         if len(parts) > 1:
             self._post(lane, parts[1:])
 
@@ -196,49 +231,64 @@ class Link:
         if len(lane.unread) >= size:
             _view_bytes(buffer)[:] = lane.unread[:size]
             lane.unread = lane.unread[size:]
-            if not lane.unread:
-                self._expect_frame(lane)
         elif not lane.unread and lane.rest == size:
             self._receive_pieces(lane, buffer, timeout)
         else:
             raise RuntimeError(f"expected {size:,} bytes, but it has sent {len(lane.unread) or lane.rest:,}")
         if not (lane.unread or lane.rest):
+            # Not earlier: a notice to a neighbour that has ended would reset the connection, and lose the pieces on their way.
+            self._expect_frame(lane, lane.received % INBOXES)
             lane.received += 1
 
-    def _expect_frame(self, lane: _Lane) -> None:
+    def _expect_frame(self, lane: _Lane, turn: int) -> None:
         if not self._uses_libuv:
             with contextlib.suppress(RuntimeError):  # the neighbour may end as soon as it has sent its last message
-                lane.next_frame = lane.channel.group.recv([lane.frame], self._peer, _FRAME_TAG)
+                lane.frame_handles[turn] = lane.channel.group.recv([lane.frames[turn]], self._peer, _FRAME_TAG)
 
     def _receive_frame(self, lane: _Lane, timeout: Callable[[], float]) -> None:
-        handle = lane.next_frame
-        lane.next_frame = None
+        turn = lane.received % INBOXES
+        handle = lane.frame_handles[turn]
+        lane.frame_handles[turn] = None
         if handle is None:
-            handle = lane.channel.group.recv([lane.frame], self._peer, _FRAME_TAG)
+            handle = lane.channel.group.recv([lane.frames[turn]], self._peer, _FRAME_TAG)
         for _ in self._wait_each(lane, [handle], NEVER, timeout):
             pass
-        size, rest, piece, wanted, *received = _PREFIX.unpack_from(lane.frame_bytes)
+        frame = _view_bytes(lane.frames[turn])
+        size, rest, piece, wanted, inbox, *received = _PREFIX.unpack_from(frame)
         if not size and not rest:
             raise RuntimeError("it has sent its last note")
         if not 0 <= size <= FRAME_BYTES or not 0 <= rest <= MAX_PIECES * piece or min(piece, wanted) < FRAME_BYTES:
             raise RuntimeError("it has sent an invalid frame")
-        lane.unread = lane.frame_bytes[_PREFIX.size : _PREFIX.size + size]
+        if not _NO_INBOX <= inbox < len(lane.inboxes):
+            raise RuntimeError("it has sent a frame for an unknown inbox")
+        lane.inbox = inbox
+        lane.unread = frame[_PREFIX.size : _PREFIX.size + size]
         lane.rest = rest
         lane.piece = piece
         lane.received_bytes += size
+        self._heard_at = time.monotonic()
         self._piece_for_peer = wanted
         for each, count in zip(self._lanes, received):
             self._forget_until(each, count)
-        if not size:
-            self._expect_frame(lane)
+            each.has_been_read = max(each.has_been_read, count)
 
     def _receive_pieces(self, lane: _Lane, buffer: Tensor, timeout: Callable[[], float]) -> None:
         begun = time.perf_counter()
         pieces = _split(buffer, lane.piece)
-        handles = [lane.channel.group.recv([piece], self._peer, _PIECE_TAG) for piece in pieces]
+        inbox = None if lane.inbox == _NO_INBOX else lane.inboxes[lane.inbox]
+        if inbox is None:
+            handles = [lane.channel.group.recv([piece], self._peer, _PIECE_TAG) for piece in pieces]
+        else:
+            handles = inbox.take(lane.rest, lane.piece)
         for _, piece in zip(self._wait_each(lane, handles, self._piece_timeout, timeout), pieces):
             lane.received_bytes += piece.nbytes
-        self._wanted_piece = max(FRAME_BYTES, int(lane.rest * self._piece_seconds / (time.perf_counter() - begun)))
+            self._heard_at = time.monotonic()
+        wanted = int(lane.rest * self._piece_seconds / (time.perf_counter() - begun))
+        if inbox is not None:
+            wanted = min(wanted, 2 * lane.piece)  # pieces that came before this call make the link look faster
+            _view_bytes(buffer)[:] = _view_bytes(inbox.memory)[: lane.rest]
+            inbox.post(lane.rest, lane.piece)
+        self._wanted_piece = max(FRAME_BYTES, wanted)
         lane.rest = 0
 
     def stop_receiving_notes(self) -> None:

@@ -2,17 +2,19 @@
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from gossip import rng
+from graphs import Topology
 
 ASSUMED_BANDWIDTH = 125e6  # bytes per second (1 Gbit/s), until an exchange has been timed
-SMALL = 1 << 20  # bytes; buffers up to this size are allocated whenever an exchange needs them
-FRAME_BYTES = 1 << 16  # a message up to this size leaves at once, and a longer one in pieces when its receiver is ready
+FRAME_BYTES = 1 << 16  # a message up to this size is copied and sent whole, and a longer one is sent in pieces
+EAGER_BYTES = 1 << 22  # if a run's messages are no longer than this, they leave without waiting for their receiver
+SMALL = 2 * EAGER_BYTES  # buffers up to this size are allocated whenever an exchange needs them
 
 T = TypeVar("T")
 
@@ -23,7 +25,7 @@ def expect_seconds(exchanges: int, seconds: float, message_bytes: float) -> floa
 
 
 def compute_patience(expected: float) -> float:
-    """Return the seconds after which an exchange is overdue, and no longer holds up the worker's other edges."""
+    """Return the seconds after which an exchange is overdue."""
     return 1.0 + 4 * expected
 
 
@@ -39,6 +41,29 @@ def seconds_until_turn(starts: Iterable[float], now: float, patience: float) -> 
     (0.5, 0.0)
     """
     return max(0.0, max(starts, default=-math.inf) + patience - now)
+
+
+def holds_up(begun: float, now: float, patience: float, peer_has_stalled: bool) -> bool:
+    """Return whether an unanswered exchange keeps its worker from beginning another.
+
+    Each open exchange subtracts half of nearly the same model, so several overshoot. That risk is taken only to get past a
+    neighbour that has stalled, and never because a link is slow.
+    """
+    return not peer_has_stalled or now < begun + patience
+
+
+def find_remaining_graph(topology: Topology, absent: Collection[int], cut: Collection[tuple[int, int]]) -> Topology:
+    """Return the graph of all n workers without the edges of `absent` ones, and without the links (i, j), i < j, in `cut`."""
+    if not absent and not cut:
+        return topology
+    edges = topology.edge_index
+    is_open = [i not in absent and j not in absent and (min(i, j), max(i, j)) not in cut for i, j in edges.T.tolist()]
+    return Topology(topology.n, edges[:, is_open])
+
+
+def draw_final_rounds(seed: int, pairs: Tensor, rounds: int, drop: float) -> Tensor:
+    """Return a mask (m, rounds) of the final rounds in which each link of `pairs` (2, m) loses neither of its two messages."""
+    return rng.uniform(rng.key(seed, "live final rounds", pairs.amin(0), pairs.amax(0)), rounds) >= drop
 
 
 def draw_choices(seed: int, restarts: int | Tensor, number: int | Tensor, ranks: Tensor) -> list[list[float]]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -11,12 +12,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gossip.clocks.live import _rules
 from gossip.clocks.live._link import MODELS, NOTES, Link, Silence
 from gossip.clocks.live.pair import PairNetwork
+from gossip.faults import _induced
 from gossip.network.transports.watched_store import Incidents
 from graphs import Topology, metropolis, slem
 
 MIX_BYTES = 1 << 22  # the final rounds send a model in pieces of this size
+_PROPOSAL = struct.Struct("=qqd")  # for an edge's final rounds: their number, a seed, and the probability of a loss
 
 
 class EdgeClosed(Exception):
@@ -42,8 +46,11 @@ class Edge:
         memory: leaves of the state that belong to this edge alone, by name.
     """
 
-    def __init__(self, own: int, peer: int, net: PairNetwork, memory: dict[str, Tensor]) -> None:
+    def __init__(
+        self, own: int, peer: int, net: PairNetwork, memory: dict[str, Tensor], *, message_bytes: int = 0
+    ) -> None:
         self.peer = peer
+        self._message_bytes = message_bytes
         self.pair = (min(own, peer), max(own, peer))
         self.net = net
         self._initial = memory
@@ -59,6 +66,8 @@ class Edge:
         self.number = self.step = self.kind = 0
         self.delivered = 0
         self.peer_answers = True
+        self._is_held = False  # whether a message of the neighbour waits for this worker
+        self._peer_is_held = False  # the same at the other end, according to its last note
         self.begun = self.last_sent = time.monotonic()
         self.net.forget()
         for name, leaf in self._initial.items():
@@ -86,6 +95,11 @@ class Edge:
         link = self._link
         return self.received + (0 if link is None else link.count_received(NOTES))
 
+    def _has_stalled(self, seconds: float) -> bool:
+        """Return whether the neighbour leaves a message waiting, or has been silent for these seconds."""
+        link = self._link
+        return link is None or self._peer_is_held or link.is_silent(seconds)
+
     def connect(
         self, store: "dist.Store", restarts: str, timeout: float, has_died: Callable[[], bool] = lambda: False
     ) -> None:
@@ -97,7 +111,11 @@ class Edge:
         self.timeout = timeout
         try:
             self._link = Link(
-                store, int(self.peer == self.pair[0]), timeout, lambda: "it has died" if has_died() else ""
+                store,
+                int(self.peer == self.pair[0]),
+                timeout,
+                lambda: "it has died" if has_died() else "",
+                self._message_bytes,
             )
         except RuntimeError as error:
             raise EdgeClosed(str(error)) from error
@@ -309,33 +327,71 @@ class EdgeThread(threading.Thread):
 
 
 def count_last_rounds(topology: Topology) -> int:
-    """Return the number of Metropolis gossip rounds that reduce disagreement to 1 %, clamped to [2, 1000] (0 for one worker)."""
+    """Return the number of Metropolis gossip rounds that reduce the disagreement within each component to 1 %.
+
+    It is clamped to [2, 1000], and 0 for one worker.
+    """
     if topology.n == 1:
         return 0
+    if not topology.connected:
+        return max(2, *(count_last_rounds(_induced(topology, part, frozenset())) for part in topology.components))
     rate = slem(metropolis(topology))
     rounds = topology.n if rate >= 1 else math.log(0.01) / math.log(max(rate, 1e-9))
     return min(1000, max(2, int(rounds) + 1))
 
 
-def mix_last_rounds(x: Tensor, edges: list[Edge], rounds: int, lose: Callable[[Edge, str], None]) -> None:
+def mix_last_rounds(
+    x: Tensor,
+    edges: list[Edge],
+    rounds: int,
+    lose: Callable[[Edge, str], None],
+    *,
+    cut: frozenset[tuple[int, int]] = frozenset(),
+    drop: float = 0.0,
+    seed: int = 0,
+) -> None:
     """Run the final synchronous gossip rounds with Metropolis weights over the open edges, updating x in place.
 
-    A round is x_i += Σ_j (x_j − x_i) / (1 + max(d_i, d_j)), where d_i is the number of open edges of worker i.
+    A round is x_i += Σ_j (x_j − x_i) / (1 + max(d_i, d_j)), where d_i is the number of edges that worker i uses in it.
 
-    All workers do the same number of rounds at the same time, after the threads of their edges have ended. The meters of the
-    edges count the messages.
+    All workers call this after the threads of their edges have ended. The meters of the edges count the messages.
 
     Args:
         x: this worker's model (1, d).
         edges: this worker's edges.
         lose: called with an edge and a reason when its neighbour is lost.
+        cut: the links (i, j), i < j, that carry no model.
+        drop: the probability that an edge loses both messages of a round.
+        seed: for these losses.
     """
-    for _ in range(rounds):
-        for edge in edges:
-            if edge.open:
-                edge.net.meter.record(edge.net.plan.edges, 8 * x.nbytes)
+    if not rounds:
+        return
+    # The two ends may know of different faults, and an edge that only one of them uses would wait until the timeout.
+    proposals = {edge: (0 if edge.pair in cut else rounds, seed % 2**63, drop) for edge in edges if edge.open}
+    rounds_of = _agree_on_rounds(proposals, lose)
+    for round in range(rounds):
+        used = [edge for edge in rounds_of if edge.open and round in rounds_of[edge]]
+        for edge in used:
+            edge.net.meter.record(edge.net.plan.edges, 8 * x.nbytes)
         for piece in x[0].split(MIX_BYTES // x.element_size()):
-            _mix_piece(piece, [edge for edge in edges if edge.open], lose)
+            _mix_piece(piece, [edge for edge in used if edge.open], lose)
+
+
+def _agree_on_rounds(
+    proposals: dict[Edge, tuple[int, int, float]], lose: Callable[[Edge, str], None]
+) -> dict[Edge, set[int]]:
+    """Return the final rounds in which each edge is used. The smaller `_PROPOSAL` of its two ends decides."""
+    messages = {
+        edge: torch.frombuffer(bytearray(_PROPOSAL.pack(*proposal)), dtype=torch.uint8)
+        for edge, proposal in proposals.items()
+    }
+    rounds_of = {}
+    for edge, other in _swap(messages, lose).items():
+        rounds, seed, drop = min(proposals[edge], _PROPOSAL.unpack(bytes(other.tolist())))
+        if rounds > 0:
+            (is_used,) = _rules.draw_final_rounds(seed, torch.tensor(edge.pair)[:, None], rounds, drop)
+            rounds_of[edge] = set(is_used.nonzero()[:, 0].tolist())
+    return rounds_of
 
 
 def _mix_piece(piece: Tensor, edges: list[Edge], lose: Callable[[Edge, str], None]) -> None:
@@ -344,22 +400,27 @@ def _mix_piece(piece: Tensor, edges: list[Edge], lose: Callable[[Edge, str], Non
     message = torch.empty(len(piece) + 1, dtype=piece.dtype, device="cpu")  # the columns, and the sender's degree
     message[:-1].copy_(piece)
     message[-1] = degree
+    for other in _swap(dict.fromkeys(edges, message), lose).values():
+        weight = 1 / (1 + max(degree, float(other[-1])))
+        piece.add_(other[:-1].sub_(message[:-1]).to(piece.device), alpha=weight)
+
+
+def _swap(messages: dict[Edge, Tensor], lose: Callable[[Edge, str], None]) -> dict[Edge, Tensor]:
+    """Send a vector on each edge, and return those that have arrived from the neighbours."""
     # Everything is posted before the first wait, or a cycle of workers could each wait for the next.
-    for edge in edges:
+    for edge, message in messages.items():
         edge.send(message)
-    arrived = []
-    for edge in edges:
+    arrived = {}
+    for edge, message in messages.items():
         other = torch.empty_like(message)
         try:
             edge.receive(other)
-            arrived.append(other)
+            arrived[edge] = other
         except EdgeClosed as closed:
             lose(edge, str(closed))
-    for edge in edges:
+    for edge in messages:
         try:
             edge.wait_until_sent()
         except EdgeClosed as closed:
             lose(edge, str(closed))
-    for other in arrived:
-        weight = 1 / (1 + max(degree, float(other[-1])))
-        piece.add_(other[:-1].sub_(message[:-1]).to(piece.device), alpha=weight)
+    return arrived

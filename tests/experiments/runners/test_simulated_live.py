@@ -93,7 +93,10 @@ def test_asynchronous_run_names_the_live_clock_if_its_workers_wait(tmp_path, cap
     assert caplog.text.count("clock=live simulates them") == 1
 
 
-@pytest.mark.parametrize(("option", "latencies"), [("", 3), ("+clock.handshake=false", 1)])
+@pytest.mark.parametrize(
+    ("option", "latencies"),
+    [("", 1), ("clock.eager_bytes=65536", 3), ("clock.eager_bytes=65536 +clock.handshake=false", 1)],
+)
 def test_long_message_takes_a_round_trip_more_unless_the_handshake_is_left_out(option, latencies, tmp_path):
     words = f"algorithm=adpsgd n=2 task.d=10000 cost/work=constant rounds=20 clock.consensus=0 {option}"
     _, record = run(words, tmp_path)

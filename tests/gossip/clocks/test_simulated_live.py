@@ -78,6 +78,7 @@ def count_as_large(monkeypatch, size):
     """From this size on, messages need a handshake and are answered in turn."""
     monkeypatch.setattr(_rules, "SMALL", size)
     monkeypatch.setattr(_rules, "FRAME_BYTES", size)
+    monkeypatch.setattr(_rules, "EAGER_BYTES", size)
 
 
 def start(algorithm, graph, faults=(), task=gradient, x=None, cost=SLOW_LINKS, **options):
@@ -233,10 +234,11 @@ def test_hub_reads_and_answers_large_messages_in_turn(monkeypatch):
     assert count_exchanges(0) < 60 < 70 < count_exchanges(1 << 20)
 
 
-def test_long_message_waits_for_a_handshake():
-    cost = gossip.Cost(Constant((1.0, 1e9)), gossip.Links(latency=0.1))
-    for d, seconds in ((8192, 0.2), (8193, 0.6)):
-        run = start(gossip.DPSGD(), graphs.path(2), task=lambda x, *_: 0 * x, x=torch.zeros(2, d).double(), cost=cost)
+@pytest.mark.parametrize(("eager_bytes", "longest"), [(None, 1 << 19), (1 << 16, 8192)])
+def test_long_message_waits_for_a_handshake(eager_bytes, longest):
+    options = {"cost": gossip.Cost(Constant((1.0, 1e9)), gossip.Links(latency=0.1)), "eager_bytes": eager_bytes}
+    for d, seconds in ((longest, 0.2), (longest + 1, 0.6)):
+        run = start(gossip.DPSGD(), graphs.path(2), task=lambda x, *_: 0 * x, x=torch.zeros(2, d).double(), **options)
         run.advance(seconds=1.9)
         assert run.queue.reply_seconds[0] == pytest.approx(seconds)
 
@@ -259,8 +261,9 @@ def test_budget_buys_the_longest_run_that_fits(name, budget):
     assert spent[0] <= gossip.Budget.parse(budget).amount < spent[1]
 
 
-def test_ending_costs_what_a_budget_expects_and_leaves_one_percent():
-    run = start(gossip.DPSGD(), graphs.ring(6), Kill(3, 2), final_rounds=None)
+@pytest.mark.parametrize("drop", [0.0, 0.8])
+def test_ending_costs_what_a_budget_expects_and_leaves_one_percent_unless_it_loses_messages(drop):
+    run = start(gossip.DPSGD(), graphs.ring(6), (Kill(3, 2), Drop(drop)), final_rounds=None)
     run.advance(updates=60)
     alive = list(run.alive)
     seconds, bits = run.queue.time, run.net.meter.bits[alive].sum()
@@ -269,7 +272,9 @@ def test_ending_costs_what_a_budget_expects_and_leaves_one_percent():
     x = run_final_rounds(run)[alive]
     assert (run.queue.time - seconds, (run.net.meter.bits[alive].sum() - bits) / 5) == pytest.approx(price)
     torch.testing.assert_close(x.mean(0), run.models[alive].mean(0))
-    assert run.final_rounds == math.ceil(math.log(0.01) / math.log(2 / 3))
+    rate_of_path = (1 + 2 * math.cos(math.pi / 5)) / 3
+    assert run.final_rounds == math.ceil(math.log(0.01) / math.log(rate_of_path))
+    assert (gossip.consensus_distance(x) < 1e-4 * gossip.consensus_distance(run.models[alive])) == (drop == 0)
 
 
 @pytest.mark.parametrize(
