@@ -44,11 +44,16 @@ class Call(NamedTuple):
     @property
     def denominator(self) -> float:
         """The denominator of the mean: the number of targets that are not ignored, or the sum of their class weights."""
+        return float(self._denominator) if self.of_classes else self.targets.numel()
+
+    @property
+    def _denominator(self) -> Tensor | int:
+        """The denominator, without waiting for the device."""
         if not self.of_classes:
             return self.targets.numel()
         counted = self.targets != self.ignored
         weight = self.options.get("weight")
-        return float(counted.sum() if weight is None else weight[self.targets[counted]].sum())
+        return counted.sum() if weight is None else (weight[self.targets.long() * counted] * counted).sum()
 
 
 class Observer(TorchFunctionMode):

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from gossip import rng
 from gossip.devices import copy_all
 from gossip.oracle.calls import Batch, arguments, mapped, widened
+from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.objective import Objective, Traced
 from gossip.oracle.replica import Buffers, Replica, stamp
 from gossip.state.layout import Layout
@@ -25,6 +26,7 @@ T = TypeVar("T")
 THREADED = 1 << 14  # above this mean activation size in bytes, threads gain more than they lose to the interpreter lock
 # A parameter with at least this number of elements gets its gradient copied out as soon as it is computed.
 STREAMED = 1 << 18
+_TESTING = -1  # the lane of the replica that stays loaded between passes
 
 
 class Profile(NamedTuple):
@@ -146,6 +148,25 @@ class Looped:
 
         with self._fork_rng(training):
             return self._with_format_fallback(forward)
+
+    @contextlib.contextmanager
+    def _loaded(self, x: Tensor, buffers: Buffers) -> Generator[Callable[[Any], Any]]:
+        """Yield `outputs` as a function of the inputs alone. The model is loaded again only if a pass has written to it."""
+        loading = contextlib.ExitStack()
+        loaded_state = None
+
+        def forward(inputs: Any) -> Any:
+            nonlocal loaded_state
+            replica = self._replica(_TESTING, training=False)
+            if loaded_state != replica._stamp_state():
+                loading.close()
+                loading.enter_context(replica.holding(buffers))
+                loading.enter_context(self._at_copy(replica, x))
+                loaded_state = replica._stamp_state()
+            return self._forward(replica, mapped(torch.clone, inputs))
+
+        with torch.no_grad(), loading:
+            yield lambda inputs: self._with_format_fallback(partial(forward, inputs))
 
     def outputs_of_job(self, job: Job) -> tuple[Any, Buffers]:
         """Run only a job's forward pass, with the job's random numbers, and return the outputs and the updated buffers."""
@@ -292,8 +313,11 @@ class Looped:
         """Call `run()`. If it fails only in the channels-last format, as `view` can, stop using that format from now on."""
         if not self._channels_last:
             return run()
-        with contextlib.suppress(RuntimeError):
+        try:
             return run()
+        except RuntimeError as error:
+            if is_out_of_memory(error):
+                raise
         before = self._replicas
         self._replicas = {}
         self._channels_last = False

@@ -2,7 +2,9 @@
 
 import contextlib
 import copy
+import itertools
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -10,7 +12,7 @@ from torch import Tensor, nn
 
 from gossip import rng
 from gossip.devices import fork_rng
-from gossip.state.batchnorm import estimate_statistics
+from gossip.state.batchnorm import estimate_statistics, training_norms
 from gossip.state.buffers import get_dense_buffers
 
 # The values that forward passes have written, by name. The tensors are never modified in place.
@@ -144,6 +146,11 @@ class Replica:
                 self._slots.fill(modified)
                 self._snapshot_buffers()
 
+    def _stamp_state(self) -> list[Any]:
+        """Return a value that changes when a pass writes to a parameter or a buffer."""
+        values = *self.parameters, *self._slots.read().values()
+        return [(id(v), _is_stamped(v) and stamp(v)) if isinstance(v, Tensor) else v for v in values]
+
     def _was_modified(self, name: str, thorough: bool) -> bool:
         """Return whether a pass has modified the replica's own copy of the buffer `name`."""
         current = self._resting[name]
@@ -180,8 +187,20 @@ class Replica:
         """Estimate BatchNorm's statistics at the parameters `views`, and return the updated buffers. Dropout has a fixed seed."""
         with fork_rng(views[0].device), self.holding(buffers) as written, self.at(views):
             rng.seed_torch(0, views[0].device)
-            estimate_statistics(self.module, batches, forward)
+            with contextlib.ExitStack() as hooks:
+                for norm in training_norms(self.module).values():
+                    hooks.enter_context(norm.register_forward_pre_hook(partial(_set_momentum, itertools.count(1))))
+                estimate_statistics(self.module, batches, forward)
         return written
+
+
+def _set_momentum(calls: Iterator[int], norm: Any, _: Any) -> None:
+    """Make BatchNorm keep a cumulative mean. With momentum=None, it would read its count from the device in every call."""
+    norm.momentum = 1 / next(calls)
+
+
+def _is_stamped(tensor: Tensor) -> bool:
+    return tensor.layout == torch.strided and not tensor.is_inference()
 
 
 def _same(a: Any, b: Any) -> bool:

@@ -82,7 +82,9 @@ class Vectorised:
         rng_state = rng.get_torch_state(x.device) if draws and keys is None else None
         copies_batch = self._writes_batch or self._training not in self._tried
         if copies_batch:
-            batch = mapped(torch.clone, batch)
+            batch = mapped(_copy_contiguous, batch)
+        elif not x.is_cpu:
+            batch = mapped(lambda t: t.contiguous() if t.ndim > 4 else t, batch)
         try:
             result = self._differentiate(loss, x, batch, keys, buffers, g, draws)
         except (RuntimeError, ValueError):
@@ -138,7 +140,7 @@ class Vectorised:
         stacks = _stack_buffers(buffers)
         with self._guarded(replica), restrict_attention(x.device), torch.no_grad():
             self._learn_casts(replica, x, stacks, inputs)
-            inputs = mapped(torch.clone, inputs)  # a first layer may work in place
+            inputs = mapped(_copy_contiguous, inputs)  # a first layer may work in place
             return vmap(lambda state: logits(self._forward(replica, state, inputs)))(self.layout.views(x) | stacks)
 
     @contextlib.contextmanager
@@ -156,6 +158,13 @@ class Vectorised:
         if written:
             raise RuntimeError(f"the forward pass writes {', '.join(written)}")
         self._tried.add(replica)
+
+
+def _copy_contiguous(t: Tensor) -> Tensor:
+    """Copy a tensor. Under vmap, cuDNN's BatchNorm fails on images in the channels-last format, so they become contiguous."""
+    if t.layout != torch.strided:
+        return t.clone()
+    return t.clone(memory_format=torch.contiguous_format)
 
 
 def _stack_buffers(buffers: Sequence[Buffers]) -> dict[str, Tensor]:

@@ -2,9 +2,8 @@
 
 import math
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
 from typing import Any
 
 import torch
@@ -13,11 +12,13 @@ from torch.nn import functional
 
 import gossip
 from experiments.data.supervised import losses
+from experiments.data.supervised._blocks import measure_footprint, read_ahead
 from experiments.data.supervised.batches import BLANK
 from gossip import devices
-from gossip.oracle.calls import Batch, applied, arguments, default_loss, logits, mapped, tensors
+from gossip.oracle._inference import can_share_pass, load
+from gossip.oracle.calls import Batch, applied, default_loss, logits, mapped, take, tensors
 from gossip.oracle.criteria import Observer
-from gossip.oracle.replica import Buffers, copied
+from gossip.oracle.replica import Buffers
 from gossip.state.memory import are_rows_equal
 
 KEPT = 1 << 22  # limit on the output elements kept per model, for a loss that may not be a mean over samples
@@ -32,6 +33,8 @@ def evaluated(
     loss: losses.Loss,
     metrics: losses.Metrics,
     together: int | None,
+    *,
+    in_memory: bool = False,
 ) -> dict[str, Tensor]:
     """Evaluate k models with the flat parameters `x` (k, d), and return the loss and each metric as {name: (k,)}.
 
@@ -39,8 +42,23 @@ def evaluated(
         buffers: the buffers of each model.
         blocks: a function that iterates over the test set.
         together: the number of models per forward pass; None if the output is not a plain tensor of predictions.
+        in_memory: whether the blocks are so cheap that each model can iterate over them anew.
     """
-    score = partial(_score_rows, oracle, blocks=blocks, loss=loss, metrics=metrics, together=together)
+
+    def score(x: Tensor, buffers: Sequence[Buffers]) -> list[dict[str, float]]:
+        per_pass = together if together and can_share_pass(oracle, buffers) else 1
+        group = 1 if in_memory and per_pass == 1 else max(GROUP, per_pass)
+        scores = []
+        for begin in range(0, len(x), group):
+            rows = slice(begin, begin + group)
+            tallies = [Tally(loss, metrics) for _ in buffers[rows]]
+            if per_pass > 1:
+                _test_together(oracle, x[rows], buffers[rows], blocks(), tallies, per_pass)
+            else:
+                _test_in_turn(oracle, x[rows], buffers[rows], blocks(), tallies, predicts=together is not None)
+            scores += [tally.values() for tally in tallies]
+        return scores
+
     results: list[dict[str, float]] = []
     if not any(buffers) and are_rows_equal(x):  # as after an all-reduce
         rng_state = torch.get_rng_state()
@@ -53,82 +71,104 @@ def evaluated(
     return {name: devices.upload(values, x.device, devices.widest(x.device)) for name, values in columns.items()}
 
 
-def _score_rows(
+def _test_in_turn(
     oracle: gossip.Oracle,
     x: Tensor,
     buffers: Sequence[Buffers],
-    *,
-    blocks: Callable[[], Iterable[Batch]],
-    loss: losses.Loss,
-    metrics: losses.Metrics,
-    together: int | None,
-) -> list[dict[str, float]]:
-    """Compute the loss and the metrics of each model in `x`."""
-    group = max(GROUP, together or 1)
-    results: list[dict[str, float]] = []
-    for begin in range(0, len(x), group):
-        rows = x[begin : begin + group]
-        row_buffers = buffers[begin : begin + group]
-        tallies = [Tally(loss, metrics) for _ in row_buffers]
-        for inputs, targets in blocks():
-            if together is None:
-                for tally, (outputs, observer) in zip(tallies, _observe_outputs(oracle, rows, inputs, row_buffers)):
+    blocks: Iterable[Batch],
+    tallies: Sequence["Tally"],
+    predicts: bool,
+) -> None:
+    """Add the blocks to each model's tally, with one model loaded at a time."""
+    may_compute_loss = not predicts and oracle.loss is default_loss
+    for held in read_ahead(blocks) if len(x) > 1 else [blocks]:
+        for row, row_buffers, tally in zip(x, buffers, tallies):
+            with load(oracle, row, row_buffers, predicts) as forward:
+                for inputs, targets in held:
+                    observer = Observer()
+                    with observer if may_compute_loss else nullcontext():
+                        outputs = forward(inputs)
                     tally.add(outputs, targets, observer)
-                continue
-            for start in range(0, len(rows), together):
-                chunk = slice(start, start + together)
-                _add_predictions(
-                    tallies[chunk], oracle.predict(rows[chunk], inputs, buffers=row_buffers[chunk]), targets
-                )
-        results += [tally.values() for tally in tallies]
-    return results
+                    del outputs  # the next pass needs the room
 
 
-def _observe_outputs(
-    oracle: gossip.Oracle, x: Tensor, inputs: Any, buffers: Sequence[Buffers]
-) -> Iterator[tuple[Any, Observer]]:
-    """Yield each model's outputs and an `Observer`, which has recorded the loss calls if the model computes the loss itself."""
-    for row, row_buffers in zip(x, buffers):
-        observer = Observer()
-        with observer if oracle.loss is default_loss else nullcontext():
-            outputs = oracle.outputs(row, inputs, row_buffers)
-        yield outputs, observer
+def _test_together(
+    oracle: gossip.Oracle,
+    x: Tensor,
+    buffers: Sequence[Buffers],
+    blocks: Iterable[Batch],
+    tallies: Sequence["Tally"],
+    per_pass: int,
+) -> None:
+    """Add the blocks to each model's tally, with several models in a pass. Plain classification is also scored together."""
+    classified = x.new_zeros(len(x), 3, dtype=devices.widest(x.device))
+    for inputs, targets in blocks:
+        for begin in range(0, len(x), per_pass):
+            rows = slice(begin, begin + per_pass)
+            outputs = oracle.predict(x[rows], inputs, buffers=buffers[rows])
+            if _is_plain_classification(tallies[0], outputs, targets):
+                classified[rows].add_(_classify(outputs, targets))
+            else:
+                for i, tally in enumerate(tallies[rows]):
+                    tally.add(outputs[i], targets, Observer())
+            del outputs
+    for tally, (loss, hits, count) in zip(tallies, classified.tolist()):
+        for mean in tally.sums:
+            tally._accumulate(mean, hits if mean is losses.accuracy else loss, count)
 
 
-def _add_predictions(tallies: Sequence["Tally"], outputs: Tensor, targets: Any) -> None:
-    """Add the outputs (k, b, …) of k models to their tallies. Plain classification is scored for all models at once."""
-    if not _is_plain_classification(tallies[0], outputs, targets):
-        for tally, model_outputs in zip(tallies, outputs):
-            tally.add(model_outputs, targets, Observer())
-        return
+def _classify(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return the summed cross-entropy, the hits and the counted targets (k, 3) for the logits (k, b, C) of k models."""
+    counted = targets != BLANK
     scores = outputs.transpose(1, 2).contiguous()  # a softmax over a short last axis is many times slower
-    target_log_probs = scores.log_softmax(1).gather(1, targets.expand(len(scores), 1, -1))
+    log_probs = scores.log_softmax(1).gather(1, (targets * counted).expand(len(scores), 1, -1))
+    loss = -devices.widen(log_probs.masked_fill_(~counted, 0)).sum((1, 2))
     best, predicted = scores.max(1)
-    correct = ((predicted == targets) & ~best.isnan()).sum(1)
-    for tally, loss, hits in zip(tallies, target_log_probs.double().sum((1, 2)).neg_().tolist(), correct.tolist()):
-        if tally.summed is None:
-            tally.summed = True
-        for mean, sums in tally.sums.items():
-            sums[0] += hits if mean is losses.accuracy else loss
-            sums[1] += len(targets)
+    hits = ((predicted == targets) & ~best.isnan()).sum(1)
+    return torch.stack((loss, hits.to(loss), counted.sum().to(loss).expand_as(loss)), 1)
 
 
 def _is_plain_classification(tally: "Tally", outputs: Any, targets: Any) -> bool:
-    """Return whether the fast path applies: only cross-entropy and accuracy, CPU logits (k, b, C), one class per sample."""
+    """Return whether the fast path applies: only cross-entropy and accuracy, logits (k, b, C), one class per sample."""
     if tally.others or tally.loss is not functional.cross_entropy or tally.sums.keys() - {tally.loss, losses.accuracy}:
         return False
-    if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor) and outputs.is_cpu and outputs.ndim == 3):
+    if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor) and outputs.ndim == 3):
         return False
     if outputs.dtype not in (torch.float32, torch.float64) or targets.dtype != torch.int64:
         return False
     classes = outputs.shape[2]
-    return classes > 1 and targets.shape == outputs.shape[1:2] and bool(((targets >= 0) & (targets < classes)).all())
+    if targets.is_cpu and ((targets < 0) | (targets >= classes)).any():  # cross_entropy's error names a wrong class
+        return False
+    return classes > 1 and targets.shape == outputs.shape[1:2]
+
+
+def _ignores_blocking(oracle: gossip.Oracle, x: Tensor, four: Batch, loss: losses.Loss, size: int) -> bool:
+    """Return whether the loss of the model x (d,) on `size` samples is the same in any blocks, judging by `four` of them."""
+    norms = (m for m in oracle.model.modules() if isinstance(m, torch.nn.modules.batchnorm._BatchNorm))
+    if any(norm.running_mean is None for norm in norms):
+        return False
+    if not tensors(four[0]) or any(t.shape[:1] != (4,) for t in tensors(four)):
+        return False
+
+    def measure(*blocks: list[int]) -> float:
+        tally = Tally(loss, {})
+        parts = (take(four, devices.upload(torch.tensor(block), x.device)) for block in blocks)
+        _test_in_turn(oracle, x[None], [{}], parts, [tally], predicts=False)
+        return tally._mean(loss) if tally.numbers / 4 * size > KEPT else tally.values()["loss"]
+
+    with devices.fork_rng(x.device), suppress(Exception):  # the user's code may reject such blocks in any way
+        paired = measure([0, 1], [2, 3])
+        # Equal shapes and positions round alike. A larger block need not, least of all in mixed precision.
+        ignores_neighbours = math.isclose(paired, measure([0, 3], [2, 1]), rel_tol=2e-6)
+        return ignores_neighbours and math.isclose(paired, measure([0, 1, 2, 3]), rel_tol=0.02)
+    return False
 
 
 class Tally:
     """Accumulates the loss and the metrics of one model over the blocks of a test set.
 
     Means are accumulated with each block's denominator as its weight. For any other loss or metric, the outputs are kept.
+    Sums on an accelerator stay there until `values` reads them.
 
     >>> tally = Tally(lambda outputs, targets: (outputs - targets).max(), {})
     >>> for block in torch.arange(6.0).split(2):
@@ -142,24 +182,23 @@ class Tally:
         self.means = {"loss": loss} | {name: m[0] for name, m in metrics.items() if isinstance(m, tuple)}
         self.others = {name: m for name, m in metrics.items() if not isinstance(m, tuple)}
         self.sums = {mean: [0.0, 0.0] for mean in (loss, *self.means.values())}  # [weighted total, weight]
+        self._on_device: dict[losses.Loss, Tensor] = {}  # what has yet to be added to `sums`
         self.kept: list[Batch] = []
         self.numbers = 0  # output elements that were kept
         self.summed: bool | None = None  # whether `sums` determines the loss; decided on the first block
 
     def add(self, outputs: Any, targets: Any, seen: Observer) -> None:
         """Add the outputs and targets of one block."""
-        for mean, sums in self.sums.items():
+        for mean in self.sums:
             if mean is losses.accuracy:
-                total, weight = losses.hits(logits(outputs), targets, seen.calls)
+                total, weight = losses._count_hits(logits(outputs), targets, seen.calls)
             else:
                 observer = seen if mean is self.loss else Observer()
-                value, weight, exact = losses.weighed(mean, outputs, targets, observer)
-                total = value * weight
+                value, weight, exact = losses._weigh(mean, outputs, targets, observer)
+                total = devices.widen(value) * weight if _is_on_device(value) else float(value) * float(weight)
                 if self.summed is None:
                     self.summed = exact
-            if weight:
-                sums[0] += total
-                sums[1] += weight
+            self._accumulate(mean, total, weight)
         if self.others or not self.summed:
             self.kept.append((logits(outputs), targets))
             self.numbers += sum(t.numel() for t in tensors(self.kept[-1][0]))
@@ -182,7 +221,22 @@ class Tally:
             results |= {name: float(losses.of_all(name, f, outputs[None], targets)) for name, f in self.others.items()}
         return results
 
+    def _accumulate(self, mean: losses.Loss, total: Any, weight: Any) -> None:
+        """Add a block's weighted total and its weight. A block without weight is left out, as its mean is NaN."""
+        if _is_on_device(total):
+            total = devices.widen(total)
+            weight = weight.to(total) if _is_on_device(weight) else torch.full_like(total, float(weight))
+            pair = torch.stack((total, weight)).masked_fill_(weight == 0, 0)
+            self._on_device[mean] = pair.add_(self._on_device.get(mean, 0))
+        elif weight:
+            self.sums[mean][0] += float(total)
+            self.sums[mean][1] += float(weight)
+
     def _mean(self, mean: losses.Loss) -> float:
+        if self._on_device:
+            for each, pair in zip(self._on_device, torch.stack([*self._on_device.values()]).tolist()):
+                self._accumulate(each, *pair)
+            self._on_device.clear()
         total, weight = self.sums[mean]
         return total / weight if weight else math.nan
 
@@ -194,6 +248,10 @@ class Tally:
         return self._mean(self.loss)
 
 
+def _is_on_device(value: Any) -> bool:
+    return isinstance(value, Tensor) and not value.is_cpu
+
+
 def _concatenate_padded(*blocks: Tensor) -> Tensor:
     """Concatenate the blocks, padding shorter sequences with −100."""
     if len({block.shape[1:] for block in blocks}) == 1:
@@ -201,15 +259,6 @@ def _concatenate_padded(*blocks: Tensor) -> Tensor:
     return torch.nn.utils.rnn.pad_sequence([row for block in blocks for row in block], True, BLANK)
 
 
-@torch.no_grad()
 def activations(model: torch.nn.Module, inputs: Any) -> int:
     """Count the output elements of all modules in one forward pass. For TorchScript, return a rough estimate."""
-    if any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):  # it does not support hooks
-        return 100 * sum(t.numel() for t in tensors(inputs))
-    sizes: list[int] = []
-    model = copied(model).eval()
-    for module in model.modules():
-        module.register_forward_hook(lambda _, __, y: sizes.append(sum(t.numel() for t in tensors(y))))
-    args, kwargs = arguments(mapped(torch.clone, inputs))
-    model(*args, **kwargs)
-    return sum(sizes)
+    return measure_footprint(model, inputs).total

@@ -1,5 +1,6 @@
 """Losses and metrics that are means over samples, and the defaults for classification and regression."""
 
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -42,6 +43,12 @@ def hits(outputs: Any, targets: Any, calls: Sequence[Call] = ()) -> tuple[int, i
     `calls` are the recorded calls of torch's loss functions. If there are any, predictions and targets are taken from them,
     so that the class axis, `ignore_index` and any shift of a sequence match those of the loss.
     """
+    correct, count = _count_hits(outputs, targets, calls)
+    return int(correct), int(count)
+
+
+def _count_hits(outputs: Any, targets: Any, calls: Sequence[Call]) -> tuple[Tensor, Tensor]:
+    """Compute `hits` without waiting for the device."""
     calls = [c for c in calls if c.of_classes] or [c for c in calls if c.function not in DISTANCES]
     plain = isinstance(outputs, Tensor) and isinstance(targets, Tensor) and not targets.is_floating_point()
     if plain and targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] > 1:
@@ -50,34 +57,37 @@ def hits(outputs: Any, targets: Any, calls: Sequence[Call] = ()) -> tuple[int, i
             return _class_hits(outputs, calls[0].targets, 1, calls[0].ignored)
         return _class_hits(outputs, targets, 1)
     if calls:  # count each distinct target tensor once, because an auxiliary head repeats the main head's targets
-        heads = [c for i, c in enumerate(calls) if not any(torch.equal(c.targets, d.targets) for d in calls[:i])]
-        correct, count = zip(*map(_call_hits, heads))
-        return sum(correct), sum(count)
+        heads = [torch.stack(_call_hits(call)) for call in calls]
+        for (_, earlier), (i, later) in itertools.combinations(enumerate(calls), 2):
+            if earlier.targets.shape == later.targets.shape:
+                heads[i] *= (earlier.targets != later.targets).any()
+        correct, count = sum(heads[1:], heads[0])
+        return correct, count
     if outputs.numel() == targets.numel():
         return _binary_hits(outputs.reshape(targets.shape), targets, 0.0)
     axes = class_axes(outputs, targets) or [-1]
     return _class_hits(outputs, targets, axes[0 if outputs.ndim > 3 else -1])
 
 
-def _call_hits(call: Call) -> tuple[int, int]:
+def _call_hits(call: Call) -> tuple[Tensor, Tensor]:
     if call.function in CATEGORICAL:
         return _class_hits(call.scores, call.targets if call.of_classes else call.targets.argmax(1), 1, call.ignored)
     return _binary_hits(call.scores, call.targets, THRESHOLDS[call.function])
 
 
-def _class_hits(scores: Tensor, targets: Tensor, axis: int, ignored: int = BLANK) -> tuple[int, int]:
+def _class_hits(scores: Tensor, targets: Tensor, axis: int, ignored: int = BLANK) -> tuple[Tensor, Tensor]:
     # `max` selects a NaN score. Such predictions count as wrong, or a diverged model would score at chance.
     best, predicted = scores.max(axis)
     targets = targets.reshape(predicted.shape)
     valid = (targets >= 0) & (targets < scores.shape[axis]) & (targets != ignored)
-    return int(((predicted == targets) & valid & ~best.isnan()).sum()), int(valid.sum())
+    return ((predicted == targets) & valid & ~best.isnan()).sum(), valid.sum()
 
 
-def _binary_hits(scores: Tensor, targets: Tensor, threshold: float) -> tuple[int, int]:
+def _binary_hits(scores: Tensor, targets: Tensor, threshold: float) -> tuple[Tensor, Tensor]:
     """Count the correct binary predictions and the valid targets. The classes are 0 and 1, or −1 and 1."""
     valid = (targets >= -1) & (targets <= 1)
     matches = (scores > threshold) == (targets > 0.5)
-    return int((matches & valid & ~scores.isnan()).sum()), int(valid.sum())
+    return (matches & valid & ~scores.isnan()).sum(), valid.sum()
 
 
 def weighed(loss: Loss, outputs: Any, targets: Any, seen: Observer) -> tuple[float, float, bool]:
@@ -89,16 +99,22 @@ def weighed(loss: Loss, outputs: Any, targets: Any, seen: Observer) -> tuple[flo
     >>> weighed(torch.nn.NLLLoss(torch.tensor([1.0, 9.0])), -torch.ones(2, 2), torch.tensor([0, 1]), Observer())
     (1.0, 10.0, True)
     """
+    value, weight, is_exact = _weigh(loss, outputs, targets, seen)
+    return float(value), float(weight), is_exact
+
+
+def _weigh(loss: Loss, outputs: Any, targets: Any, seen: Observer) -> tuple[Tensor, Tensor | int, bool]:
+    """Compute `weighed` without waiting for the device."""
     with seen:
         value = scalar_loss(loss, outputs, targets)
     mean = seen.mean(value)
     if call := mean or next((call for call in seen.calls if call.of_classes), None):
-        weight = call.denominator
+        weight = call._denominator
     elif parts := tensors((targets, logits(outputs))):
-        weight = parts[0].numel() if parts[0].is_floating_point() else counted(parts[0])
+        weight = parts[0].numel() if parts[0].is_floating_point() else (parts[0] != BLANK).sum()
     else:
         weight = 1
-    return float(value), weight, mean is not None or loss in (squared_error, default_loss)
+    return value, weight, mean is not None or loss in (squared_error, default_loss)
 
 
 def default(targets: Tensor, test: Tensor, unit: float = 1.0) -> tuple[Loss, dict[str, Metric]]:

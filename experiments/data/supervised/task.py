@@ -22,11 +22,12 @@ from experiments.data.partition import Partition, iid, reshuffled
 from experiments.data.protocols import HeldOut
 from experiments.data.starts import ModelFactory, draw_row
 from experiments.data.supervised import intake, losses
+from experiments.data.supervised._blocks import Sizing, join, measure_footprint
 from experiments.data.supervised.batches import BLANK, batches_of
 from experiments.data.supervised.defaults import Trial
-from experiments.data.supervised.evaluation import activations, evaluated
+from experiments.data.supervised.evaluation import KEPT, _ignores_blocking, evaluated
 from experiments.data.supervised.feeding import Feeder
-from experiments.data.supervised.sources import BLOCK, TARGETS, Collate, Loaded, Source, Stream, Tensors
+from experiments.data.supervised.sources import BLOCK, LONGEST, TARGETS, Collate, Loaded, Source, Stream, Tensors
 from gossip import devices
 from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.calls import Batch, mapped, scalar_loss, take, tensors
@@ -267,14 +268,24 @@ class Supervised:
         """Return the share of the most frequent class at the last evaluation of a test set that is not in memory."""
         return self._chance
 
-    def _count_classes(self, samples: Source, size: int) -> Iterator[Batch]:
-        """Yield the `blocks` of the test set, and count its classes on the way, so that it need not be loaded again."""
+    def _count_classes(self, blocks: Iterator[Batch]) -> Iterator[Batch]:
+        """Yield the blocks of the test set, and count its classes on the way, so that it need not be loaded again."""
         counts: Counter[int] = Counter()
-        for inputs, targets in self.blocks(samples, size):
+        uncounted: list[Tensor] = []  # counting waits for the device, so it takes many blocks at once
+
+        def count() -> None:
+            classes, sizes = torch.cat(uncounted).cpu().unique(return_counts=True)
+            counts.update(dict(zip(classes.tolist(), sizes.tolist())))
+            uncounted.clear()
+
+        for inputs, targets in blocks:
             if isinstance(targets, Tensor) and not targets.is_floating_point():
-                classes, sizes = targets.cpu().unique(return_counts=True)
-                counts.update(dict(zip(classes.tolist(), sizes.tolist())))
+                uncounted.append(targets.flatten())
+                if targets.is_cpu or len(uncounted) * targets.numel() > KEPT:
+                    count()
             yield inputs, targets
+        if uncounted:
+            count()
         del counts[getattr(self.loss, "ignore_index", BLANK)]
         self._chance = max(counts.values()) / counts.total() if counts else None
 
@@ -534,6 +545,8 @@ class Supervised:
             rows = (self.batches(torch.tensor([worker]), step)[0] for step in steps)
             drawn = (row[row >= 0] for row in rows)
             parts = (row[part] for row in drawn for part in slices(len(row), self.oracle.accumulate))
+            if isinstance(self.train, Tensors) and not any(t.is_cpu for t in tensors((self.inputs, self.targets))):
+                parts = (devices.upload(part, self.device) for part in parts)  # an index on the host makes it wait
             stored = [self.train.subset(part).first(len(part)) for part in parts]
         return self.oracle.estimate_statistics(
             x, [self.prepared(b, worker, step)[0] for step, b in enumerate(stored)], buffers
@@ -550,23 +563,53 @@ class Supervised:
             samples: samples to use instead of the test set, such as `task.train.subset(index)`.
         """
         samples = self.test if samples is None else samples
-        limit = (samples.size or 1) if isinstance(samples, Tensors) else BLOCK
-        size = min(limit, max(1, self._pairs // 4))
-        together = max(1, self._pairs // size) if self._predicts else None
+        in_memory = isinstance(samples, Tensors)
+        total = samples.size or LONGEST
+        base = min(total if in_memory else BLOCK, max(1, self._pairs // 4))
+        size = base
+        suited = min(total, max(1, self._pairs // 4) * self._sizing.growth)
+        if self._sizing.growth > 1 and suited > base and self._can_enlarge_blocks:
+            size = suited
+        pairs = self._pairs if x.is_cpu and size == base else self._sizing.pairs
         buffers = buffers_for_rows(self, x)
-        needs_count = samples is self.test and not isinstance(samples, Tensors) and "accuracy" in self.metrics
-        blocks = partial(self._count_classes if needs_count else self.blocks, samples, size)
-        return evaluated(self.oracle, x, buffers, blocks, self.loss, self.metrics, together)
+
+        def read(size: int) -> Iterator[Batch]:
+            if size <= base or not self._is_collated_by_block(samples):
+                blocks = self.blocks(samples, size)
+            else:
+                blocks = join(self.blocks(samples, base), size // base)
+            needs_count = samples is self.test and not in_memory and "accuracy" in self.metrics
+            return self._count_classes(blocks) if needs_count else blocks
+
+        def test(size: int, models: int) -> dict[str, Tensor]:
+            together = models if self._predicts else None
+            blocks = partial(read, size)
+            return evaluated(self.oracle, x, buffers, blocks, self.loss, self.metrics, together, in_memory=in_memory)
+
+        return self._sizing.run(test, size, max(1, pairs // size) if self._predicts else 1)
+
+    @cached_property
+    def _sizing(self) -> Sizing:
+        inputs, _ = next(self.blocks(self.test, 2))  # BatchNorm needs at least two samples
+        model = self.oracle.model
+        return Sizing(measure_footprint(model, inputs, 2), sum(p.numel() for p in model.parameters()), self.device)
 
     @cached_property
     def _pairs(self) -> int:
-        """The number of (model, sample) pairs to evaluate at once.
+        """The (model, sample) pairs of a pass in which four models share a base block."""
+        return self._sizing.sample.base_pairs
 
-        They produce about 16 million activations (64 MB), which is also the fastest size for a CNN on a CPU.
-        """
-        inputs, _ = next(self.blocks(self.test, 2))  # BatchNorm needs at least two samples
-        per_sample = max(1, activations(self.oracle.model, inputs) // 2)
-        return min(8192, max(16, 2**24 // per_sample))
+    def _is_collated_by_block(self, samples: Source) -> bool:
+        """Return whether a sample may depend on the block in which it is read, through padding or random transforms."""
+        return isinstance(samples, Loaded | Stream)
+
+    @cached_property
+    def _can_enlarge_blocks(self) -> bool:
+        four = next(self.blocks(self.test, 4))
+        has_collate_fn = self._is_collated_by_block(self.test) and getattr(self.test, "collate_fn", None) is not None
+        if has_collate_fn and len(tensors(four[0])) > 1:  # sorted lengths or offsets cannot be concatenated
+            return False
+        return _ignores_blocking(self.oracle, self._initial, four, self.loss, self.test.size or LONGEST)
 
 
 def split(
