@@ -26,6 +26,12 @@ class EvoNorm(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         weight, v, bias = (p[:, None, None] for p in (self.weight, self.v, self.bias))
-        variance = x.unflatten(1, (self.groups, -1)).var((2, 3, 4), correction=0, keepdim=True)
-        gated = (x * torch.sigmoid(v * x)).unflatten(1, (self.groups, -1))
-        return (gated * torch.rsqrt(variance + self.eps)).flatten(1, 2) * weight + bias
+        wide = x.to(torch.promote_types(x.dtype, torch.float32))  # the means of bfloat16 would be too coarse
+        centred = wide - self._average_groups(wide)
+        scale = torch.rsqrt(self._average_groups(centred * centred) + self.eps).to(weight.dtype) * weight
+        return torch.addcmul(bias, x * torch.sigmoid(v * x), scale)
+
+    def _average_groups(self, x: Tensor) -> Tensor:
+        """Return the mean (b, C, 1, 1) of each channel's group. Regrouping x itself is slow in the channels-last format."""
+        channels = x.mean((2, 3), keepdim=True).unflatten(1, (self.groups, -1))
+        return channels.mean(2, keepdim=True).expand_as(channels).flatten(1, 2)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from experiments.data.library_model import is_peft_model
+from experiments.data.supervised.sources import Source
 from experiments.data.supervised.task import Supervised
 from gossip.oracle.calls import Batch
 
@@ -62,6 +63,9 @@ class TextClassification(Supervised):
         if self.padding is not None:
             inputs = self.padding.apply(inputs)
         return super().prepared((inputs, targets), worker, step)
+
+    def _is_collated_by_block(self, samples: Source) -> bool:
+        return self.padding is None  # otherwise the model is known to ignore padding
 
 
 def choose_padding(model: nn.Module, tokenizer: Any, data: Any, columns: Sequence[str], context: int) -> Padding | None:

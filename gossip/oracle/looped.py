@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import math
 import os
 import threading
 from collections.abc import Callable, Generator, Sequence
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 
 from gossip import rng
 from gossip.devices import copy_all
+from gossip.oracle._folding import folded
 from gossip.oracle.calls import Batch, arguments, mapped, widened
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.objective import Objective, Traced
@@ -26,6 +28,7 @@ T = TypeVar("T")
 THREADED = 1 << 14  # above this mean activation size in bytes, threads gain more than they lose to the interpreter lock
 # A parameter with at least this number of elements gets its gradient copied out as soon as it is computed.
 STREAMED = 1 << 18
+_WIDE = 1 << 18  # fewer weights than this are transposed within the cache
 _TESTING = -1  # the lane of the replica that stays loaded between passes
 
 
@@ -162,6 +165,8 @@ class Looped:
                 loading.close()
                 loading.enter_context(replica.holding(buffers))
                 loading.enter_context(self._at_copy(replica, x))
+                if self._channels_last and self.autocast is None:
+                    loading.enter_context(folded(replica.module, self.model))
                 loaded_state = replica._stamp_state()
             return self._forward(replica, mapped(torch.clone, inputs))
 
@@ -381,8 +386,12 @@ def _streaming(targets: Sequence[tuple[Tensor, Tensor]]) -> Generator[None]:
         yield
 
 
-def _channels_last(_: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
+def _channels_last(conv: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Give a convolution its input in the channels-last format, unless transposing its weights to match would cost more."""
     if args and isinstance(args[0], Tensor) and args[0].ndim == 4:
+        weights = conv.out_channels * conv.in_channels // conv.groups * math.prod(conv.kernel_size)
+        if weights > max(_WIDE, args[0].numel()):
+            return args[0].contiguous(), *args[1:]
         return args[0].to(memory_format=torch.channels_last), *args[1:]
     return args
 

@@ -586,7 +586,9 @@ class Supervised:
             blocks = partial(read, size)
             return evaluated(self.oracle, x, buffers, blocks, self.loss, self.metrics, together, in_memory=in_memory)
 
-        return self._sizing.run(test, size, max(1, pairs // size) if self._predicts else 1)
+        # A single model takes the path of several, so that it rounds alike however the workers are spread over processes.
+        models = max(1, min(pairs // size, max(2, len(x))))
+        return self._sizing.run(test, size, models if self._predicts else 1)
 
     @cached_property
     def _sizing(self) -> Sizing:
