@@ -16,13 +16,9 @@ from tests.releases.test_api import OPTIONAL
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 # Reviewed names, each with the reason for which it is public. Empty both after a release.
-MODULES = {"experiments.studies.published.choco": "its name is that of a group of gossip-sgd studies"}
+MODULES = {}
 MEMBERS = {  # "Class.member", by the class that defines it
     "Cost.all_gradients": "the option that charges every gradient of a step",
-    "GossipOptimizer.epochs": "the training loop of the manual",
-    "LiveOptimizer.epochs": "the training loop of the manual",
-    "ConsensusRate.single_rate": "users must know that a gap describes only the late decay",
-    "ConsensusRate.stand_in": "users must know that a shorter model was measured",
 }
 
 

@@ -1,0 +1,4 @@
+- task=quadratic
+- n=4
+- rounds=9
+- optimizer.lr=0.1
