@@ -16,8 +16,9 @@ from experiments.deprecated import WITH_NEWER_MESSAGE_DTYPE
 from experiments.record.corrections import REVISION, Correction, find_corrections
 from experiments.record.data_files import digest_files
 from experiments.record.data_traits import Traits
-from experiments.record.effective import class_of
+from experiments.record.effective import class_of, is_simulated_live
 from experiments.record.settings import dump, extract_setting, find_differences, flatten_config
+from experiments.record.upgrade import FORMER_EAGER_BYTES
 
 Config = Mapping[str, Any]
 # Keys added after the first release, with their defaults. A key at its default is ignored, so that old runs keep their identity.
@@ -38,6 +39,7 @@ NEWER_KEYS: dict[str, Any] = {
     "fitted": None,
     "init": "common",
     "task.lora": None,
+    "clock.eager_bytes": FORMER_EAGER_BYTES,
 }
 # The same for options that were added to certain classes and functions, anywhere in a config: option → (default, their names).
 NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
@@ -114,6 +116,8 @@ def compute_identity(config: Config, origin: Origin | None = None, seeds: bool =
     clock = counted.get("clock")
     if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
         del clock["reweight"]  # added later, like `NEWER_KEYS`, except under the live clock
+    if isinstance(clock, dict) and not is_simulated_live(config):
+        clock.pop("eager_bytes", None)
     for correction in find_corrections(config):
         # 0.7.0 counted its corrections whatever the data were, and the groups of its runs must keep their names.
         if correction.revision > 2 and correction.spares(origin.data_traits):

@@ -33,7 +33,7 @@ from gossip.network.verify import verify
 from gossip.oracle.buffers import buffers_of
 from gossip.run._gradient_count import GradientCount, charges_all_gradients
 from gossip.run.activity import ActiveRowsGradient, Activity
-from gossip.run.cuts import Cuts, find_detours, get_lines
+from gossip.run.cuts import Cuts, _warn_of_cut_off_newcomers, find_detours, get_lines
 from gossip.run.options import RunOptions
 from gossip.state.layout import Layout
 from gossip.state.sources import is_handed_on
@@ -458,6 +458,7 @@ class LockstepRun:
         joining = tuple(w for w in remaining.workers if w not in row_of)
         view = View(0, remaining.workers, remaining.schedule, self.transport, statuses, joining)
         sources = choose_donors(view, statuses or row_of)
+        _warn_of_cut_off_newcomers(view, self.faults.cut(self.round))
         if self.transport is None:
             rows = torch.tensor([row_of[sources.get(w, w)] for w in remaining.workers])
         else:  # each process has one worker
