@@ -72,7 +72,7 @@ def cli() -> None:
     """Run `gossip-sgd train` with the arguments in `sys.argv`."""
     command_line.prepare_console()
     rank = os.environ["RANK"] if under_torchrun() else "0"
-    with listen(prints=rank == "0") as listener, time_job():
+    with listen(prints=rank == "0", owns_logging=True) as listener, time_job():
         _run_command(listener)
 
 

@@ -29,6 +29,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from gossip._once import is_first_mention
 from gossip.cache_folder import cache_folder, keep
 
 log = logging.getLogger(__name__)
@@ -92,8 +93,6 @@ def load_library(source: Path, options: Sequence[str] = (), functions: Collectio
 class OptionalLibrary:
     """A C++ file that has a fallback in torch. Each keyword argument gives the ctypes of the arguments of one function."""
 
-    _has_warned = False  # shared by all libraries, so that a process warns once
-
     def __init__(self, source: Path, **functions: Sequence[type]) -> None:
         self.source = source
         self._functions = functions
@@ -110,12 +109,11 @@ class OptionalLibrary:
             library = load_library(self.source, EXACT, self._functions)
         except (OSError, RuntimeError) as reason:
             log.log(  # logged, because a warning filter could turn a warning into an error that ends the run
-                logging.INFO if OptionalLibrary._has_warned else logging.WARNING,
+                logging.WARNING if is_first_mention("not compiled") else logging.INFO,
                 "%s is not compiled, so slower torch code runs. %s. GOSSIP_KERNELS=0 chooses that code without this warning.",
                 self.source.name,
                 reason,
             )
-            OptionalLibrary._has_warned = True
             return None
         for name, arguments in self._functions.items():
             getattr(library, name).argtypes = arguments

@@ -363,7 +363,7 @@ def main(cfg: DictConfig, conf: Path, *, earlier: Sequence[Caught] = ()) -> floa
             notes = NoteLog(partial(print, flush=True))
         try:
             forget_shown_warnings()
-            with keep_warnings(notes, prints=rank == 0 and not in_sweep, earlier=earlier):
+            with keep_warnings(notes, prints=rank == 0 and not in_sweep, earlier=earlier, owns_logging=True):
                 exit_code = _run_job(cfg, conf, folder, in_sweep, rank, notes)
         except KeyboardInterrupt as stop:
             stop.add_note(resuming.advise_resume(folder))

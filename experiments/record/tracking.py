@@ -33,13 +33,14 @@ import urllib.error
 import urllib.request
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from experiments.record import _agent, _wandb_parts, _wandb_summary, keys, lock, names, records, tensorboard
 from experiments.record._wandb_media import make_media
 from experiments.record.effective import drop_unused_parts, with_own_mixing
+from experiments.record.files import printable
 from experiments.record.identity import read_origin
 from experiments.record.names import CONFIG_KEY, make_group_name
 from experiments.record.personal import is_personalized
@@ -49,7 +50,7 @@ from experiments.record.settings import FREE_ON_RESUME, encode, find_differences
 GROUPS = ("eval", "consensus", "train", "idle", "staleness", "live", "nonfinite", "privacy", "algorithm")
 _QUIET: dict[str, Any] = {"silent": True, "console": "off", "save_code": False, "disable_git": True}
 _QUIET |= {"x_disable_stats": True, "x_save_requirements": False}
-OFFLINE = "GOSSIP_WANDB_OFFLINE"  # an environment variable, which is set once W&B's server has failed to answer
+OFFLINE = "GOSSIP_WANDB_OFFLINE"  # an environment variable, which holds the warning once W&B's server has failed
 ONLINE_ID = "wandb-id.txt"  # in the folder of a run that was online, or whose W&B files are in WANDB_DIR
 FINISH_TIMEOUT = 30.0  # seconds for the last uploads, unless WANDB_FINISH_TIMEOUT is set
 _TRACKED: weakref.WeakSet[Any] = weakref.WeakSet()  # the W&B runs that hold the metrics of a training
@@ -100,7 +101,6 @@ class Tracker(NullTracker):
         self._folder = folder
         self._pid = os.getpid()
         self._service = service
-        self._warned: set[str] = set()
         self._order: dict[str, None] = {}
         self._finished = False
         self._begun = time.monotonic()
@@ -172,7 +172,7 @@ class Tracker(NullTracker):
                 f"Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
             )
             log.warning("%s", text)
-            os.environ[OFFLINE] = "1"
+            os.environ[OFFLINE] = "W&B did not finish an earlier upload, the run goes on offline"
 
     def _log_media(self) -> None:
         if items := make_media(self._folder, time.monotonic() - self._begun):
@@ -204,9 +204,9 @@ class Tracker(NullTracker):
             self._warn(f"{self._service} failed, training goes on ({type(error).__name__}: {error})")
 
     def _warn(self, text: str) -> None:
-        kind = text.partition("(")[0]
-        if kind not in self._warned:
-            self._warned.add(kind)
+        from gossip._once import is_first_mention  # here, as it imports torch, which --help does not need
+
+        if is_first_mention(text.partition("(")[0], self):
             log.warning(text)
 
 
@@ -262,6 +262,8 @@ def open_tracker(
     try:
         if not swept and (run := _find_open_run()) is not None:
             return _borrow_run(run, config, Path(folder), header or {})
+        if mode != _find_requested_mode(track):  # each job that follows a failure says why it is offline
+            _warn_once(os.environ[OFFLINE])
         if not _start_service(mode, timeout):
             return NullTracker()
         return _start_run(mode, config, Path(folder), timeout, swept, header or {}, varied)
@@ -273,7 +275,7 @@ def open_tracker(
         _warn_once(text)
         if mode != "online":
             return NullTracker()
-        os.environ[OFFLINE] = "1"
+        os.environ[OFFLINE] = text
         return open_tracker(track, config, folder, timeout, swept, header=header, varied=varied)
 
 
@@ -433,11 +435,16 @@ def _relabel_run(run: Any, config: Mapping[str, Any], varied: Sequence[str], hea
 
 def choose_mode(track: str) -> str:
     """Return W&B's mode for a value of `track` and the environment variables, or "" if W&B is not used."""
+    mode = _find_requested_mode(track)
+    return "offline" if mode == "online" and OFFLINE in os.environ else mode
+
+
+def _find_requested_mode(track: str) -> str:
     mode = os.environ.get("WANDB_MODE") or ("online" if _agent.is_job() else track)
     mode = {"dryrun": "offline", "run": "online"}.get(mode, mode)
     if track not in ("offline", "online") or mode in ("off", "disabled"):
         return ""
-    return "offline" if mode == "online" and OFFLINE in os.environ else mode
+    return mode
 
 
 @contextlib.contextmanager
@@ -458,8 +465,8 @@ def prepare_processes(track: str, timeout: float = 12.0) -> None:
     try:
         _start_service("online", timeout)
     except Exception as error:
-        _warn_once(_describe_failed_start("online", error))
-        os.environ[OFFLINE] = "1"
+        os.environ[OFFLINE] = _describe_failed_start("online", error)
+        _warn_once(os.environ[OFFLINE])
 
 
 def _start_service(mode: str, timeout: float) -> bool:
@@ -476,7 +483,7 @@ def _start_service(mode: str, timeout: float) -> bool:
 
 
 def _describe_failed_start(mode: str, error: Exception) -> str:
-    reason = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+    reason = f"{type(error).__name__}: {printable(' '.join(str(error).split())[:200], 1000)}"
     return f"W&B did not start, the run goes on {'offline' if mode == 'online' else 'without it'} ({reason})"
 
 
@@ -626,10 +633,10 @@ def _find_connection_problem(url: str, seconds: float) -> str | None:
     return reasons[0]
 
 
-@cache
 def _warn_once(text: str) -> None:
-    """Log a warning, which a job prints and records. Each text is logged once per process."""
-    log.warning("%s. track=off silences this.", text)
+    from gossip._once import warn_once  # here, as it imports torch, which --help does not need
+
+    warn_once(log, f"{text}. track=off silences this.")
 
 
 def offline_parts(folder: str | Path) -> list[Path]:

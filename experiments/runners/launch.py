@@ -315,7 +315,7 @@ def _run_child(settings: ChildSettings, pipe: Pipe, target: Callable[..., Any], 
         with contextlib.ExitStack() as stack:
             if settings.logs is not None:
                 _configure_logging(settings.logs, settings.rank, settings.log_level)
-                stack.enter_context(listen(partial(send, "warning"), prints=False))
+                stack.enter_context(listen(partial(send, "warning"), prints=False, owns_logging=True))
             torch.set_num_threads(settings.threads)
             gossip.local_device(settings.device)
             result = _connect_and_call(settings, send, target, args)

@@ -5,7 +5,6 @@ The note holds the name under which the file was saved, and two facts about the 
 It has its own `version`. Version 2 added that field and `inode`, which is read as unknown from a note of version 1.
 """
 
-import functools
 import hashlib
 import json
 import logging
@@ -16,6 +15,8 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 import torch
+
+from gossip._once import warn_once
 
 log = logging.getLogger("gossip")
 _END_RECORD = 22  # bytes at the end of a zip archive without a comment; the last two are the comment's length
@@ -178,21 +179,17 @@ def _was_rotated_without_notes(name: Path, file: _File, newest: _File | None) ->
         return False
 
 
-@functools.cache  # once for each file
 def _warn_of_copy(name: Path, path: Path) -> None:
-    log.warning(
-        "%s may be your own copy of %s, so it is not replaced, and one checkpoint fewer is kept. Rename it to keep it. If it "
-        "is a backup that you have gone back to, delete it.",
-        name,
-        path.name,
+    warn_once(
+        log,
+        f"{name} may be your own copy of {path.name}, so it is not replaced, and one checkpoint fewer is kept. Rename it to "
+        "keep it. If it is a backup that you have gone back to, delete it.",
     )
 
 
-@functools.cache  # once for each file
 def _warn_of_users_file(name: Path, path: Path) -> None:
-    log.warning(
-        "%s is not a previous checkpoint of %s, so it is not replaced, and one checkpoint fewer is kept. Rename it, or "
-        "save with keep=0.",
-        name,
-        path.name,
+    warn_once(
+        log,
+        f"{name} is not a previous checkpoint of {path.name}, so it is not replaced, and one checkpoint fewer is kept. "
+        "Rename it, or save with keep=0.",
     )

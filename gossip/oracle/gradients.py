@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 
 from gossip import rng
+from gossip._once import is_first_mention
 from gossip.oracle import modules, paths
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.calls import Batch, Loss, default_loss, logits, mapped, signature, take, tensors
@@ -104,7 +105,6 @@ class Oracle:
 
     gradient_path: GradientPath | None = None
     _fallback: GradientPath | None = None  # set once vmap has failed, so that it is not tried again
-    _has_warned = False
 
     def __init__(
         self,
@@ -539,10 +539,9 @@ class Oracle:
         if path == paths.ONE_WORKER and self.gradient_path is not None:
             return  # under an asynchronous clock, such calls come between those for several workers
         self.gradient_path = path
-        if path.name != "loop" or workers == 1 or self.layout.device.type == "cpu" or self._has_warned:
+        if path.name != "loop" or workers == 1 or self.layout.device.type == "cpu":
             return
-        self._has_warned = True
-        if path != paths.OUT_OF_MEMORY:  # `Halving` has reported that
+        if is_first_mention("loop", self) and path != paths.OUT_OF_MEMORY:  # `Halving` has reported that
             paths.warn_about_loop(path, stacklevel=4)
 
     def _is_plain(self, batch: Batch) -> bool:

@@ -8,6 +8,8 @@ from typing import TypeVar
 
 import torch
 
+from gossip._once import is_first_mention
+
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
@@ -43,7 +45,6 @@ class Halving:
     def __init__(self, name: str) -> None:
         self.name = name
         self.limit = sys.maxsize
-        self._told = False
 
     def run(self, compute: Callable[[slice], T], rows: int, most: int = sys.maxsize) -> list[T]:
         """Call `compute` on consecutive blocks of at most `most` rows, and return the results.
@@ -76,11 +77,10 @@ class Halving:
     def tell(self, failed: int) -> None:
         """Log that a block of `failed` workers ran out of memory. Only the first such message is a warning."""
         log.log(
-            logging.INFO if self._told else logging.WARNING,
+            logging.WARNING if is_first_mention("halved", self) else logging.INFO,
             "%s of %d workers at once do not fit the device's memory, so they are computed for %d at a time. The results are the "
             "same up to rounding, but a round takes longer.",
             self.name,
             failed,
             self.limit,
         )
-        self._told = True

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol, TypeVar, cast
 import torch
 from torch import Tensor, nn
 
+from gossip._once import warn_once
 from gossip.algorithm import Algorithm, State, get_sample_counts
 from gossip.clocks.idle import find_active_rows, find_model_rows, refuse_empty_model
 from gossip.devices import as_double, host_as_default
@@ -126,7 +127,6 @@ class Manager(ABC):
         self._common_facts: dict[str, Any] = {}
         self._ranks = set[int]() if self.is_elastic else ranks_of(transport.group)
         self._has_stepped = False
-        self._warned_of_ddp = False
         self._inside_average = False
         self.preemption = Preemption()
         self._check_for_ddp()
@@ -246,9 +246,8 @@ class Manager(ABC):
             return
         for module in find_ddp_modules(self.row.params):
             self.row.add_stand_ins(low_precision)
-            if not self._warned_of_ddp and len(self._ranks & ranks_of(module.process_group)) > 1:
-                self._warned_of_ddp = True
-                log.warning(DDP_WARNING)
+            if len(self._ranks & ranks_of(module.process_group)) > 1:
+                warn_once(log, DDP_WARNING, self)
 
     # -- steps -------------------------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossip._once import is_first_mention
 from gossip.algorithm import State
 from gossip.checkpoint.schema import DIGESTED
 from gossip.checkpoint.state import WRAPPED_MARK, add_wrapped_mark
@@ -85,7 +86,6 @@ class ModelRow(RowOptimizer):
         self.used_anywhere: Callable[[], set[int]] | None = None
         self._remembers_model = False  # whether the algorithm's state holds earlier weights
         self._stepping = False
-        self._warned: set[str] = set()
         self.changes = ChangeTracker(model)
         self._warn_of_wrapped_state()
         self.update_parameters()
@@ -196,8 +196,7 @@ class ModelRow(RowOptimizer):
 
     def warn_once(self, text: str) -> None:
         """Log the warning `text`, unless it is empty or was logged before."""
-        if text and text not in self._warned:
-            self._warned.add(text)
+        if text and is_first_mention(text, self):
             log.warning(text)
 
     # -- the start of an algorithm -----------------------------------------------------------------------------------

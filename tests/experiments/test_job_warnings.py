@@ -224,7 +224,7 @@ def test_a_warning_in_every_step_does_not_flood_the_record(capsys, caplog):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="a DataLoader forks only on Linux")
 def test_warnings_of_forked_processes_are_printed_once_and_kept(capfd):
-    with keep_warnings(notes := NoteLog(print)):
+    with keep_warnings(notes := NoteLog(print), owns_logging=True):
         for _ in range(2):
             with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # this process has threads
                 pid = os.fork()

@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from gossip import native
+from gossip._once import forget_warnings
 from tests.support import NEVER, PATIENCE, until
 from tests.support.timing import Clock
 
@@ -31,7 +32,7 @@ class Host:
         monkeypatch.setenv("XDG_CACHE_HOME", str(folder))
         monkeypatch.setenv("CXX", str(folder / "cxx"))
         monkeypatch.delenv("GOSSIP_KERNELS", raising=False)
-        monkeypatch.setattr(native.OptionalLibrary, "_has_warned", False)
+        forget_warnings()
         monkeypatch.setattr(native, "LOCK_SECONDS", NEVER)
         monkeypatch.setattr(native, "BUILD_SECONDS", NEVER)
 

@@ -19,6 +19,7 @@ from experiments.data.models import seeded
 from experiments.data.own_model import maker
 from experiments.data.partition import Partition
 from experiments.data.starts import ModelFactory, draw_row
+from gossip._once import is_first_mention
 from gossip.devices import fork_rng, widen
 from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.buffers import WorkerBuffers
@@ -61,7 +62,6 @@ class Nodes:
     """
 
     _factory: ModelFactory | None = None  # None in a task that was pickled before 0.6.0
-    _has_warned = False
     gradient_path = GradientPath("loop", "each worker has its own graph, and graphs cannot be stacked")
 
     def __init__(
@@ -149,8 +149,7 @@ class Nodes:
         return draw_row(self.model, self.layout, self._factory, seed)
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
-        if self.device.type != "cpu" and len(x) > 1 and not self._has_warned:
-            self._has_warned = True
+        if self.device.type != "cpu" and len(x) > 1 and is_first_mention("loop", self):
             warn_about_loop(self.gradient_path, stacklevel=2)
         g = torch.empty_like(x)
         losses = x.new_empty(len(x))

@@ -6,6 +6,8 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 
+from gossip._once import is_first_mention
+
 log = logging.getLogger("gossip")
 STALL_TIMEOUTS = 5  # `finish` waits this many timeouts for a living worker while nobody takes a step
 
@@ -49,7 +51,6 @@ class StallWatch:
         self.limit = STALL_TIMEOUTS * timeout
         self._worker = worker
         self._warn_after = timeout / 10
-        self._has_warned = False
         self._total = -1
         self._moved = 0
         self._since = self._moved_at = time.monotonic()
@@ -76,9 +77,8 @@ class StallWatch:
         if moved != self._moved:
             self._moved = moved
             self._moved_at = time.monotonic()
-        if self.seconds <= self._warn_after or self._has_warned:
+        if self.seconds <= self._warn_after or not is_first_mention("stalled", self):
             return
-        self._has_warned = True
         if in_transit:
             cause = f"Its exchange with {_list_ranks(in_transit)} is still pending, so that link or worker is slow."
         elif self._moved_at > self._since + self._warn_after / 4:

@@ -17,6 +17,7 @@ import wandb
 from experiments.comparison import workspace
 from experiments.comparison.comparison import compare
 from experiments.record import tracking, workers, writing
+from gossip._once import forget_warnings
 from tests.support import PATIENCE, until
 from tests.support.wandb_settings import CONFINED
 
@@ -31,7 +32,7 @@ ROW = {"round": 10, "bits": 1e6, "seconds": 0.5, "epoch": 1.0, "eval/average/acc
 
 @pytest.fixture(autouse=True)
 def no_environment(monkeypatch, tmp_path):
-    tracking._warn_once.cache_clear()
+    forget_warnings()
     for name in [k for k in os.environ if "WANDB_" in k and k not in CONFINED]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("WANDB_CONFIG_DIR", str(tmp_path / "config"))
