@@ -39,8 +39,11 @@ class LiveOptimizer(WrappedOptimizer):
     alone, and its data would dominate the model. Validate, save and sum metrics between two loops of steps, never inside one.
 
     `average_model`, `consensus_distance`, `gossip.save`, `gossip.load` and `gossip.average_` are meetings of all workers. After
-    one, a worker answers no exchange until its next step or loop, so weights that all ranks load there are those from which
-    training continues. If the ranks make different calls, each gets an error that names them.
+    one, the model shows x, so you may change the weights or load others. A worker that has done so averages with a neighbour
+    only from that neighbour's next step or loop on. If the ranks make different calls, each gets an error that names them.
+
+    Elsewhere z may be older than x. The first write replaces the changed weights of x, and later ones are added to x. Weights
+    that all ranks load alike before a meeting or `finish`, or load after a loop and before `gossip.average_`, replace x too.
 
     A meeting waits for a late worker until the timeout. A lost worker that comes to a meeting after all is connected again.
     `state_dict` and `GossipState` wait for nothing, so their states may miss steps or hold them twice. Use them directly after

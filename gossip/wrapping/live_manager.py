@@ -1,6 +1,7 @@
 """A wrapped worker under the live clock: the training loop takes local steps while threads average with the neighbours."""
 
 import contextlib
+import hashlib
 import logging
 import math
 import os
@@ -54,8 +55,8 @@ class LiveManager(Manager):
     The threads of the clock change x at any time, unless `live.hold()` stops them. So the model shows a snapshot z, which only
     the loop's thread touches.
 
-    What the loop writes to z is taken over into x at the next step. A write that belongs to a step, such as a clamp, is added to
-    x. Weights that are written between two loops or after a meeting are loaded ones, and replace those of x.
+    What the loop writes to z is added to x at the next step or loop. A meeting sets z to x, so that adding a later write is the
+    same as replacing x by it.
 
     Attributes:
         live: the clock; an elastic run gets a new one when its members change.
@@ -88,9 +89,9 @@ class LiveManager(Manager):
         self._refuses_steps = False
         self._error_in_average: int | None = None  # the id of the last exception that left `average_model`
         self._written_at: int | None = None  # the step count at the last accepted write
-        self._has_left_loop = False  # whether a loop of steps has ended, and no step or loop has begun since
-        self._met_with: Tensor | None = None  # a sketch of the weights at the first meeting since then
-        self._last_budget: int | None = None  # of the latest loop, unless a step has followed it
+        # From a meeting until the next step or loop: the sketch of a write to an outdated z, or an empty one.
+        self._met_with: Tensor | None = None
+        self._last_budget: int | None = None  # of the loop that has ended, until the next step or loop
         self._final_buffers = FinalBuffers(row)
         self._seed = options["seed"]
         self._interval = options["interval"] or 0.0
@@ -179,9 +180,7 @@ class LiveManager(Manager):
                 "step() was called inside average_model(). It updates this worker's own weights, and the model shows those "
                 "for the rest of the block. Leave the block first."
             )
-        if self.until_at is None:
-            self._last_budget = None
-            self._warn_of_unguarded_write()
+        self._warn_of_unguarded_write()
         evaluated = self._begin_step(closure)  # without the lock, so that neighbours get answers during the closure
         self._forget_pause()
         if self.member is not None:
@@ -225,7 +224,6 @@ class LiveManager(Manager):
             self._warn_of_overshoot(steps, done)
             return
         self.begin_loop()
-        self._last_budget = steps
         may_end = True
         with self.stepping_until(steps):
             while (done := read_progress()) < steps or not may_end:
@@ -233,6 +231,7 @@ class LiveManager(Manager):
                 yield self.until_at
                 may_end = self.end_batch()
         self.end_loop()
+        self._last_budget = steps
 
     def begin_loop(self) -> None:
         super().begin_loop()
@@ -249,10 +248,10 @@ class LiveManager(Manager):
         return super().end_batch()
 
     def end_loop(self) -> None:
-        """Take over the last step's write, so that a later one counts as loaded weights."""
+        """Take over the last step's write, and show the current row in the model."""
         with host_as_default(), torch.no_grad():
             self.accept_writes()
-        self._has_left_loop = True
+            self._update_snapshot()
 
     @property
     def is_awaited_in_loop(self) -> bool:
@@ -279,7 +278,7 @@ class LiveManager(Manager):
             self.member.transport.begin_step()
             self.joined_at = None
         verdict = self.hold_meeting(arrival)
-        self.end_loop()  # only now, so that no exchange follows loaded weights
+        self.accept_writes()  # only now, so that no exchange follows loaded weights
         with self.live.hold():
             self.refresh_model()
         if verdict is None:
@@ -287,18 +286,22 @@ class LiveManager(Manager):
         return verdict.total // self.schedule.n, bool(verdict.giving_way)
 
     def _wake(self) -> None:
-        """Take over the loop's writes, and answer exchanges again if this worker rests after a meeting."""
+        """Take over the loop's writes, and end the rest after a meeting."""
         with host_as_default(), torch.no_grad():
             self.accept_writes()
         self._forget_pause()
         self.live._wake()
 
+    @property
+    def _is_between_loops(self) -> bool:
+        return self._last_budget is not None or self._met_with is not None
+
     def _forget_pause(self) -> None:
-        self._has_left_loop = False
+        self._last_budget = None
         self._met_with = None
 
     def _warn_of_unguarded_write(self) -> None:
-        if self._has_left_loop and self.may_be_apart and self.row.weights.find_pending_write() is not None:
+        if self._last_budget is not None and self.may_be_apart and self.row.weights.find_pending_write() is not None:
             self.row.warn_once(
                 "The loop has written to the weights after a loop over until, while other workers could still average with the "
                 "former ones. If every rank loads weights, call gossip.average_(optimizer) afterwards, or load them directly "
@@ -323,10 +326,7 @@ class LiveManager(Manager):
         return live._answering and not live._resting and not self.finished and bool(live.edges)
 
     def meet(self, call: str, optional: bool = False) -> bool:
-        """Wait for all workers, and complete their exchanges. Then this worker answers none until its next step or loop.
-
-        The snapshot stays as it is: a loop that swaps in other weights for an evaluation will put that snapshot back.
-        """
+        """Wait for all workers, and complete their exchanges. Then this worker rests until its next step or loop."""
         verdict = self.hold_meeting(Arrival(call, inside=self.until_at is not None, optional=optional))
         return verdict is None or not verdict.giving_way
 
@@ -364,11 +364,20 @@ class LiveManager(Manager):
 
     def _attend(self, arrival: Arrival) -> Verdict | None:
         """Attend one meeting, which is repeated if an elastic run loses a worker meanwhile."""
-        arrival = arrival._replace(signal=tuple(self.preemption.describe_signal()))
+        weights = self.row.weights
+        with host_as_default(), torch.no_grad():
+            # A write after every step, such as a clamp, belongs to the step. Any other stays pending, as the loop may undo it.
+            is_clamped = self._written_at == self.steps - 1 and not self._is_between_loops
+            if is_clamped and not weights.guard.find_moved():
+                self.accept_writes()
+            written = _digest(weights.find_pending_write())
+        arrival = arrival._replace(signal=tuple(self.preemption.describe_signal()), written=written)
 
         def attend_once(transport: Transport) -> Verdict:
             live = self.live  # only now, as the member may have replaced it
-            verdict = attend(live, transport, arrival, MEET, self._wake)
+            verdict = attend(live, transport, arrival, MEET, rests=True)
+            if not written:
+                self._update_snapshot()  # before the barrier, after which neighbours may change x
             if self.member is None:  # A member's collectives end with a barrier.
                 transport.barrier(MEET)
             return verdict
@@ -378,9 +387,10 @@ class LiveManager(Manager):
             if verdict is None:
                 return None
             self._late_steps.record_meeting()
-            watcher = self.row.weights.watcher
-            if self._met_with is None and watcher is not None:
-                self._met_with = sketch(self.row.weights.read_weights())
+            if not written or all(each.written == written for each in verdict.arrivals):
+                self._met_with = torch.empty(0)
+            elif self._met_with is None:
+                self._met_with = sketch(weights.read_weights())
             self.preemption.hear([Signal(*each.signal) for each in verdict.arrivals], verdict.rank)
             if verdict.has_lost_edges and self.member is None:  # Elastic runs regroup at their next step.
                 self._reopen_edges()
@@ -410,6 +420,8 @@ class LiveManager(Manager):
         """Continue from the exact average of all models. See `gossip.average_`."""
         self.refuse_inside_average("average_")
         self.meet("gossip.average_")
+        if self._last_budget is not None:
+            self._met_with = torch.empty(0)
         self.accept_writes()
         mean = self.average_over_model(self.live.x.clone(), "average_: average")
         with self.live.hold():
@@ -417,16 +429,14 @@ class LiveManager(Manager):
             if not self.finished:
                 self.live._restart_edges()
             self.refresh_model()
+        self.meet("gossip.average_")  # Now all have restarted, so those that rest may be asked.
 
     def _copy_current_weights(self) -> Tensor:
         write = self.row.weights.find_pending_write()
         with self.live.hold() as x:
             if write is None:
                 return x.clone()
-            # A write after every step, such as a clamp, belongs to the step. A single one has swapped in other weights.
-            if self._written_at != self.steps - 1 or self._is_loaded(write):
-                write = write._replace(before=None)
-            return _merge_write(x, write)
+            return self._merge_write(x, write._replace(before=None))
 
     @contextlib.contextmanager
     def show_average(self, batches: Iterable[Any] | None = None, forward: Forward | None = None) -> Iterator[None]:
@@ -464,13 +474,34 @@ class LiveManager(Manager):
         """End the run together with the other workers, and return the report. See `LiveOptimizer.finish`."""
         may_warn = not self.finished
 
+        # Slower workers average with this one before they load weights too, so the write is made again when all have come.
+        write = self.row.weights.find_pending_write() if self._is_between_loops else None
+        can_add = write is not None and (write.before is not None or self._met_with is not None)
+        overwritten: Tensor | None = None
+        self.accept_writes()
+
+        def wait() -> None:
+            nonlocal overwritten
+            if self.live.ending:
+                return
+            self._await_finish(timeout)
+            if write is not None:
+                with self.live.hold() as x:
+                    weights = self._merge_write(x, write._replace(before=None))
+                    if can_add:
+                        overwritten = x - weights
+                    apply_write(self.live.algorithm, self.live.state, write._replace(weights=weights))
+
         def average(x: Tensor) -> Tensor:
             nonlocal may_warn
-            late = self.transport.gather(self._is_late_at_end(), "find the late workers")
+            own = self._is_late_at_end(), _digest(write)
+            late, written = zip(*self.transport.gather(own, "find the late workers"))
             may_warn = not any(late[: self.transport.rank])  # Only the first late worker warns.
-            return self.transport.sum_(x.clone(), "average").div_(self.transport.size)
+            x = x.clone()
+            if overwritten is not None and len(set(written)) > 1:  # Each rank has changed its own weights.
+                x += overwritten
+            return self.transport.sum_(x, "average").div_(self.transport.size)
 
-        wait = partial(self._await_finish, self._take_over_last_write(), timeout)
         if self.member is not None:
             self.member.finish(average=rounds != 0 and not self.finished, wait=wait)
             report = self.report() | {"averaged": rounds != 0}
@@ -492,17 +523,8 @@ class LiveManager(Manager):
         self.finished = True
         return report
 
-    def _take_over_last_write(self) -> Write | None:
-        """Apply the loop's pending write, and return it if it has loaded weights."""
-        write = self.row.weights.find_pending_write()
-        is_loaded = write is not None and self._is_loaded(write)
-        self.accept_writes()
-        return write if is_loaded else None
-
-    def _await_finish(self, loaded: Write | None, timeout: float | None) -> None:
+    def _await_finish(self, timeout: float | None) -> None:
         """Wait until all workers have finished. Attend the meetings that others call meanwhile, so that they need not wait."""
-        if self.live.ending:
-            return
         error = sys.exc_info()[1]
         arrival = Arrival(FINISH)
         if isinstance(error, Exception) and self.transport.size > 1:
@@ -518,8 +540,6 @@ class LiveManager(Manager):
                 if self.member is not None:  # it has been left out of the run
                     raise
                 log.info("%s", failure)  # The caller of that meeting raises it.
-        if loaded is not None:  # again, as slower workers have averaged with it before they loaded theirs
-            self.apply_write(self.live.state, loaded)
 
     def _is_late_at_end(self) -> bool:
         """Return whether this worker took many steps while others waited. Call it when all have finished."""
@@ -562,37 +582,56 @@ class LiveManager(Manager):
     def apply_write(self, state: State, write: Write) -> str:
         watcher = self.row.weights.watcher
         assert watcher is not None
-        is_loaded = self._is_loaded(write)
-        if is_loaded:
+        follows_meeting = self._met_with is not None and bool(distance(sketch(write.weights), self._met_with))
+        if follows_meeting or self.finished:
             write = write._replace(before=None)
-        with self.live.hold():
-            weights = _merge_write(self.live.algorithm.params(state), write)
-            if state is self.live.state and not self.finished and not is_loaded:
-                watcher.keep_copies()
-                self._written_at = self.steps
-            return apply_write(self.live.algorithm, state, write._replace(weights=weights))
+        live = self.live
+        with live.hold():
+            weights = self._merge_write(live.algorithm.params(state), write)
+            if state is live.state and not self.finished:
+                if live._resting and write.before is None:
+                    live._resting_peers.clear()  # They may be about to discard their weights too.
+                if not follows_meeting:
+                    watcher.keep_copies()
+                    self._written_at = self.steps
+            return apply_write(live.algorithm, state, write._replace(weights=weights))
 
-    def _is_loaded(self, write: Write) -> bool:
-        """Return whether the loop has made this write after the end of its steps, so that it belongs to none of them."""
-        if self._has_left_loop:
-            return True
-        return self._met_with is not None and bool(distance(sketch(write.weights), self._met_with))
+    def _merge_write(self, x: Tensor, write: Write) -> Tensor:
+        """Return the written weights plus what exchanges have added to x since the snapshot was taken.
+
+        Without a copy of the snapshot, the written columns replace those of x, except for the exchanges of a rest.
+        """
+        assert write.columns is not None
+        if write.before is not None:
+            return write.weights + (x - write.before)
+        weights = write.weights
+        if (rested := self.live._before_answers) is not None:
+            weights = weights + (x - self.live.algorithm.params(rested)).nan_to_num_(0, 0, 0)
+        return torch.where(write.columns, weights, x)
 
     def call_on_row(self, method: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         with self.live.hold(), torch.no_grad():
             return super().call_on_row(method, *args, **kwargs)
 
     def refresh_model(self) -> None:
+        if self.live._resting:  # The loop has loaded a state, as the neighbours' loops may be about to do.
+            self.live._resting_peers.clear()
+        self._copy_row()
+
+    def _update_snapshot(self) -> None:
+        """Show the exchanges since the last step in the model, unless that shows the average. No write may be pending."""
+        if (watcher := self.row.weights.watcher) is not None and not self.row.weights.guard.find_moved():
+            with self.live.hold(), torch.no_grad(), watcher.remembering_values():
+                self._copy_row()
+
+    def _copy_row(self) -> None:
         self.z.copy_(self.live.x)
+        self.live._before_answers = None
         self.row.weights.refresh()
 
 
-def _merge_write(x: Tensor, write: Write) -> Tensor:
-    """Return the written weights plus what exchanges have added to x since the snapshot was taken.
-
-    Without a copy of the snapshot, as at the first write and for loaded weights, the written columns replace those of x.
-    """
-    assert write.columns is not None
-    if write.before is None:
-        return torch.where(write.columns, write.weights, x)
-    return write.weights + (x - write.before)
+def _digest(write: Write | None) -> str:
+    """Return a string that is the same at ranks which have written the same weights, and empty without a write."""
+    if write is None:
+        return ""
+    return hashlib.sha256(write.weights.detach().cpu().numpy().data).hexdigest()

@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar, cast
 import torch
 from torch import Tensor
 
+from gossip.algorithm import State
 from gossip.checkpoint.lazy import map_tensors
 from gossip.checkpoint.migrations import resend
 from gossip.checkpoint.newcomer import load_optimizers
@@ -121,14 +122,15 @@ class StateManager(ABC, Generic[ClockManager]):
     def _capture_clock(self) -> dict[str, Any]:
         """Return the fields of a `WorkerState` that depend on the clock."""
 
-    def _capture_leaves(self) -> dict[str, Tensor]:
+    def _capture_leaves(self, state: State | None = None) -> dict[str, Tensor]:
         """Return the algorithm's tensors with any pending write applied. The state stays, as the loop may undo the write."""
         manager = self._manager
         write = self._row.weights.find_pending_write()
-        if write is None:
-            return manager.leaves
-        state = tree.clone_tensors(manager.describe_run().state)
-        manager.apply_write(state, write)
+        if state is None:
+            state = manager.describe_run().state
+        if write is not None:
+            state = tree.clone_tensors(state)
+            manager.apply_write(state, write)
         nodes = tree.nodes(state)
         return {name: cast("Tensor", nodes[name]) for name in manager.leaves}
 
@@ -298,7 +300,7 @@ class LiveStateManager(StateManager[LiveManager]):
         live = self._manager.live
         with live.hold():
             saved = live.state_dict()
-            for name, leaf in self._capture_leaves().items():
+            for name, leaf in self._capture_leaves(live._before_answers).items():  # as of the meeting, if it rests
                 saved["leaves"][name].copy_(leaf)
             return saved | {"meter": live.meter.state_dict()}
 

@@ -7,6 +7,8 @@ A write is part of the local progress, like a step. That suits a projection, but
 earlier weights would amplify loaded weights like a huge step. So when weights are replaced, the earlier ones are replaced too.
 """
 
+import contextlib
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -153,8 +155,17 @@ class WriteWatcher:
             if stepped:
                 self.last_step = self.last_step + (new - self._sketch).norm()
         self._sketch = new
+        self._former: list[Tensor] = []
         if self.before is not None:
             self.before.copy_(self.shown)
+
+    @contextlib.contextmanager
+    def remembering_values(self) -> Iterator[None]:
+        """A context for a change of the row that the loop does not expect. Putting the former values back is no write."""
+        former = self._former
+        last = self._sketch
+        yield
+        self._former = former if torch.equal(last, self._sketch) else [*former, last]
 
     def accept_write(self, write: Write) -> None:
         """Record the row's current values as the reference, once `write` is applied to the algorithm's state."""
@@ -180,7 +191,7 @@ class WriteWatcher:
         length, last_step, deferred = measured.tolist()  # one wait for a device
         if deferred > 0:
             return Write(weights, torch.ones_like(weights, dtype=torch.bool), large=True, replaces=True, late=True)
-        if not length:
+        if not length or not all(distance(new, former) for former in self._former):
             return None
         large = self.remembers and length > LARGE * last_step
         if not (large or self.derived):

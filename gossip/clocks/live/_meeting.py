@@ -33,6 +33,7 @@ class Arrival(NamedTuple):
         optional: whether the worker can drop its reason, and follow the others to their call.
         signal: what the worker knows of SIGTERM. The meeting only passes it on.
         error: the exception that the worker is handling.
+        written: a digest of the weights that its loop has just written, if any. The meeting only passes it on.
     """
 
     call: str
@@ -40,6 +41,7 @@ class Arrival(NamedTuple):
     optional: bool = False
     signal: Any = None
     error: str = ""
+    written: str = ""
 
 
 class Verdict(NamedTuple):
@@ -74,6 +76,8 @@ class Clock(Protocol):
     meter: Meter
     _answering: bool
     _resting: bool
+    _resting_peers: set[int]
+    _posting: threading.Lock
     _other_steps: int
     _interrupted: set[int]
     _has_left: bool
@@ -128,20 +132,14 @@ def _name_ranks(ranks: list[int]) -> str:
     return f"ranks {', '.join(map(str, ranks[:MAX_NAMED]))}{more} are"
 
 
-def attend(
-    clock: Clock,
-    transport: Transport,
-    arrival: Arrival,
-    what: str,
-    wake: Callable[[], None] | None = None,
-) -> Verdict:
+def attend(clock: Clock, transport: Transport, arrival: Arrival, what: str, rests: bool = False) -> Verdict:
     """Wait for all workers, complete their exchanges, and fix their steps. Nobody may step before the caller's next barrier.
 
     Args:
         transport: connects the same workers, with the same ranks.
         what: names the collectives, alike at all ranks.
-        wake: takes over what the loop has written to the weights, and lets the worker answer. If it is given, the worker rests
-            after the meeting: it answers no exchange until the caller wakes it, as the loop may load other weights by then.
+        rests: whether the worker rests until the caller wakes it. Its loop may load other weights by then, so neighbours that
+            have loaded theirs begin no exchange with it.
 
     Raises:
         PeerError: a worker is lost, or has not come within the transport's timeout.
@@ -153,26 +151,29 @@ def attend(
         clock.progress.call_meeting(urgently=not arrival.inside)
         clock._post_notes()  # A slow neighbour also learns from them that a shared budget of steps is spent.
         clock.lock.notify_all()
-        status = (int(clock.progress.steps[clock.rank]), is_holding, _list_pending(clock), bool(clock.lost))
+        status = (
+            int(clock.progress.steps[clock.rank]),
+            is_holding,
+            _list_pending(clock),
+            bool(clock.lost),
+            was_answering,
+        )
     try:
         reasons, statuses = zip(*transport.gather((tuple(arrival), status), what))
     except PeerError:  # After any other error the transport still works, so the call stands.
         clock.progress.answer_call()
         raise
     clock.progress.answer_call()
-    steps, holding, pending, losses = zip(*statuses)
+    steps, holding, pending, losses, answering = zip(*statuses)
     if any(pending) and not any(holding):
-        if wake is not None and clock._resting and any(clock.rank in peers for peers in pending):
-            wake()
         _complete_pending(clock)
         losses = transport.gather(bool(clock.lost), what)
-    with clock.lock:  # A thread that has sent an answer keeps the lock until it has updated the model.
+    # A thread that has sent an answer keeps the lock until it has updated the model. No note may show half of this change.
+    with clock.lock, clock._posting:
         clock.progress.agree_on_steps(list(steps))
         clock._answering = was_answering
-        if wake is not None and not any(holding):
-            clock._resting = True
-            for edge in clock.edges.values():  # until its note says that it has woken
-                edge.peer_answers = False
+        clock._resting = rests and not any(holding)
+        clock._resting_peers = {peer for peer in clock.edges if answering[peer]}
     if is_holding:
         log.warning(
             "The workers meet (%s) inside hold(), where exchanges cannot complete, so the average of their models may be "

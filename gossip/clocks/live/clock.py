@@ -201,7 +201,10 @@ class Live:
         self._has_left = False
         self._final_rounds = self._final_bits = 0
         self._answering = answers
-        self._resting = False  # after a meeting, when it follows notes but answers no exchange
+        self._resting = False  # from a meeting until the next step or loop
+        self._awake_after: dict[int, int] = {}  # the latest meeting after which each neighbour has woken
+        self._resting_peers: set[int] = set()  # the neighbours that this worker may ask while they rest
+        self._before_answers: State | None = None  # the state of a resting worker, once it has answered an exchange
         self._other_steps = 0  # the run's total beyond these workers' steps, such as absent ones'
         self._shared_steps = 0  # this worker's steps at the last note of `_share_steps`
         self._interrupted: set[int] = set()  # the lost neighbours whose last exchange this worker has not applied
@@ -397,8 +400,9 @@ class Live:
             return None
         cut = self.cut()
         free = [e for e in self.edges.values() if e.free and e.pair not in cut]
-        # An unanswered exchange would occupy a set of large buffers, or wait for a neighbour that rests after a meeting.
-        if not self._buffer_pool.is_small or self.progress.meetings:
+        if meetings := self.progress.meetings:
+            free = [e for e in free if self._awake_after.get(e.peer) == meetings or e.peer in self._resting_peers]
+        elif not self._buffer_pool.is_small:  # An unanswered exchange would occupy a set of large buffers.
             free = [e for e in free if e.peer_answers]
         if not free:
             return None
@@ -674,9 +678,8 @@ class Live:
         edge.receive(header)
         envelope = Envelope.read(header)
         with self.lock:
-            # An answer before the checkpoint or the loop's weights are loaded would send the former model.
-            is_request = envelope.kind == MODEL
-            self.lock.wait_for(lambda: (self._answering and not (self._resting and is_request)) or self.ending)
+            # An answer before the checkpoint is loaded would send the former model.
+            self.lock.wait_for(lambda: self._answering or self.ending)
             self._check_open(edge)
             kind, number = self.progress.update(header, edge.peer)
             self._shared_stream.join()
@@ -716,6 +719,8 @@ class Live:
         if self._answering and edge.open:  # otherwise later messages repeat what it says
             self.progress.update(header, edge.peer)
         edge.peer_answers = envelope.answers
+        if envelope.answers:
+            self._awake_after[edge.peer] = envelope.meetings
         edge.delivered = envelope.received
         if self.lock.acquire(
             timeout=self._heartbeat.interval / 20
@@ -775,6 +780,9 @@ class Live:
     def _complete_exchange(self, edge: Edge, kind: int, number: int) -> None:
         """Handle a neighbour's model: answer it, unless this worker has already sent its model, and call `receive`."""
         began = edge.pending
+        if self._resting and self._before_answers is None:
+            copies = {name: leaf.clone() for name, leaf in self.saved_parts()[0].items()}
+            self._before_answers = tree.map_nodes(copies.get, self.state)
         if _rules.must_answer(began, kind == MODEL):  # before `receive`, so that the answer holds the model as it was
             self._send_model(edge, ANSWER)
         if number != edge.number or not edge.pending:
@@ -875,6 +883,7 @@ class Live:
             with self.lock:
                 self._answering = True
                 self._resting = False
+                self._before_answers = None
                 self._post_notes()
                 self.lock.notify_all()
 

@@ -26,18 +26,20 @@ class Envelope(NamedTuple):
     Attributes:
         length: the bytes of the body.
         received: the sender's `Edge.received`.
-        answers: whether the sender has begun to answer exchanges.
+        answers: whether the sender has begun to answer exchanges, and does not rest.
+        meetings: the sender's `StatusTable.meetings`.
     """
 
     kind: int
     length: int
     received: int
     answers: bool
+    meetings: int = 0
 
     @classmethod
     def read(cls, header: Tensor) -> "Envelope":
-        kind, *_, length, received, answers = header.tolist()
-        return cls(kind, length, received, bool(answers))
+        kind, *_, meetings, length, received, answers = header.tolist()
+        return cls(kind, length, received, bool(answers), meetings)
 
 
 class StatusTable:

@@ -104,6 +104,8 @@ def _validates_saves_and_resumes(transport, method, path):
                     worker.step()
                 own = worker.state()
                 with optimizer.average_model(also=worker.extra):
+                    if optimizer.clock == "live":  # with the exchanges since its last step
+                        own["counts"] = optimizer.live.x[0].clone()
                     steps = worker.gather_steps()
                     assert_average(worker.state(), steps)
                     assert worker.extra.bias.item() == 1
