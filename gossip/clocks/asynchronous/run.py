@@ -406,7 +406,7 @@ class AsynchronousRun:
             raise error.of(self.workers[rows], where) from None
         scatter_rows(self.progress.gradients, rows, g.detach())
         if losses is not None:
-            self.progress.due[rows] = torch.as_tensor(losses).detach().to(self.progress.due)
+            self.progress.due[rows] = torch.as_tensor(losses).detach().cpu().to(self.progress.due)  # MPS lacks float64
         self._started_rows.clear()
 
     def _take_gradients(self, rows: Tensor) -> Tensor:

@@ -124,6 +124,8 @@ void host_waits(c10::StreamId stream = current_stream) {
 
 Tensor copy(const Tensor& from, const Tensor& to, bool non_blocking) {
   if (!to.numel()) return to;
+  // MPS converts on the device before it downloads.
+  TORCH_CHECK_TYPE(settings.float64 || to.scalar_type() != at::kDouble, "this device cannot copy into float64");
   Tensor source = alias(from, at::kCPU), target = alias(to, at::kCPU);
   if (on_gpu(from) && on_gpu(to)) {
     counts.kernels++;

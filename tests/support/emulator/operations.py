@@ -1,8 +1,12 @@
-"""What torch expects of an accelerator beyond the CPU's kernels: autocast, the fused cell of an LSTM, and moved parameters."""
+"""What torch expects of an accelerator beyond the CPU's kernels: autocast, the fused cell of an LSTM, and moved parameters.
+
+Two operations also refuse the arguments that CUDA gets wrong or rejects.
+"""
 
 from functools import partial
 
 import torch
+from torch._prims_common import suggest_memory_format
 
 LIBRARIES = []  # registrations last as long as these
 
@@ -20,6 +24,21 @@ def lstm_cell(input_gates, hidden_gates, cell, input_bias=None, hidden_bias=None
     return output.sigmoid() * cell.tanh(), cell, gates
 
 
+def foreach_copy_(targets, sources, non_blocking=False):
+    """In torch 2.9 and 2.10, CUDA's kernel writes all targets in the dtype of the first (pytorch#173531)."""
+    if len({target.dtype for target in targets}) > 1:
+        raise TypeError("_foreach_copy_ got targets of several dtypes")
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source, non_blocking)
+
+
+def batch_norm_under_vmap(inputs, weight, bias, *more):
+    """For cuDNN, torch makes the inputs contiguous in their own memory format. vmap refuses that for channels-last."""
+    if inputs.device.type == "gpu" and weight is not None and bias is not None:
+        inputs.is_contiguous(memory_format=suggest_memory_format(inputs))
+    return torch._batch_norm_impl_index(inputs, weight, bias, *more)[0]
+
+
 def register() -> None:
     others, aten = LIBRARIES[:] = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
     others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
@@ -34,4 +53,6 @@ def register() -> None:
         aten.impl(
             "_has_compatible_shallow_copy_type", lambda a, b: a.layout == b.layout and a.is_meta == b.is_meta, key
         )
+    aten.impl("_foreach_copy_", foreach_copy_, "PrivateUse1")
+    aten.impl("batch_norm", batch_norm_under_vmap, "FuncTorchBatched")
     aten.impl("_thnn_fused_lstm_cell", lstm_cell, "AutogradPrivateUse1")
