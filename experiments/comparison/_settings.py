@@ -74,7 +74,8 @@ class _Reader:
         """Add a top-level key and its options."""
         setting = self._describe(key, value)
         is_recipes_graph = key in GRAPH and setting.text in self.recipe_choices.values()
-        setting = setting._replace(is_problem=key in PROBLEM and not is_recipes_graph)
+        is_tuned = key in ("batch", *GRAPH) and key in (self.run.header.get("search") or {}).get("keys", ())
+        setting = setting._replace(is_problem=key in PROBLEM and not is_recipes_graph and not is_tuned)
         if self._belongs_to_method(key):
             setting = setting._replace(family=self.method, is_general=False)
         elif key == "optimizer" and has_tuned_rate(self.run.config):
@@ -161,6 +162,8 @@ def _read_used_config(run: Run, shown: Collection[str]) -> dict[str, Any]:
     config |= {key: algorithm[key] for key in ("optimizer", "compressor") if key in algorithm}
     if config.get("compressor") == IDENTITY and "compressor" not in algorithm:
         del config["compressor"]
+    if isinstance(config.get("cost"), Mapping):  # a caveat says where this option matters
+        config["cost"] = {key: value for key, value in config["cost"].items() if key != "all_gradients"}
     given = run.config.get("topology")
     if isinstance(config.get("faults"), Mapping) and "topology" in config["faults"]:  # a copy, see `drop_unused_parts`
         config["faults"] = run.config["faults"]

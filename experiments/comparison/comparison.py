@@ -200,6 +200,10 @@ def compare(
     that the table omits although they differ by a factor of two. Notes refer to a row with a long label by its number. An equal
     difference in a metric on only two seeds is not significant. Runs of different versions of your code are never averaged.
 
+    The notes repeat each warning of a row's runs or of its search that bears on the result. They also name rows that were tuned
+    with fewer configurations than others and, in a table of times, rows whose steps compute more gradients. A batch size or a
+    graph that `tune` has chosen belongs to the method, not to the problem.
+
     With `columns`, a method that does not use the key appears in every column, and one that was tuned for each column keeps one
     row. CSV and Parquet have one line for each method, with fields such as `alpha = 0.1: eval/average/accuracy`. A cell without
     runs shows `n/a`, and is empty in CSV.

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from experiments.comparison import against, curves, hyperparameters, labels, marks, notes, personal
+from experiments.comparison._caveats import describe_caveats, find_caveats
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
 from experiments.comparison.options import Measures, Options
@@ -19,6 +20,9 @@ _FAILURES = ("diverged", "failed")
 
 class Row(dict[str, Any]):
     """A table row, as column name → value. Hidden columns, such as "best …" by default, can be indexed but are not listed."""
+
+    _caveats: Sequence[str] = ()  # the reasons to doubt it
+    _is_confounded = False  # see `Rows`
 
     def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
         super().__init__(columns)
@@ -81,6 +85,11 @@ def summarize(
     result.notes += notes.describe_live_runs(counted)
     for label, seeds in name_seeds(counted).items():
         _add_row(result, label, groups[label], seeds, measures, options, chosen)
+    caveats = find_caveats(counted, measures)
+    for label, row in result.by_group.items():
+        row._caveats = caveats[label]
+        row._is_confounded = is_confounded
+    result.notes[:0] = describe_caveats(caveats)
     result.notes += notes.describe_empty_curves(result.curves, plotted)
     if not ys:
         return result

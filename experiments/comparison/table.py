@@ -132,7 +132,8 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
 
     The last column, `uncertainty`, says what these are. Before it, where they have any content, `failed` counts diverged and
     failed runs, `leading` names the columns in which a row is among the `best`, and `pareto` the costs in which no other row
-    is shown to dominate it. That is a weaker condition than the one for an asterisk.
+    is shown to dominate it. That is a weaker condition than the one for an asterisk. Both stay, empty, if hidden settings keep
+    the rows from being judged. `caveats` has the reasons to doubt a row.
     """
     columns = names.order_metrics(_value_columns(rows))
     titles = {column: names.heading(column, in_words=False) or column for column in columns}
@@ -154,9 +155,12 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
         "failed": [getattr(row, "failed", 0) for row in rows],
         "leading": ["; ".join(titles[c] for c in columns if k in leading[c]) for k in range(len(rows))],
         "pareto": [" ".join(getattr(row, "pareto", ())) for row in rows],
+        "caveats": ["; ".join(getattr(row, "_caveats", ())) for row in rows],
         "uncertainty": [meaning] * len(rows),
     }
-    extras = {name: values for name, values in extras.items() if any(values)}
+    unjudged = sum(getattr(row, "_is_confounded", False) and row["runs"] > 1 for row in rows)
+    kept = ("leading", "pareto") if unjudged > 1 else ()
+    extras = {name: values for name, values in extras.items() if any(values) or name in kept}
     lines: list[list[Any]] = [["label", "runs", *(f"{titles[c]}{part}" for c in columns for part in parts), *extras]]
     for row, *ends in zip(rows, *extras.values()):
         lines.append([row["label"], row["runs"], *(v for column in columns for v in numbers(row[column])), *ends])

@@ -25,6 +25,7 @@ from experiments.runners.interval import count_steps
 from experiments.runners.setup import Setup
 from gossip.run.budget import Budget
 from gossip.run.used_mixing import describe_unused_mixing
+from gossip._caveat import Caveat
 
 FEDAVG_NOTE = (
     "recipe=fedavg is D-PSGD among sampled workers. They start from their own models, and the other workers keep training. "
@@ -70,7 +71,7 @@ def find_notes(
         _describe_slow_task(config, overrides),
     ]
     if config.get("recipe") == "fedavg":
-        texts.append(FEDAVG_NOTE)
+        texts.append(Caveat(FEDAVG_NOTE, "recipe=fedavg is not FedAvg as published, which is algorithm=fedavg"))
     if "recipe=choco" in overrides and config["recipe"] != "choco":
         texts.append(f"recipe=choco stands for recipe={config['recipe']}")
     untuned = tuned.find_untuned(config, unused.list_keys(overrides))
@@ -82,12 +83,13 @@ def find_notes(
         advice = advice or TuneAdvice("", overrides)
         arguments = _make_tune_arguments(config, setup, advice.overrides, list(untuned.values))
         sentences = _describe_untuned(config, overrides, untuned), advice.text
-        yield Note(". ".join(filter(None, sentences)), tune=arguments)
+        caveat = f"the recipe's {' and '.join(untuned.values)} had no tuning for this setting"
+        yield Note(Caveat(". ".join(filter(None, sentences)), caveat), tune=arguments)
     warmup = count_warmup_steps(config, setup.task)
     steps = count_steps(config)
     if 0 < steps < warmup:
         text = f"the warm-up has {warmup:.0f} steps and the run {steps}, so the learning rate never reaches its peak"
-        yield Note(text, level="warning")
+        yield Note(Caveat(text, "the run ended during its warm-up"), level="warning")
 
 
 def find_graph_notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[Note]:
@@ -122,18 +124,19 @@ def find_result_notes(
     `chance` is the accuracy of that prediction, if the evaluation has found it. Personalized models are not checked.
     """
     if (config["clock"] or {}).get("interval") and config["n"] > 1 and last.get("round") and not last.get("bits"):
-        yield Note("the run ended before its first exchange. Lower clock.interval, or train longer", level="warning")
+        fact = "the run ended before its first exchange"
+        yield Note(Caveat(f"{fact}. Lower clock.interval, or train longer", fact), level="warning")
     accuracy = last.get("eval/average/accuracy")
     if accuracy is None or setup.algorithm.personalizes or count_steps(config) < FEWEST_STEPS:
         return
     if chance is None:
         chance = find_chance(setup.task)
     if chance is not None and is_at_chance(accuracy, chance):
-        yield Note(
+        text = (
             f"the averaged model ended at chance: always predicting the most frequent class gives an accuracy of {chance:.2f}. "
-            "Try another learning rate",
-            level="warning",
+            "Try another learning rate"
         )
+        yield Note(Caveat(text, "the averaged model ended at chance"), level="warning")
 
 
 def _describe_unused_buffers(config: RunConfig, setup: Setup) -> Iterator[str]:
@@ -149,7 +152,8 @@ def _describe_slow_task(config: RunConfig, overrides: Sequence[str]) -> str:
     is_default = class_of(optimizer) == "SGD" and optimizer.get("lr") == 0.1 and not optimizer.get("momentum")
     settings = SETTINGS_THAT_LEARN.get(name_task(config["task"]))
     if settings and is_default and tuned.RATE not in unused.list_keys(overrides):
-        return f"this task hardly learns with the default optimizer and learning rate. It does with {settings}"
+        fact = "this task hardly learns with the default optimizer and learning rate"
+        return Caveat(f"{fact}. It does with {settings}", fact)
     return ""
 
 

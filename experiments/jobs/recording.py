@@ -18,6 +18,7 @@ from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.data.protocols import HasPartition, report_of, supports
 from experiments.jobs._evaluation_cost import EvaluationForecast, make_evaluation_note
+from experiments.jobs._search_notes import OF_SEARCH, note_search
 from experiments.jobs.notes import find_graph_notes, find_result_notes, make_budget_note
 from experiments.jobs.rate import describe_job_mixing
 from experiments.record import records, spending, tracking, writing
@@ -57,6 +58,7 @@ def run_with_record(
     choices: dict[str, str] | None = None,
     overrides: list[str] | None = None,
     varied: Sequence[str] = (),
+    recipe: str = "",
 ) -> Any:
     """Record `run(emit)` in `folder` and return its result.
 
@@ -70,6 +72,7 @@ def run_with_record(
         progress: the title of the progress bar, in a sweep.
         choices, overrides: the chosen file of each config group, and the overrides of the command, for the record.
         varied: the overrides in which the jobs of a sweep differ, for the run's name.
+        recipe: the recipe's file, if `choices` lacks it.
     """
     report = report_of(setup.task)
     input_notes = [line for line in setup.read if line not in report]
@@ -87,11 +90,14 @@ def run_with_record(
     header["revisions"] = sorted({*resuming.list_revisions(config), *header["revisions"]})
     if sources := own_files.read_sources(config) | own_code.read_sources(config):
         header["sources"] = sources
+    header |= note_search(recipe or (choices or {}).get("recipe", ""), given, notes)
     if notes.notes:  # where programs for format 6 look
         header["note"] = ". ".join(note.text for note in notes.notes)
     planned = config["rounds"]
     resumed = config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
+    if resumed is not None and begun and (search := records.read_header(Path(resumed)).get("search")):
+        header.setdefault("search", search)
     mixing_header = MixingHeader(header)
     stopwatch = get_stopwatch()
     if resumed is not None and begun:
@@ -130,7 +136,7 @@ def _keep_former_warnings(resumed: Path, notes: NoteLog) -> None:
     """Keep the warnings of the resumed run, whose evaluations the record takes over. The other notes are found anew."""
     with contextlib.suppress(OSError, ValueError):  # a damaged status does not prevent resuming
         for note in records.read(resumed).notes:
-            if note.kind == CAUGHT:
+            if note.kind in (CAUGHT, OF_SEARCH):
                 notes.keep(note)
 
 

@@ -50,6 +50,7 @@ Format 9 added these fields:
 - `gradients_per_step` in `run.json`: the mean number of gradients or losses that a local step has computed for its batch. It
   describes the first process, since the last resume.
 - `search` in the header of a run whose recipe `tune` has written: the number of `configurations`, and the tuned `keys`.
+  The caveats of that search are notes of the kind "search".
 - `caveat` in a note that bears on the result, see `experiments.record.notes`.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
@@ -80,6 +81,7 @@ from experiments.record.notes import Note, read_notes
 from experiments.record.personal import is_personalized
 from experiments.record.settings import decode, dump, extract_setting
 from experiments.record.upgrade import upgrade_config
+from experiments.record.effective import class_of
 
 METRICS = "metrics.jsonl"
 RUN = "run.json"
@@ -142,6 +144,16 @@ class Run:
     def notes(self) -> list[Note]:
         """The notes and warnings that the run gave about its settings and its result."""
         return read_notes(self.header, self.status)
+
+    @property
+    def _gradients_per_step(self) -> float | None:
+        """The recorded count. Before format 9, it is known only for the built-in algorithms."""
+        algorithm = self.config.get("algorithm")
+        if "gradients_per_step" in self.status or not isinstance(algorithm, Mapping):
+            return self.status.get("gradients_per_step")
+        if not str(algorithm.get("_target_")).startswith("gossip."):
+            return None
+        return 2 if class_of(algorithm) in ("DFedSAM", "GTHSGD") else 1
 
     @property
     def complete(self) -> bool:

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from experiments.comparison.marks import join_labels
+from experiments.record._search import UNEQUAL
 from experiments.tuning import ranges
 from experiments.tuning.halving import THIRD, Point, lengths, words
 from experiments.tuning.ranges import Values
 
 _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
-_UNEQUAL = 1.25  # the ratio between two methods' numbers of configurations that is unfair
 _FEWEST_VALUES = 3  # that cover a range: its ends and its middle
 
 
@@ -85,6 +85,10 @@ class Plan(NamedTuple):
         fewest = min(map(len, tried.values()), default=0)
         return fewest if fewest < enough else 0
 
+    def list_caveats(self) -> list[str]:
+        """Name the ranges that get too few values."""
+        return [f"the search tried too few values of {key}" for key in self.space if self.count_if_sparse(key)]
+
     def _describe_option(self, key: str) -> str:
         values = self.space[key]
         if isinstance(values, list):
@@ -115,7 +119,7 @@ def find_weaknesses(plans: Mapping[str, Plan]) -> list[str]:
     counts = {name: plan.count for name, plan in plans.items()}
     fewest = min(counts, key=counts.__getitem__)
     most = max(counts, key=counts.__getitem__)
-    if counts[most] > _UNEQUAL * counts[fewest]:
+    if counts[most] > UNEQUAL * counts[fewest]:
         warnings.append(
             f"{most} gets {counts[most]} configurations and {fewest} only {counts[fewest]}, which is unfair. For equal "
             f"numbers, give an option that all methods have a range, and pass trials={counts[most]} or more"

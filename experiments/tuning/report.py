@@ -8,6 +8,7 @@ from experiments.comparison.styles import assign_markers, assign_styles
 from experiments.record.keys import format_title
 from experiments.tuning.halving import Trial, words
 from experiments.tuning.ranges import Values, is_number, value_at
+from gossip._caveat import Caveat
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -51,10 +52,11 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
             at_end = best >= value_at(values, 1 - NEAR)
         else:
             at_end = best <= value_at(values, NEAR)
+        caveat = f"the tuned {key} is the {'highest' if is_highest else 'lowest'} value that the search tried"
         if not at_end:
-            advice.append(f"{key}: at the edge of the values tried, increase trials=")
+            advice.append(Caveat(f"{key}: at the edge of the values tried, increase trials=", caveat))
         elif best != 0:
-            advice.append(f"{key}: at the end of its range, widen it")
+            advice.append(Caveat(f"{key}: at the end of its range, widen it", caveat))
     return advice
 
 

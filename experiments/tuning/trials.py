@@ -1,11 +1,13 @@
 """Stores the trials of the tuner and the studies in a file, with one JSON line [name, result] per trial.
 
-A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …, "format": 2}.
-The identity is the lookup key. The format is new in 0.9.0. Before 0.6.0, the list ended with the digests of the user's code.
+A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …, "format": 3}.
+The identity is the lookup key. Format 3 adds "caveats" there if the trial gave any, and its stress tests confirm a breakdown.
+0.9.0 wrote format 2, and earlier releases none. Before 0.6.0, the list ended with the digests of the user's code.
 """
 
 import contextlib
 import json
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,7 +18,13 @@ from experiments.record.data_traits import Traits
 from experiments.record.identity import compute_identity, find_origin
 from experiments.record.settings import dump, flatten_config
 
-FORMAT = 2
+FORMAT = 3
+
+
+class _Doubted(float):
+    """A trial's result, with the reasons that its runs have given to doubt it."""
+
+    caveats: Sequence[str] = ()
 
 
 def read_trials(path: Path) -> dict[str, Any]:
@@ -97,12 +105,15 @@ class Trials:
         self.known = read_trials(path)
         self.outdated: list[str] = []
         self._results: dict[str, Any] = {}  # by identity
+        self._caveats: dict[str, list[str]] = {}  # by identity
         self._identified: set[str] = set()  # the arguments of the trials in `_results`
         self._former: list[tuple[list[Any], Any]] = []
         for name, result in self.known.items():
             items = _parse_name(name)
             if isinstance(items[-1], dict) and isinstance(items[-1].get("identity"), str):
                 self._results.setdefault(items[-1]["identity"], result)
+                if isinstance(caveats := items[-1].get("caveats"), list):
+                    self._caveats.setdefault(items[-1]["identity"], list(map(str, caveats)))
                 self._identified.add(dump(items[:-1]))
             else:
                 self._former.append((items, result))
@@ -123,10 +134,13 @@ class Trials:
 
     def list_metrics(self, methods: Collection[Sequence[str]], only_unversioned: bool = False) -> list[str]:
         """Return the metric of each stored trial of the tuner that has all options of one of `methods`, oldest first."""
+        return self._list_metrics_before(2 if only_unversioned else math.inf, methods)
+
+    def _list_metrics_before(self, format: float, methods: Collection[Sequence[str]]) -> list[str]:
         metrics = []
         for name in self.known:
             match _parse_name(name):
-                case [*_, {"format": _}] if only_unversioned:
+                case [*_, {"format": int(stored)}] if stored >= format:
                     pass
                 case [list(options), _, _, str(metric), *_]:
                     if any(set(method) <= set(map(str, options)) for method in methods):
@@ -135,7 +149,12 @@ class Trials:
 
     def add(self, key: TrialKey, result: Any) -> None:
         """Store a result in memory, and append it to the file."""
-        name = json.dumps([*key.arguments, {"identity": key.identity, "format": FORMAT}])
+        details: dict[str, Any] = {"identity": key.identity, "format": FORMAT}
+        if isinstance(result, _Doubted):
+            if result.caveats:
+                details["caveats"] = self._caveats[key.identity] = list(result.caveats)
+            result = float(result)
+        name = json.dumps([*key.arguments, details])
         self.known[name] = self._results[key.identity] = result
         self._identified.add(dump(key.arguments))
         add_trial(self.path, name, result)

@@ -8,11 +8,12 @@ python -m experiments.studies.benchmark algorithm=mine.py:Mine topology=hypercub
                                                                  your method, beside the stored results of the others
 
 With algorithm=… or recipe=…, further options of `gossip-sgd train` belong to that method. Otherwise they change the protocol.
+Your method pays the time of a step for each gradient that it computes, unless you pass cost.all_gradients=false.
 
 scenario=…      images_8, images_32, ring_16, ring_32, ring_64, geant, calibrated, straggler, short_step, long_step,
                 ring_16_cnn, ring_32_retuned, ring_64_retuned, language_8, language_32, language_8_muon or language_32_muon.
                 Most take up to about an hour on two cores, and those on language with 32 workers longer.
-stored=true     Prints the stored tables and tuned options of the scenarios, by default of all that have any.
+stored=true     Prints the stored tables, the tuned options and the command for each entry, by default of all scenarios.
 only=…          The methods to run: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon, and ceiling, which is
                 an all-reduce whose messages take no time. Images also have allreduce_sgd, and diloco_sgd, which runs
                 by default in images_8, images_32, ring_16 and geant. These run only if you name them: powersgd, sparseloco and
@@ -38,8 +39,21 @@ from experiments.runners.pool import parallel_map
 from experiments.studies import command, parse_choices
 from experiments.studies.benchmark.entries import CEILING, LEARNING_RATE, Entry
 from experiments.studies.benchmark.protocol import SCENARIOS, Scenario
-from experiments.studies.benchmark.results import Result, format_options, format_results, load_results, save_results
-from experiments.studies.benchmark.running import list_shared_options, plan_starts, run_entry
+from experiments.studies.benchmark.results import (
+    Result,
+    _describe_steps_back,
+    format_options,
+    format_results,
+    load_results,
+    save_results,
+)
+from experiments.studies.benchmark.running import (
+    _ALL_GRADIENTS,
+    _format_command,
+    list_shared_options,
+    plan_starts,
+    run_entry,
+)
 from experiments.tuning import ranges
 
 OWN = {
@@ -100,6 +114,12 @@ def main(words: list[str]) -> None:
         results = run_scenario(name, request)
         rivals = _load_rivals(name, request) if own else []
         print(f"\n{name}\n{format_results(SCENARIOS[name], [*rivals, *results])}\n\n{format_options(results)}")
+        for note in _describe_steps_back([*rivals, *results]):
+            print(note)
+        if any(_ALL_GRADIENTS in result.options for result in results):
+            print(
+                "note: each gradient of your method takes the time of a step. cost.all_gradients=false charges one a step"
+            )
         print(f"\nfor the curves: gossip-sgd compare {request.folder / name / 'runs'} x=simulated")
     print(_LEGEND)
 
@@ -110,6 +130,8 @@ def _print_stored(names: Iterable[str]) -> None:
         if not results:
             raise ValueError(f"scenario={name} has no stored results. Run it without stored=true.")
         print(f"{name}\n{format_results(SCENARIOS[name], results)}\n\n{format_options(results)}\n")
+        commands = (f"# {result.name}\n{_format_command(SCENARIOS[name], result)}" for result in results)
+        print(*_describe_steps_back(results), "to repeat the runs:", *commands, "", sep="\n")
         if name.endswith("_retuned"):
             others = load_results(name.replace("retuned", "alternatives"))
             metric = "eval/mean/accuracy"
@@ -193,7 +215,7 @@ def _read_own_entry(given: Mapping[str, str], options: Sequence[str]) -> Entry |
 def _load_rivals(name: str, request: Request) -> list[Result]:
     """Load the stored results to compare the user's method with, or none if its options change the protocol."""
     assert request.own is not None
-    options = request.own.options
+    options = [option for option in request.own.options if option != _ALL_GRADIENTS]
     if SCENARIOS[name].tunes_workers:  # every entry may end with an average here, if it pays for it
         options = [option for option in options if option not in ("final_average=timed", "final_average=false")]
     keys = [option.lstrip("+~").partition("=")[0] for option in options]

@@ -117,3 +117,12 @@ def format_results(scenario: Scenario, results: Sequence[Result], costs: Sequenc
 def format_options(results: Sequence[Result]) -> str:
     """Format the tuned options, one line per entry."""
     return "\n".join(f"{markdown(result.name)}: {' '.join(result.options)}" for result in results)
+
+
+def _describe_steps_back(results: Sequence[Result]) -> list[str]:
+    """Return a note for each entry whose tuned learning rate the stress test has lowered, or has found unstable."""
+    notes = []
+    for result in results:
+        if steps := [text for text in result.stress or () if text.startswith("stepped back") or "may diverge" in text]:
+            notes.append(f"note: {markdown(result.name)}, stress test: {'; '.join(steps)}")
+    return notes

@@ -1,0 +1,86 @@
+"""Finds the reasons to doubt each row: those that its runs have recorded, and unequal tuning or work among the rows."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+
+from experiments.comparison import labels
+from experiments.comparison.marks import join_labels
+from experiments.comparison.notes import Groups
+from experiments.comparison.options import Measures
+from experiments.record._search import UNEQUAL
+from experiments.record.files import printable
+from experiments.record.records import Run
+
+_MORE_GRADIENTS = 1.02  # a smaller ratio between two rows' gradients per step does not matter
+_LONGEST = 300  # characters of a caveat
+
+
+def find_caveats(groups: Groups, measures: Measures) -> dict[str, list[str]]:
+    """Return the caveats of each row."""
+    caveats = {label: _list_recorded(runs) for label, runs in groups.items()}
+    for found in (_find_unequal_gradients(groups, measures), _find_unequal_searches(groups)):
+        for label, caveat in found.items():
+            caveats[label].append(caveat)
+    return caveats
+
+
+def describe_caveats(caveats: Mapping[str, Sequence[str]], everyone: str = "all rows") -> list[str]:
+    """Return one note for each caveat, which names those who have it.
+
+    >>> describe_caveats({"a": ["short", "unstable"], "b": ["short"]})
+    ['all rows: short', 'a: unstable']
+    """
+    concerned: dict[str, list[str]] = defaultdict(list)
+    for label, texts in caveats.items():
+        for text in dict.fromkeys(texts):
+            concerned[text].append(label)
+    return [
+        f"{everyone if 1 < len(names) == len(caveats) else join_labels(names, len(names))}: {text}"
+        for text, names in concerned.items()
+    ]
+
+
+def _list_recorded(runs: Sequence[Run]) -> list[str]:
+    counts = Counter(caveat for run in runs for caveat in dict.fromkeys(note._caveat for note in run.notes) if caveat)
+    return [
+        printable(caveat, _LONGEST) + (f" ({count} of {len(runs)} runs)" if count < len(runs) else "")
+        for caveat, count in counts.items()
+    ]
+
+
+def _find_unequal_gradients(groups: Groups, measures: Measures) -> dict[str, str]:
+    """Describe the rows whose steps compute more gradients than another row's, if the table shows or fixes a time."""
+    keys = [*measures.xs, *measures.ys, *(measures.at or ())[:1]]
+    counts = {}
+    for label, runs in groups.items():
+        if known := [count for run in runs if (count := run._gradients_per_step)]:
+            counts[label] = fmean(known)
+    fewest = min(counts.values(), default=0.0)
+    found = {}
+    for label, count in counts.items():
+        if count < _MORE_GRADIENTS * fewest:
+            continue
+        runs = groups[label]
+        fact = f"a step computes {count:.3g} gradients, against {fewest:.3g} in other rows"
+        is_simulated = "simulated" in keys or any(str(run.config.get("budget")).startswith("simulated") for run in runs)
+        if is_simulated and any(labels.get(run.config, "cost.all_gradients") is not True for run in runs):
+            found[label] = f"{fact}, but the simulated time counts one (cost.all_gradients=true counts all)"
+        elif is_simulated or "seconds" in keys:
+            found[label] = f"{fact}, and the time counts them all"
+    return found
+
+
+def _find_unequal_searches(groups: Groups) -> dict[str, str]:
+    """Describe the rows whose recipes were chosen among fewer configurations than another row's."""
+    counts = {
+        label: max(((run.header.get("search") or {}).get("configurations", 0) for run in runs), default=0)
+        for label, runs in groups.items()
+    }
+    most = max(counts.values(), default=0)
+    found = {}
+    for label, count in counts.items():
+        if most > UNEQUAL * max(count, 1):
+            tried = f"the search tried only {count}" if count else "no search is recorded"
+            found[label] = f"another row is the best of {most} configurations, and here {tried}"
+    return found
