@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip import devices, rng
+from gossip._caveat import Caveat
 from gossip.algorithm import Algorithm
 from graphs import Schedule, Topology, as_schedule
 from graphs.numbers import NUMBER
@@ -158,9 +159,13 @@ def warn_if_unclipped(algorithm: Any, task: Any) -> None:
     """Warn if an algorithm looks private without declaring it, and the task clips no examples. The task is None under `wrap`."""
     if has_undeclared_clipping(algorithm) and getattr(getattr(task, "oracle", None), "clip", None) is None:
         warnings.warn(
-            f"{type(algorithm).__name__} has batch={algorithm.batch} and clip={algorithm.clip:g}, but nothing here clips the "
-            "gradients of its examples. If it is a private method, set adds_noise = True in the class, and give the task batches "
-            "of that size. Otherwise set adds_noise = False.",
+            Caveat(
+                f"{type(algorithm).__name__} has batch={algorithm.batch} and clip={algorithm.clip:g}, but nothing here clips the "
+                "gradients of its examples. If it is a private method, set adds_noise = True in the class, "
+                "and give the task batches "
+                "of that size. Otherwise set adds_noise = False.",
+                "the privacy guarantee needs clipping that the run does not do",
+            ),
             stacklevel=3,
         )
 
@@ -175,7 +180,13 @@ def with_clipped_examples(task: Any, clip: float, batch: int) -> Any:
     rule = f"PrivateSGD(batch={batch}) divides its noise by {batch}, for a mean of {batch} distinct, clipped examples"
     remedy = f"Use gossip.Oracle(…, clip={clip:g}) on such batches, or batch=1 to clip whole batches"
     if not hasattr(task, "oracle"):
-        warnings.warn(f"{rule}. Nothing here clips them, so your gradients must. {remedy}.", stacklevel=3)
+        warnings.warn(
+            Caveat(
+                f"{rule}. Nothing here clips them, so your gradients must. {remedy}.",
+                "the privacy guarantee needs clipping that the run does not do",
+            ),
+            stacklevel=3,
+        )
     elif (task.oracle.clip or math.inf) > clip or getattr(task, "batch_size", batch) < batch:
         raise ValueError(f"{rule}. {type(task).__name__} has no such gradients. {remedy}.")
     return task

@@ -30,6 +30,7 @@ from experiments.run_config import RunConfig
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, find_resume_round
 from gossip import CheckpointError
+from gossip._caveat import Caveat
 from gossip.checkpoint import read as read_checkpoint
 from gossip.checkpoint._mismatch import OptionMismatch
 
@@ -197,7 +198,7 @@ def _check_changed_options(record: records.Run, config: RunConfig, task: object,
     if mixed := [correction for correction in changes.corrections if not correction.only_at_start]:
         warnings.append(f"{describe_corrections(mixed)} since the run began, so it mixes two methods")
     for warning in warnings:
-        warn(warning)
+        warn(Caveat(warning, "the settings, the data or the library changed when the run was resumed"))
 
 
 def list_revisions(config: RunConfig) -> list[int]:

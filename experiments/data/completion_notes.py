@@ -10,6 +10,7 @@ import numpy as np
 from experiments.data.completions import Columns, Encoded, Fault
 from experiments.data.encoding import decode
 from experiments.data.supervised.batches import BLANK
+from gossip._caveat import Caveat
 
 SHOWN = 5  # the number of categories that a warning names
 
@@ -49,9 +50,12 @@ def warn_of_faults(source: str, parts: Sequence[Encoded]) -> None:
         if found := [part.faults[fault] for part in parts if fault in part.faults]:
             count = sum(each.rows for each in found)
             warnings.warn(
-                f"{source}: in {count} of {total} rows, {fault.value}. For example, expected "
-                f"'{_shorten(found[0].expected)}' in '{_shorten(found[0].decoded)}'. Set task.tokenizer to a tokenizer "
-                "with another chat template, or format the rows yourself as the texts prompt and completion.",
+                Caveat(
+                    f"{source}: in {count} of {total} rows, {fault.value}. For example, expected "
+                    f"'{_shorten(found[0].expected)}' in '{_shorten(found[0].decoded)}'. Set task.tokenizer to a tokenizer "
+                    "with another chat template, or format the rows yourself as the texts prompt and completion.",
+                    "some rows train on the wrong tokens",
+                ),
                 stacklevel=2,
             )
 

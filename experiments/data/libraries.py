@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from experiments.data.heads import list_classes
 from experiments.data.models import image_shape, norm_layer
+from gossip._caveat import Caveat
 
 # Options that say where transformers finds a config, and which it reports as unused.
 HUB_OPTIONS = {"cache_dir", "force_download", "local_files_only", "revision", "subfolder", "token", "trust_remote_code"}
@@ -70,7 +71,11 @@ def torchvision(
             model = make(image_size=side)
         if pretrained:
             warnings.warn(
-                f"{name} was trained on images of another size, so its position embedding is random.", stacklevel=2
+                Caveat(
+                    f"{name} was trained on images of another size, so its position embedding is random.",
+                    "the pretrained model's position embedding was random",
+                ),
+                stacklevel=2,
             )
     if pretrained:
         state = model.state_dict()

@@ -27,6 +27,7 @@ from experiments.data.protocols import model_of
 from experiments.data.saved_adapters import fit_to_checkpoint
 from experiments.data.tokenising import load_tokenizer
 from experiments.data.transformer import GPT
+from gossip._caveat import Caveat
 from gossip.checkpoint.lazy import load_tensors
 
 # The only targets that a checkpoint's config may call, so that an untrusted file cannot run other code.
@@ -227,8 +228,11 @@ def _adopt_special_tokens(model: Any, tokenizer: Any, base: str | None) -> None:
     vocabulary = model.get_input_embeddings().num_embeddings
     if len(tokenizer) > vocabulary:
         warnings.warn(
-            f"The tokenizer has {len(tokenizer)} tokens, but the model's vocabulary has only {vocabulary}. Set tokenizer=… "
-            "to the one that produced the training tokens, or train with task.vocabulary.",
+            Caveat(
+                f"The tokenizer has {len(tokenizer)} tokens, but the model's vocabulary has only {vocabulary}. Set tokenizer=… "
+                "to the one that produced the training tokens, or train with task.vocabulary.",
+                "the tokenizer does not fit the model's vocabulary",
+            ),
             stacklevel=2,
         )
     end = tokenizer.sep_token_id if tokenizer.eos_token_id is None else tokenizer.eos_token_id

@@ -16,6 +16,7 @@ from experiments.data.partition import Partition, checked
 from experiments.data.paths import existing
 from experiments.data.token_files import natural
 from experiments.data.traits import NO_HEADER
+from gossip._caveat import Caveat
 from graphs.delimited import decode
 
 
@@ -54,8 +55,11 @@ def load(labels: Tensor, n: int, seed: int = 0, *, path: str, relabelled: bool =
         ) from None
     if relabelled and count == len(y) and digest != _digest(y):
         warnings.warn(
-            f"{path} was saved for other labels. Earlier releases misread the labels under this collate_fn, so the partition "
-            "may lack the skew that it was saved with. It is used as it is. To get that skew, save the partition again.",
+            Caveat(
+                f"{path} was saved for other labels. Earlier releases misread the labels under this collate_fn, so the partition "
+                "may lack the skew that it was saved with. It is used as it is. To get that skew, save the partition again.",
+                "the partition may lack the skew that it was saved with",
+            ),
             stacklevel=2,
         )
     elif count != len(y) or digest != _digest(y):

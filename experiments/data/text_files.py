@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from gossip._caveat import Caveat
 from graphs.delimited.decoding import OPENERS
 
 FORMATS = {".jsonl": "json", ".ndjson": "json", ".json": "json", ".parquet": "parquet", ".arrow": "arrow"}
@@ -77,8 +78,11 @@ def sort_into_splits(files: Sequence[Path], root: Path) -> dict[str, list[Path]]
         ambiguous = list(files)
     if ambiguous and len(files) > 1:
         warnings.warn(
-            f"The training text includes files whose names suggest validation or test data: {list_names(ambiguous)}. To "
-            "hold them out, put the word train into the names of the training files.",
+            Caveat(
+                f"The training text includes files whose names suggest validation or test data: {list_names(ambiguous)}. To "
+                "hold them out, put the word train into the names of the training files.",
+                "the training text may include validation or test files",
+            ),
             stacklevel=2,
         )
     return splits

@@ -24,6 +24,7 @@ from experiments.data.separators import find_separators
 from experiments.data.tasks.text import text_files
 from experiments.data.text_files import FORMATS, find_format, list_names, read_head, read_pieces, sort_into_splits
 from experiments.data.token_files import DTYPES, MANIFEST, VERSION, list_files
+from gossip._caveat import Caveat
 
 PIECE = 1 << 16  # characters of a text file that are read at a time
 BATCH = 1 << 19  # characters that are tokenised together
@@ -120,8 +121,11 @@ def _warn_of_test_files(pattern: str) -> None:
         splits = sort_into_splits(files, Path(os.path.commonpath(files)))
         if held := splits["val"] + splits["test"]:
             warnings.warn(
-                f"data_files={pattern} also puts {list_names(held)} into the training text. Use dataset=FOLDER to hold "
-                "these files out.",
+                Caveat(
+                    f"data_files={pattern} also puts {list_names(held)} into the training text. Use dataset=FOLDER to hold "
+                    "these files out.",
+                    "the training text may include validation or test files",
+                ),
                 stacklevel=3,
             )
 

@@ -29,7 +29,9 @@ def note_search(recipe: str, given: Sequence[str], notes: NoteLog) -> dict[str, 
     used = _by_key(given)
     tuned = {}
     with contextlib.suppress(SystemExit):  # the file has been damaged since the sweep read it
-        tuned = {key: value for key, value in _by_key(read_overrides(recipe)).items() if not key.startswith(_NO_CHANGES)}
+        tuned = {
+            key: value for key, value in _by_key(read_overrides(recipe)).items() if not key.startswith(_NO_CHANGES)
+        }
     if changed := [f"{key}={value}" for key, value in tuned.items() if used.get(key, value) != value]:
         caveats.append(f"the recipe was tuned with {', '.join(changed)}, which the run has changed")
     notes.add(*(Note(Caveat(caveat, caveat), OF_SEARCH) for caveat in caveats))

@@ -23,9 +23,9 @@ from experiments.record.settings import flatten_config
 from experiments.run_config import RunConfig
 from experiments.runners.interval import count_steps
 from experiments.runners.setup import Setup
+from gossip._caveat import Caveat
 from gossip.run.budget import Budget
 from gossip.run.used_mixing import describe_unused_mixing
-from gossip._caveat import Caveat
 
 FEDAVG_NOTE = (
     "recipe=fedavg is D-PSGD among sampled workers. They start from their own models, and the other workers keep training. "

@@ -69,6 +69,7 @@ from experiments.record import graph
 from experiments.record.columns import Columns
 from experiments.record.effective import (
     KEEP_GRAPH,
+    class_of,
     drop_unused_parts,
     uses_graph,
     with_deciding_topology,
@@ -81,7 +82,6 @@ from experiments.record.notes import Note, read_notes
 from experiments.record.personal import is_personalized
 from experiments.record.settings import decode, dump, extract_setting
 from experiments.record.upgrade import upgrade_config
-from experiments.record.effective import class_of
 
 METRICS = "metrics.jsonl"
 RUN = "run.json"

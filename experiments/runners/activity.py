@@ -131,6 +131,7 @@ def warn_of_missed_length(config: RunConfig, work: Mapping[str, float]) -> None:
             option,
             asked,
             reached,
+            extra={"caveat": "the run missed its number of epochs or tokens"},
         )
 
 

@@ -348,7 +348,12 @@ class Coordinator:
         if not isinstance(error, ConnectionLost):
             self._set_failure(error)
         elif worker not in self._children and worker not in self._left:
-            log.warning("Worker %d is lost: %s. The other workers continue.", worker, error)
+            log.warning(
+                "Worker %d is lost: %s. The other workers continue.",
+                worker,
+                error,
+                extra={"caveat": "a worker was lost during the run"},
+            )
             self.drop_worker(worker)
 
     def _handle_message(self, worker: int, connection: Connection, message: Message, body: Iterator[bytearray]) -> None:

@@ -65,6 +65,7 @@ def check_starts_differ(task: Task, config: RunConfig) -> None:
                 len(equal),
                 len(others),
                 equal[0],
+                extra={"caveat": "parts of the models started equal, despite init=independent"},
             )
 
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossip._caveat import Caveat
 from gossip._once import warn_once
 from gossip.algorithm import Gradient, conditional_flag
 from gossip.algorithms.choco import Choco
@@ -118,8 +119,11 @@ class CorrectedChoco(Choco):
         if derived == 0 and net.n > 1 and (self.correction, self.share) == (None, None):
             warn_once(  # `init` runs again whenever a worker joins or leaves
                 log,
-                f"CorrectedChoco with {self.compressor!r} and gamma={self.step:g} has no stable correction on this graph, "
-                "so it runs as Choco. Use NearestRounding(bits=3).",
+                Caveat(
+                    f"CorrectedChoco with {self.compressor!r} and gamma={self.step:g} has no stable correction on this graph, "
+                    "so it runs as Choco. Use NearestRounding(bits=3).",
+                    "CorrectedChoco had no stable correction, and ran as Choco",
+                ),
             )
         strengths = x.new_empty(len(x), 2)
         strengths[:, 0] = derived if self.correction is None else self.correction  # κ

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip._caveat import Caveat
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.average import _read_contributors, mean
@@ -140,7 +141,10 @@ def compare_graphs(table: dict[str, Any], schedule: Schedule, algorithm: Algorit
             can_average=True,
         )
     warnings.warn(
-        "The checkpoint was made on another graph or with other weights. The run continues with the new ones.",
+        Caveat(
+            "The checkpoint was made on another graph or with other weights. The run continues with the new ones.",
+            "the run was resumed on another graph",
+        ),
         stacklevel=3,
     )
 
@@ -211,7 +215,7 @@ def warn_of_average(table: dict[str, Any], n: int, algorithm: Algorithm, leaves:
         message += f" The memory of {type(algorithm).__name__} ({memory}) starts anew."
     if algorithm.personalizes:
         message += " The workers' private parameters are averaged, too."
-    warnings.warn(message, stacklevel=3)
+    warnings.warn(Caveat(message, "the run was resumed from the workers' average"), stacklevel=3)
 
 
 def stack_workers(table: dict[str, Any]) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
+from gossip._caveat import Caveat
 from gossip.oracle.calls import Batch, mapped, take, tensors
 from gossip.oracle.joining import Scored, find_sample_axes, join
 from gossip.oracle.looped import Looped
@@ -186,8 +187,11 @@ class Weighting:
             self.rules = before
             self._settled = True
             warnings.warn(
-                "With accumulate, the gradient is not that of the whole batch. The loss is neither one mean nor one sum over "
-                f"samples, and it cannot be separated from the model. Each part counts as {before[0].value}. {REMEDY}",
+                Caveat(
+                    "With accumulate, the gradient is not that of the whole batch. The loss is neither one mean nor one sum over "
+                    f"samples, and it cannot be separated from the model. Each part counts as {before[0].value}. {REMEDY}",
+                    "the accumulated gradient is not that of the whole batch",
+                ),
                 stacklevel=2,
             )
 
@@ -226,7 +230,13 @@ class Weighting:
         if traced.is_plain:
             log.info("%s", text)
         else:
-            warnings.warn(f"{text} Compare a step with accumulate=1.", stacklevel=2)
+            warnings.warn(
+                Caveat(
+                    f"{text} Compare a step with accumulate=1.",
+                    "the accumulated gradient may not be that of the whole batch",
+                ),
+                stacklevel=2,
+            )
 
 
 def _fits(

@@ -67,7 +67,8 @@ def inject_faults(
         run.queue.faults = faults
         if get_lines(run.queue.cost) is not None and any(isinstance(fault, Cut) for fault in faults.events):
             log.warning(
-                "Under the live clock, a cut parts only its two workers. Routed messages of others still cross it."
+                "Under the live clock, a cut parts only its two workers. Routed messages of others still cross it.",
+                extra={"caveat": "messages crossed a cut link"},
             )
 
     def change_members(round: int) -> None:

@@ -16,7 +16,14 @@ from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.network.payload import NotFinite
 from gossip.run.final_average import AverageCost, price_final_average
 from gossip.run.lockstep import LockstepRun
-from gossip.run.rehearsal import ModelWithoutData, extrapolate, has_own_compressor, has_own_exchange, remove_gradients
+from gossip.run.rehearsal import (
+    ModelWithoutData,
+    _has_own_step_times,
+    extrapolate,
+    has_own_compressor,
+    has_own_exchange,
+    remove_gradients,
+)
 from gossip.traffic.dry_run import dry_run
 from graphs.numbers import NUMBER
 
@@ -224,6 +231,8 @@ class _Search:
         custom_compressor = has_own_compressor(run.algorithm)
         has_data = not isinstance(getattr(run, "task", None), ModelWithoutData)
         if has_own_exchange(run.algorithm) or (custom_compressor and has_data):
+            raise _NeedsGradients
+        if has_data and self.budget.axis == "simulated" and _has_own_step_times(run):
             raise _NeedsGradients
         remove_gradients(run, noisy=custom_compressor)
         costs = self._run_rounds(run, needs_fixed_sizes=True)

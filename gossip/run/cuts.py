@@ -154,7 +154,7 @@ class Cuts:
 
     def _warn(self, text: str) -> None:
         self._has_warned = True
-        log.warning("%s %s", text, _REMEDY)
+        log.warning("%s %s", text, _REMEDY, extra={"caveat": "messages crossed a cut link"})
 
     @cached_property
     def _links(self) -> np.ndarray:

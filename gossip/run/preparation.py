@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Sequence
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
+from gossip._caveat import Caveat
 from gossip.accumulation import scale_private_batch, with_label_smoothing
 from gossip.algorithm import Algorithm, check, get_sample_counts, has_method, refuse_local_steps
 from gossip.byzantine.attacked import AttackedNetwork
@@ -142,8 +143,11 @@ def weigh_samples_once(task: Any, algorithm: Algorithm) -> Any:
             task = task.with_equal_workers()
         else:
             warnings.warn(
-                f"Each sample counts twice: both {type(task).__name__} and {type(algorithm).__name__} weigh the workers by "
-                "their samples. Leave out weigh_by_samples(), or give the task a method with_equal_workers().",
+                Caveat(
+                    f"Each sample counts twice: both {type(task).__name__} and {type(algorithm).__name__} weigh the workers by "
+                    "their samples. Leave out weigh_by_samples(), or give the task a method with_equal_workers().",
+                    "the workers were weighted by their samples twice",
+                ),
                 stacklevel=2,
             )
     buffers_of(task).sample_weights = weights if weights is not None else task_weights
@@ -158,8 +162,11 @@ def _flip_labels(task: Any, workers: Sequence[int]) -> Any:
         return task.with_flipped_labels(workers)
     if not hasattr(task, "flip_labels"):
         warnings.warn(
-            f"LabelFlip does nothing here: {type(task).__name__} has no method flip_labels(workers), and the attackers send "
-            f"honest messages. Add that method, or give workers {list(workers)} wrong labels yourself.",
+            Caveat(
+                f"LabelFlip does nothing here: {type(task).__name__} has no method flip_labels(workers), and the attackers send "
+                f"honest messages. Add that method, or give workers {list(workers)} wrong labels yourself.",
+                "the attack had no effect",
+            ),
             stacklevel=6,
         )
         return task

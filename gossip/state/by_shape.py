@@ -12,6 +12,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from gossip._caveat import Caveat
 from gossip.state.kernels import view_as_matrices
 from gossip.state.layout import Layout
 from gossip.state.memory import are_rows_equal
@@ -305,7 +306,13 @@ def warn_of_no_matrices(factory: ByShape, layout: Layout | None) -> None:
         remedy = "The model has no trainable matrix. Choose an element-wise optimizer."
     matrices = _get_name(factory.matrices, "matrices")
     others = _get_name(factory.others, "others")
-    warnings.warn(f"{matrices} gets no parameter, so {others} steps all of them. {remedy}", stacklevel=1)
+    warnings.warn(
+        Caveat(
+            f"{matrices} gets no parameter, so {others} steps all of them. {remedy}",
+            "the optimizer for matrices got no parameter",
+        ),
+        stacklevel=1,
+    )
 
 
 def _get_name(factory: Any, role: str) -> str:

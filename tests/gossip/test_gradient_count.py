@@ -74,7 +74,7 @@ def test_each_gradient_takes_the_time_of_a_step_and_the_models_stay(algorithm, o
     torch.testing.assert_close(charged.x, free.x, rtol=0, atol=0, equal_nan=True)
 
 
-@pytest.mark.parametrize(("algorithm", "rounds"), [(gossip.DPSGD(), 16), (gossip.DFedSAM(), 8)])
+@pytest.mark.parametrize(("algorithm", "rounds"), [(gossip.DPSGD(), 16), (gossip.DFedSAM(), 8), (Careful(), 6)])
 def test_a_budget_pays_for_all_gradients(algorithm, rounds):
     last = simulate(algorithm, True, None, budget="simulated:65")
     assert (last.round, last.seconds) == (rounds, 64)

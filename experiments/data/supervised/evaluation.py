@@ -15,6 +15,7 @@ from experiments.data.supervised import losses
 from experiments.data.supervised._blocks import measure_footprint, read_ahead
 from experiments.data.supervised.batches import BLANK
 from gossip import devices
+from gossip._caveat import Caveat
 from gossip.oracle._inference import can_share_pass, load
 from gossip.oracle.calls import Batch, applied, default_loss, logits, mapped, take, tensors
 from gossip.oracle.criteria import Observer
@@ -205,8 +206,12 @@ class Tally:
         if not (self.others or self.summed) and self.numbers > KEPT and len(self.kept) > 1:
             if abs(self._loss_of_kept_blocks() - self._mean(self.loss)) > 1e-4 * abs(self._mean(self.loss)):
                 warnings.warn(
-                    f"The loss is not a mean over samples, and the test set has more than {KEPT} outputs, so the recorded loss "
-                    "is an average over blocks of samples. For its exact value on the whole set, also pass it as a metric.",
+                    Caveat(
+                        f"The loss is not a mean over samples, and the test set has more than {KEPT} outputs, "
+                        "so the recorded loss "
+                        "is an average over blocks of samples. For its exact value on the whole set, also pass it as a metric.",
+                        "the test loss is an average over blocks of samples",
+                    ),
                     stacklevel=1,
                 )
             self.summed = True

@@ -60,7 +60,7 @@ def beer_a9a(path: str | None = None, **run: Any) -> Supervised:
     paths = A9A.get(path)
     x, y, test_x, test_y = libsvm.read(*map(str, paths))
     if problem := _describe_wrong_size(paths[0].parent, len(y), len(test_y)):
-        log.warning(problem)
+        log.warning(problem, extra={"caveat": "the data are not those of the paper"})
     x, test_x = (np.c_[part.toarray(), np.ones(part.shape[0])] for part in (x[:A9A_SAMPLES], test_x))
     divisor = math.sqrt(np.linalg.eigvalsh(x.T @ x)[-1] / (4 * len(x)))
     train = {"features": x / divisor, "labels": (y[:A9A_SAMPLES] > 0).astype(np.int64)}

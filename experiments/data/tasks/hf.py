@@ -52,6 +52,7 @@ from experiments.data.tasks.text import entropy
 from experiments.data.tasks.wikitext import next_token
 from experiments.data.text_classification import TextClassification, choose_padding
 from experiments.data.traits import CHAT_TEMPLATE, DROPPED_UNLABELLED, SPREAD_TEST_ROWS
+from gossip._caveat import Caveat
 from graphs.delimited import fold
 from graphs.numbers import whole
 
@@ -142,8 +143,12 @@ def hf(
     note = _suggest_other_task(training, inputs, target, pair)
     if pair is not None and not input_names and pair.response not in (*inputs, target) and inputs != ["text"]:
         warnings.warn(
-            f"{source}: the column {pair.response} is not used at all, and the model reads only {', '.join(inputs)}. To train "
-            f"on {pair}, set task.kind=completion. To keep this task, set 'task.input=[{','.join(inputs)}]'.",
+            Caveat(
+                f"{source}: the column {pair.response} is not used at all, "
+                f"and the model reads only {', '.join(inputs)}. To train "
+                f"on {pair}, set task.kind=completion. To keep this task, set 'task.input=[{','.join(inputs)}]'.",
+                "the column of responses was not used",
+            ),
             stacklevel=2,
         )
     if target is None:
@@ -510,7 +515,7 @@ def _completion_task(
     grouping = ("category", getattr(run["partition"], "keywords", {}).get("column"))
     groups = {name: columns[name] for name in grouping if name in columns}
     if lost := completion_notes.describe_lost_categories(groups, train, context):
-        warnings.warn(f"{source}: {lost}", stacklevel=3)
+        warnings.warn(Caveat(f"{source}: {lost}", "some categories lost many rows to the context length"), stacklevel=3)
     columns = {name: values[train.rows] for name, values in columns.items()}
     if "category" in columns:
         labels = number_groups(columns, "category", len(train.rows))

@@ -18,6 +18,7 @@ from experiments.data.supervised.batches import BLANK
 from experiments.data.supervised.defaults import Trial
 from experiments.data.supervised.sources import TARGETS, Source, Stream
 from experiments.data.supervised.task import Supervised
+from gossip._caveat import Caveat
 from gossip.oracle import calls
 from gossip.oracle.calls import mapped, tensors
 
@@ -66,9 +67,13 @@ def of(
     test = intake.source(test, "test", run.pop("test_collate_fn", collate_fn))
     if not has_test_collate and intake.has_random_collate(test):
         warnings.warn(
-            "collate_fn is random, and it also changes the test samples. To test on the plain samples, as is usual with MixUp, "
-            'define test_collate_fn = None in the file of task=python, or pass data={"test_collate_fn": None}. To keep the '
-            "random test samples, set it to collate_fn.",
+            Caveat(
+                "collate_fn is random, and it also changes the test samples. To test on the plain samples, "
+                "as is usual with MixUp, "
+                'define test_collate_fn = None in the file of task=python, or pass data={"test_collate_fn": None}. To keep the '
+                "random test samples, set it to collate_fn.",
+                "a random collate_fn changed the test samples",
+            ),
             stacklevel=2,
         )
     x, y = train.first(1)

@@ -19,6 +19,7 @@ from experiments.data.supervised.losses import accuracy, same
 from experiments.data.supervised.task import Supervised
 from experiments.data.text_files import list_names, read_pieces, sort_into_splits
 from experiments.data.transformer import GPT
+from gossip._caveat import Caveat
 from graphs.delimited.decoding import OPENERS
 
 
@@ -34,8 +35,11 @@ def text(path: str, **run: Any) -> Supervised:
         splits = sort_into_splits(files, root) if root.is_dir() else {"val": [], "test": []}
     if held := splits["val"] + splits["test"]:
         warnings.warn(
-            f"task=text trains on {list_names(held)}, too, because it ignores splits and tests on the end of each file. "
-            "Move validation and test files out of the folder.",
+            Caveat(
+                f"task=text trains on {list_names(held)}, too, because it ignores splits and tests on the end of each file. "
+                "Move validation and test files out of the folder.",
+                "the training text may include validation or test files",
+            ),
             stacklevel=2,
         )
     return next_character([read(file) for file in files], {"file": names}, path, **run)

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip._caveat import Caveat
 from gossip.algorithm import REMEDIES, Algorithm
 from gossip.clocks.asynchronous.events import EventQueue, Graph
 from gossip.clocks.asynchronous.refusals import refuse_in_groups, refuse_in_pairs, refuse_without_rounds
@@ -223,7 +224,13 @@ class Asynchronous:
         except Incompatible as reason:
             if not force:
                 raise
-            warnings.warn(f"forced although incompatible: {reason}", stacklevel=2)
+            warnings.warn(
+                Caveat(
+                    f"forced although incompatible: {reason}",
+                    "force=true runs a combination that the method does not support",
+                ),
+                stacklevel=2,
+            )
 
     def _refuse_incompatible(self, algorithm: Algorithm, schedule: Schedule) -> None:
         refuse_idle_workers(algorithm, "the asynchronous clock", "Use clock=lockstep")
