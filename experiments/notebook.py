@@ -39,6 +39,7 @@ from experiments.result import Result
 from experiments.run_config import GROUPS, RunConfig
 from experiments.runners.building import build
 from gossip.oracle.calls import tensors
+from gossip.run._imported_weights import weigh_directed_graph
 
 
 @contextmanager
@@ -136,7 +137,8 @@ def run(
     _check_unused_options(checked_options, algorithm, graph, partition, optimizer, is_task)
     objects: dict[str, Any] = {}
     if not isinstance(graph, str):
-        objects |= {"topology": graph, "schedule": graphs.as_schedule(graph)}
+        method = gossip.PushPull() if algorithm == "push_pull" else algorithm
+        objects |= {"topology": graph, "schedule": graphs.as_schedule(weigh_directed_graph(method, graph))}
     if n is None:
         if objects:
             n = objects["schedule"].n

@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import logging
 import math
 import warnings
 from abc import ABC, abstractmethod
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, 
 import torch
 from torch import Tensor
 
+from gossip._once import warn_once
 from gossip.compress.compressor import Compressor, lossless
 from gossip.compress.rounding import MessageDtype, rounded
 from gossip.former_signatures import adapt_former_algorithm, net_optional
@@ -23,6 +25,7 @@ from gossip.state.optimizer import OptimizerFactory
 from gossip.traffic.message_sizes import measure_message_bytes
 from graphs import Incompatible, Schedule, slem
 from graphs.analysis.pair_averaging import union_graph
+from graphs.mixing.random_schedules import _DriftingSchedule
 from graphs.numbers import WHOLE
 from graphs.subclasses import InitSignature, adapt_subclass, shadowable
 
@@ -193,6 +196,8 @@ class Algorithm(ABC):
     needs_asynchronous_clock: ClassVar[bool] = False
     restarts: ClassVar[bool] = True
     may_be_left_out: ClassVar[bool] = False
+    _allows_drift: ClassVar[bool] = False  # runs on `graphs.epidemic(local=True)`
+    _weighs_directed_graphs: ClassVar[bool] = False  # runs on an irregular directed topology without weights
 
     # How it communicates
     mixes: ClassVar[tuple[str, ...]] = ()
@@ -494,7 +499,8 @@ class Algorithm(ABC):
 
     def check(self, schedule: Schedule) -> None:
         """Raise `Incompatible` unless the schedule has every property that the algorithm requires."""
-        require(self, schedule, *sorted(self.requires))
+        waived = {"doubly_stochastic"} if _drifts_by_design(self, schedule) else set()
+        require(self, schedule, *sorted(set(self.requires) - waived))
         self._check_options(schedule)
 
     def _check_options(self, schedule: Schedule) -> None:  # noqa: B027
@@ -521,10 +527,18 @@ def require(algorithm: Algorithm, schedule: Schedule, *properties: str) -> None:
     for name in properties:
         violation = schedule.offence(name)
         if violation is not None:
+            remedy = _choose_remedy(name, schedule)
+            if name == "doubly_stochastic" and schedule.row_stochastic:
+                remedy += ". To average with these weights although the mean of the models then drifts, set force=True"
             raise Incompatible(
-                f"{type(algorithm).__name__} requires a schedule that is {name.replace('_', ' ')}, and {violation}. "
-                f"{_choose_remedy(name, schedule)}."
+                f"{type(algorithm).__name__} requires a schedule that is {name.replace('_', ' ')}, and {violation}. {remedy}."
             )
+
+
+def _drifts_by_design(algorithm: Algorithm, schedule: Schedule) -> bool:
+    """Return whether the algorithm and the schedule form a published method that does not conserve the mean."""
+    is_published = isinstance(schedule, _DriftingSchedule) and algorithm._allows_drift
+    return is_published and not schedule.doubly_stochastic
 
 
 def _choose_remedy(name: str, schedule: Schedule) -> str:
@@ -578,6 +592,12 @@ def check(
         if not force:
             raise
         warnings.warn(f"forced although incompatible: {reason}", stacklevel=2)
+    if _drifts_by_design(algorithm, schedule):
+        warn_once(
+            logging.getLogger("gossip"),
+            "In a round of this schedule, each worker averages whatever it receives. W is only row stochastic, so the mean of "
+            "the models drifts.",
+        )
 
 
 def refuse_local_steps(algorithm: Algorithm, local_steps: int) -> None:

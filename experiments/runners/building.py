@@ -57,7 +57,7 @@ from gossip.faults import Kill, Pause
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.gradients import Compile
 from gossip.privacy import clipped_batch
-from gossip.run._imported_weights import make_run_schedule
+from gossip.run._imported_weights import make_run_schedule, weighs_directed_graphs
 from gossip.run.options import RunOptions, parse_interval
 from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.simulation import check_rows
@@ -192,13 +192,21 @@ def check_parts(config: RunConfig, objects: Mapping[str, Any] | None = None) -> 
         return _check_parts(config, objects, load_task)
 
 
+def _make_mixing(config: RunConfig, objects: Mapping[str, Any], algorithm: object) -> Any:
+    """Return the schedule, or its topology or weights if the algorithm has default weights of its own."""
+    is_static = "schedule" not in objects and (config["schedule"] or {}).get("_target_") == "graphs.as_schedule"
+    if is_static and weighs_directed_graphs(algorithm):
+        return instantiate(_make_node(config, "schedule").mixing, _convert_="all")
+    return _get_or_instantiate(config, objects, "schedule")
+
+
 def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task: Callable[[], Task]) -> Setup:
     component = partial(_get_or_instantiate, config, objects or {})
     with offer_histograms(load_task):
         clock = clock_of(config)
         topology = component("topology")
-        schedule = component("schedule")
         algorithm = component("algorithm")
+        schedule = _make_mixing(config, objects or {}, algorithm)
     schedule = make_run_schedule(algorithm, schedule, clock, config["force"])
     if not isinstance(topology, graphs.Topology):
         topology = None

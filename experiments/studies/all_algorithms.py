@@ -9,7 +9,8 @@ setting then runs on three seeds. Such a small search can miss the optimum, so t
 The setting does not suit `DSGDAC`, which weakens its gossip as the rate falls, nor `PrivateHeads`, which is tested on all
 classes. A random walk has one active worker, so its gradients take 16 times as long. `PrivateSGD`, `Decor` and `RobustGossip`
 are left out, as their noise or rule decides their accuracy. `CompressedAllReduce`, `CorrectedChoco`, `FedAvg`, `GASLoC` and
-`SPICE` have no search here, and are missing too. For methods at equal seconds, see `python -m experiments.studies.benchmark`.
+`SPICE` have no search here, and are missing too. On these graphs, `PushPull` is `GradientTracking`.
+For methods at equal seconds, see `python -m experiments.studies.benchmark`.
 
 python -m experiments.studies.all_algorithms [fashion] [ALGORITHM ...]
 
@@ -109,7 +110,14 @@ SEARCHES: dict[type[gossip.Algorithm], Search] = {
 ELSEWHERE = {gossip.PrivateSGD, gossip.Decor, gossip.RobustGossip}
 # One algorithm of each family that accepts the one-peer graph also runs on it.
 ALSO_ONE_PEER = {gossip.DPSGD, gossip.MomentumTracking, gossip.MoniquaSGD, gossip.NoLoCo}
-UNTUNED = {gossip.CompressedAllReduce, gossip.CorrectedChoco, gossip.FedAvg, gossip.GASLoC, gossip.SPICE}
+UNTUNED = {
+    gossip.CompressedAllReduce,
+    gossip.CorrectedChoco,
+    gossip.FedAvg,
+    gossip.GASLoC,
+    gossip.PushPull,
+    gossip.SPICE,
+}
 ALSO_ACCELERATED = (gossip.DPSGD, gossip.GradientTracking)
 ACCELERATED = Search({"gossip_steps": 8}, sparing={"gossip_steps": 2})
 ASYNCHRONOUS = {gossip.ADPSGD}  # the study compares synchronous rounds

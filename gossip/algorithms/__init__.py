@@ -54,6 +54,7 @@ from gossip.algorithms.private_heads import PrivateHeads
 from gossip.algorithms.private_sgd import PrivateSGD
 from gossip.algorithms.proxskip import ProxSkip
 from gossip.algorithms.push_diging import PushDIGing
+from gossip.algorithms.push_pull import PushPull
 from gossip.algorithms.qg_adam import QGAdam
 from gossip.algorithms.qg_dsgdm import QGDSGDm
 from gossip.algorithms.random_walk import RandomWalk
@@ -109,6 +110,7 @@ __all__ = [
     "PrivateSGD",
     "ProxSkip",
     "PushDIGing",
+    "PushPull",
     "QGAdam",
     "QGDSGDm",
     "RandomWalk",

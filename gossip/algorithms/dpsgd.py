@@ -48,6 +48,7 @@ class DPSGD(MultiGossip):
     message_dtype: MessageDtype = field(default=None, kw_only=True)
 
     requires = frozenset({"doubly_stochastic", "contractive"})
+    _allows_drift = True
     overlaps = True
     may_be_left_out = True
     reads_gradient = False

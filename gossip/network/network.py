@@ -287,6 +287,12 @@ class Network:
         """(m, K) float64: W[i, j] of the round for worker i and neighbour j = `neighbours[i, k]`; 0 in empty slots."""
         return self._slots.weights
 
+    def _select_weights(self, M: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the self weights (m, 1) and the neighbours' weights (m, K) in a dense matrix that is indexed like `plan.W`."""
+        rows = self.plan._position.argsort()[len(M) - self.plan.m :, None]  # other processes' workers have position −1
+        columns = self._slots.neighbours
+        return M[rows, rows], M[rows, columns] * (columns >= 0)
+
     @shadowable
     def out_neighbours(self) -> Tensor:
         """(m, K') int64: the workers to which each local worker sends in this round, in ascending order and padded with −1.

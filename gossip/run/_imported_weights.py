@@ -8,9 +8,10 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm
 from gossip.run.used_mixing import Clock, are_weights_checked
-from graphs import Incompatible, Schedule, as_schedule, cycle
+from graphs import Incompatible, Schedule, Topology, as_schedule, cycle, pull
 from graphs.io._imported_weights import find_negligible
 from graphs.mixing._balance import ROUNDING, balance_sums, measure_sums
+from graphs.mixing.given_weights import can_mix
 from graphs.properties import DUST
 
 log = logging.getLogger("gossip")
@@ -28,7 +29,7 @@ def make_run_schedule(algorithm: object, mixing: Any, clock: Clock = None, force
     >>> [make_run_schedule(each, W).doubly_stochastic for each in (gossip.SGP(), gossip.DPSGD())]
     [False, True]
     """
-    schedule = as_schedule(mixing)
+    schedule = as_schedule(weigh_directed_graph(algorithm, mixing))
     if not isinstance(algorithm, Algorithm) or schedule.period is None:
         return schedule
     is_dense = isinstance(mixing, np.ndarray | list | tuple) or (isinstance(mixing, Tensor) and not mixing.is_sparse)
@@ -57,6 +58,19 @@ def make_run_schedule(algorithm: object, mixing: Any, clock: Clock = None, force
         type(algorithm).__name__,
     )
     return balanced
+
+
+def weighs_directed_graphs(algorithm: object) -> bool:
+    """Return whether an algorithm runs on an irregular directed topology, which has no default weights."""
+    return isinstance(algorithm, Algorithm) and algorithm._weighs_directed_graphs
+
+
+def weigh_directed_graph(algorithm: object, mixing: Any) -> Any:
+    """Return `pull` weights for such an algorithm on such a topology, and otherwise `mixing` itself."""
+    if not (weighs_directed_graphs(algorithm) and isinstance(mixing, Topology)):
+        return mixing
+    has_default_weights = not mixing.directed or mixing.regular or can_mix(mixing)
+    return mixing if has_default_weights else pull(mixing)
 
 
 def _accepts(algorithm: Algorithm, schedule: Schedule) -> bool:

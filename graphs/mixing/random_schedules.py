@@ -179,6 +179,10 @@ def _circle_moment(n: int, peers: int) -> Tensor:
     return max(0.0, squared_norm - 1) / max(1, n - 1) * centred(torch.eye(n, dtype=torch.float64))
 
 
+class _DriftingSchedule(Schedule):
+    """A schedule that is only row stochastic by design, and on which D-PSGD is a published method."""
+
+
 def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
     """Build the Epidemic Learning schedule, which draws a new random graph with s messages per worker in each round.
 
@@ -191,7 +195,7 @@ def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
         n: the number of workers.
         s: messages per worker, less than n. For the oracle variant, n·s must be even.
         seed: the random seed, which must be the same on all workers.
-        local: use the variant without a coordinator.
+        local: use the variant without a coordinator. `gossip.DPSGD` runs on it, with a note on the drift.
 
     >>> from graphs import contraction
     >>> round(contraction(epidemic(32, 7)) ** 2, 5), round(contraction(epidemic(16, 2, local=True)) ** 2, 5)
@@ -207,7 +211,8 @@ def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
         )
     if local:
         check_memory(f"Drawing the peers of n={n} workers", 16 * n * n, "Use fewer workers, or local=False")
-    return Schedule(n, partial(_epidemic_round, n, s, seed, local), None, 64, partial(_epidemic_moment, n, s, local))
+    kind = _DriftingSchedule if local else Schedule
+    return kind(n, partial(_epidemic_round, n, s, seed, local), None, 64, partial(_epidemic_moment, n, s, local))
 
 
 def _epidemic_round(n: int, s: int, seed: int, local: bool, k: int) -> Tensor:

@@ -261,17 +261,18 @@ def relay_tree(n: int) -> Topology:
     return join(n, i // 2, i)
 
 
-def double_tree(n: int) -> Topology:
+def double_tree(n: int, relay: bool = False) -> Topology:
     """Build two binary trees on the same workers, in which the leaves of one are inner nodes of the other.
 
-    The second tree is the first with the workers numbered backwards.
+    The first is `tree(n)`, or with `relay` the `relay_tree(n)` of the RelaySGD paper. The second tree is the first with the
+    workers numbered backwards.
 
-    Each tree can carry half of a message (Sanders et al. 2009; NCCL; RelaySGD's double binary trees). Degree at most 6.
+    Each tree can carry half of a message (Sanders et al. 2009; NCCL), as it does in `gossip.RelaySGD`. Degree at most 6.
 
     >>> double_tree(15).connected, int(double_tree(15).degree.max()) <= 6
     (True, True)
     """
-    first = tree(n)
+    first = relay_tree(n) if relay else tree(n)
     source, target = torch.cat([first.edge_index, n - 1 - first.edge_index], 1)
     return join(first.n, source, target, directed=True)
 

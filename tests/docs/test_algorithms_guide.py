@@ -20,6 +20,7 @@ def test_message_sizes_match_formulas():
         **dict.fromkeys(("BEER", "DAMSGrad", "DIGing", "GradientTracking", "KGT", "MomentumTracking"), 2 * D),
         **dict.fromkeys(("CompressedPushSum", "RelaySGD", "SGP"), D + 1),  # and a weight, or a count
         "PushDIGing": 2 * D + 1,
+        "PushPull": 2 * D,
         "SparseLoCo": gather * D,  # to each of the others
         "SPICE": (32 * sparse + 8 * math.ceil(1.5 * sparse)) / 32,  # 12 bits for each index, in whole bytes
         "DeMo": gather * -(-D // 64) * 64,  # in whole chunks

@@ -618,6 +618,8 @@ def test_law_9_accepted_schedules_converge_to_the_average(name):
     accepted = [schedule for schedule in VIOLATIONS.values() if accepts(algorithm, schedule)]
     for schedule in accepted or [schedule_for(algorithm, "ring")]:
         conserved = algorithm.invariant(algorithm.init(x.clone(), Network(schedule)))
+        if isinstance(algorithm, gossip.PushPull) and not schedule.doubly_stochastic:
+            conserved = ()  # it conserves the tracked gradients, and R leads the models to a weighted mean
         every = 100 if compressed else 10  # a coarse bound holds for a moment in a run that diverges, too
         for record in gossip.simulate(lambda x, *_: torch.zeros_like(x), algorithm, schedule, 600, x0=x, every=every):
             average = x.mean(0) if conserved else record.x.mean(0)

@@ -1,2 +1,3 @@
 _target_: graphs.double_tree
 n: ${n}
+relay: false  # true: the two trees of the RelaySGD paper, whose roots have one child
