@@ -112,10 +112,12 @@ class Result(os.PathLike):
             )
         attack = self.config.get("attack")
         sources = self._sources
+        # Without faults, a row of NaN outside the selected ones only awaits its repair, and its worker's data count.
+        may_be_absent = self._selected is None or bool(self.config.get("faults"))
         contributors = Contributors(
             range(len(self.models)),
             selected=self._selected or (),
-            absent=[i for i, row in enumerate(self.models) if row.isnan().all()],
+            absent=[i for i, row in enumerate(self.models) if may_be_absent and row.isnan().all()],
             attackers=instantiate(attack).workers if attack else (),
             trainers=sources.trainers or (),
             samples=sources.sample_weights,

@@ -93,6 +93,7 @@ class RunConfig(TypedDict):
     warmup_tokens: float | None
     evaluate_every_tokens: float | None
     count_idle: bool
+    average_attackers: bool
     code: str | None
     budget: str | None
     fitted: dict[str, str] | None

@@ -18,7 +18,7 @@ from gossip.attacks import Attack
 from gossip.clocks._simulated_live.clock import SimulatedLive, as_clock, name_clock
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.asynchronous.run import AsynchronousRun
-from gossip.clocks.idle import find_model_rows, refuse_empty_model
+from gossip.clocks.idle import refuse_empty_model
 from gossip.compress import Compressor
 from gossip.cost.model import Cost
 from gossip.devices import widest
@@ -401,7 +401,7 @@ def _record_lockstep(run: LockstepRun, recorded_rounds: Iterable[int]) -> Iterat
         losses = run.losses.cpu() if isinstance(run.losses, Tensor) else run.losses
         if run.stepped is not None:
             losses = losses[run.stepped]
-        counted = find_model_rows(run.algorithm, run.engine.state)
+        counted = run._find_counted_rows()
         if counted is not None:
             refuse_empty_model(run.algorithm, int(counted.sum()))
         record = Record(

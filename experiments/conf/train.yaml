@@ -70,6 +70,7 @@ checkpoint_sharded: false     # each process writes its own part
 checkpoint_background: false  # the same, in a thread while training continues
 resume: null          # the folder of a run to continue
 resume_average: false # every worker starts at the averaged model, also with another n
+average_attackers: false  # true: final_average and resume_average include the models of attackers
 count_idle: false     # true: a random walk counts the samples, seconds and models of idle workers too, as before 0.5.0
 code: null            # the version of your own code; null: a digest of its files
 measure_gap: false    # true: record the effective gap even if it must be measured, as for CHOCO, which takes seconds
@@ -143,6 +144,7 @@ hydra:
                         timed: the same, and the cost model times this all-reduce, which a budget then pays for
       checkpoint_every  rounds between checkpoints; with 0, no model is saved. resume=FOLDER continues from the last checkpoint
       resume_average    true: all workers resume from the averaged model, so n may differ from that of the checkpoint
+      average_attackers true: final_average and resume_average include the models of attackers
       count_idle        true: random-walk algorithms count the samples, seconds and models of idle workers too
       code              a version label for your own code, by default a hash of its files. compare averages only runs with the
                         same label

@@ -69,6 +69,12 @@ def _describe_missing_prerequisites(config: Mapping[str, Any], given: set[str]) 
     """Yield a note for each option that only modifies something that the run does not have."""
     if config["resume_average"] and config["resume"] is None:
         yield "resume_average=true has no effect without resume=FOLDER"
+    resumes_at_average = config["resume_average"] and config["resume"] is not None
+    if config.get("attack") and (config.get("final_average") or resumes_at_average):
+        if not config.get("average_attackers") and "average_attackers" not in given:
+            yield "final_average and resume_average leave out the attackers. To include them, pass average_attackers=true"
+    elif config.get("average_attackers"):
+        yield "average_attackers=true has no effect without an attack and final_average or resume_average"
     if config.get("cosine_floor") and class_of(config["scheduler"]) != "CosineAnnealingLR":
         yield "cosine_floor=… has no effect without scheduler=cosine"
     if (

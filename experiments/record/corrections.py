@@ -264,6 +264,7 @@ CORRECTIONS = (
     Correction(4, "the queues of asynchronous messages", _may_queue_asynchronous_messages),
     Correction(4, "the workers that resume_average averages", _may_resume_from_other_average),
     Correction(4, "the final average under an attack", lambda c: bool(c.get("attack") and c.get("final_average"))),
+    Correction(5, "the end at a skipped NaN", lambda c: bool(c.get("overlap")) and c.get("nonfinite") == "skip"),
     Correction(5, "the faults in a live run's final rounds and restarts", _may_have_ignored_live_faults),
 )
 

@@ -38,6 +38,7 @@ NEWER_KEYS: dict[str, Any] = {
     "budget": None,
     "fitted": None,
     "init": "common",
+    "average_attackers": False,
     "task.lora": None,
     "clock.eager_bytes": FORMER_EAGER_BYTES,
 }

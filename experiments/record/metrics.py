@@ -230,15 +230,17 @@ def _find_attacked_model(net: Any, counted: Tensor | None) -> Contributors | Non
     return Contributors(range(net.n), selected, attackers={*range(net.n)} - {*honest.tolist()})
 
 
-def final_average(net: Any, x: Tensor, n: int, counted: Tensor | None = None) -> tuple[Tensor, float]:
+def final_average(
+    net: Any, x: Tensor, n: int, counted: Tensor | None = None, *, attackers: bool = False
+) -> tuple[Tensor, float]:
     """Return the models x (m, d) after an exact average over all n workers, and the bits per worker of that ring all-reduce.
 
-    With the mask `counted` (m,), every worker gets the average of the selected models. Attackers do not count.
+    With the mask `counted` (m,), every worker gets the average of the selected models. Attackers count only with `attackers`.
 
     >>> final_average(LocalNetwork(), torch.tensor([[1.0], [3.0]]), 2)[1]
     32.0
     """
-    if (attacked := _find_attacked_model(net, counted)) is not None:
+    if not attackers and (attacked := _find_attacked_model(net, counted)) is not None:
         counted = torch.isin(torch.arange(n), torch.tensor(attacked.averaged))
     rows = x.new_empty(x.shape)
     for columns, averaged in zip(x.split(COLUMNS, 1), rows.split(COLUMNS, 1)):

@@ -17,6 +17,7 @@ _OUTPUT |= {"checkpoint_sharded", "checkpoint_background", "dearest_round", "sch
 _IDENTITY = {"seed", "dtype", "algorithm", "compressor", "task", "partition", "count_idle"}
 # The keys that may change when a run is resumed.
 FREE_ON_RESUME = {
+    "average_attackers",
     "rounds",
     "epochs",
     "tokens",

@@ -69,7 +69,7 @@ class EventRun:
         )
         self.net = self.events.net
         self.queue = self.events.queue
-        self.updates_per_round = self.net.n * config["local_steps"]
+        self.updates_per_round = self.queue._updates_per_round
         if setup.faults is not None:
             inject_faults(self.events, setup.faults, self.buffers, partial(_emit_event, emit))
 

@@ -12,7 +12,6 @@ from experiments.record.settings import extract_identity
 from experiments.run_config import RunConfig
 from experiments.runners.data_progress import saved_stages
 from experiments.runners.setup import Setup
-from gossip.checkpoint.average import weigh_buffers
 from gossip.checkpoint.description import describe_model
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.schema import explain_load_errors
@@ -44,7 +43,7 @@ def restore_buffers(
         if not saved:
             return
         if average:
-            pooled = buffers.pool(saved, state_dict.get("buffer_weights") or weigh_buffers(state_dict))
+            pooled = buffers.pool(saved, state_dict["buffer_weights"])  # from `reshard`
             buffers.load(workers, [pooled] * len(rows))
         else:
             buffers.load(workers, [saved[row] for row in rows.tolist()])

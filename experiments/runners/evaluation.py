@@ -58,7 +58,8 @@ def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: Evaluation
         point = point._replace(losses=point.losses.cpu().double())
     merged = point.last and bool(config["final_average"])
     if merged:
-        x, sent = metrics.final_average(net, x, len(point.workers), point.counted)
+        attackers = config.get("average_attackers", False)
+        x, sent = metrics.final_average(net, x, len(point.workers), point.counted, attackers=attackers)
         if point.average_cost is not None and point.simulated is not None:
             sent = point.average_cost.bits
             point = point._replace(simulated=point.simulated + point.average_cost.seconds)

@@ -377,6 +377,7 @@ class TrainingLoop:
         if (used_links := self._gather_used_links()) is not None:
             evaluation.used_links = used_links
         all_models = net.gather(models) if self.keep else None
+        self.model_workers = None
         if self.keep and counted is not None:
             self.model_workers = torch.tensor(run.alive)[net.gather(counted)].tolist()
         if net.placement.rank == 0:

@@ -20,7 +20,7 @@ from gossip import checkpoint
 from gossip.algorithm import State
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.rows import find_models_leaf
-from gossip.clocks.idle import find_model_rows, refuse_empty_model
+from gossip.clocks.idle import refuse_empty_model
 from gossip.faults import Subgraph, remaining_subgraph
 from gossip.membership.schedules import restrict
 from gossip.membership.sigterm import SignalPoll
@@ -109,7 +109,7 @@ class SynchronousRun(LockstepRun):
             Two masks (m,): the workers that took the last step, and those in the averaged model. None means all workers.
         """
         stepped = self.stepped
-        counted = find_model_rows(self.algorithm, self.engine.state)
+        counted = self._find_counted_rows()
         self.note_trainers()
         if self.activity is not None:
             self.activity.gather(self.net, self.workers)

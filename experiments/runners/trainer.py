@@ -100,6 +100,8 @@ def read_checkpoint(config: RunConfig, algorithm: gossip.Algorithm, schedule: Sc
             "Resume with the same interval.",
         )
     if config["resume_average"]:
+        if config.get("average_attackers"):
+            state_dict.pop("attackers", None)
         return checkpoint.reshard(checkpoint.stack_workers(state_dict), algorithm, schedule)
     return state_dict
 

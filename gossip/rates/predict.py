@@ -136,7 +136,7 @@ def find_rate(method: Method, seed: int = 0, rounds: int | None = None) -> Conse
         return ConsensusRate(float(factor), exact=True)
     try:
         if rounds is None:
-            count_affordable_rounds(method)
+            rounds = count_affordable_rounds(method)
     except ValueError:
         if (factor := _estimate_factor(method)) is None:
             raise

@@ -355,7 +355,7 @@ def _is_timed_by_queue(run: AsynchronousRun) -> bool:
 def _time_events(run: AsynchronousRun) -> Iterator[float]:
     """Yield the simulated time at the end of each round. Only the event queue is advanced, since it determines the times."""
     queue = run.queue
-    updates = run.graph.n * queue.local_steps
+    updates = queue._updates_per_round
     for round in count(run.round + 1):
         while queue.updates < round * updates:
             queue.advance()

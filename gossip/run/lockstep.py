@@ -13,6 +13,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
 from gossip.byzantine.attacked import AttackedNetwork
+from gossip.clocks.finite import is_finite
 from gossip.clocks.gradient import BatchGradient, SelectableGradient
 from gossip.clocks.idle import find_model_rows, has_idle_workers
 from gossip.clocks.interval import compute_interval, with_row_optimizers
@@ -335,6 +336,20 @@ class LockstepRun:
             # This is a collective call, so real processes postpone it until they evaluate.
             if self.transport is None:
                 self.note_trainers()
+
+    def _find_counted_rows(self) -> Tensor | None:
+        """Return a mask (m,) of the local workers in the averaged model, or None for all. Every process must call this.
+
+        With nonfinite="skip", a model that awaits its repair does not count. With overlap, that takes until the next round.
+        """
+        counted = find_model_rows(self.algorithm, self.engine.state)
+        if self.options.nonfinite != "skip":
+            return counted
+        finite = torch.tensor([is_finite(row) for row in self.models], dtype=torch.bool, device="cpu")
+        if counted is not None:
+            finite &= counted
+        everyone = self.net.gather(finite)
+        return finite if everyone.any() and not everyone.all() else counted
 
     def note_trainers(self) -> None:
         """Tell the buffers which workers make up the averaged model, and which trained it last. Every process must call this."""

@@ -6,8 +6,11 @@ from torch import nn
 
 import experiments
 import gossip
+import graphs
+from experiments.config.unused import make_notes
 from experiments.runners.building import build
 from experiments.runners.trainer import read_checkpoint, start_run
+from gossip.clocks.rounds import Rounds
 from gossip.oracle.buffers import buffers_of
 from gossip.state._contributors import Contributors
 
@@ -70,6 +73,42 @@ def test_resume_average_leaves_out_the_momentum_of_attackers(tmp_path):
     saved = gossip.checkpoint.read(result.folder / "checkpoint.pt")["leaves"]["opt.momentum_buffer"]
     resumed = read_checkpoint(config, setup.algorithm, setup.schedule)["leaves"]["opt.momentum_buffer"]
     torch.testing.assert_close(resumed, saved[[1, 3]].mean(0).expand(4, -1))
+
+
+@pytest.mark.filterwarnings("ignore:A checkpoint of n=")
+@pytest.mark.parametrize("included", [False, True])
+def test_attackers_are_averaged_on_request_and_a_note_names_the_option(included, tmp_path):
+    result, _ = train(tmp_path, final_average=True, average_attackers=included, **ATTACK)
+    saved = gossip.checkpoint.read(result.folder / "checkpoint.pt")["leaves"]["x"]
+    expected = (saved if included else saved[[1, 3]]).mean(0).expand(4, -1)
+    torch.testing.assert_close(result.models, expected)
+    config = result.config | {"resume": str(result.folder), "resume_average": True, "final_average": False}
+    setup = build(config, {"task": result._task})
+    torch.testing.assert_close(read_checkpoint(config, setup.algorithm, setup.schedule)["leaves"]["x"], expected)
+    for each in (result.config, config):
+        assert any("average_attackers=true" in note for note in make_notes(each, [])) != included
+
+
+def test_evaluation_leaves_out_a_model_that_awaits_its_repair(tmp_path, monkeypatch):
+    def compute(self, grad, counts=True):
+        original(self, grad, counts)
+        if self.steps in (2, 5):  # after the round's message has left
+            self.models[spoiled] = torch.nan
+
+    original, spoiled = Rounds.compute, 1
+    monkeypatch.setattr(Rounds, "compute", compute)
+    options = {"overlap": True, "nonfinite": "skip"}
+    often, rarely = (train(tmp_path / str(k), evaluate_every=k, **options)[0] for k in (1, 5))
+    assert [row["round"] for row in often.rows] == list(range(6))
+    assert all(row["eval/average/loss"] < 10 for row in often.rows)
+    assert often["nonfinite/left_out"] == rarely["nonfinite/left_out"] == 1
+    x = nn.utils.parameters_to_vector(often.model.parameters())
+    torch.testing.assert_close(x, often.models[[0, 2, 3]].mean(0))
+    torch.testing.assert_close(gossip.export(often.folder), dict(often.model.state_dict()))
+    records = gossip.simulate(often._task, gossip.DPSGD(), graphs.ring(4), 5, **options)
+    assert all(record.consensus < 10 for record in records)
+    spoiled = slice(None)
+    assert train(tmp_path / "all", evaluate_every=1, **options)[0].rows[-1]["nonfinite/workers"] == 4
 
 
 @pytest.mark.parametrize(

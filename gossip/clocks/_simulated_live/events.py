@@ -341,7 +341,7 @@ class LiveQueue(EventQueue):
 
     @property
     def _progress(self) -> float:
-        return self.updates / (self.graph.n * self.local_steps)
+        return self.updates / self._updates_per_round
 
     def _pause_if_due(self, worker: int) -> float:
         """Begin the worker's pauses that are due, and return their seconds."""

@@ -233,6 +233,10 @@ class EventQueue:
         return self._heap[0][0]
 
     @property
+    def _updates_per_round(self) -> int:
+        return self.graph.n * self.local_steps
+
+    @property
     def _share_of_replies(self) -> float:
         """The seconds that workers have waited for replies, as a share of those and of their gradients' seconds."""
         return self._seconds_of_replies and self._seconds_of_replies / (
@@ -501,7 +505,7 @@ class EventQueue:
 
     def _update_mode(self) -> None:
         """At the start of each round, call `modes`, and regroup the workers if it returns another mode."""
-        round = self.updates // (self.graph.n * self.local_steps)
+        round = self.updates // self._updates_per_round
         if round <= self._round:
             return
         self._round = round

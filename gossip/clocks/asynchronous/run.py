@@ -166,7 +166,7 @@ class AsynchronousRun:
     @property
     def round(self) -> int:
         """The number of completed rounds. One round is n · local_steps gradients, computed by any workers."""
-        return self.queue.updates // (self.graph.n * self.queue.local_steps)
+        return self.queue.updates // self.queue._updates_per_round
 
     @property
     def bits(self) -> Tensor:
@@ -180,7 +180,7 @@ class AsynchronousRun:
 
     def advance_to(self, stop: int) -> None:
         """Run until `stop` rounds are complete."""
-        self.advance(updates=stop * self.graph.n * self.queue.local_steps)
+        self.advance(updates=stop * self.queue._updates_per_round)
 
     def gather_metrics(self) -> dict[str, float]:
         """Return the algorithm's metrics over all workers, or none with a parameter server. Every process must call this."""
@@ -198,7 +198,7 @@ class AsynchronousRun:
                 "updates and seconds are both infinite, so the run would never end. Pass at least one of them."
             )
         while self._hook is not None and self._hook_rounds:
-            round_begins = self._hook_rounds[0] * self.graph.n * self.queue.local_steps
+            round_begins = self._hook_rounds[0] * self.queue._updates_per_round
             if round_begins >= updates:
                 break
             self._run_until(round_begins, seconds)
