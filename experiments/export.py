@@ -72,6 +72,7 @@ def _parse_and_export(arguments: Sequence[str]) -> None:
 
 
 def _export_state_dict(paths: list[str], out: str, options: Sequence[str], worker: int | None, module: str) -> None:
+    from experiments.data.export_inputs import _describe_own_preprocessing
     from experiments.data.protocols import model_of  # here, as --help does not need torch
     from experiments.jobs.exported import ExportedRun
     from gossip.checkpoint.exporting import build_state_dict, find_files, write_state_dict
@@ -84,6 +85,8 @@ def _export_state_dict(paths: list[str], out: str, options: Sequence[str], worke
         weights = run.build_weights(model, worker)
     verdict = run.compare_loss(weights) if worker is None and not module else ""
     write_state_dict(weights, Path(out))
+    if run.config:
+        run.notes += _describe_own_preprocessing(run.config["task"])
     _report(f"{out}: {_name_model(worker)}, {len(weights)} tensors", verdict, run.notes)
 
 
@@ -150,7 +153,7 @@ def _may_train_on_chats(task_config: Mapping[str, Any]) -> bool:
 
 def _describe_classifier(run: "ExportedRun", model: Any, task_config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a classifier's class names and preprocessing, as `inputs` for `write_folder`. Add a note for any that is missing."""
-    from experiments.data import library_model
+    from experiments.data import export_inputs, library_model
 
     inputs = run.describe_inputs()
     reason = "the run's task does not provide them"
@@ -167,6 +170,7 @@ def _describe_classifier(run: "ExportedRun", model: Any, task_config: Mapping[st
         run.notes.append(
             f"the folder has no image processor, which needs the run's image size and normalization: {reason}."
         )
+        run.notes += export_inputs._describe_own_preprocessing(task_config)
     if str(task_config.get("_target_")).endswith(".hf.hf"):
         inputs["context"] = task_config["context"]
     return inputs

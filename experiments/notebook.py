@@ -39,7 +39,7 @@ from experiments.result import Result
 from experiments.run_config import GROUPS, RunConfig
 from experiments.runners.building import build
 from gossip.oracle.calls import tensors
-from gossip.run._imported_weights import weigh_directed_graph
+from gossip.run._imported_weights import lacks_default_weights
 
 
 @contextmanager
@@ -137,8 +137,8 @@ def run(
     _check_unused_options(checked_options, algorithm, graph, partition, optimizer, is_task)
     objects: dict[str, Any] = {}
     if not isinstance(graph, str):
-        method = gossip.PushPull() if algorithm == "push_pull" else algorithm
-        objects |= {"topology": graph, "schedule": graphs.as_schedule(weigh_directed_graph(method, graph))}
+        # Only the algorithm, which is built later, can tell whether it runs on a graph without weights.
+        objects |= {"topology": graph, "schedule": graph if lacks_default_weights(graph) else graphs.as_schedule(graph)}
     if n is None:
         if objects:
             n = objects["schedule"].n

@@ -12,9 +12,12 @@ import gossip
 import graphs
 from experiments.config.options import make_config
 from experiments.data import libraries
-from experiments.data.own_model import maker
+from experiments.data.models import seeded
+from experiments.data.own_model import maker, source
+from experiments.data.tasks.images import images
 from experiments.runners import trainer
 from experiments.runners.building import build
+from tests.experiments.test_protocols import read_file
 
 torchvision = pytest.importorskip("torchvision")
 optim = pytest.importorskip("timm.optim")
@@ -109,3 +112,23 @@ def test_single_wrapped_worker_matches_plain_timm_optimizer(transport, name):
     else:
         train(model, wrap(optimizer))
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+@pytest.mark.parametrize("name", ["erase", "jitter"])
+@pytest.mark.parametrize("version", ["torchvision.transforms", "torchvision.transforms.v2"])
+@pytest.mark.filterwarnings("ignore:The transform `ToTensor")
+def test_the_manuals_transforms_give_the_images_of_a_plain_loop(pictures, name, version):
+    file = pictures / "mine.py"
+    file.write_text(read_file("paper_transforms.py").replace("from torchvision import transforms", f"import {version}"))
+    size = 32 if name == "erase" else 64
+    plain, task = (images(pictures, size, n=2, batch=4, transform=each) for each in (None, f"{file}:{name}"))
+    worker, functional = torch.tensor([1]), torchvision.transforms.functional
+    inputs = [functional.to_pil_image(x.mul(255).round().byte()) for x in plain.batch(worker, 3)[0][0]]
+    wanted = seeded(int(gossip.rng.key(0, "augment", worker, 3)), list, map(getattr(source(file), name), inputs))
+    tested = plain.tested(0, 4)[0]
+    if name == "erase":
+        tested = 2 * tested - 1
+    else:
+        wanted = list(map(functional.to_tensor, wanted))
+    torch.testing.assert_close(task.batch(worker, 3)[0][0], torch.stack(wanted))
+    torch.testing.assert_close(task.tested(0, 4)[0], tested)

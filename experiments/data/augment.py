@@ -1,6 +1,8 @@
 """The usual preprocessing of images: a random crop and flip (He et al. 2016, arXiv 1512.03385), standardising and resizing."""
 
+import logging
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -10,9 +12,13 @@ from torch import Tensor
 from torch.nn import functional
 
 import gossip
+from experiments.data._transforms import TRIALS, Step, Transform, TransformTests, TransformTraining, load_transforms
 from experiments.data.pixel_statistics import find_pixel_statistics
 from gossip.devices import upload
+from graphs.numbers import whole
 
+log = logging.getLogger(__name__)
+_Standardising = bool | str | Sequence[float | Sequence[float]]  # the last is [mean, deviation]
 SHIFT = 4  # pixels
 MAX_SIZE = 2048  # pixels of a resized image's side
 
@@ -148,35 +154,112 @@ def resized_shape(shape: tuple[int, ...], size: int | None, flat: bool = False) 
 
 def preprocessing(
     images: Tensor,
-    standardise: bool | str,
+    standardise: _Standardising,
     augment: bool,
     scale: float = 1 / 255,
     mirror: bool = True,
     *,
     size: int | None = None,
     model: Any = None,
+    shift: int | None = None,
+    transform: Transform = None,
+    test_transform: Transform = None,
 ) -> dict[str, Any]:
     """Build the `scale`, `normalise` and `augment` arguments of `Supervised` from (N, c, h, w) training images.
 
-    Batches may be flat. Images are shifted by up to an eighth of their side: 4 pixels for CIFAR and MNIST. With a `size`, each
-    batch is resized after that, so the data set takes no extra memory. `standardise="pretrained"` uses the pixel statistics of
-    `model`, the value of `task.model`, instead of those of the images.
+    Batches may be flat. Each is augmented, transformed, standardised and resized, in this order.
+
+    Args:
+        standardise: True for the statistics of the images, "pretrained" for those of `model` (the value of `task.model`), or
+            [mean, deviation] of the scaled pixels, each a number or one for each channel.
+        shift: the largest shift of `augment` in pixels. The default is an eighth of the side: 4 for CIFAR and MNIST.
+        transform, test_transform: functions of one training or test image, or their names, as for `task.model`.
     """
-    if standardise == "pretrained":
-        mean, deviation = find_pixel_statistics(model, images.shape[1])
-        kind = Standardise if len(mean) == images.shape[1] else StandardiseAsColour
-        normalise = kind(mean, deviation)
-    elif isinstance(standardise, str) and standardise.lower() not in ("true", "yes", "on"):
-        raise ValueError(f"task.standardise must be true, false or pretrained, got {standardise!r}.")
-    else:
-        normalise = Standardise.of(images, scale) if standardise else None
-    return {
-        "scale": scale,
-        "normalise": normalise if size is None else Resize(tuple(images.shape[1:]), size, normalise),
-        "augment": partial(_augmented, images.shape[1:], mirror) if augment else None,
-    }
+    shape = tuple(images.shape[1:])
+    if shift is not None and not augment:
+        raise ValueError(f"task.shift={shift} needs task.augment=true.")
+    if shift is not None and whole("task.shift", shift, 0) >= min(shape[1:]):
+        raise ValueError(f"task.shift must be less than the images' side of {min(shape[1:])} pixels, got {shift}.")
+    augmenting: Any = partial(_augmented, images.shape[1:], mirror, shift=shift) if augment else None
+    testing = None
+    if transform is not None or test_transform is not None:
+        examples = images[torch.linspace(0, len(images) - 1, TRIALS).long()].float() * scale
+        training, testing = load_transforms(transform, test_transform, examples, images.dtype == torch.uint8)
+        if training is not None:
+            if augment:
+                log.warning(
+                    "The images are shifted at random before task.transform. task.augment=false turns that off."
+                )
+            augmenting = TransformTraining(training, augmenting)
+        if testing is not None:
+            tested = testing(examples)
+            # The usual ToTensor and Normalize need no loop over the images in every evaluation.
+            testing = _fit_standardise(testing, examples, tolerance=1e-6) or testing
+            shape = tuple(tested.shape[1:])
+            if standardise is True:  # the statistics are those of what the transform returns
+                tested = testing(images[:: max(1, len(images) // 1024)].float() * scale)
+            images = tested
+    normalise: Any = _choose_standardise(images, standardise, scale if testing is None else 1.0, model)
+    if size is not None:
+        normalise = Resize(shape, size, normalise)
+    if testing is not None:
+        normalise = TransformTests(testing, normalise, resized_shape(shape, size))
+    return {"scale": scale, "normalise": normalise, "augment": augmenting}
 
 
-def _augmented(shape: torch.Size, mirror: bool, inputs: Tensor, keys: Tensor) -> Tensor:
+def _choose_standardise(images: Tensor, standardise: Any, scale: float, model: Any) -> Standardise | None:
+    channels = images.shape[1]
+    if isinstance(standardise, str) and standardise == "pretrained":
+        mean, deviation = find_pixel_statistics(model, channels)
+        kind = Standardise if len(mean) == channels else StandardiseAsColour
+        return kind(mean, deviation)
+    if str(standardise).lower() in ("true", "yes", "on", "1", "1.0"):
+        return Standardise.of(images, scale)
+    if not isinstance(standardise, str) and not standardise:
+        return None
+    problem = (
+        f"task.standardise must be true, false or pretrained, or [mean, deviation], got {standardise!r}. Both are a number, or a "
+        f"list with one for each channel ({channels} here), and the deviation is positive."
+    )
+    try:
+        means, deviations = (torch.as_tensor(part, dtype=torch.float64).expand(channels) for part in standardise)
+    except (TypeError, ValueError, RuntimeError):
+        raise ValueError(problem) from None
+    if not ((means + deviations).isfinite() & (deviations > 0)).all():
+        raise ValueError(problem)
+    return Standardise(tuple(means.tolist()), tuple(deviations.tolist()))
+
+
+def _fit_standardise(step: Step, examples: Tensor, tolerance: float, size: int | None = None) -> Standardise | None:
+    """Return the `Standardise` that equals `step` on the examples (b, c, h, w), after resizing them to `size`, if there is one.
+
+    It is read from a black and a white image. `tolerance` is in units of the inputs.
+    """
+    black, white = step(torch.stack((torch.zeros_like(examples[0]), torch.ones_like(examples[0]))))[:, :, 0, 0].double()
+    if len(black) != examples.shape[1] or not (white > black).all():
+        return None
+    deviation = 1 / (white - black)
+    fitted = Standardise(tuple((-black * deviation).tolist()), tuple(deviation.tolist()))
+    # Noise of every brightness shows a crop or a threshold that spares the examples.
+    noise = torch.randint(256, examples.shape, generator=torch.Generator().manual_seed(0)) / 255
+    examples = torch.cat((examples, noise))
+    expected = fitted(examples) if size is None else Resize(tuple(examples.shape[1:]), size, fitted)(examples)
+    found = step(examples)
+    if found.shape == expected.shape and ((found - expected).abs() * deviation[:, None, None]).max() <= tolerance:
+        return fitted
+    return None
+
+
+def _find_input_shape(options: dict[str, Any], shape: Sequence[int]) -> Sequence[int]:
+    """Return the shape of a model's inputs under the options of `preprocessing`: `shape`, unless a transform changes it."""
+    normalise = options.get("normalise")
+    if not isinstance(normalise, TransformTests) or normalise.shape == (1, *shape):
+        return shape
+    return resized_shape(normalise.shape, None, flat=len(shape) == 1)
+
+
+def _augmented(shape: torch.Size, mirror: bool, inputs: Tensor, keys: Tensor, shift: int | None = None) -> Tensor:
     images = inputs.view(*inputs.shape[:2], *shape)
-    return shifted_and_mirrored(images, keys, (min(shape[1:]) + 4) // 8, mirror).view(inputs.shape)
+    if shift is None:
+        shift = (min(shape[1:]) + 4) // 8
+    return shifted_and_mirrored(images, keys, shift, mirror).view(inputs.shape)

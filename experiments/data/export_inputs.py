@@ -6,7 +6,7 @@ the run's pad token and chat template, and for a classifier `task.context` as it
 
 The image processor resizes without cropping, as the run did. If torchvision is installed, transformers resizes with it instead
 of PIL. Its pixels are rounded differently, which can change a close decision. The export writes a processor only if the task
-read its images as bytes, so not for arrays of floats or for your own transforms.
+read its images as bytes, so not for arrays of floats or for a `task.test_transform` that does more than resize and normalise.
 """
 
 import json
@@ -17,7 +17,8 @@ from typing import Any
 import torch
 
 from experiments.data import libraries
-from experiments.data.augment import Resize, Standardise
+from experiments.data._transforms import TransformTests
+from experiments.data.augment import Resize, Standardise, _fit_standardise
 from experiments.data.completions import PLAIN_TEMPLATE
 from experiments.data.heads import find_order, list_classes, reorder_outputs
 from experiments.data.protocols import HasClassNames, Task, model_of, supports
@@ -55,6 +56,13 @@ def _describe_images(task: Supervised, are_fractions: bool) -> dict[str, Any] | 
     stored = task.test.first(1)[0]
     channels, height, width = libraries.as_image_shape(stored.shape[1:])
     standardise = task.normalise
+    if isinstance(standardise, TransformTests):
+        examples = task.test.first(8)[0].reshape(-1, channels, height, width).cpu().float() * task.scale
+        size = None if standardise.shape[1:] == (height, width) else standardise.shape[1]
+        _, height, width = standardise.shape
+        standardise = _fit_standardise(standardise, examples, 1.5 / 255, size)  # PIL rounds to bytes after each axis
+        if standardise is None:
+            return None
     if isinstance(standardise, Resize):
         height = width = standardise.size
         standardise = standardise.standardise
@@ -68,6 +76,21 @@ def _describe_images(task: Supervised, are_fractions: bool) -> dict[str, Any] | 
         "mean": [float(value) for value in standardise.mean],
         "deviation": [float(value) for value in standardise.deviation],
     }
+
+
+def _describe_own_preprocessing(node: Mapping[str, Any]) -> list[str]:
+    """Return a note on how to prepare a model's inputs, if the config of its task has a transform or given statistics."""
+    steps = []
+    if node.get("test_transform"):
+        steps.append(f"task.test_transform={node['test_transform']}")
+    elif node.get("transform"):
+        steps.append(f"pixels in [0, 1], and the Normalize of task.transform={node['transform']} if it has one")
+    elif isinstance(node.get("standardise"), list):
+        steps.append("pixels in [0, 1]")
+    else:
+        return []
+    steps += [f"task.{key}={node[key]}" for key in ("standardise", "size") if node.get(key)]
+    return [f"prepare the model's images as the run did: {'; '.join(steps)}."]
 
 
 def is_classifier(model: Any) -> bool:

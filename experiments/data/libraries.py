@@ -54,7 +54,7 @@ def _suggest_import_fix(library: str, install: str, error: BaseException) -> str
 
 
 def torchvision(
-    name: str, shape: Sequence[int], classes: int, pretrained: bool = False, norm: str = "batch", **options: Any
+    name: str, shape: Sequence[int], classes: int, pretrained: bool = False, norm: str | None = "batch", **options: Any
 ) -> nn.Module:
     """Build `torchvision.models.get_model(name, **options)` with `classes` outputs. Grey images are expanded to three channels.
 
@@ -85,7 +85,7 @@ def torchvision(
     return _reshape_inputs(model, shape, 3)
 
 
-def _with_norm(make: Callable[..., nn.Module], name: str, norm: str, **options: Any) -> nn.Module:
+def _with_norm(make: Callable[..., nn.Module], name: str, norm: str | None, **options: Any) -> nn.Module:
     """Build a torchvision model with BatchNorm replaced by the normalisation `norm`."""
     layer = partial(norm_layer, groups=2, norm=norm)
     if not name.lower().startswith(("vit_", "swin_")):  # these apply `norm_layer` to tokens, whose channels come last

@@ -68,12 +68,12 @@ def mlp(inputs: int, classes: int, hidden: Sequence[int] = (128,)) -> nn.Module:
     return nn.Sequential(nn.Flatten(), *layers, nn.Linear(widths[-1], classes))
 
 
-def cnn(inputs: int, classes: int, channels: Sequence[int] = (16, 32), groups: int = 4) -> nn.Module:
+def cnn(inputs: int, classes: int, channels: Sequence[int] = (16, 32), groups: int = 4, kernel: int = 3) -> nn.Module:
     """Build a small CNN for square images. `inputs` is side² for grey images, or 3 · side² for colour images.
 
     For each number in `channels` it has a 3×3 convolution, GroupNorm, ReLU and 2×2 max-pooling, then one linear layer. That makes
     20,586 parameters for 28×28 and 10 classes. It uses GroupNorm because BatchNorm loses accuracy if the workers' data
-    differ (Hsieh et al. 2020, arXiv 1910.00189).
+    differ (Hsieh et al. 2020, arXiv 1910.00189). An odd `kernel` replaces the 3.
 
     Raises:
         ValueError: if `inputs` is not the size of a square image, or `groups` does not divide the channels.
@@ -82,6 +82,8 @@ def cnn(inputs: int, classes: int, channels: Sequence[int] = (16, 32), groups: i
     20586
     """
     colours, side, _ = image_shape(inputs)
+    if kernel < 1 or kernel % 2 == 0:
+        raise ValueError(f"kernel must be a positive odd number, got {kernel}.")
     indivisible = [c for c in channels if groups < 1 or c % groups]
     if indivisible:
         raise ValueError(
@@ -89,7 +91,7 @@ def cnn(inputs: int, classes: int, channels: Sequence[int] = (16, 32), groups: i
         )
     layers: list[nn.Module] = [nn.Flatten(), nn.Unflatten(-1, (colours, side, side))]
     for a, b in zip([colours, *channels], channels):
-        layers += [nn.Conv2d(a, b, 3, padding=1), nn.GroupNorm(groups, b), nn.ReLU(), nn.MaxPool2d(2)]
+        layers += [nn.Conv2d(a, b, kernel, padding=kernel // 2), nn.GroupNorm(groups, b), nn.ReLU(), nn.MaxPool2d(2)]
         side //= 2
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(channels[-1] * side * side, classes))
 
@@ -124,7 +126,13 @@ def lenet(inputs: int, classes: int) -> nn.Module:
 
 
 def resnet(
-    inputs: int, classes: int, depth: int = 20, width: int = 16, groups: int = 4, norm: str = "group", stride: int = 1
+    inputs: int,
+    classes: int,
+    depth: int = 20,
+    width: int = 16,
+    groups: int = 4,
+    norm: str | None = "group",
+    stride: int = 1,
 ) -> nn.Module:
     """Build the residual network for small images (He et al. 2016, arXiv 1512.03385, section 4.2).
 
@@ -134,7 +142,7 @@ def resnet(
     Args:
         groups: the number of groups of GroupNorm or EvoNorm. 0 replaces GroupNorm by BatchNorm without running statistics.
         norm: "group"; "batch" for BatchNorm with running statistics, as in the paper; or "evo" for `EvoNorm` in the place of
-            every norm, and no ReLU.
+            every norm, and no ReLU. None leaves out the norms.
         stride: the stride of the first convolution. A stride of 2 needs a quarter of the computation.
 
     >>> sum(p.numel() for p in resnet(3 * 32 * 32, 10).parameters())
@@ -145,7 +153,7 @@ def resnet(
     return _resnet(inputs, classes, [(depth - 2) // 6] * 3, width, groups, norm, stride, projection=False)
 
 
-def resnet20(inputs: int, classes: int, norm: str = "batch", groups: int = 2) -> nn.Module:
+def resnet20(inputs: int, classes: int, norm: str | None = "batch", groups: int = 2) -> nn.Module:
     """Build ResNet-20 as in the experiments of CHOCO-SGD: `resnet` with 1×1 convolutions as shortcuts and He initialisation.
 
     >>> sum(p.numel() for p in resnet20(3 * 32 * 32, 10).parameters())
@@ -154,7 +162,7 @@ def resnet20(inputs: int, classes: int, norm: str = "batch", groups: int = 2) ->
     return _resnet(inputs, classes, [3] * 3, 16, groups, norm).apply(_he_initialise)
 
 
-def resnet18(inputs: int, classes: int, norm: str = "batch", groups: int = 2, stride: int = 1) -> nn.Module:
+def resnet18(inputs: int, classes: int, norm: str | None = "batch", groups: int = 2, stride: int = 1) -> nn.Module:
     """Build ResNet-18 in its usual form for CIFAR: a 3×3 convolution without max-pooling, then 4 stages of 2 blocks.
 
     >>> sum(p.numel() for p in resnet18(3 * 32 * 32, 10).parameters())
@@ -169,7 +177,7 @@ def _resnet(
     stages: Sequence[int],
     width: int,
     groups: int,
-    norm: str,
+    norm: str | None,
     stride: int = 1,
     projection: bool = True,
 ) -> nn.Module:
@@ -187,7 +195,9 @@ def _resnet(
     return nn.Sequential(*blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, outputs))
 
 
-def wrn(inputs: int, classes: int, depth: int = 16, widen: int = 8, norm: str = "batch", groups: int = 2) -> nn.Module:
+def wrn(
+    inputs: int, classes: int, depth: int = 16, widen: int = 8, norm: str | None = "batch", groups: int = 2
+) -> nn.Module:
     """Build the wide ResNet WRN-`depth`-`widen` without dropout (Zagoruyko and Komodakis 2016, arXiv 1605.07146).
 
     It has 3 stages of (depth − 4) / 6 blocks with 16, 32 and 64 times `widen` channels. `norm` and `groups` are as for `resnet`.
@@ -215,11 +225,13 @@ def wrn(inputs: int, classes: int, depth: int = 16, widen: int = 8, norm: str = 
     return nn.Sequential(*layers).apply(_he_initialise)
 
 
-def vgg11(inputs: int, classes: int, width: int = 64, norm: str = "batch", groups: int = 2) -> nn.Module:
+def vgg11(
+    inputs: int, classes: int, width: int = 64, norm: str | None = "batch", groups: int = 2, hidden: Sequence[int] = ()
+) -> nn.Module:
     """Build VGG-11 (Simonyan and Zisserman 2015, arXiv 1409.1556) in its usual form for CIFAR.
 
     It has eight 3×3 convolutions of `width` to 8 `width` channels, each with a norm, five max-poolings, and one linear layer.
-    `norm` and `groups` are as for `resnet`.
+    `hidden` adds layers of these widths before it. `norm` and `groups` are as for `resnet`.
 
     >>> sum(p.numel() for p in vgg11(3 * 32 * 32, 10).parameters())
     9231114
@@ -236,11 +248,11 @@ def vgg11(inputs: int, classes: int, width: int = 64, norm: str = "batch", group
             ]
             in_channels = out_channels
         layers.append(nn.MaxPool2d(2, ceil_mode=True))  # so that images below 32×32 keep at least one pixel
-    layers += [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, classes)]
+    layers += [nn.AdaptiveAvgPool2d(1), *mlp(in_channels, classes, hidden).children()]
     return nn.Sequential(*layers).apply(_he_initialise)
 
 
-def _norm_and_activation(channels: int, groups: int, norm: str) -> list[nn.Module]:
+def _norm_and_activation(channels: int, groups: int, norm: str | None) -> list[nn.Module]:
     """Return a normalisation layer and its activation. EvoNorm includes an activation, so the identity follows it."""
     return [norm_layer(channels, groups, norm), nn.Identity() if norm == "evo" else nn.ReLU()]
 
@@ -250,14 +262,16 @@ def _he_initialise(module: nn.Module) -> None:
         nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
 
 
-def norm_layer(channels: int, groups: int, norm: str) -> nn.Module:
+def norm_layer(channels: int, groups: int, norm: str | None) -> nn.Module:
     """Build a normalisation layer for images with `channels` channels. `groups` and `norm` are as for `resnet`."""
+    if norm is None:
+        return nn.Identity()
     if norm == "batch":
         return nn.BatchNorm2d(channels)
     if norm == "evo":
         return EvoNorm(groups, channels)
     if norm != "group":
-        raise ValueError(f"task.model.norm must be batch, group or evo, got {norm!r}.")
+        raise ValueError(f"task.model.norm must be batch, group, evo or null, got {norm!r}.")
     if groups < 0 or (groups and channels % groups):
         raise ValueError(f"groups = {groups} does not divide {channels} channels. Use groups=1, or norm=batch.")
     return nn.GroupNorm(groups, channels) if groups else nn.BatchNorm2d(channels, track_running_stats=False)
@@ -272,7 +286,9 @@ class Residual(nn.Module):
 
     activates = True  # the default for blocks that were pickled without this attribute
 
-    def __init__(self, before: int, after: int, groups: int, norm: str = "group", projection: bool = False) -> None:
+    def __init__(
+        self, before: int, after: int, groups: int, norm: str | None = "group", projection: bool = False
+    ) -> None:
         super().__init__()
         self.stride = 2 if after > before else 1
         self.more = after - before  # the number of added channels
@@ -303,7 +319,7 @@ class PreActivated(nn.Module):
     f is two 3×3 convolutions with a norm and ReLU between them. Where the shape changes, a 1×1 convolution of a replaces x.
     """
 
-    def __init__(self, before: int, after: int, stride: int, groups: int, norm: str) -> None:
+    def __init__(self, before: int, after: int, stride: int, groups: int, norm: str | None) -> None:
         super().__init__()
         self.activate = nn.Sequential(*_norm_and_activation(before, groups, norm))
         self.f = nn.Sequential(

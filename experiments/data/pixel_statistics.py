@@ -81,7 +81,13 @@ def _probe_image_processor(name: str) -> Statistics:
 
 def advise_on_standardising(task: Mapping[str, Any], module: Any) -> list[str]:
     """Return a note if a pretrained image model's inputs are not standardised as in pretraining. `task` is the task's config."""
-    if task.get("standardise", "pretrained") == "pretrained":
+    standardise = task.get("standardise", "pretrained")
+    if (
+        standardise == "pretrained"
+        or isinstance(standardise, list)
+        or task.get("transform")
+        or task.get("test_transform")
+    ):
         return []
     model = task.get("model")
     if isinstance(model, Mapping):

@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import preprocessing
+from experiments.data._transforms import Transform
+from experiments.data.augment import _find_input_shape, _Standardising, preprocessing
 from experiments.data.lora import Lora
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
@@ -56,23 +57,28 @@ class Samples(NamedTuple):
         seed: int = 0,
         dtype: str = "float32",
         device: str = "cpu",
-        standardise: bool | str = False,
+        standardise: _Standardising = False,
         augment: bool = False,
         lora: Lora = None,
+        *,
+        shift: int | None = None,
+        transform: Transform = None,
+        test_transform: Transform = None,
     ) -> Supervised:
         """Build a supervised task that trains a model on these samples with n workers."""
-        make = maker(model, self.train[0].shape[1:], self.outputs)
         metrics = losses.default(self.train[1], self.test[1], self.unit)[1]
         options: dict[str, Any] = {"columns": self.columns, "about": self.about, "scale": self.scale, "lora": lora}
         options["class_names"] = self.class_names
-        if standardise or augment:
+        custom: dict[str, Any] = {"shift": shift, "transform": transform, "test_transform": test_transform}
+        if standardise or augment or any(value is not None for value in custom.values()):
             images = self.train[0][:, None] if self.train[0].ndim == 3 else self.train[0]
             if images.ndim != 4:
                 raise ValueError(
-                    "task.standardise and task.augment need images of shape (channels, height, width) or (height, width), "
-                    f"got samples of shape {tuple(images.shape[1:])}."
+                    "task.transform, task.standardise and task.augment need images of shape (channels, height, width) or "
+                    f"(height, width), got samples of shape {tuple(images.shape[1:])}."
                 )
-            options |= preprocessing(images, standardise, augment, self.scale, model=model)
+            options |= preprocessing(images, standardise, augment, self.scale, model=model, **custom)
+        make = maker(model, _find_input_shape(options, self.train[0].shape[1:]), self.outputs)
         return Supervised(
             make,
             self.train,

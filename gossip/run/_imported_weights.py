@@ -29,7 +29,9 @@ def make_run_schedule(algorithm: object, mixing: Any, clock: Clock = None, force
     >>> [make_run_schedule(each, W).doubly_stochastic for each in (gossip.SGP(), gossip.DPSGD())]
     [False, True]
     """
-    schedule = as_schedule(weigh_directed_graph(algorithm, mixing))
+    if weighs_directed_graphs(algorithm) and lacks_default_weights(mixing):
+        mixing = pull(mixing)
+    schedule = as_schedule(mixing)
     if not isinstance(algorithm, Algorithm) or schedule.period is None:
         return schedule
     is_dense = isinstance(mixing, np.ndarray | list | tuple) or (isinstance(mixing, Tensor) and not mixing.is_sparse)
@@ -65,12 +67,9 @@ def weighs_directed_graphs(algorithm: object) -> bool:
     return isinstance(algorithm, Algorithm) and algorithm._weighs_directed_graphs
 
 
-def weigh_directed_graph(algorithm: object, mixing: Any) -> Any:
-    """Return `pull` weights for such an algorithm on such a topology, and otherwise `mixing` itself."""
-    if not (weighs_directed_graphs(algorithm) and isinstance(mixing, Topology)):
-        return mixing
-    has_default_weights = not mixing.directed or mixing.regular or can_mix(mixing)
-    return mixing if has_default_weights else pull(mixing)
+def lacks_default_weights(mixing: Any) -> bool:
+    """Return whether `mixing` is a topology that `as_schedule` rejects."""
+    return isinstance(mixing, Topology) and mixing.directed and not mixing.regular and not can_mix(mixing)
 
 
 def _accepts(algorithm: Algorithm, schedule: Schedule) -> bool:

@@ -5,8 +5,11 @@ defaults:
 _target_: experiments.data.tasks.cifar.cifar100
 path: null  # a folder with the files; null: find or download them
 size: null  # images are resized to this many pixels per side, for example for a pretrained model; null: no resizing
-standardise: false  # true: normalise each channel to mean 0 and standard deviation 1; pretrained: as in pretraining
+standardise: false  # normalise each channel of images; true: by the data's statistics, pretrained: by the model's, or [mean, deviation]
 augment: true  # shift and mirror the training images at random
+shift: null  # the largest shift of augment, in pixels; null: an eighth of the side
+transform: null  # your own function of a training image, such as a Compose: FILE.py:NAME or a dotted name
+test_transform: null  # the same for test and validation images
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}
 partition: ${partition}

@@ -19,8 +19,11 @@ kind: auto        # classification, regression, or completion: the loss covers o
 tokenizer: null   # null: that of task.model=transformers, else bytes
 context: 128      # the maximum number of tokens per sample
 size: null        # pixels to which images are scaled; null: the shorter side of the first
-standardise: false  # of images; true: by the data's statistics, pretrained: by the model's
+standardise: false  # normalise each channel of images; true: by the data's statistics, pretrained: by the model's, or [mean, deviation]
 augment: false  # shift and mirror the training images at random
+shift: null  # the largest shift of augment, in pixels; null: an eighth of the side
+transform: null  # your own function of a training image, such as a Compose: FILE.py:NAME or a dotted name
+test_transform: null  # the same for test and validation images
 split_seed: 0  # the seed of the split into training and test samples
 test_rows: spread  # which text rows are held out if test is a fraction; spread: from all parts, last: from the end
 model: null  # null: cnn, mlp or lstm, depending on the data

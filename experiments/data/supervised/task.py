@@ -15,6 +15,7 @@ from torch import Tensor, nn
 import gossip
 from experiments import deprecated
 from experiments.data import split_file
+from experiments.data._transforms import TransformTests
 from experiments.data.heads import with_class_order
 from experiments.data.lora import Lora, with_lora
 from experiments.data.models import seeded
@@ -460,8 +461,9 @@ class Supervised:
     def _augmented(self, inputs: Any, workers: Tensor, step: int | Tensor) -> Any:
         if self._augment is not None:
             inputs = self._augment(inputs, gossip.rng.key(self._seed, "augment", workers, step))
-        if self.normalise is not None:
-            inputs = self.normalise(inputs.flatten(0, 1)).unflatten(0, inputs.shape[:2])
+        normalise = self.normalise.common if isinstance(self.normalise, TransformTests) else self.normalise
+        if normalise is not None:
+            inputs = normalise(inputs.flatten(0, 1)).unflatten(0, inputs.shape[:2])
         return inputs
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:

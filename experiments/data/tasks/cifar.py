@@ -11,7 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import preprocessing, resized_shape
+from experiments.data._transforms import Transform
+from experiments.data.augment import _find_input_shape, _Standardising, preprocessing, resized_shape
 from experiments.data.download import Source
 from experiments.data.lora import Lora
 from experiments.data.own_model import maker
@@ -120,8 +121,11 @@ def cifar10(
     test_samples: int | None = None,
     *,
     augment: bool = True,
-    standardise: bool | str = False,
+    standardise: _Standardising = False,
     size: int | None = None,
+    shift: int | None = None,
+    transform: Transform = None,
+    test_transform: Transform = None,
     lora: Lora = None,
     classes: int = 10,
     dtype: str = "float32",
@@ -132,10 +136,13 @@ def cifar10(
     `augment` randomly shifts and mirrors the training images. `test_samples` limits how many of the 10,000 test images are
     used. `size` resizes the images to `size` × `size` pixels.
     """
-    make_model = maker(model, resized_shape((3, 32, 32), size), classes)
+    shape = resized_shape((3, 32, 32), size)
+    maker(model, shape, classes)  # rejects an unknown model before the download
     train, test = load(path, classes)
     test = (test[0][:test_samples], test[1][:test_samples])
-    run = preprocessing(train[0], standardise, augment, size=size, model=model)
+    custom: dict[str, Any] = {"shift": shift, "transform": transform, "test_transform": test_transform}
+    run = preprocessing(train[0], standardise, augment, size=size, model=model, **custom)
+    make_model = maker(model, _find_input_shape(run, shape), classes)
     run |= {"dtype": dtype, "device": device, "lora": lora, "class_names": CLASS_NAMES[classes].split()}
     return Supervised(make_model, train, test, partition, n, batch, seed, **run)
 

@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import preprocessing, resized_shape
+from experiments.data._transforms import Transform
+from experiments.data.augment import _find_input_shape, _Standardising, preprocessing, resized_shape
 from experiments.data.kept import kept
 from experiments.data.lora import Lora
 from experiments.data.own_model import maker
@@ -48,9 +49,12 @@ def digits(
     dtype: str = "float32",
     device: str = "cpu",
     *,
-    standardise: bool | str = False,
+    standardise: _Standardising = False,
     augment: bool = False,
     size: int | None = None,
+    shift: int | None = None,
+    transform: Transform = None,
+    test_transform: Transform = None,
     lora: Lora = None,
 ) -> Supervised:
     """Create the digits classification task for `model(inputs=64, classes=10)`.
@@ -58,8 +62,10 @@ def digits(
     The default model is the MLP 64-128-10 with 9,610 parameters. `size` resizes the images to `size` × `size` pixels.
     """
     train, test = load(split_seed)
-    make_model = maker(model, resized_shape((1, 8, 8), size, flat=True), 10)
+    shape = resized_shape((1, 8, 8), size, flat=True)
     images = train[0].reshape(-1, 1, 8, 8)
-    pixels = preprocessing(images, standardise, augment, scale=1.0, mirror=False, size=size, model=model)
+    custom: dict[str, Any] = {"shift": shift, "transform": transform, "test_transform": test_transform}
+    pixels = preprocessing(images, standardise, augment, scale=1.0, mirror=False, size=size, model=model, **custom)
+    make_model = maker(model, _find_input_shape(pixels, shape), 10)
     run: dict[str, Any] = {"dtype": dtype, "device": device, "lora": lora, "class_names": tuple("0123456789")}
     return Supervised(make_model, train, test, partition, n, batch, seed, **pixels, **run)

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import preprocessing, resized_shape
+from experiments.data._transforms import Transform
+from experiments.data.augment import _find_input_shape, _Standardising, preprocessing, resized_shape
 from experiments.data.download import Source
 from experiments.data.kept import kept
 from experiments.data.lora import Lora
@@ -155,10 +156,13 @@ def fashion(
     dtype: str = "float32",
     device: str = "cpu",
     *,
-    standardise: bool | str = False,
+    standardise: _Standardising = False,
     augment: bool = False,
     flat: bool = True,
     size: int | None = None,
+    shift: int | None = None,
+    transform: Transform = None,
+    test_transform: Transform = None,
     lora: Lora = None,
     path: str | None = None,
     source: Source = FASHION,
@@ -175,9 +179,11 @@ def fashion(
     if not flat:
         train, test = ((x.view(-1, 1, 28, 28), y) for x, y in (train, test))
     test = (test[0][:test_samples], test[1][:test_samples])
-    make = maker(model, resized_shape((1, 28, 28), size, flat), 10)
+    shape = resized_shape((1, 28, 28), size, flat)
     images = train[0].view(-1, 1, 28, 28)
-    pixels = preprocessing(images, standardise, augment, mirror=source is not MNIST, size=size, model=model)
+    custom: dict[str, Any] = {"shift": shift, "transform": transform, "test_transform": test_transform}
+    pixels = preprocessing(images, standardise, augment, mirror=source is not MNIST, size=size, model=model, **custom)
+    make = maker(model, _find_input_shape(pixels, shape), 10)
     names = FASHION_NAMES if source is FASHION else tuple("0123456789")
     run: dict[str, Any] = {"dtype": dtype, "device": device, "lora": lora, "class_names": names}
     return Supervised(make, train, test, partition, n, batch, seed, **pixels, **run)

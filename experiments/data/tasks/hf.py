@@ -39,7 +39,8 @@ from experiments.data import (
     samples,
     split_file,
 )
-from experiments.data.augment import preprocessing
+from experiments.data._transforms import Transform
+from experiments.data.augment import _find_input_shape, _Standardising, preprocessing
 from experiments.data.encoding import encode, in_blocks
 from experiments.data.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
 from experiments.data.hf_tables import read_tables
@@ -94,8 +95,11 @@ def hf(
     tokenizer: str | None = None,
     context: int = 128,
     size: int | None = None,
-    standardise: bool | str = False,
+    standardise: _Standardising = False,
     augment: bool = False,
+    shift: int | None = None,
+    transform: Transform = None,
+    test_transform: Transform = None,
     split_seed: int = 0,
     test_rows: str = "spread",
     unlabelled: str | int | None = "auto",
@@ -123,8 +127,11 @@ def hf(
     run = split_file.with_traits(run, traits)
     training = hf_splits.select_split(splits, train)
     form, inputs, target, pair = _infer(training, input_names, target, kind)
-    if form != "image" and (standardise or augment):
-        raise ValueError(f"task.standardise and task.augment apply only to images, but the inputs are {inputs}")
+    custom: dict[str, Any] = {"shift": shift, "transform": transform, "test_transform": test_transform}
+    if form != "image" and (standardise or augment or any(value is not None for value in custom.values())):
+        raise ValueError(
+            f"task.transform, task.standardise and task.augment apply only to images, but the inputs are {inputs}"
+        )
 
     if getattr(partition, "keywords", {}).get("column") == FILE and FILE not in training.features:
         for key, files in local.splits.items():
@@ -179,7 +186,8 @@ def hf(
     if form == "text":
         task = _text_task(both, inputs, ys, y.outputs, model, tokenizer, context, **run)
     elif form == "image":
-        task = _image_task(both, inputs[0], ys, y.outputs, model or models.cnn, size, standardise, augment, **run)
+        custom |= {"standardise": standardise, "augment": augment}
+        task = _image_task(both, inputs[0], ys, y.outputs, model or models.cnn, size, custom, **run)
     else:
         x, test_x = (_numeric_inputs(part, inputs) for part in both)
         task = Supervised(maker(model or models.mlp, x.shape[1:], y.outputs), (x, ys[0]), (test_x, ys[1]), **run)
@@ -411,8 +419,7 @@ def _image_task(
     outputs: int,
     model: Any,
     size: int | None,
-    standardise: bool | str,
-    augment: bool,
+    pixel_options: dict[str, Any],
     **run: Any,
 ) -> Supervised:
     """Create a task on images. They are decoded once if they fit in `HELD` bytes, and otherwise batch by batch."""
@@ -420,15 +427,13 @@ def _image_task(
     grey = all(parts[0][i][column].mode in ("1", "L") for i in range(0, len(parts[0]), step))
     side = min(parts[0][0][column].size) if size is None else size
     train, test = (_Images(part, column, y, side, grey) for part, y in zip(parts, ys))
-    make_model = maker(model, train[0][0].shape, outputs)
-    if (len(train) + len(test)) * train[0][0].numel() > HELD:
-        return Supervised(
-            make_model, train, test, **preprocessing(train.stacked(step), standardise, augment, model=model), **run
-        )
-    x = train.stacked()
-    return Supervised(
-        make_model, (x, ys[0]), (test.stacked(), ys[1]), **preprocessing(x, standardise, augment, model=model), **run
-    )
+    is_large = (len(train) + len(test)) * train[0][0].numel() > HELD
+    x = train.stacked(step if is_large else 1)
+    run |= preprocessing(x, model=model, **pixel_options)
+    make_model = maker(model, _find_input_shape(run, x.shape[1:]), outputs)
+    if is_large:
+        return Supervised(make_model, train, test, **run)
+    return Supervised(make_model, (x, ys[0]), (test.stacked(), ys[1]), **run)
 
 
 def _transformers_model_name(model: Any) -> str | None:

@@ -4,5 +4,5 @@ _partial_: true
 depth: 20  # the number of layers
 width: 16  # the channels of the first stage; each later stage doubles them
 groups: 4
-norm: group  # or batch, evo
+norm: group  # or batch, evo; null: no norm
 stride: 1  # of the first convolution

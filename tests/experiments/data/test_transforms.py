@@ -1,0 +1,160 @@
+"""Given pixel statistics, the size of the shift, a user's transforms, and models without a norm."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from torch import nn
+
+from experiments import export, train
+from experiments.config.options import make_config
+from experiments.config.stored import apply_options
+from experiments.data import models
+from experiments.data.export_inputs import _describe_images
+from experiments.data.samples import Samples
+from experiments.data.tasks.digits import digits
+from experiments.planning.trust import with_code
+from experiments.record import records
+from experiments.record.user_code import find_user_code
+
+PIXELS = torch.randint(1, 256, (24, 3, 8, 8), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+DATA = (PIXELS, torch.arange(24) % 2)
+WORKERS = torch.arange(3)
+
+
+def make(**options):
+    return Samples(DATA, DATA, 2, scale=1 / 255).task(3, "logreg", batch=4, **options)
+
+
+def batch(task, workers=WORKERS, step=0):
+    return task.batch(workers, step)[0].clone()
+
+
+class Normalize(nn.Module):
+    def forward(self, image):
+        return image.sub_(0.5).div_(0.25)
+
+
+def shrink(image):
+    return image.resize((4, 4), Image.BILINEAR)
+
+
+def noise(image):
+    return torch.stack([torch.rand_like(image[0]), image[1] * 0 + random.random(), image[2] * 0 + np.random.rand()])  # noqa: NPY002
+
+
+@pytest.mark.parametrize("given", [[0.5, 0.25], [[0.1, 0.2, 0.3], [0.5, 1, 2]], [[0.5], 2]])
+def test_given_mean_and_deviation_apply_to_training_and_test_images(given):
+    mean, deviation = (torch.tensor(part).view(-1, 1, 1) for part in given)
+    task = make(standardise=given)
+    torch.testing.assert_close(batch(task), (batch(make()) - mean) / deviation)
+    torch.testing.assert_close(task.tested(0, 24)[0], (PIXELS / 255 - mean) / deviation)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        *(({"standardise": bad}, "mean, deviation") for bad in (0.5, [0.5], [1, 1, 1], [0, 0], [[0, 0], 1], ["a", 1])),
+        ({"shift": 2}, "needs task.augment"),
+        ({"shift": 8, "augment": True}, "less than the images' side"),
+        ({"shift": -1, "augment": True}, "task.shift"),
+        ({"transform": "no.such"}, "cannot be loaded"),
+        ({"transform": "math.pi"}, "must be a function"),
+        ({"transform": lambda image: None}, "fails on a PIL image .* and on a tensor"),
+        ({"transform": shrink}, r"\(3, 4, 4\), but the test images \(3, 8, 8\)"),
+    ],
+)
+def test_bad_preprocessing_is_rejected(options, message):
+    with pytest.raises(ValueError, match=message):
+        make(**options)
+
+
+@pytest.mark.parametrize(("shift", "most"), [(None, 1), (0, 0), (3, 3)])
+def test_shift_bounds_the_padding(shift, most):
+    task = make(augment=True, shift=shift)
+    assert max((batch(task, step=step).sum((2, 4)) == 0).sum(-1).max() for step in range(4)) == most
+
+
+@pytest.mark.parametrize("flip", [lambda image: image.flip(2), lambda image: image.transpose(Image.FLIP_LEFT_RIGHT)])
+def test_each_transform_applies_to_its_images_before_standardising(flip):
+    plain, training, testing = (
+        make(standardise=[0.5, 2], **each) for each in ({}, {"transform": flip}, {"test_transform": flip})
+    )
+    torch.testing.assert_close(batch(training), batch(plain).flip(-1))
+    torch.testing.assert_close(batch(testing), batch(plain))
+    torch.testing.assert_close(training.tested(0, 9)[0], plain.tested(0, 9)[0])
+    torch.testing.assert_close(testing.tested(0, 9)[0], plain.tested(0, 9)[0].flip(-1))
+
+
+def test_random_numbers_depend_only_on_seed_worker_and_step():
+    state = torch.get_rng_state()
+    task = make(transform=noise)
+    drawn = batch(task, step=5)
+    assert torch.equal(state, torch.get_rng_state())
+    assert torch.equal(batch(make(transform=noise), WORKERS[2:], 5), drawn[2:])
+    assert torch.equal(task.each_batch(WORKERS, torch.tensor([0, 5, 9]))[1][0], drawn[1])
+    for other in (
+        drawn.roll(1, 0),
+        drawn.roll(1, 1),
+        batch(task, step=6),
+        batch(make(transform=noise, seed=1), step=5),
+    ):
+        assert (other != drawn).all()
+
+
+def test_test_images_get_the_normalize_of_the_transform(caplog):
+    task = make(transform=Normalize)
+    torch.testing.assert_close(batch(task), (batch(make()) - 0.5) * 4)
+    torch.testing.assert_close(task.tested(0, 24)[0], (PIXELS / 255 - 0.5) * 4)
+    assert "only the Normalize" in caplog.text
+    make(transform=lambda image: image - 0.5, augment=True)
+    assert "only in training" in caplog.text
+    assert "task.augment=false" in caplog.text
+
+
+def test_model_and_export_follow_the_transformed_shape():
+    both = {"transform": shrink, "test_transform": shrink}
+    assert batch(digits(3, batch=2, **both)).shape == (3, 2, 16)
+    described = _describe_images(make(standardise=[0.5, 0.25], **both), False)
+    assert described["shape"] == [3, 4, 4]
+    assert described["mean"] + described["deviation"] == pytest.approx([0.5] * 3 + [0.25] * 3)
+    assert _describe_images(make(test_transform=lambda image: image.flip(2)), False) is None
+
+
+@pytest.mark.parametrize("key", ["transform", "test_transform"])
+def test_a_stored_transform_is_code_that_needs_consent(key):
+    config, override = {"task": {key: "mine.flip"}}, f"task.{key}=mine.flip"
+    assert find_user_code(config) == "mine.flip"
+    assert apply_options(config, []).foreign == with_code([override]) == [override]
+    assert apply_options(config, [override]).foreign == []
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "method",
+    [
+        "algorithm=dpsgd",
+        pytest.param("algorithm=choco compressor=sign algorithm.gamma=0.3", marks=pytest.mark.slow),
+        pytest.param("algorithm=adpsgd cost=stragglers", marks=pytest.mark.slow),
+    ],
+)
+def test_run_with_a_transform_resumes_exactly_and_its_export_names_it(method, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text("import torch\ndef make():\n    return lambda x: x * torch.rand_like(x)")
+    common = f"{method} n=3 batch=2 task.transform=mine.py:make task.standardise=[0.5,2] checkpoint_every=2 track=off"
+    for name, options in {"whole": "rounds=4", "half": "rounds=2", "rest": "rounds=4 resume=half"}.items():
+        train.run(make_config(f"{common} {options}".split()), tmp_path / name)
+    whole, rest = (records.read(tmp_path / name).rows[-1]["eval/average/loss"] for name in ("whole", "rest"))
+    assert whole == rest
+    capsys.readouterr()
+    assert export.main(["whole"]) == 0
+    assert "task.transform=mine.py:make if it has one; task.standardise=[0.5, 2]" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("name", ["resnet", "resnet18", "resnet20", "wrn", "vgg11"])
+def test_named_models_can_be_built_without_a_norm(name):
+    with torch.device("meta"):
+        model = getattr(models, name)(3072, 10, norm=None)
+    assert {type(layer) for layer in model.modules() if list(layer.parameters(False))} == {nn.Conv2d, nn.Linear}
