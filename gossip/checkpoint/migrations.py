@@ -36,6 +36,10 @@ are no modules, and the state of a loader that has one.
 It also added the busy periods of network cards and links to an asynchronous simulation's `trace`. Without them, all are idle.
 A simulated live run also has its `messages` in flight, and after its final rounds the leaf `final_models`. The command's
 synchronous runs have all keys of `LockstepRun.state_dict`, of which `left_out` and `returned` are new.
+
+Version 9 added to `loop` the batches without a step as a fourth number of `epoch`, the loop's `count`, `length` and
+`counts_steps`, the followed `schedules`, and which tensors of the objects were `on_cpu`. Its `loader` also holds the place in the
+pass, the random states that rebuild it, and pending gradients. Without these, each step of the epoch counts as one used batch.
 """
 
 import math

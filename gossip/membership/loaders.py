@@ -65,6 +65,18 @@ def shield_loaders(undo: contextlib.ExitStack) -> None:
             setattr(module, _TORCH_FUNCTION, original)
 
 
+def _outlive_loaders() -> None:
+    """Keep torch's handler of SIGCHLD from raising in the middle of a step or a save. Only forked loaders can be shielded."""
+    handler = signal.getsignal(signal.SIGCHLD) if hasattr(signal, "SIGCHLD") else None
+    if callable(handler) and getattr(handler, "__module__", None) == _TORCH_MODULE:
+
+        def handle(*args: Any) -> None:
+            with contextlib.suppress(RuntimeError):
+                handler(*args)
+
+        signal.signal(signal.SIGCHLD, handle)
+
+
 def _start_loader(set_torch_handlers: Any, *args: Any) -> None:
     """Replace torch's handler of SIGTERM. This runs in a loader's process.
 

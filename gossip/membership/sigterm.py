@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from gossip.membership.loaders import ParentState, tell_loaders
+from gossip.membership.loaders import ParentState, _outlive_loaders, tell_loaders
 
 log = logging.getLogger("gossip")
 GRACE = 20.0  # seconds after SIGTERM at which a process that reaches no step exits; launchers kill it after 30
@@ -27,12 +27,14 @@ class Sigterm:
         received: the time of the first signal, or None.
         grace: the seconds without progress after which the process exits, if they are not `GRACE`.
         saved: the step of the last checkpoint that was saved after the signal, or None.
+        outlives_loaders: whether a loader whose processes die of the signal raises only when it is asked for a batch.
     """
 
     def __init__(self, chain: bool = True) -> None:
         self.received: float | None = None
         self.saved: int | None = None
         self.grace: float | None = None
+        self.outlives_loaders = False
         self._chain = chain
         self._pid = os.getpid()
         self._in_user_handler = False
@@ -80,6 +82,8 @@ class Sigterm:
         if self.received is None:
             self.received = time.monotonic()
             tell_loaders(ParentState.SIGNALLED)
+            if self.outlives_loaders:
+                _outlive_loaders()
             self.postpone()
         if self._chain and self.has_user_handler:
             self._in_user_handler = True

@@ -5,6 +5,7 @@ import math
 import struct
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
+from enum import Enum
 from typing import Any
 
 import numpy as np
@@ -89,6 +90,8 @@ def _to_json(value: Any, tensors: list[Tensor]) -> Any:
         value = value.item()
     if value is None or type(value) in (bool, int, float, str):
         return value
+    if isinstance(value, int) and not isinstance(value, Enum):  # such as an epoch of `epochs`
+        return int(value)
     if isinstance(value, bytes):
         return ["bytes", value.hex()]
     if isinstance(value, torch.dtype):

@@ -1,22 +1,21 @@
 """Notices a call of a sampler's `set_epoch` between two calls of `until`.
 
 A fast worker may have begun the epoch that the loop sets next, and no attribute reveals a call that repeats the epoch. Users
-copy and save a sampler's attributes, so the watch adds none. Until that call, the sampler belongs to a subclass of its class, as
-a module does under `torch.nn.utils.parametrize`. Only `type` reveals that: its `__class__`, copies and pickles have the original.
+copy, compare and save a sampler, so it keeps its class and its attributes. Instead, the method is wrapped while it is watched.
 """
 
 import contextlib
 import functools
+import inspect
 from typing import Any
 
-from torch.utils.weak import WeakIdKeyDictionary
+from gossip.network.transports.connecting import AFTER_DISCONNECT
 
-_CALLS = WeakIdKeyDictionary()  # the number of noticed calls, by sampler
-_set_class = vars(object)["__class__"].__set__  # Accelerate's loaders hide it behind a property.
+_WATCHES: dict[type, list["EpochWatch"]] = {}  # by the class that defines the method
 
 
 class EpochWatch:
-    """Watches `part` until `end`. A part whose class cannot be extended is not watched.
+    """Watches `part` until the call, `end` or `disconnect`. Only an ordinary method of Python can be watched.
 
     >>> import torch
     >>> sampler = torch.utils.data.DistributedSampler(range(4), 1, 0)
@@ -28,47 +27,39 @@ class EpochWatch:
 
     def __init__(self, part: Any) -> None:
         self._part = part
-        self._calls: int | None = None
-        _restore_class(part)
-        with contextlib.suppress(Exception):  # The user's metaclass or `__init_subclass__` may raise anything.
-            self._calls = _CALLS.setdefault(part, 0)
-            _set_class(part, _make_watched_class(type(part)))
+        self._was_called = False
+        self._owner: Any = next((base for base in type(part).__mro__ if "set_epoch" in vars(base)), object)
+        method = vars(self._owner).get("set_epoch")
+        if not inspect.isfunction(method):
+            return
+        if not _WATCHES:
+            AFTER_DISCONNECT.callback(_end_all)
+        watches = _WATCHES.setdefault(self._owner, [])
+
+        @functools.wraps(method)
+        def set_epoch(part: Any, /, *args: Any, **kwargs: Any) -> Any:
+            for watch in [each for each in watches if each._part is part]:
+                watch._was_called = True
+                watch.end()
+            return method(part, *args, **kwargs)
+
+        self._method: Any = watches[0]._method if watches else method
+        with contextlib.suppress(AttributeError, TypeError):  # The class is read-only.
+            if not watches:
+                self._owner.set_epoch = set_epoch
+            watches.append(self)
 
     def end(self) -> bool:
         """Stop watching, and return whether `set_epoch` was called."""
-        _restore_class(self._part)
-        return self._calls is not None and _CALLS[self._part] != self._calls
+        watches = _WATCHES.get(self._owner, [])
+        if self in watches:
+            watches.remove(self)
+            if not watches:
+                self._owner.set_epoch = self._method
+        return self._was_called
 
 
-def _restore_class(part: object) -> None:
-    if original := vars(type(part)).get("_unwatched_class"):
-        _set_class(part, original)
-
-
-@functools.cache
-def _make_watched_class(original: Any) -> type:
-    class Watched(original):
-        __slots__ = ()
-        _unwatched_class = original
-
-        def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-            return original(*args, **kwargs)
-
-        if not any("__class__" in vars(base) for base in original.__mro__[:-1]):
-            __class__ = property(lambda _: original, _set_class)  # Pickle and a dataclass's `==` compare it.
-
-        def set_epoch(self, *args: Any, **kwargs: Any) -> Any:
-            _CALLS[self] = _CALLS.get(self, 0) + 1
-            _restore_class(self)
-            return original.set_epoch(self, *args, **kwargs)
-
-        def __reduce_ex__(self, protocol: Any) -> Any:
-            _restore_class(self)
-            try:
-                return original.__reduce_ex__(self, protocol)
-            finally:
-                _set_class(self, Watched)
-
-    for name in ("__module__", "__name__", "__qualname__", "__doc__"):
-        setattr(Watched, name, getattr(original, name))
-    return Watched
+def _end_all() -> None:
+    for watch in [watch for watches in _WATCHES.values() for watch in watches]:
+        watch.end()
+    _WATCHES.clear()

@@ -17,7 +17,6 @@ from gossip.wrapping.buckets import release_buckets
 from gossip.wrapping.guards import WRAPPED
 from gossip.wrapping.manager import Manager
 from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.progress import ResumingScheduler
 from gossip.wrapping.state_manager import StateHooks, StateManager, share_groups
 from graphs.numbers import whole
 from graphs.subclasses import shadowable
@@ -125,8 +124,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         pass has used. That restores the order of a `DistributedSampler`, whereas `shuffle=True` draws a new order for the rest
         of the pass. Nothing is skipped if the loader has no length, or has its own `load_state_dict`.
 
-        To notice a `set_epoch` that repeats the epoch, a sampler belongs to a subclass of its class between two calls. Only
-        `type(sampler)` shows it, and `restart=True` leaves the class alone.
+        To notice a `set_epoch` that repeats the epoch, that method of the sampler's class is wrapped until the next call or
+        `disconnect`. `restart=True` leaves it alone.
 
         Args:
             steps: where to stop. It counts from the start of the run, also after a resume.
@@ -159,18 +158,16 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def follow(self, scheduler: LRScheduler, every: int = 1) -> LRScheduler:
         """Return a scheduler to use in place of yours. Its `step` sets the learning rate that yours has at `mean_steps`.
 
-        That also holds after `gossip.load` without the scheduler's state.
+        That also holds after `gossip.load` without the scheduler's state. When `epochs` resumes, it computes the rate from
+        your script's schedule, which may have more epochs or another initial rate than the saved one. If the length of an epoch
+        has changed, the schedule continues at the same fraction of the same epoch.
 
         Args:
             scheduler: a scheduler of `torch.optim.lr_scheduler` that starts at the beginning of the run.
             every: the number of local steps per step of the scheduler. Pass `len(loader)` for a scheduler that counts epochs.
         """
         manager = self._manager
-        follower = ResumingScheduler(
-            scheduler, self._read_progress, every, manager.followers, lambda: manager.steps > 0
-        )
-        manager.followers += 1
-        return follower
+        return manager.followers.add(scheduler, self._read_progress, every, lambda: manager.steps > 0)
 
     def _run_step(self, closure: Callable[[], Any] | None) -> Any:
         """Call the manager's `step` with the `grad_scale` and `found_inf` that a GradScaler has set on this optimizer."""
@@ -226,7 +223,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
         The worker processes of a `DataLoader` survive the signal if they were started by `fork`, after `wrap`. They do not if
         they were started by `spawn` or `forkserver`, the defaults on macOS and in Python 3.14. On Linux, pass
-        `multiprocessing_context="fork"`. Subprocesses that your `Dataset` starts are not protected.
+        `multiprocessing_context="fork"`. Subprocesses that your `Dataset` starts are not protected. `epochs` saves
+        even if the loader has died.
         """
         self._manager.refuse_inside_join("preempted()")
         preemption = self._manager.preemption

@@ -1,23 +1,22 @@
 """The batches of `optimizer.until`: a loader is repeated, and continued across calls and after a resume."""
 
 import contextlib
-import itertools
 import logging
 import weakref
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator
 from numbers import Integral
 from typing import Any, TypedDict, TypeVar
 
-from torch import Tensor
 from torch.utils.data import Dataset
 from torch.utils.weak import WeakIdKeyDictionary
 
-from gossip.checkpoint import random_state, set_random_state
+from gossip._once import is_first_mention
 from gossip.wrapping._epoch_watch import EpochWatch
+from gossip.wrapping._passes import MAX_PARTS as MAX_PARTS
+from gossip.wrapping._passes import is_stateful, list_parts, read_epoch, read_length, skip_batches
 
 log = logging.getLogger("gossip")
 Batch = TypeVar("Batch")
-MAX_PARTS = 100_000  # bounds the search through a loader, as a property may return a new object at each call
 POSITION = "loader_position"  # the key in the first parameter group of a state dict
 CONTINUES = (
     "until() continues the pass over its %s where the last call left it, so changes to the data may wait for the next pass. "
@@ -42,15 +41,16 @@ class Position(TypedDict):
 class RepeatedBatches(Iterator[Batch]):
     """Yields the batches of a loader, epoch after epoch. Between epochs, it calls `set_epoch` on each part that has it.
 
+    >>> import itertools
     >>> list(itertools.islice(RepeatedBatches("abc"), 4))
     ['a', 'b', 'c', 'a']
     """
 
     def __init__(self, loader: Iterable[Batch]) -> None:
         self.loader = loader
-        self._shuffling = [part for part in _list_parts(loader) if hasattr(part, "set_epoch")]
-        first_epochs = [_read_epoch(part) for part in self._shuffling]
-        self.position = Position(length=_read_length(loader), first_epochs=first_epochs, passes=0, batches=0)
+        self._shuffling = [part for part in list_parts(loader) if hasattr(part, "set_epoch")]
+        first_epochs = [read_epoch(part) for part in self._shuffling]
+        self.position = Position(length=read_length(loader), first_epochs=first_epochs, passes=0, batches=0)
         self._iterator: Iterator[Batch] | None = None
         self._epochs = self._describe_epochs()  # at the last batch
         self._watches: list[EpochWatch] = []
@@ -105,7 +105,7 @@ class RepeatedBatches(Iterator[Batch]):
 
     def can_continue(self) -> bool:
         """Return False if other code has set another epoch or resized the data since the last batch."""
-        return self._describe_epochs() == self._epochs and _read_length(self.loader) == self.position["length"]
+        return self._describe_epochs() == self._epochs and read_length(self.loader) == self.position["length"]
 
     def seek(self, position: Position) -> None:
         """Move to `position`, unless it is of another loader or epoch, or the loader restores its own state."""
@@ -116,16 +116,12 @@ class RepeatedBatches(Iterator[Batch]):
             self._iterator = iter(())
             return
         self._set_epochs()
-        state = random_state()  # The skipped batches have drawn their random numbers before.
-        self._iterator = iter(self.loader)
-        for _ in itertools.islice(self._iterator, position["batches"]):
-            pass
-        set_random_state(state)
+        self._iterator = skip_batches(self.loader, position["batches"])
 
     def _fits(self, position: Position) -> bool:
         if position["length"] is None or position["length"] != self.position["length"]:
             return False
-        if len(position["first_epochs"]) != len(self._shuffling) or any(map(_is_stateful, _list_parts(self.loader))):
+        if len(position["first_epochs"]) != len(self._shuffling) or any(map(is_stateful, list_parts(self.loader))):
             return False
         return all(
             first is not None and (now == first or (now == first + position["passes"] and part in _ADVANCED))
@@ -142,7 +138,7 @@ class RepeatedBatches(Iterator[Batch]):
         """Return the epoch of each part. If a part keeps it under an unknown name, all its integers stand in."""
         epochs: list[object] = []
         for part in self._shuffling:
-            epoch = _read_epoch(part)
+            epoch = read_epoch(part)
             if epoch is None:
                 epochs.append(
                     [value for value in getattr(part, "__dict__", {}).values() if isinstance(value, Integral)]
@@ -164,7 +160,6 @@ class LoaderPositions:
         self._closed = WeakIdKeyDictionary()  # the positions of earlier loaders
         self._recorded: Position | None = None  # at the last batch
         self._current: Position | None = None  # that one, unless another has been loaded since
-        self._logged: set[str] = set()
 
     def open(self, loader: Iterable[Batch], has_stepped: bool, restart: bool | None) -> RepeatedBatches[Batch]:
         """Return the batches of `loader` from where they were left, or from the first with `restart`.
@@ -193,8 +188,7 @@ class LoaderPositions:
         return self._latest
 
     def _log_once(self, text: str, *values: object) -> None:
-        if text not in self._logged:
-            self._logged.add(text)
+        if is_first_mention(text, about=self):
             log.warning(text, *values)
 
     def record(self, batches: RepeatedBatches[Any]) -> None:
@@ -232,7 +226,7 @@ def pop_position(groups: list[dict[str, Any]]) -> Position | None:
 
 def _needs_watch(part: object) -> bool:
     """Return False for data sets, which go to other processes, and for parts that keep their own place."""
-    return hasattr(type(part), "set_epoch") and not isinstance(part, Dataset) and not _is_stateful(part)
+    return hasattr(type(part), "set_epoch") and not isinstance(part, Dataset) and not is_stateful(part)
 
 
 def _end_watches(watches: list[EpochWatch]) -> bool:
@@ -240,36 +234,3 @@ def _end_watches(watches: list[EpochWatch]) -> bool:
     noticed = [watch.end() for watch in watches]
     watches.clear()
     return any(noticed)
-
-
-def _list_parts(loader: object) -> list[Any]:
-    """Return a loader with its samplers and data sets, and recursively those that they wrap."""
-    found: dict[int, Any] = {}
-    pending = [loader]
-    while pending and len(found) < MAX_PARTS:
-        part = pending.pop(0)
-        if part is None or id(part) in found:
-            continue
-        found[id(part)] = part
-        pending += [getattr(part, name, None) for name in ("sampler", "batch_sampler", "dataset")]
-        if isinstance(chained := getattr(part, "datasets", None), list | tuple):
-            pending += chained
-    return list(found.values())
-
-
-def _read_epoch(part: object) -> int | None:
-    """Return the current epoch of a loader, sampler or data set, or None. Accelerate calls this attribute `iteration`."""
-    values = (getattr(part, name, None) for name in ("epoch", "iteration"))
-    return next((int(value) for value in values if isinstance(value, Integral | Tensor)), None)
-
-
-def _read_length(loader: object) -> int | None:
-    try:
-        return len(loader) if isinstance(loader, Sized) else None
-    except (TypeError, NotImplementedError):  # a DataLoader of a stream
-        return None
-
-
-def _is_stateful(part: object) -> bool:
-    """Return whether a part can restore its own position. Accelerate's loaders have the method even if they cannot."""
-    return getattr(part, "use_stateful_dataloader", hasattr(part, "load_state_dict"))

@@ -15,7 +15,7 @@ from gossip.devices import host_as_default
 from gossip.membership.group import View
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.transport import Transport, check_timeout
-from gossip.wrapping._epochs import epochs
+from gossip.wrapping._epochs import epoch_length, epochs
 from gossip.wrapping.base import WrappedOptimizer, _yielding, manager_attribute
 from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.live_manager import LiveManager
@@ -98,6 +98,7 @@ class LiveOptimizer(WrappedOptimizer):
     reweight: bool = manager_attribute("reweight")
     _manager: LiveManager  # pyrefly: ignore[bad-override]
     epochs = _yielding(epochs)
+    epoch_length = _yielding(epoch_length)
 
     @show_options(LiveKeywords)
     def __init__(

@@ -346,8 +346,8 @@ class LiveManager(Manager):
             except PeerError as error:
                 if self.member is None:
                     error.add_note(
-                        f"All workers must come to {arrival.call}. After a worker is lost, the others can still train and "
-                        "finish(). To also average and save then, use gossip.connect(elastic=True)."
+                        f"All workers must come to {arrival.call}, at step {self.mean_steps}. After a worker is lost, the "
+                        "others can still train and finish(). To also average and save then, use gossip.connect(elastic=True)."
                     )
                 raise
             if verdict is None:
@@ -409,6 +409,15 @@ class LiveManager(Manager):
             )
         if self.worker == 0:
             log.warning("Workers that had lost each other have all come to a meeting, and are connected again.")
+
+    def continue_after_finish(self) -> None:
+        """Connect the workers of a finished run again, unless it is elastic or has lost one. Every rank must call it."""
+        if self.finished and self.member is None and self.live.all_finished:
+            with torch.no_grad():
+                self.accept_writes()
+            self.replace_clock(self.live._reopen(self._open_store()))
+            self._final_buffers = FinalBuffers(self.row)
+            self.finished = False
 
     def _open_store(self) -> Any:
         """Return a view of the store that no other clock has used. Every rank must call it."""

@@ -43,6 +43,7 @@ class LockstepManager(Manager):
         run: the `Rounds` object that holds the algorithm's state and runs its steps and exchanges.
         skipped: the number of local updates that were skipped because of an overflow.
         mixed_buffers: the model's buffers, if they are exchanged.
+        on_step: called before each step that counts towards a round.
     """
 
     clock = "lockstep"
@@ -59,6 +60,7 @@ class LockstepManager(Manager):
     ) -> None:
         super().__init__(row, transport, options["broadcast"])
         self.skipped = 0
+        self.on_step: Callable[[], None] | None = None
         self._inside_no_sync = False
         self._inside_join = False
         self._gradient_steps = 0
@@ -152,9 +154,11 @@ class LockstepManager(Manager):
         ends_round = not self._inside_no_sync and (run.steps + 1) % run.local_steps == 0
         expects_exchange = ends_round and self._interval_has_passed()
         evaluated = self._begin_step(closure, is_local=run.steps > 0 and not expects_exchange)
+        counts = not self._inside_no_sync and self._interval_has_passed()  # whether the step is one of `local_steps`
+        if counts and self.on_step is not None:
+            self.on_step()
         if self.member is not None:
             self.member.before_step()
-        counts = not self._inside_no_sync and self._interval_has_passed()  # whether the step is one of `local_steps`
         if ends_round and counts and not expects_exchange:  # the interval has ended during the closure
             self.accept_writes()
         if self._inside_join and counts:
@@ -331,10 +335,25 @@ class LockstepManager(Manager):
                     self.member.before_step()
                 if not self._any_worker_active(0):
                     break
-                self._refuse_shared_transport()
-                self._send_if_due(after_step=False)
-                self.run.compute(None)
-                self._exchange_if_due()
+                self._step_without_gradient()
+
+    @torch.no_grad()
+    def take_empty_step(self) -> None:
+        """Take part in a step of the other workers, for which this one has no batch."""
+        self.preemption.before_step(self)
+        self.accept_writes()
+        if self.member is not None:
+            self.member.before_step()
+        if self._inside_join:
+            self._any_worker_active(1)
+        self._step_without_gradient()
+        self.followers.step()
+
+    def _step_without_gradient(self) -> None:
+        self._refuse_shared_transport()
+        self._send_if_due(after_step=False)
+        self.run.compute(None)
+        self._exchange_if_due()
 
     def _any_worker_active(self, active: int) -> bool:
         """Return whether any worker passes a non-zero `active`. Every rank must call it."""

@@ -36,6 +36,7 @@ from gossip.wrapping.gradient import Closure
 from gossip.wrapping.guards import DDP_WARNING, SameGradientGuard, find_ddp_modules
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.preemption import Preemption
+from gossip.wrapping.progress import _Followers
 from gossip.wrapping.registered import RegisteredState
 from gossip.wrapping.row_state import restoring_buffers
 from gossip.wrapping.startup import broadcast_worker, describe_worker
@@ -60,22 +61,31 @@ class RunFacts(NamedTuple):
 
 
 class EpochPosition(NamedTuple):
-    """The epoch whose steps are not complete yet. It has the `number`, and lasts from `mean_steps` = `start` for `steps`."""
+    """The epoch whose batches are not over yet. A worker has used `mean_steps` − `start` + `surplus` of them.
+
+    Attributes:
+        start: `mean_steps` at its start.
+        steps: its length, in batches unless `epochs` got `steps`.
+        surplus: the batches without a step, as in an accumulation. For live workers, it is their mean at the last meeting.
+    """
 
     number: int
     start: int
     steps: int
+    surplus: float = 0
 
     @property
     def end(self) -> int:
-        return self.start + self.steps
+        """The value of `mean_steps` at which the epoch ends if each further batch has a step."""
+        return self.start + self.steps - int(round(self.surplus, 6))
 
 
 class SavedLoop(Protocol):
-    """What a checkpoint holds of a loop over `epochs`, beside its position and the registered objects."""
+    """What checkpoints and meetings need of a loop over `epochs`."""
 
-    def capture_loader(self) -> dict[str, Any] | None: ...
-    def restore_loader(self, saved: dict[str, Any] | None) -> None: ...
+    def capture(self) -> dict[str, Any]: ...
+    def restore(self, saved: dict[str, Any]) -> None: ...
+    def settle(self) -> bool: ...
 
 
 class Manager(ABC):
@@ -92,12 +102,13 @@ class Manager(ABC):
         member: regroups with the other workers after one fails, leaves or joins; None if the run does not survive that.
         transport: the connection. If there is a `member`, it is the member's, which survives worker failures.
         registered: the objects of `register_state`, which are sent to joining workers and saved in checkpoints.
-        followers: the number of schedulers that follow the run.
+        followers: the schedulers that follow the run.
         loaders: where `until` has left its loaders.
         budget: the value of `mean_steps` at which the current loop over `until` or an epoch ends, or None outside such a loop.
         until_at: the value of `mean_steps` at which the current iteration of that loop began, or None outside it.
         joined_at: `until_at` of the worker whose state this one got when it joined, until its own first step.
         loop: the running loop over `epochs`, whose state is saved with the worker's.
+        loaded_loop: what a checkpoint held of such a loop, until the next one takes it over.
         epoch_position: where that loop is; None if it must be derived from the steps.
         epochs_checkpoint: the file of the latest such loop. This worker is not behind it, so a later loop need not load it.
     """
@@ -113,12 +124,13 @@ class Manager(ABC):
         self.joined = False
         self.is_elastic = isinstance(transport, ElasticTransport)
         self.registered = RegisteredState()
-        self.followers = 0
+        self.followers = _Followers()
         self.loaders = LoaderPositions()
         self.budget: int | None = None
         self.until_at: int | None = None
         self.joined_at: int | None = None
         self.loop: SavedLoop | None = None
+        self.loaded_loop: dict[str, Any] | None = None
         self.epochs_checkpoint: Path | None = None
         self.epoch_position: EpochPosition | None = None
         self._accumulation = Accumulation()
@@ -188,6 +200,8 @@ class Manager(ABC):
         Returns:
             False if the call is `optional`, and must be dropped because the other ranks are at another place of the loop.
         """
+        if self.loop is not None:
+            self.loop.settle()
         return True
 
     def _copy_current_weights(self) -> Tensor:

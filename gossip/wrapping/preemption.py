@@ -151,11 +151,11 @@ class Preemption:
         was_installed = self._sigterm is not None
         sigterm = self._install_handler(manager)
         sigterm.grace = max(GRACE, manager.transport.timeout)
-        self.by_epochs = True
+        self.by_epochs = sigterm.outlives_loaders = True
         try:
             yield
         finally:
-            self.by_epochs = False
+            self.by_epochs = sigterm.outlives_loaders = False
             sigterm.grace = None
             if not was_installed:
                 self._remove_handler(manager, sigterm)

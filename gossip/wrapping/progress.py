@@ -3,6 +3,8 @@
 import copy
 import inspect
 import logging
+import math
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +16,15 @@ from gossip.state.optimizer import advance_scheduler, count_scheduler_steps, get
 from graphs.numbers import whole
 
 log = logging.getLogger("gossip")
+_SCHEDULED = (
+    "lr",
+    "initial_lr",
+    "max_lr",
+    "min_lr",
+    "base_momentum",
+    "max_momentum",
+    "swa_lr",
+)  # set by torch's schedulers
 
 
 def can_follow(scheduler: object) -> bool:
@@ -54,8 +65,10 @@ class FollowingScheduler(LRScheduler):
 
     def step(self, epoch: int | None = None) -> None:
         """Set the learning rates that the schedule has at the run's progress."""
-        target_step = min(self._progress() // self._every * self.stride, get_final_step(self.scheduler))
-        advance_scheduler(self.scheduler, int(target_step))
+        advance_scheduler(self.scheduler, self._find_target())
+
+    def _find_target(self) -> int:
+        return int(min(self._progress() // self._every * self.stride, get_final_step(self.scheduler)))
 
     def get_last_lr(self) -> list[Any]:
         """Return the current learning rate of each parameter group."""
@@ -99,6 +112,9 @@ class ResumingScheduler(FollowingScheduler):
         self._has_stepped = has_stepped
         self._key = f"followed_step_{number}"
         self._start = map_tensors(Tensor.clone, scheduler.state_dict())
+        is_new = not has_stepped() and self._key not in self._groups[0]
+        self._first_options = _copy_options(self._groups) if is_new else None
+        self._is_disturbed = False  # whether other code has changed the rates too
         self._noted: int | None = None  # the step that this object has written into the groups
         if self._key in self._groups[0] or not self._has_left_start():
             self._restore_step_from_groups()
@@ -111,8 +127,14 @@ class ResumingScheduler(FollowingScheduler):
     def step(self, epoch: int | None = None) -> None:
         """Set the learning rates that the schedule has at the run's progress."""
         self._restore_step_from_groups()
+        self._notice_other_rates()
         super().step()
         self._record_step_in_groups()
+
+    def _notice_other_rates(self) -> bool:
+        rates = [(group["lr"], group.get("followed_lr")) for group in self._groups]
+        self._is_disturbed |= any(float(rate) != followed for rate, followed in rates)
+        return self._is_disturbed
 
     def get_last_lr(self) -> list[Any]:
         """Return the current learning rate of each parameter group."""
@@ -149,3 +171,107 @@ class ResumingScheduler(FollowingScheduler):
         return self._has_stepped() and any(
             group["lr"] != group.get("initial_lr", group["lr"]) for group in self._groups
         )
+
+
+class _Followers:
+    """The schedulers that follow one optimizer. They refer to it, so they are held weakly.
+
+    Attributes:
+        shift: what their progress has beyond the run's steps, because earlier epochs had another length.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.shift = 0
+        self._schedulers = weakref.WeakValueDictionary[int, ResumingScheduler]()
+        self._saved: dict[str, Any] = {}
+
+    def add(
+        self, scheduler: LRScheduler, progress: Callable[[], int], every: int, has_stepped: Callable[[], bool]
+    ) -> ResumingScheduler:
+        follower = ResumingScheduler(scheduler, lambda: progress() + self.shift, every, self.count, has_stepped)
+        self._schedulers[self.count] = follower
+        self.count += 1
+        return follower
+
+    def step(self) -> None:
+        for follower in self._schedulers.values():
+            follower.step()
+
+    def list_final_steps(self) -> list[float]:
+        return [float(get_final_step(each.scheduler) * each._every) for each in self._schedulers.values()]
+
+    def capture(self) -> dict[str, Any]:
+        is_disturbed = any(each._notice_other_rates() for each in self._schedulers.values())
+        is_disturbed |= self._saved.get("is_disturbed", False)
+        return {"shift": self.shift, "final_steps": self.list_final_steps(), "is_disturbed": is_disturbed}
+
+    def load(self, saved: dict[str, Any]) -> None:
+        self._saved = saved
+        self.shift = saved.get("shift", 0)
+
+    def replay(self, scale: float, has_same_count: bool, has_others: bool) -> str:
+        """After a resume, compute the rates from the start of the script's schedules, which may not be the saved ones.
+
+        Args:
+            scale: the factor by which the length of an epoch has changed.
+            has_same_count: whether the run has as many epochs as the saved one.
+            has_others: whether schedulers that do not follow are registered too.
+
+        Returns:
+            A sentence for the user if that changes a rate, and otherwise an empty string.
+        """
+        followers = list(self._schedulers.values())
+        if not followers or any(each._first_options is None for each in followers):
+            return ""
+        groups = followers[0]._groups
+        loaded = _copy_options(groups)
+        for each in followers:
+            each.load_state_dict(map_tensors(Tensor.clone, each._start))
+        final_steps = self.list_final_steps()
+        is_same = self._saved.get("final_steps") == final_steps
+        if is_same and has_same_count and math.isfinite(min(final_steps)):  # They do not depend on the length.
+            scale = 1.0
+        is_disturbed = self.capture()["is_disturbed"]
+        if (
+            not self._saved
+        ):  # Up to version 8, a checkpoint tells neither. Only a schedule with an end is likely to change.
+            is_same = is_disturbed = is_disturbed or has_others or math.isinf(min(final_steps))
+        is_same &= scale == 1
+        self.shift += round(followers[0]._progress() * (scale - 1))
+        targets = [groups[0].get(each._key, 0) if is_same else each._find_target() for each in followers]
+        for group, first in zip(groups, followers[-1]._first_options or []):
+            _set_options([group], [{key: first[key] for key in _SCHEDULED if key in first}])
+        # Several schedulers take their steps in the order of the run, as each continues from the other's rate.
+        steps = []
+        for i, (each, target) in enumerate(zip(followers, targets)):
+            first_step = 0 if len(followers) > 1 else target
+            steps += [(step * each._every, i, step) for step in range(first_step, target + 1)]
+        for _, i, step in sorted(steps):
+            advance_scheduler(followers[i].scheduler, step)
+        if is_same and is_disturbed:  # The replay has lost what other code did to the rates.
+            _set_options(groups, loaded)
+        for each in followers:
+            each._record_step_in_groups()
+        changes = [(float(old["lr"]), float(new["lr"])) for old, new in zip(loaded, groups)]
+        for old, new in changes:
+            if not math.isclose(old, new):
+                return f" The script's schedule sets lr={new:g}, where the saved run had {old:g}."
+        return ""
+
+
+def _copy_options(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [{key: map_tensors(_clone, value) for key, value in group.items() if key != "params"} for group in groups]
+
+
+def _clone(tensor: Tensor) -> Tensor:
+    return tensor.detach().clone()
+
+
+def _set_options(groups: list[dict[str, Any]], options: list[dict[str, Any]]) -> None:
+    for group, values in zip(groups, options):
+        for key, value in values.items():
+            if key == "lr" and isinstance(group[key], Tensor):
+                group[key].fill_(float(value))
+            else:
+                group[key] = value

@@ -4,9 +4,10 @@ import copy
 import logging
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from gossip.checkpoint.description import strip_wrappers
+from gossip.checkpoint.lazy import map_tensors
 from gossip.network.serialization import encode
 from gossip.wrapping.fitting import STRICT, StateMismatch
 
@@ -46,7 +47,7 @@ class RegisteredState:
             _check_modules(objects, self._loaded)
         for name, stateful in objects.items():
             if name in self._received:
-                stateful.load_state_dict(self._received.pop(name))
+                _load_object(stateful, self._received.pop(name))
             elif name in self._loaded and isinstance(stateful, nn.Module):
                 _load_module(name, stateful, self._loaded[name])
             self._loaded.pop(name, None)
@@ -79,10 +80,13 @@ class RegisteredState:
 
     @property
     def _modules(self) -> dict[str, nn.Module]:
-        return {name: each for name, each in self._objects.items() if isinstance(each, nn.Module)}
+        return self.find(nn.Module)
 
     def list_objects(self) -> list[Any]:
         return list(self._objects.values())
+
+    def find(self, kind: type) -> dict[str, Any]:
+        return {name: each for name, each in self._objects.items() if isinstance(each, kind)}
 
     def capture_objects(self, skipped: type) -> dict[str, Any]:
         """Return the state dicts of the objects that are neither modules nor of the type `skipped`, by name."""
@@ -92,7 +96,7 @@ class RegisteredState:
     def load_objects(self, saved: dict[str, Any], groups: list[dict[str, Any]]) -> None:
         """Load the result of `capture_objects`. Objects that are not registered yet get their state when they are."""
         for name in saved.keys() & self._objects.keys():
-            self._objects[name].load_state_dict(saved[name])
+            _load_object(self._objects[name], saved[name])
         if later := {name: state for name, state in saved.items() if name not in self._objects}:
             self.receive_values(later, groups)
 
@@ -117,6 +121,28 @@ class RegisteredState:
         self._loaded = {name: state for name, state in saved.items() if name not in self._objects}
         self._has_new_modules = True
         self.is_strict = False
+
+
+def _list_tensors(state: Any) -> list[Tensor]:
+    tensors: list[Tensor] = []
+    map_tensors(tensors.append, state)
+    return tensors
+
+
+def _move_tensors(state: Any, devices: list[Any]) -> Any:
+    """Return `state` with each tensor on its entry of `devices`, or unchanged if their numbers differ."""
+    if not devices or len(devices) != len(_list_tensors(state)):
+        return state
+    remaining = iter(devices)
+    return map_tensors(lambda tensor: tensor.to(next(remaining)), state)
+
+
+def _load_object(stateful: Any, state: Any) -> None:
+    """Load a state. If it has arrived on the CPU, its tensors first go where the object has its own."""
+    tensors = _list_tensors(state)
+    if tensors and all(each.is_cpu for each in tensors) and not isinstance(stateful, nn.Module):
+        state = _move_tensors(state, [each.device for each in _list_tensors(stateful.state_dict())])
+    stateful.load_state_dict(state)
 
 
 def _describe_misfit(name: str, module: nn.Module, saved: dict[str, Any]) -> str:

@@ -15,7 +15,7 @@ from gossip.network.network import Network
 from gossip.network.skipping import SkippingNetwork
 from gossip.network.transports.transport import Transport
 from gossip.state.metrics import average_metrics, read_metrics
-from gossip.wrapping._epochs import epochs
+from gossip.wrapping._epochs import epoch_length, epochs
 from gossip.wrapping.base import WrappedOptimizer, _yielding, get_manager, manager_attribute
 from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.frozen_parameters import ModelRounds
@@ -46,6 +46,7 @@ class GossipOptimizer(WrappedOptimizer):
     skipped: int = manager_attribute("skipped")
     _manager: LockstepManager  # pyrefly: ignore[bad-override]
     epochs = _yielding(epochs)
+    epoch_length = _yielding(epoch_length)
 
     @show_options(LockstepKeywords)
     def __init__(

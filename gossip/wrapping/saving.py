@@ -38,6 +38,7 @@ from gossip.wrapping.base import WrappedOptimizer, get_manager, get_state_manage
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.manager import EpochPosition, Manager
 from gossip.wrapping.parameters import local_shard, mesh_coordinates
+from gossip.wrapping.registered import _list_tensors, _move_tensors
 from gossip.wrapping.row_state import describe_layout
 from gossip.wrapping.several import find_model_owners, order_like_rows, saving_parameters_once
 from graphs.numbers import whole
@@ -277,7 +278,7 @@ def load(
                 manager.note_last_step(bool(part["is_trainer"]))
             state_manager.load_counts(steps, part["wire_bytes"], part.get("run_progress"))
         main_part, state, _ = next(each for each in found if "extra" in each[0])
-        _load_loop(main_part.get("loop") or {}, optimizers[0], keeps_loader=not average)
+        _load_loop(main_part.get("loop") or {}, optimizers, keeps_loader=not average)
         if main_part["random"] is not None:
             checkpoint.set_random_state(main_part["random"])
         extra = decode_objects(main_part["extra"])
@@ -288,13 +289,19 @@ def load(
     return _Extras(extra) if has_flags else extra
 
 
-def _load_loop(saved: dict[str, Any], optimizer: WrappedOptimizer, keeps_loader: bool) -> None:
+def _load_loop(saved: dict[str, Any], optimizers: list[WrappedOptimizer], keeps_loader: bool) -> None:
     """Load what a checkpoint holds of a loop over `epochs`, which is nothing if it was saved in another loop."""
-    manager = get_manager(optimizer)
+    manager = get_manager(optimizers[0])
     manager.epoch_position = EpochPosition(*saved["epoch"]) if saved.get("epoch") else None
-    manager.registered.load_objects(saved.get("objects", {}), optimizer.param_groups)
-    if manager.loop is not None:
-        manager.loop.restore_loader(saved.get("loader") if keeps_loader else None)
+    devices = ["cpu" if is_cpu else manager.row.x.device for is_cpu in saved.get("on_cpu", [])]
+    manager.registered.load_objects(_move_tensors(saved.get("objects", {}), devices), optimizers[0].param_groups)
+    for optimizer, schedules in zip(optimizers, saved.get("schedules", [{}] * len(optimizers))):
+        get_manager(optimizer).followers.load(schedules)
+    place = {key: value for key, value in saved.items() if key != "objects" and (keeps_loader or key != "loader")}
+    if manager.loop is None:
+        manager.loaded_loop = place or None
+    else:
+        manager.loop.restore(place)
 
 
 def _fit_on_all_ranks(
@@ -404,8 +411,11 @@ def _capture_optimizers(
     manager = get_manager(optimizers[0])
     if manager.loop is not None:
         objects = manager.registered.capture_objects(skipped=WrappedOptimizer)
-        position = manager.epoch_position and list(manager.epoch_position)
-        first["workers"][0]["loop"] = {"epoch": position, "objects": objects, "loader": manager.loop.capture_loader()}
+        first["workers"][0]["loop"] = manager.loop.capture() | {
+            "objects": objects,
+            "on_cpu": [tensor.is_cpu for tensor in _list_tensors(objects)],
+            "schedules": [get_manager(each).followers.capture() for each in optimizers],
+        }
     if others:
         first["workers"][0]["other_optimizers"] = others
     return first

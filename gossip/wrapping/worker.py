@@ -29,6 +29,7 @@ class WrappedWorker:
             "compared": manager.gradient_guard.compared,
             "preemption": [manager.preemption.poll.next, manager.preemption.saves],
             "epoch": manager.epoch_position and list(manager.epoch_position),
+            "schedules": manager.followers.capture(),
             "until_at": manager.until_at if manager.joined_at is None else manager.joined_at,
         }
         state = self._optimizer.worker_state().for_newcomer()
@@ -43,6 +44,7 @@ class WrappedWorker:
         manager.registered.receive_values(extra["registered"], self._optimizer.param_groups)
         manager.gradient_guard.compared = extra["compared"]
         manager.preemption.poll.next, manager.preemption.saves = extra["preemption"]
+        manager.followers.load(extra.get("schedules", {}))
         manager.joined_at = extra.get("until_at")
         manager.epoch_position = EpochPosition(*extra["epoch"]) if extra.get("epoch") else None
 

@@ -99,7 +99,7 @@ def reconcile(arrivals: Sequence[Arrival], ids: Sequence[int]) -> tuple[list[int
     >>> reconcile([Arrival("average_model"), Arrival(FINISH, error="ValueError: bad")], [0, 1])
     ([], 'rank 0 is at average_model, and rank 1 is at finish() after ValueError: bad')
     """
-    places = {Arrival(arrival.call, arrival.inside) for arrival in arrivals}
+    places = {Arrival(arrival.call, arrival.inside, error=arrival.error) for arrival in arrivals}
     giving_way = [rank for rank, arrival in enumerate(arrivals) if _gives_way(arrival, places)]
     if 0 < len(giving_way) < len(arrivals):
         return giving_way, ""
@@ -121,7 +121,7 @@ def _gives_way(arrival: Arrival, places: set[Arrival]) -> bool:
         return False
     others = [place for place in places if place.call != arrival.call]
     if arrival.call == EPOCH:  # A rank that has left the epoch by `break` ends it for all.
-        return bool(others) and not any(place.inside or place.call == FINISH for place in others)
+        return bool(others) and not any(place.inside or place.error for place in others)
     return bool(others) or (arrival.inside and not all(place.inside for place in places))
 
 

@@ -760,7 +760,7 @@ class Transport:
         If the wait lasted the whole timeout, the peer is slow. If it failed earlier, the peer's process has ended.
         """
         timed_out = self._progress.is_quiet_for(0.9 * self.timeout, begun)
-        when = f"in round {round}" if round >= 0 else "before the first round"
+        when = f" in round {round}" if round >= 0 else ""  # Live workers have no rounds.
         self._abort_nccl()
         self._board.give_up(Waiting(begun, round, operation))
         self._waiting[_IN_EXCHANGE] = None
@@ -768,7 +768,7 @@ class Transport:
             whom, why = self._board.explain_wait(operation)
             details = f" ({why})" if why else ""
             reason = TimeoutReason(
-                f"rank {self.rank} could not {operation} {when}: no answer from {whom} within {self.timeout:g} s"
+                f"rank {self.rank} could not {operation}{when}: no answer from {whom} within {self.timeout:g} s"
                 f"{details}. {suggest_remedy(why)} {error}"
             )
             return PeerError(reason)
@@ -781,7 +781,7 @@ class Transport:
             why = ""
         details = f" ({why})" if why else ""
         return PeerError(
-            f"rank {self.rank} lost {whom} {when} ({cause}) and could not {operation}. That process ended "
+            f"rank {self.rank} lost {whom}{when} ({cause}) and could not {operation}. That process ended "
             f"or gave up{details}. Look at its log first. {error}"
         )
 
