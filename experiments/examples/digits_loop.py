@@ -61,7 +61,7 @@ def train(options: argparse.Namespace, transport: gossip.Transport) -> tuple[flo
         with optimizer.average_model():
             accuracy = validate(model, *validation)
         if transport.rank == 0:
-            print(f"epoch {epoch.number + 1}: accuracy {accuracy:.4f}, {optimizer.steps} steps at worker 0", flush=True)
+            print(f"epoch {epoch + 1}: accuracy {accuracy:.4f}, {optimizer.steps} steps at worker 0", flush=True)
     return accuracy, time.perf_counter() - began
 
 

@@ -36,6 +36,7 @@ class CatchUp:
         self.managers = managers
         self._lock = threading.Lock()  # guards the attributes below, and is not held during a request
         self._calls: deque[tuple[int, int]] = deque(maxlen=MAX_LEAD)  # as (place, call)
+        self._began = time.monotonic()  # the epoch
         self._polled_at: int | None = None
         self._ended_at: int | None = None
 
@@ -77,6 +78,7 @@ class CatchUp:
             flags = transport.gather(flag, END_EPOCH)
             with self._lock:
                 self._calls.clear()
+                self._began = time.monotonic()
                 self._ended_at = self._polled_at = None
                 _ENDED[transport] = _ENDED.get(transport, 0) + 1
             return any(flags)
@@ -128,8 +130,10 @@ class CatchUp:
                     continue
             with contextlib.suppress(RuntimeError):  # The ranks that wait handle a failure of the store.
                 self._publish(published)
-            shortest = SHORTEST_PAUSE if published else STALL_SECONDS
-            seconds = min(1.0, max(shortest, (time.monotonic() - moved) / 5))
+            now = time.monotonic()
+            # Slow steps look like stalls. Pauses of 2 % of the epoch so far keep their requests rare.
+            shortest = SHORTEST_PAUSE if published else max(STALL_SECONDS, (now - self._began) / 50)
+            seconds = min(1.0, max(shortest, (now - moved) / 5))
 
     def _publish(self, published: set[str]) -> None:
         """Publish the calls that ranks which have ended lack, and add their keys to `published`."""

@@ -419,7 +419,7 @@ class Loop:
                     yield from self._take_own_batches()
             finally:
                 self._is_unsettled = True
-            is_interrupted = self.settle()
+            is_interrupted = self.settle(has_broken=False)
             if not is_interrupted:
                 return self._pause(EPOCH)
 
@@ -493,14 +493,16 @@ class Loop:
         manager.begin_loop()
 
     @host_as_default()
-    def settle(self) -> bool:
+    def settle(self, has_broken: bool = True) -> bool:
         """If this rank has left its batches, step with the others until all have. Return whether a loader has failed."""
         if not self._is_unsettled:
             return False
         self._is_unsettled = False
         is_interrupted = self._has_lost_loader
         if self._catch_up is not None:
-            is_complete = not self._count_left()
+            is_complete = not (
+                has_broken or self._count_left()
+            )  # Then no rank can be ahead, and the store is not needed.
             if not self._counts_steps:
                 is_complete &= self._is_regular and len(self._catch_up.managers) == 1
                 is_complete &= not self._is_pass or has_exact_length(self._passes.loader)

@@ -23,6 +23,7 @@ from gossip.wrapping import _spare
 from gossip.wrapping.base import get_manager
 from tests.releases.checkpoints import epochs as released
 from tests.support import NEVER, launch, slow_unless, until, values
+from tests.support.accelerator import launch_on_accelerator
 
 
 @pytest.fixture
@@ -127,6 +128,15 @@ def test_epoch_works_as_its_number(path):
         assert (list(epoch), len(epoch)) == ([0, 1, 2, 3, 4], 5)
 
 
+def test_sampler_keeps_its_class_and_that_gets_its_method_back(path):
+    sampler, method, optimizer = data.DistributedSampler(range(4), 1, 0), data.DistributedSampler.set_epoch, wrap()
+    for _ in optimizer.until(2, data.DataLoader(range(4), sampler=sampler)):
+        step(optimizer)
+    assert type(sampler) is data.DistributedSampler
+    gossip.disconnect()
+    assert data.DistributedSampler.set_epoch is method
+
+
 def test_second_call_says_that_count_includes_the_first(path, caplog):
     optimizer = wrap()
     run(optimizer, 3)
@@ -149,6 +159,28 @@ def test_persistent_workers_resume_in_the_same_order(path):
 # -- several processes -----------------------------------------------------------------------------------------------
 
 
+class Values(dict):
+    state_dict = dict.copy
+    load_state_dict = dict.update
+
+
+def _resumes_an_object(rank, size, store, kind, path):
+    gossip.connect(rank, size, store)
+    for registered in (Values(center=torch.ones(2).to(kind), count=torch.ones(())), Values()):
+        model = torch.nn.Linear(2, 1).to(kind)
+        optimizer = gossip.wrap(torch.optim.SGD(model.parameters()), gossip.DPSGD(), graphs.complete(1), model=model)
+        optimizer.register_state(values=registered)
+        list(optimizer.epochs([0], 1, checkpoint=path))
+    gossip.disconnect()
+    return {name: tensor.is_cpu for name, tensor in registered.items()}
+
+
+@pytest.mark.integration
+def test_tensors_of_a_registered_object_return_to_their_devices(tmp_path):
+    outcomes = launch_on_accelerator(_resumes_an_object, 1, tmp_path, tmp_path / "run.pt")
+    assert values(outcomes) == [{"center": False, "count": True}]
+
+
 def _skips_batches(rank, size, store, options):
     gossip.connect(rank, size, store, timeout=NEVER)
     optimizer, other = wrap(size=size, **options), wrap(size=size)
@@ -156,7 +188,9 @@ def _skips_batches(rank, size, store, options):
         optimizer.register_state(other=other)
     for epoch in optimizer.epochs(range(6), 3):
         for i in epoch:
-            if i < 3 * ((rank + epoch) % 3):
+            if i == 5 and (rank + epoch) % 3 == 1:
+                break
+            if i < 5 * ((rank + epoch) % 3):
                 step(optimizer)
                 if i % 2 and not options:
                     step(other)
@@ -168,7 +202,7 @@ def _skips_batches(rank, size, store, options):
 @pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"overlap": True, "local_steps": 2}, {"on_loss": "continue"}])
 def test_ranks_that_skip_different_batches_end_each_epoch_together(tmp_path, options):
-    assert values(launch(_skips_batches, 3, tmp_path, options)) == [(18, pytest.approx(9), 0 if options else 9)] * 3
+    assert values(launch(_skips_batches, 3, tmp_path, options)) == [(18, pytest.approx(11), 0 if options else 9)] * 3
 
 
 def _dies_while_others_wait(rank, size, store, on_loss):
