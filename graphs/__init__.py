@@ -37,6 +37,7 @@ from graphs.analysis.spectral import Extremes, extremes, gap, slem, spectrum
 from graphs.io.convert import from_adjacency, from_data, from_edges, from_networkx
 from graphs.io.files import from_file
 from graphs.links import Links, fibre
+from graphs.mixing._per_round import per_round
 from graphs.mixing.clustered_weights import two_level
 from graphs.mixing.fastest_weights import fdla
 from graphs.mixing.finite import base_graph, one_peer_exponential, p_peer_hypercube, phone_book, simple_base_graph
@@ -193,6 +194,7 @@ __all__ = [
     "pairwise",
     "participation",
     "path",
+    "per_round",
     "phone_book",
     "plot_consensus",
     "plot_spectrum",

@@ -14,10 +14,12 @@ import torch
 from torch import Tensor
 
 from graphs import delimited
+from graphs.io._latency_matrix import find_matrix, read_latencies
 from graphs.io.edge_checks import check_cut_text
 from graphs.io.edge_ends import names_ends
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix
-from graphs.io.link_list import FIBRE, read_links, unfold_matrix
+from graphs.io.link_list import FIBRE, read_links
+from graphs.io.matrix_files import STORED, Square
 from graphs.limits import check_memory
 from graphs.numbers import floats, whole, within
 from graphs.topology import Topology
@@ -264,6 +266,7 @@ def table(
     latency: float | None = None,
     physical: bool = False,
     unit: str | None = None,
+    key: str | None = None,
 ) -> Links:
     """Read links from a file. Each line has a source, a target, a latency in seconds and a bandwidth in bytes per second.
 
@@ -285,6 +288,10 @@ def table(
             identical.
         unit: for a square matrix of latencies, with a row for each source, their unit: "s", "ms" or "us". With "rtt_ms" and the
             like, they are round trips, and are halved. An empty cell counts as a missing line. A matrix needs `bandwidth`.
+        key: the name of the matrix in a .json, .npz or .pt file that holds several.
+
+    A matrix may have any format that `graphs.from_file` reads. Its cells are matched by their labels, and a host that has only
+    a column follows those with a row. Labels that count from 0 or 1, in any order, number the workers, unless `names` has them.
 
     If a link has several lines, the last one counts, with a warning if they differ.
 
@@ -309,12 +316,33 @@ def table(
         raise ValueError(f"bandwidth must be a positive number of bytes per second, such as 125e6, got {bandwidth!r}")
     if latency is not None:
         within("latency", latency, 0, math.inf)
+
+    def read_matrix(square: Square | None) -> Links:
+        seconds = read_latencies(path, square, unit, n, names, key, encoding)
+        if bandwidth is None or latency is not None:
+            raise ValueError(
+                f"{path} holds only latencies. Set the option bandwidth for all links, in bytes per second, and omit latency."
+            )
+        if both_ways:
+            seconds = np.where(np.isnan(seconds), seconds.T, seconds)
+        rates = np.where(np.isnan(seconds), math.inf, float(bandwidth))
+        seconds[np.isnan(seconds)] = math.inf
+        np.fill_diagonal(seconds, 0.0)
+        return Links(torch.from_numpy(seconds), torch.from_numpy(rates), nic=nic)
+
+    if find_suffix(path) in STORED:
+        return read_matrix(None)
+    if key is not None:
+        raise ValueError(
+            f"key={key} selects a matrix in a .json, .npz or .pt file, but {path.name} is none. Leave it out."
+        )
     format_options = {"separator": separator, "decimal": decimal, "encoding": encoding}
     sheet = delimited.read(path, names_ends, header=header, columns=columns, **format_options)
     check_cut_text(sheet)
     lines: list[tuple[int, int, float, float]] = []
     if sheet.lines:
-        sheet = unfold_matrix(sheet, unit, header)
+        if square := find_matrix(sheet, unit, header):
+            return read_matrix(square)
         lines, n = read_links(sheet, n, renumber, names, bandwidth, latency, physical)
     elif n is None:
         raise ValueError(f"{path.name} contains no links. Expected one per line: source, target, latency, bandwidth.")

@@ -75,7 +75,7 @@ def floats(name: str, value: Any) -> np.ndarray:
     >>> floats("latency", [[0, 1], [2, 0]]).shape
     (2, 2)
     """
-    plain = value.tolist() if isinstance(value, Tensor) else value
+    plain = value.detach().cpu().double().numpy() if isinstance(value, Tensor) else value
     if isinstance(plain, Sequence) and not isinstance(plain, str):
         plain = [list(row) if isinstance(row, Sequence) and not isinstance(row, str) else row for row in plain]
     try:

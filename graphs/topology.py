@@ -225,6 +225,9 @@ class Topology:
     def __repr__(self) -> str:
         return f"<{self}>"
 
+    def _note_use(self, rule: str) -> None:
+        """Learn that a weight rule or a schedule is applied to this graph, which matters if it stands for several."""
+
     def to_networkx(self) -> Any:
         """Return a networkx `Graph` (or `DiGraph`) on nodes 0 … n−1, with `name`, `pos` and `length` where known."""
         import networkx as nx
@@ -315,6 +318,7 @@ def checked_topology(topology: object, rule: str) -> Topology:
             f"{rule} takes a graphs.Topology, not {type(topology).__name__}. Build one with graphs.ring(n), "
             "graphs.from_networkx, from_data, from_edges or from_adjacency."
         )
+    topology._note_use(rule)
     return topology
 
 

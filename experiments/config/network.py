@@ -1,4 +1,7 @@
-"""Builds the physical network of `cost=routed` from the run's topology, a named topology, a map or a file of links."""
+"""Builds the physical network of `cost=routed` from the run's topology, a named topology, a map or a file of links.
+
+It also builds `schedule=per_round`, which needs the weight rule itself and not its result.
+"""
 
 import math
 import warnings
@@ -46,6 +49,20 @@ def routed(
     if assumed.doubts and not is_reporting():  # as in the planner
         warnings.warn(" ".join(assumed.doubts), stacklevel=2)
     return links
+
+
+def per_round(topology: Any, weights: Any) -> graphs.Schedule:
+    """Build `schedule=per_round` from the config nodes of a topology and a weight rule; see `graphs.per_round`."""
+    if weights == topology:  # weights=auto
+        return graphs.per_round(instantiate(topology))
+    if weights.get("_target_") == "graphs.given":
+        return graphs.as_schedule(instantiate(weights))
+    if "topology" not in weights:
+        raise ValueError(
+            "schedule=per_round needs a weight rule with the argument topology, such as weights=metropolis."
+        )
+    rule = instantiate(weights, topology=None, _partial_=True)
+    return graphs.per_round(instantiate(topology), lambda graph: rule(topology=graph))
 
 
 def describe_lines(links: RoutedLinks, assumed: Assumed, has_own_rates: bool) -> str:

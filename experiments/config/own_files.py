@@ -121,6 +121,8 @@ def make(_file_: str, _digest_: str, **options: Any) -> Any:
     """Instantiate a FILE.py:NAME choice, as its `_target_`. A list becomes a tuple if the parameter's default is a tuple."""
     if isinstance(asked := options.get("histograms"), str) and asked == histograms.FROM_TASK:
         options["histograms"] = histograms.count_labels(_file_)
+    if hasattr(options.get("topology"), "_note_use"):
+        options["topology"]._note_use(_file_.rpartition(":")[2])
     return make_optimizer(_file_, _digest_, **options)()
 
 

@@ -59,7 +59,7 @@ def layout(topology: Topology) -> np.ndarray:
             # a degree of longitude is shorter away from the equator
             positions[:, 0] *= np.cos(np.radians(positions[:, 1].mean()))
         return positions
-    if n <= 3 or not topology.messages or cayley.group(uniform(topology)) == (n,):
+    if n <= 3 or not topology.messages or cayley.group(uniform(Topology(n, topology.edge_index))) == (n,):
         return circle
     import networkx as nx
 

@@ -11,6 +11,8 @@ Row = list[str]
 # (row, other rows) -> whether the row has the column names that the caller expects
 HeaderTest = Callable[[Row, Sequence[Row]], bool]
 
+_ERROR_CELL = rf"(?<=[,;\t])(?:{'|'.join(map(re.escape, ERRORS))})(?=[,;\t])"  # a missing value, and no comment
+_BEFORE_COMMENT = re.compile(rf'((?:[^"#{{]|"[^"]*"|{_ERROR_CELL})*+)[#{{]')
 HEAD = 200  # the number of leading rows from which the layout is detected
 SEPARATORS = {"\t": "tabs", "::": "::", ";": "semicolons", "|": "bars", ",": "commas", " ": "spaces"}  # first wins ties
 COMMENTS = ("#", "%", "//", "```")
@@ -34,7 +36,7 @@ def uncommented(line: str) -> str:
         return line
     if line.lstrip().startswith(COMMENTS):
         return ""
-    match = re.match(r'((?:[^"#{]|"[^"]*")*+)[#{]', line)
+    match = _BEFORE_COMMENT.match(line) if "#" in line or "{" in line else None
     return match[1] if match else line
 
 

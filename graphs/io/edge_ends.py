@@ -35,6 +35,8 @@ def names_ends(row: list[str], below: Sequence[list[str]]) -> bool:
     """
     if len(row) > 2 and row == ["", *map(str, range(len(row) - 1))]:  # the default header of a pandas DataFrame
         return True
+    if len(row) > 3 and any(map(notation.is_number, row)):  # decided early, as the rows of a matrix are long
+        return False
     folded = [fold(cell) for cell in row]
     if sorted(folded) in (["length", "source"], ["length", "target"]):  # so that the missing end is reported
         return True

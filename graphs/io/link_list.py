@@ -1,17 +1,15 @@
-"""Link tables: each line has two hosts, the latency and the bandwidth. A matrix of latencies is unfolded into such lines."""
+"""Link tables: each line has two hosts, the latency and the bandwidth."""
 
 import dataclasses
 import re
 from collections.abc import Sequence
-from itertools import permutations
 from typing import NamedTuple
 
 import numpy as np
 
 from graphs.delimited import Sheet, fold, notation
 from graphs.delimited.units import LENGTH, RATE, TIME, Dimension, parse_name
-from graphs.io.edge_ends import ENDS, locate_ends, names_ends, names_other_thing, read_labels, worker_numbers
-from graphs.io.matrix_files import Square, find_square
+from graphs.io.edge_ends import ENDS, locate_ends, names_other_thing, read_labels, worker_numbers
 
 FIBRE = 2.0e5  # km/s: light in glass, two thirds of its speed in vacuum
 
@@ -130,60 +128,6 @@ def _release_latency_column(
             f"latency={latency:g} was given, but column {sheet.name(k)} of {sheet.path} holds latencies, too. Omit latency, "
             "or rename the column with the option columns."
         )
-
-
-def unfold_matrix(sheet: Sheet, unit: str | None, header: bool | None) -> Sheet:
-    """Convert a host-by-host matrix of latencies in `unit` to a sheet with one link per row. Return any other sheet as it is."""
-    square = find_square(sheet, header)
-    if unit is None:
-        if square is not None and _is_latency_matrix(sheet, square):
-            raise ValueError(
-                f"{sheet.where(0)} starts a matrix of {len(square.columns)} hosts. If it holds latencies, give their unit with "
-                "the option unit, as in unit=ms, or unit=rtt_ms for round trips, and set the option bandwidth."
-            )
-        return sheet
-    if not TIME.get(str(unit).removeprefix("rtt_")):
-        raise ValueError(f"unit must be s, ms or us, or for round trips rtt_s, rtt_ms or rtt_us, got {unit!r}")
-    if square is None:
-        raise ValueError(
-            f"unit={unit} is for a square matrix of latencies, but {sheet.path} has {len(sheet.lines)} rows and {sheet.width} "
-            "columns. Check the file, or set the option header. In a list of links, name the column, as in latency_ms."
-        )
-    body = square.body
-    hosts = square.row_labels or square.column_labels or [str(k) for k in range(len(body.lines))]
-    if not any(map(notation.is_word, hosts)) or len(set(hosts)) < len(hosts):
-        hosts = [str(k) for k in range(len(hosts))]
-    cells = [body.column(k) for k in square.columns]
-    pairs = [(k, k) for k in range(len(hosts))]  # first, as they number the hosts
-    pairs += [(i, j) for i, j in permutations(range(len(hosts)), 2) if not notation.is_missing(cells[j][i])]
-    columns = [
-        [hosts[i] for i, _ in pairs],
-        [hosts[j] for _, j in pairs],
-        ["0" if i == j else cells[j][i] for i, j in pairs],
-    ]
-    note = f"a matrix of {len(hosts)} hosts, read as one link per entry"
-    if missing := len(hosts) ** 2 - len(pairs):
-        note += f", except for {missing} without a value"
-    return dataclasses.replace(
-        body,
-        names=["source", "target", f"latency_{unit}"],
-        units=[],
-        lines=[body.lines[i] for i, _ in pairs],
-        packed=["\0".join(column) for column in columns],
-        notes=[*body.notes, note],
-    )
-
-
-def _is_latency_matrix(sheet: Sheet, square: Square) -> bool:
-    if square.has_equal_labels:
-        return True
-    if len(square.columns) < 3:
-        return False
-    cells = [square.body.column(k) for k in square.columns]
-    has_zero_diagonal = all(
-        not notation.parse(cells[k][k]) or notation.is_missing(cells[k][k]) for k in range(len(cells))
-    )
-    return has_zero_diagonal and not any(map(notation.is_word, cells[0])) and not names_ends(sheet.names, [])
 
 
 def _warn_of_repeats(sheet: Sheet, links: list[tuple[int, int, float, float]], physical: bool) -> None:

@@ -1,27 +1,32 @@
-"""Adjacency and mixing matrices in files: as text, as JSON, or as NumPy, SciPy, PyTorch and Matrix Market store them."""
+"""Square tables of edges, weights or latencies: as text, as JSON, or as NumPy, SciPy, PyTorch and Matrix Market store them."""
 
+import contextlib
 import dataclasses
 import json
 import logging
 import pickle
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from zipfile import BadZipFile
 
 import numpy as np
 import torch
 
 from graphs.delimited import Sheet, decode, fold, notation
+from graphs.delimited.units import TIME
 from graphs.io.convert import convert_matrices
 from graphs.io.edge_ends import names_ends, parse_id
+from graphs.io.graph_formats import find_suffix
 from graphs.limits import check_memory, check_messages
 from graphs.numbers import worker_count
+from graphs.properties import tensor
 from graphs.topology import Topology
 
 log = logging.getLogger(__name__)
 STORED = (".npy", ".npz", ".mtx", ".pt", ".json")
+_Result = TypeVar("_Result")
 
 
 class Square(NamedTuple):
@@ -86,13 +91,14 @@ def _find_numeric_header(sheet: Sheet) -> list[str] | None:
     if not first[-1] and sorted(first[:-1]) == labels:  # without a cell above the labels of the rows
         return ["", *first[:-1]]
     has_corner = not first[0] or (rows > 2 and notation.is_word(first[0]))
-    if has_corner and (sorted(first[1:]) == labels or _are_consecutive(first[1:])):
+    have_same_ids = sorted(map(_normalize_label, first[1:])) == sorted(map(_normalize_label, labels))
+    if has_corner and (have_same_ids or _are_consecutive(first[1:])):
         return first
     return None
 
 
 def _normalize_label(label: str) -> str:
-    number = parse_id(re.sub(r"^[XV](?=\d)", "", label))
+    number = parse_id(re.sub(r"^[XV](?=\d)", "", notation.clean(label)))
     return fold(label) if number is None else str(number)
 
 
@@ -102,6 +108,100 @@ def _are_consecutive(labels: list[str]) -> bool:
     if None in numbers and len({re.sub(r"\d+", "#", label, count=1) for label in labels}) == 1:
         numbers = [parse_id(re.sub(r"\D", "", label)) for label in labels]
     return bool(labels) and numbers in (list(range(len(labels))), list(range(1, len(labels) + 1)))
+
+
+def _read_square(square: Square, unit: str) -> tuple[np.ndarray, list[str]]:
+    """Return the (n, n) seconds of a table in `unit`, and its labels. A host that lacks a row or a column has NaN there."""
+    values = _read_entries(square, unit)
+    if not _is_misaligned(square):
+        return values, list(map(notation.clean, _label_by_rows(square)))
+    hosts = {_normalize_label(label): label for label in square.row_labels}
+    for label in square.column_labels:
+        hosts.setdefault(_normalize_label(label), label)
+    position = {key: k for k, key in enumerate(hosts)}
+    table = np.full((len(hosts), len(hosts)), np.nan)
+    table[: len(values), [position[_normalize_label(label)] for label in square.column_labels]] = values
+    log.warning(
+        "%s: %s. Cells are matched by their labels, which name %d hosts.",
+        square.body.path,
+        _describe_unmatched(square),
+        len(hosts),
+    )
+    return table, list(map(notation.clean, hosts.values()))
+
+
+def _is_misaligned(square: Square) -> bool:
+    """Return whether only some labels name both a row and a column, and matching by position would contradict them."""
+    if square.has_equal_labels or square.has_similar_labels or _are_both_counted(square):
+        return False
+    rows = {_normalize_label(label): k for k, label in enumerate(square.row_labels)}
+    columns = {_normalize_label(label): k for k, label in enumerate(square.column_labels)}
+    if all(rows[label] == columns[label] for label in rows.keys() & columns.keys()):
+        return False
+    if min(len(rows), len(columns)) < len(square.row_labels):
+        raise ValueError(
+            f"{square.body.path}: {_describe_unmatched(square)}, and a label is repeated. Correct the labels."
+        )
+    return True
+
+
+def _are_both_counted(square: Square) -> bool:
+    return _are_consecutive(square.row_labels) and _are_consecutive(square.column_labels)
+
+
+def _describe_unmatched(square: Square) -> str:
+    """Name the first row without a column of its label, and the first column without a row."""
+    parts = []
+    for kind, labels, other_kind, others in (
+        ("row", square.row_labels, "column", square.column_labels),
+        ("column", square.column_labels, "row", square.row_labels),
+    ):
+        known = set(map(_normalize_label, others))
+        if unmatched := [label for label in labels if _normalize_label(label) not in known]:
+            parts.append(f"the {kind} label {unmatched[0]!r:.40} does not match a {other_kind} label")
+    return ", and ".join(parts)
+
+
+def _label_by_rows(square: Square) -> list[str]:
+    """Return the label of each row. Warn if its column has another one, unless one of the two is only a counter."""
+    has_two_names = all(labels and not _are_consecutive(labels) for labels in (square.row_labels, square.column_labels))
+    if has_two_names and (unmatched := _describe_unmatched(square)):
+        log.warning("%s: %s. Cells are matched by position.", square.body.path, unmatched)
+    has_row_names = square.row_labels and (square.has_similar_labels or not _are_consecutive(square.row_labels))
+    return square.row_labels if has_row_names else square.column_labels or square.row_labels
+
+
+def _read_entries(square: Square, unit: str | None = None) -> np.ndarray:
+    """Parse the (n, n) entries. With a `unit`, they are times, which are returned in seconds and may be missing (NaN)."""
+    body = square.body
+    n = len(body.lines)
+    columns = square.columns
+    check_memory(f"The {n} × {n} matrix of {body.path}", 16 * n * n, "Save it as a sparse matrix, or use fewer workers")
+    may_have_decimal_comma = body.separator == ";" or body.decimal == ","
+    if not may_have_decimal_comma and not any("_" in body.packed[k] for k in columns):  # Python reads 1_0 as 10
+        with contextlib.suppress(ValueError):  # some cell is no plain number
+            values = np.stack([notation.floats(body.packed[k].split("\0"), ".") for k in columns], 1)
+            if unit is not None:
+                return values * TIME.get(unit)
+            if not np.isnan(values).any():
+                return values
+    if unit is None:
+        return np.stack([body.quantity(k, "entry") for k in columns], 1)
+    # As one column, all cells get the same decimal mark. Each is then a Python string, with several copies.
+    check_memory(f"The {n} × {n} matrix of {body.path}", 256 * n * n, "Write plain numbers, or save it with numpy.save")
+    diagonal = list(range(n))
+    if _is_misaligned(square):
+        row_of = {_normalize_label(label): row for row, label in enumerate(square.row_labels)}
+        diagonal = [row_of.get(_normalize_label(label), -1) for label in square.column_labels]
+    cells = [
+        "" if row == own_row else cell
+        for k, own_row in zip(columns, diagonal)
+        for row, cell in enumerate(body.column(k))
+    ]
+    is_missing = list(map(notation.is_missing, cells))
+    packed = "\0".join("0" if missing else cell for cell, missing in zip(cells, is_missing))
+    column = dataclasses.replace(body, names=[f"latency_{unit}"], units=[], lines=body.lines * n, packed=[packed])
+    return np.where(is_missing, np.nan, column.quantity(0, "latency", TIME)).reshape(n, n).T
 
 
 def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) -> Topology | None:
@@ -120,7 +220,7 @@ def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) ->
     certain = certain or square.has_equal_labels or (square.has_similar_labels and len(square.row_labels) > 3)
     if not certain and not _may_be_matrix(square):
         return None
-    A = np.stack([square.body.quantity(k, "entry") for k in square.columns], 1)
+    A = _read_entries(square)
     if not certain and not _is_matrix(square, A):
         return None
     sheet.notes.append("a matrix")
@@ -130,8 +230,7 @@ def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) ->
             "first cell, which is no number. header=True confirms the labels.",
             sheet.path,
         )
-    has_row_names = square.row_labels and (square.has_similar_labels or not _are_consecutive(square.row_labels))
-    names = square.row_labels if has_row_names else square.column_labels or square.row_labels
+    names = _label_by_rows(square)
     topology = convert_matrices(A)
     if names in ([], [*map(str, range(len(A)))]):
         return topology
@@ -141,16 +240,21 @@ def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) ->
 def _may_be_matrix(square: Square) -> bool:
     """Return whether the table may be a matrix: its header names no source and target, and its first columns are numeric."""
     body = square.body
-    names = square.column_labels
     columns = square.columns
     if square.row_labels and len(columns) < 3:  # such a table is read as edges, possibly with lengths
         return False
-    is_series = len(names) > 2 and (_are_consecutive(names) or all(len(name) == 1 for name in names) and len(names) > 3)
-    if names_ends([name.strip() for name in body.names if name.strip()], []) and not is_series:
+    if _has_list_header(square):
         return False
     if len(columns) < 4 or square.row_labels:
         return all(notation.is_number(cell) for k in columns[:4] for cell in body.column(k))
     return not any(map(notation.is_word, body.column(columns[0])))
+
+
+def _has_list_header(square: Square) -> bool:
+    """Return whether the header names a source and a target, and is not a series such as node1, node2, node3."""
+    names = square.column_labels
+    is_series = len(names) > 2 and (_are_consecutive(names) or all(len(name) == 1 for name in names) and len(names) > 3)
+    return names_ends([name.strip() for name in square.body.names if name.strip()], []) and not is_series
 
 
 def _is_matrix(square: Square, A: np.ndarray) -> bool:
@@ -161,15 +265,18 @@ def _is_matrix(square: Square, A: np.ndarray) -> bool:
     are_weights = bool(((A >= 0) & (A <= 1)).all())
     has_fractions = bool((A[:, :2] != A[:, :2].round()).any())  # fractions cannot be worker ids
     if square.row_labels:
-        if not (zero_diagonal or symmetric or are_weights or (has_fractions and not square.body.named)):
+        is_misaligned = len(A) > 3 and _is_misaligned(square)
+        if not (
+            zero_diagonal or symmetric or are_weights or is_misaligned or (has_fractions and not square.body.named)
+        ):
             return False
         rows_are_numbered = _are_consecutive(square.row_labels)
         columns_are_numbered = _are_consecutive(square.column_labels)
         are_ids = all(map(notation.is_number, square.row_labels))
         only_rows_are_named = not are_ids and (columns_are_numbered or not square.column_labels)
-        if not (rows_are_numbered or square.has_similar_labels or only_rows_are_named):
+        if is_misaligned or not (rows_are_numbered or square.has_similar_labels or only_rows_are_named):
             raise ValueError(
-                f"{where}: the row label {square.row_labels[0]!r:.40} does not match a column label. Use the same labels "
+                f"{where}: {_describe_unmatched(square)}. Use the same labels "
                 "for rows and columns, or set matrix=True to match them by position. For an edge list, set matrix=False."
             )
         return True
@@ -194,6 +301,19 @@ def _is_matrix(square: Square, A: np.ndarray) -> bool:
 
 def read_stored_matrix(path: Path, suffix: str, key: str | None = None, encoding: str | None = None) -> Topology:
     """Read a topology from an adjacency matrix, or a stack of them, in a file of one of the `STORED` formats."""
+    return _read_stored(path, key, encoding, "an adjacency matrix", convert_matrices, suffix)
+
+
+def _read_stored(
+    path: Path,
+    key: str | None,
+    encoding: str | None,
+    what: str,
+    convert: Callable[[torch.Tensor], _Result],
+    suffix: str = "",
+) -> _Result:
+    """Load the array in a file of one of the `STORED` formats, and convert it. `what` names it in errors."""
+    suffix = suffix or find_suffix(path)
     try:
         content = json.loads(decode(path, encoding)[0]) if suffix == ".json" else _load(path, suffix)
         if isinstance(content, Mapping):
@@ -202,9 +322,9 @@ def read_stored_matrix(path: Path, suffix: str, key: str | None = None, encoding
             raise ValueError(f"It has no names, so key={key} selects nothing. Leave that option out.")
         if isinstance(content, list) and content and all(isinstance(each, torch.Tensor) for each in content):
             content = [each.to_dense().tolist() for each in content]
-        return convert_matrices(content)
+        return convert(tensor(content, what))
     except (ValueError, EOFError, BadZipFile, RecursionError) as error:
-        raise ValueError(f"{path.name} cannot be read as an adjacency matrix. {error}") from error
+        raise ValueError(f"{path.name} cannot be read as {what}. {error}") from error
 
 
 def _select_matrix(content: Mapping[Any, Any], key: str | None) -> Any:

@@ -1,5 +1,6 @@
 """Builds a mixing matrix from the edge weights that a topology was loaded with."""
 
+import logging
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from graphs.topology import Topology, checked_topology
 
 __all__ = ["given"]
 
+log = logging.getLogger(__name__)
 _UNREAD = "_unread_weights"
 
 
@@ -28,6 +30,16 @@ class WeightsByRound(Topology):
         rows, columns, values = map(torch.cat, zip(*map(entries, rounds)))
         n = len(rounds[0])
         return cls(n, edge_index, weights=matrix(rows, columns, values / len(rounds), n), rounds=tuple(rounds))
+
+    def _note_use(self, rule: str) -> None:
+        if rule == "given" or not rule.isidentifier():  # an analysis, such as "the Laplacian"
+            return
+        if any(int((rows != columns).sum()) < self.messages for rows, columns, _ in map(entries, self.rounds)):
+            log.warning(
+                "The topology is a stack of %d graphs, but every round uses their union. To apply the weight rule to each "
+                "graph in turn, set schedule=per_round, or pass graphs.per_round(topology, rule).",
+                len(self.rounds),
+            )
 
 
 def list_stored_weights(topology: Topology) -> list[Tensor]:
@@ -84,6 +96,8 @@ def given(topology: Topology, *, balance: bool = False) -> Tensor:
         W, error = _to_stochastic(weights)
         if W is None:
             rule = "sinkhorn or push" if topology.directed else "metropolis"
+            if is_stack:
+                rule += " on each graph, with schedule=per_round or graphs.per_round"
             raise ValueError(
                 f"The given weights{f' of round {k}' if is_stack else ''} do not form a mixing matrix: "
                 f"{_describe_worst_sum(weights)}. Rows or columns must sum to 1; without self weights, rows may sum to less. "
@@ -124,6 +138,8 @@ def warn_of_unused_weights(topology: Topology, W: Tensor, rule: str) -> None:
     if stored is None and bool((topology.weights.values().abs() > 1).any()):  # counts, distances or a Laplacian
         return
     is_stack = isinstance(topology, WeightsByRound)
+    if is_stack and all(bool((A.values() == 1).all()) for A in list_stored_weights(topology)):  # only edges
+        return
     if stored is not None and not is_stack and not bool(((stored - W).coalesce().values().abs() > TOLERANCE).any()):
         return
     if stored is None:

@@ -1,0 +1,173 @@
+"""Turns a square table into the latencies between workers. `matrix_files` reads it, as it does for topologies."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from graphs.delimited import Sheet, notation
+from graphs.delimited.sheet import add_report
+from graphs.delimited.units import TIME
+from graphs.io.edge_ends import names_ends, parse_id
+from graphs.io.matrix_files import Square, _has_list_header, _read_square, _read_stored, find_square
+from graphs.limits import check_memory
+
+log = logging.getLogger(__name__)
+
+
+def find_matrix(sheet: Sheet, unit: str | None, header: bool | None) -> Square | None:
+    """Return the sheet as a square table, or None if it is a list of links. A `unit` asks for a matrix."""
+    square = find_square(sheet, header)
+    if header is None and sheet.width == len(sheet.lines) and not sheet.names and not sheet.cell(0, 0):
+        square = _review_empty_corner(sheet, square or Square(sheet, [], []))
+    if unit is None:
+        return square if square is not None and _looks_like_latencies(square) else None
+    if square is None:
+        found = f"{len(sheet.lines)} rows and {sheet.width} columns"
+    elif _has_list_header(square) and not square.has_equal_labels and not _has_empty_diagonal(square):
+        found = "the header of a list of links"
+    else:
+        return square
+    raise ValueError(
+        f"unit={unit} is for a square matrix of latencies, but {sheet.path} has {found}. Check the file, or set the option "
+        "header. In a list of links, leave out unit and name the column, as in latency_ms."
+    )
+
+
+def _review_empty_corner(sheet: Sheet, square: Square) -> Square:
+    """Decide whether an empty first cell among numbers is the corner above labels, or begins an empty diagonal."""
+    is_diagonal_empty = all(notation.is_missing(sheet.cell(k, k)) for k in range(sheet.width))
+    if not square.row_labels and not is_diagonal_empty:
+        log.warning(
+            "%s: the first row and column are read as latencies. If they are labels, set header=True.", sheet.path
+        )
+    if square.row_labels and is_diagonal_empty:
+        ids = [parse_id(label) for label in square.row_labels]
+        if None in ids and all(map(notation.is_number, square.row_labels)):
+            return Square(sheet, [], [])
+        if not set(ids) <= {None, *range(len(ids) + 1)}:
+            log.warning(
+                "%s: the first row and column are read as labels. If they are latencies, set header=False.", sheet.path
+            )
+    return square
+
+
+def _looks_like_latencies(square: Square) -> bool:
+    if square.has_equal_labels:
+        return True
+    columns = square.columns
+    if (
+        len(columns) < 3
+        or names_ends(square.body.names, [])
+        or any(map(notation.is_word, square.body.column(columns[0])))
+    ):
+        return False
+    is_too_wide_for_list = len(columns) > 4 and not square.body.named
+    shares_labels = 2 * len(set(square.row_labels) & set(square.column_labels)) > len(columns)
+    return is_too_wide_for_list or shares_labels or _has_empty_diagonal(square)
+
+
+def _has_empty_diagonal(square: Square) -> bool:
+    cells = (square.body.cell(k, row) for row, k in enumerate(square.columns))
+    return all(notation.is_missing(cell) or not notation.parse(cell) for cell in cells)
+
+
+def read_latencies(
+    path: Path,
+    square: Square | None,
+    unit: str | None,
+    n: int | None,
+    names: Sequence[str] | None,
+    key: str | None,
+    encoding: str | None,
+) -> np.ndarray:
+    """Return the (n, n) seconds one way, with NaN for a missing value. `square` is None if the file is not text."""
+    if square is None:
+        stored = _read_stored(path, key, encoding, "a matrix of latencies", _check_shape)
+        base_unit = _check_unit_and_size(f"{path} holds", unit, len(stored), n)
+        seconds = _to_array(stored) * TIME.get(base_unit)
+        hosts = []
+    else:
+        base_unit = _check_unit_and_size(f"{square.body.where(0)} starts", unit, len(square.body.lines), n)
+        seconds, hosts = _read_square(square, base_unit)
+    np.fill_diagonal(seconds, 0.0)
+    if (seconds < 0).any():
+        row, column = np.argwhere(seconds < 0)[0]
+        raise ValueError(
+            f"{square.body.where(row) if square else path}: the latency from {hosts[row] if hosts else row} to "
+            f"{hosts[column] if hosts else column} is negative. For a missing value, leave the cell empty or write nan."
+        )
+    notes = [f"a matrix of {len(seconds)} hosts, in {base_unit}"]
+    if missing := int(np.isnan(seconds).sum()):
+        notes.append(f"{missing} entries have no value")
+    if unit != base_unit:
+        notes.append("the latency is half of the round trip")
+        seconds /= 2
+    if not hosts or len(set(hosts)) < len(hosts):
+        hosts = list(map(str, range(len(seconds))))
+        names = None
+    workers = _order_hosts(path, hosts, names)
+    if n is not None and (n < len(workers) or (n > len(workers) and any(map(notation.is_word, hosts)))):
+        raise ValueError(f"n is {n}, but {path} names {len(workers)} hosts. Set n={len(workers)}.")
+    notes.append(f"workers 0, 1, … are {', '.join(workers[:8])}{', …' * (len(workers) > 8)}")
+    if square is None:
+        add_report(f"{path}: {'; '.join(notes)}")
+    else:
+        square.body.notes += notes
+        square.body.report()
+    number = {host: k for k, host in enumerate(workers)}
+    indices = [number[host] for host in hosts]
+    table = np.full((n or len(workers),) * 2, np.nan)
+    table[np.ix_(indices, indices)] = seconds
+    return table
+
+
+def _check_unit_and_size(place: str, unit: str | None, hosts: int, n: int | None) -> str:
+    """Raise `ValueError` before a matrix is converted in vain. Return the unit without its mark for round trips."""
+    if unit is None:
+        raise ValueError(
+            f"{place} a matrix of {hosts} hosts. If it holds latencies, give their unit with the option unit, as in unit=ms, "
+            "or unit=rtt_ms for round trips, and set the option bandwidth."
+        )
+    if not TIME.get(str(unit).removeprefix("rtt_")):
+        raise ValueError(f"unit must be s, ms or us, or for round trips rtt_s, rtt_ms or rtt_us, got {unit!r}")
+    workers = max(hosts, n or 0)
+    check_memory(f"The links between {workers} workers", 64 * workers**2, "Use fewer workers")
+    return unit.removeprefix("rtt_")
+
+
+def _check_shape(A: torch.Tensor) -> torch.Tensor:
+    if A.ndim != 2 or A.shape[0] != A.shape[1] or not len(A) or A.is_complex():
+        raise ValueError(f"Expected real numbers of shape (n, n), got {A.dtype} of shape {tuple(A.shape)}.")
+    return A
+
+
+def _to_array(A: torch.Tensor) -> np.ndarray:
+    """Convert a matrix to float64. What a sparse one does not store is a missing value, and not a latency of 0."""
+    if not A.is_sparse:
+        return A.double().numpy()
+    A = A.coalesce()
+    values = np.full(A.shape, np.nan)
+    values[tuple(A.indices().numpy())] = A.values().double().numpy()
+    return values
+
+
+def _order_hosts(path: Path, hosts: list[str], names: Sequence[str] | None) -> list[str]:
+    """Return the workers' labels in the order of the topology's `names`, of labels that count the workers, or of the rows."""
+    names = list(map(str, names or ()))
+    if set(names) == set(hosts):
+        return names
+    if not any(map(notation.is_word, hosts)):
+        by_number = {parse_id(host): host for host in hosts}
+        numbers = range(len(hosts)) if 0 in by_number else range(1, len(hosts) + 1)
+        return [by_number[k] for k in numbers] if by_number.keys() == set(numbers) else hosts
+    if set(names).isdisjoint(hosts):
+        return hosts
+    if absent := sorted(set(hosts) - set(names)):
+        raise ValueError(
+            f"{path}: the topology has no worker {absent[0]!r:.40}. Its names are {', '.join(names):.200}. Use the same "
+            "names in both files."
+        )
+    return names
