@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from experiments.runners.signals import make_interrupt
+from experiments.runners.signals import _list_submitit_signals, _postpone_submitit, make_interrupt
 from gossip.membership.sigterm import Sigterm
 
 WAIT_FOR_LAUNCHER = 1.0  # seconds after which a worker concludes that its launcher has not got the signal
@@ -42,7 +42,8 @@ def deferred(active: bool) -> Iterator[None]:
     _sigterm = sigterm = Sigterm(chain=False)
     stopped = False
     try:
-        yield
+        with _postpone_submitit():
+            yield
     except Preempted:  # perhaps by a signal to another rank
         stopped = True
     finally:
@@ -72,3 +73,6 @@ def follow_launcher(request: Path) -> None:
         timer.start()
 
     signal.signal(signal.SIGTERM, handle_sigterm)
+    for number in _list_submitit_signals():  # Slurm may send it to every process of the job
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, handle_sigterm)

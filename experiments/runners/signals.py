@@ -1,7 +1,9 @@
 """Signals that end a command as Ctrl-C does, so that its runs are recorded and all its processes end."""
 
+import contextlib
+import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 # Slurm sends SIGTERM or SIGUSR1, and a closed terminal sends SIGHUP. Windows has only SIGTERM.
 ENDING = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name))
@@ -21,6 +23,33 @@ def find_signal(interrupt: KeyboardInterrupt) -> int:
     ('SIGTERM', 'SIGINT')
     """
     return next((number for number in ENDING if str(make_interrupt(number)) == str(interrupt)), signal.SIGINT)
+
+
+def _list_submitit_signals() -> list[int]:
+    """Return the signal with which submitit announces a preemption or the time limit, unless that is SIGTERM."""
+    name = f"SIG{os.environ.get('SUBMITIT_PREEMPT_SIGNAL', 'USR2')}"
+    return [getattr(signal, name)] if hasattr(signal, name) and name != "SIGTERM" else []
+
+
+@contextlib.contextmanager
+def _postpone_submitit() -> Iterator[None]:
+    """Treat submitit's signal as SIGTERM, and call its handler, which requeues the job and exits, only after the block."""
+    handlers = {number: signal.getsignal(number) for number in _list_submitit_signals()}
+    handlers = {k: each for k, each in handlers.items() if str(getattr(each, "__module__", "")).startswith("submitit.")}
+    received: list[int] = []
+
+    def postpone(number: int, frame: object) -> None:
+        received.append(number)
+        signal.raise_signal(signal.SIGTERM)
+
+    install_handler(postpone, tuple(handlers))
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        if received:
+            signal.raise_signal(received[0])
 
 
 def install_handler(handler: Callable[[int, object], None], numbers: tuple[int, ...] = ENDING) -> None:
