@@ -25,6 +25,8 @@ from omegaconf import DictConfig
 from experiments.config import (
     _agent_options,
     _completion,
+    _precedence,
+    _sweep_precedence,
     _trying,
     command_line,
     hydra_support,
@@ -79,6 +81,7 @@ def cli() -> None:
 def _run_command(listener: Listener) -> None:
     """Run the command. `listener` gets the warnings that are given outside of a job, such as those on config files."""
     printed = listener.caught
+    command = None
     if {*_completion.FLAGS, "--hydra-help"} & set(sys.argv):
         hydra_support.check_version()
         sys.argv[0] = _completion.PROGRAM  # the name for which Hydra installs the completion
@@ -90,14 +93,17 @@ def _run_command(listener: Listener) -> None:
             *command_line.name_recipe_file(sys.argv[1:]),
             *command_line.make_config_path_absolute(sys.argv[1:]),
         ]
-        sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(arguments, CONF))
+        command = _sweep_precedence.Command(arguments, command_line._translate(arguments, CONF))
+        sys.argv[1:] = restarts.add_restart_options(command.translated.overrides)
     overrides = sys.argv[1:]
     with contextlib.suppress(ValueError, HydraException):  # Hydra reports it
         overrides = replace_config_dir(overrides)
     processes = contextlib.ExitStack()
     has_flag = bool({"-m", "--multirun"} & set(sys.argv))
     sweep.Sweep._printed = printed
-    if has_flag or _trying.is_sweep(overrides):
+    sweep.Sweep._command = command
+    is_sweep = has_flag or _trying.is_sweep(overrides)
+    if is_sweep:
         may_use_pool = has_flag or "hydra/launcher=pool" in overrides
         sweep.Sweep.processes = processes if may_use_pool and _is_own_process() else None
         sys.argv[1:] = swept_options.mark_swept_options(sys.argv[1:], CONF)
@@ -105,6 +111,8 @@ def _run_command(listener: Listener) -> None:
         sys.argv[1:] = _agent_options.mark_foreign_options(sys.argv[1:])
     rank = os.environ["RANK"] if under_torchrun() else "0"
     listener.prints = rank == "0"  # under srun and mpirun, the rank is known only now
+    if command is not None and not is_sweep:  # a sweep first looks up the rules with which it began
+        _precedence.report([command.translated])
     if rank == "0":
         command_line.handle_signals()
     main = update_wrapper(partial(_main, earlier=printed), _main)  # a launcher sends the warnings along with it

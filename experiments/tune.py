@@ -16,16 +16,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.utils import instantiate
 
-from experiments.config import command_line, grids
+from experiments.config import grids
 from experiments.config.options import (
     compose_cached,
     make_config,
     parse_count,
     parse_number,
-    raise_as_value_error,
     run_command,
     split_options,
 )
@@ -51,8 +49,9 @@ from experiments.runners.building import build, check_parts
 from experiments.runners.pool import parallel_map
 from experiments.runners.setup import Setup
 from experiments.runners.trainer import start_run
-from experiments.train import CONF
 from experiments.tuning import ranges, sampling
+from experiments.tuning._methods import ONLY_METHOD as _ONLY_METHOD
+from experiments.tuning._methods import list_methods
 from experiments.tuning._plan import find_weaknesses, format_plans
 from experiments.tuning._recipes import FIGURE, Recipes
 from experiments.tuning.halving import Trial, Tuner, run_trial, words
@@ -116,7 +115,6 @@ MORE_WORK = ("local_steps", "local_epochs", "accumulate", "batch", "interval")  
 OF_TRAINING = ("suboptimality", "distance")  # metrics of convex tasks that do not use a test set
 SUBOPTIMALITY = f"{AVERAGED}suboptimality"
 _LEAST_GAIN = 0.01  # a winner that improves the untrained model's metric by a smaller fraction has not learned
-_ONLY_METHOD = "all"  # the method's name, in the table and in file names, if no option has several values
 
 
 def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
@@ -132,7 +130,9 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     factor = _parse_stress(tune_options["stress"])
     _check_options(tune_options, train_options, trials)
     over = ranges.read(tune_options["over"])
-    method_options = methods(train_options)
+    method_options = list_methods(
+        train_options, Path(tune_options["out"], "trials.jsonl") if tune_options["out"] else None
+    )
     spaces = _spaces_by_method(over, method_options)
     # Report invalid options before any trial runs.
     started = [_start_first_trial(options, spaces[name], trials) for name, options in method_options.items()]
@@ -390,37 +390,7 @@ def methods(options: Sequence[str]) -> dict[str, list[str]]:
     >>> methods(["algorithm=dpsgd,choco", "topology.edges=[[0,1],[1,2]]"])["algorithm=choco"]
     ['algorithm=choco', 'topology.edges=[[0,1],[1,2]]']
     """
-    alternatives = []
-    parser = OverridesParser.create()
-    with raise_as_value_error():
-        for argument in command_line.translate_arguments(options, CONF):
-            if argument in ("-m", "--multirun"):  # several values define several methods anyway
-                continue
-            if argument.startswith("-"):
-                raise ValueError(
-                    f"{argument} is a flag of train only. tune takes --config-dir, --config-path and --config-name."
-                )
-            override = parser.parse_override(argument)
-            values = override.sweep_string_iterator() if override.is_sweep_override() else ()
-            values = [value.replace("\\:", ":") for value in values]  # Hydra escapes it needlessly
-            alternatives.append([f"{override.get_key_element()}={value}" for value in values] or [argument])
-    swept = [k for k, values in enumerate(alternatives) if len(values) > 1]
-    method_options = {}
-    for chosen in itertools.product(*alternatives):
-        name = " ".join(chosen[k] for k in swept) or _ONLY_METHOD
-        method_options[name] = _expand_recipes(chosen)
-    return method_options
-
-
-def _expand_recipes(options: Sequence[str]) -> list[str]:
-    """Replace each `recipe=FILE.yaml` with the overrides in the file, so that the tuned recipe lists them."""
-    expanded = []
-    for option in options:
-        if option.startswith("recipe="):
-            expanded += command_line.translate_arguments([option], CONF, check_keys=False)
-        else:
-            expanded.append(option)
-    return expanded
+    return list_methods(options)
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ import yaml
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from experiments.config._precedence import Option
 from experiments.config.schema import CONF, KEYS, NESTED_GROUPS
 from experiments.record.settings import format_override
 
@@ -16,13 +17,18 @@ _GRID = "hydra.sweeper.params"  # its keys have dots
 
 
 def read_overrides(file: str) -> list[str]:
+    """Return the texts of `read_options`."""
+    return [option.text for option in read_options(file)]
+
+
+def read_options(file: str) -> list[Option]:
     """Return the overrides that a recipe file stands for. Raise SystemExit with one line if it cannot be read."""
     try:
         text = Path(file).read_text(encoding="utf-8")
         content = yaml.safe_load(text)
         if isinstance(content, dict):
             mapping: Any = OmegaConf.to_container(OmegaConf.create(text))  # unlike PyYAML, it reads 1e-3 as a number
-            return convert_mapping(mapping)
+            return [Option(override, file, from_mapping=True) for override in convert_mapping(mapping)]
     except (OSError, ValueError, TypeError, RecursionError, yaml.YAMLError, OmegaConfBaseException) as error:
         raise SystemExit(f"error: recipe={file}: the file cannot be read ({' '.join(str(error).split())})") from None
     if not isinstance(content, list) or not all(isinstance(option, str) and "=" in option for option in content):
@@ -30,7 +36,7 @@ def read_overrides(file: str) -> list[str]:
             f"error: recipe={file}: the file must be a YAML list of overrides, with lines like '- optimizer.lr=0.1', or hold "
             "keys and values, like 'optimizer.lr: 0.1'"
         )
-    return content
+    return [Option(override, file) for override in content]
 
 
 def convert_mapping(content: Mapping[str, Any]) -> list[str]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from hydra import compose, initialize_config_dir
 from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.errors import HydraException
+from hydra.errors import HydraException, MissingConfigException
 from omegaconf import OmegaConf
 
 from experiments.config import _hints, hydra_support, own_files, schema
@@ -19,15 +19,30 @@ Expand = Callable[[str], list[str]]
 
 def try_composing(overrides: Sequence[str]) -> dict[str, Any] | None:
     """Return the unresolved config of a single run, with Hydra's own settings, or None if it cannot be composed."""
-    with contextlib.suppress(Exception, SystemExit), warnings.catch_warnings(action="ignore"):  # a user's file may fail
-        from experiments.config.loading import use_in_next_hydra
+    with contextlib.suppress(Exception, SystemExit):  # a user's file may fail
+        return _compose(overrides)
+    return None
 
+
+def find_missing_choice(arguments: Sequence[str]) -> MissingConfigException | None:
+    """Return Hydra's error if a command, or the first job of a sweep, chooses a config file that does not exist."""
+    first = [each[0] for argument in filter(_is_choice, arguments) if (each := _list_values(argument))]
+    with contextlib.suppress(Exception, SystemExit):
+        try:
+            _compose([choice for choice in first if not re.match(r"recipe=.*\.ya?ml", choice)])
+        except MissingConfigException as error:
+            return error if error.options else None
+    return None
+
+
+def _compose(overrides: Sequence[str]) -> Any:
+    from experiments.config.loading import use_in_next_hydra
+
+    with warnings.catch_warnings(action="ignore"):
         overrides = own_files.choose_model(overrides)
         own_files.register_choices(overrides)
         with hydra_support._isolate(), use_in_next_hydra(), initialize_config_dir(str(schema.CONF), version_base="1.3"):
-            config: Any = OmegaConf.to_container(compose("train", list(overrides), return_hydra_config=True))
-        return config
-    return None
+            return OmegaConf.to_container(compose("train", list(overrides), return_hydra_config=True))
 
 
 def is_sweep(arguments: Sequence[str]) -> bool:

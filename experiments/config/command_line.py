@@ -14,6 +14,7 @@ from typing import Any
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException, InstantiationException, MissingConfigException, OverrideParseException
+from omegaconf import OmegaConf
 from omegaconf.errors import (
     ConfigAttributeError,
     ConfigKeyError,
@@ -21,8 +22,9 @@ from omegaconf.errors import (
     OmegaConfBaseException,
 )
 
-from experiments.config import _recipe_file, _trying, hydra_support, own_files, schema
+from experiments.config import _precedence, _recipe_file, _trying, hydra_support, own_files, schema
 from experiments.config._parameters import expand_nested
+from experiments.config._precedence import Arranged, Option
 from experiments.config.secret import mask_option
 from experiments.record import settings
 from experiments.record.files import say
@@ -51,7 +53,7 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
 
     -m comes first and other flags last. A W&B agent's --a.b=c becomes a.b=c, and the choice of a nested group gets its slash
     (task.model=cnn becomes task/model=cnn). Its nested parameters, a={'b': 1}, become a.b=1.
-    `recipe=FILE.yaml` is replaced by the options in the file; with several values, each job of the sweep does that.
+    `recipe=FILE.yaml` is replaced by the options in the file, see `_precedence`; with several values, each job does that.
     Choices FILE.py:NAME are registered with Hydra.
 
     Misspelt keys are rejected here, before a sweep creates its folder. The loader checks them instead if the user's configs may
@@ -59,15 +61,29 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
 
     Raises SystemExit with a one-line message for an unknown key or flag, or for a sweep under torchrun.
     """
+    translated = _translate(arguments, conf, check_keys=check_keys)
+    _precedence.report([translated])
+    return translated.overrides
+
+
+def _translate(
+    arguments: Sequence[str], conf: Path, rules: str = _precedence.CURRENT, *, check_keys: bool = True
+) -> Arranged:
+    """Do the work of `translate_arguments` under these rules of precedence, and return its messages instead of giving them."""
     hydra_support.check_version()
     multirun_flags = [argument for argument in arguments if argument in ("-m", "--multirun")]
     check_keys = check_keys and not any(map(_CUSTOM_CONFIGS.search, arguments))
-    normalized = []
+    expanded: list[Option] = []
     for argument in arguments:
-        if argument not in multirun_flags:
-            is_recipe = argument.startswith("recipe=")
-            expanded = _expand_recipes(argument, conf, check_keys) if is_recipe else expand_nested(argument)
-            normalized += [mask_option(normalize_option(option, conf)) for option in expanded]
+        if argument.startswith("recipe="):
+            expanded += _expand_recipes(argument, conf, check_keys)
+        elif argument not in multirun_flags:
+            expanded += map(Option, expand_nested(argument))
+    expanded = [option._replace(text=mask_option(normalize_option(option.text, conf))) for option in expanded]
+    arranged = _precedence.arrange(expanded, rules)
+    if rules == _precedence.CURRENT and not multirun_flags:  # the jobs of a sweep remove such options themselves
+        arranged = _drop_options_of_replaced_choices(arranged, expanded)
+    normalized = arranged.overrides
     check_keys = check_keys and not any(map(_CUSTOM_CONFIGS.search, normalized))
     for argument in normalized:
         if argument.startswith("-"):
@@ -80,7 +96,8 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
             _check_key_spelling(option, options, conf)
     options += keep_recipe_optimizer(options, conf)
     with exit_on_hydra_error():
-        options = own_files.choose_model(options)
+        if rules != _precedence.NAME_RESETS_MODEL:
+            options = own_files.choose_model(options)
         own_files.register_choices(options)
     if {"launch=workers", "launch=blocks"} & set(options):
         # This imports torch, which is slow, so the arguments are checked first.
@@ -88,7 +105,7 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
 
         os.environ.update(launcher_variables())
     if not under_torchrun():
-        return [*multirun_flags, *options, *flags]
+        return arranged._replace(overrides=[*multirun_flags, *options, *flags])
     if multirun_flags:
         raise SystemExit(
             "error: Cannot use --multirun under torchrun, because every process would run the whole sweep. Sweep without "
@@ -96,7 +113,34 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
         )
     if os.environ["RANK"] != "0":
         options += OTHER_RANK_OVERRIDES
-    return [*options, *flags]
+    return arranged._replace(overrides=[*options, *flags])
+
+
+def _drop_options_of_replaced_choices(arranged: Arranged, options: Sequence[Option]) -> Arranged:
+    """Leave out the options in a file of keys and values that a typed choice lacks, such as γ with algorithm=dpsgd."""
+    typed = [option for option in options if not option.file]
+    groups = tuple(f"{option.key}." for option in typed)
+    candidates = [option for option in options if option.from_mapping and option.key.startswith(groups)]
+    config = _trying.try_composing(_split_flags(arranged.overrides)[0]) if candidates else None
+    if config is None:
+        return arranged
+    removed = schema.remove_replaced_options(OmegaConf.create(config), [option.text for option in typed], schema.CONF)
+    messages = {
+        option.text: _precedence.describe_unused(option, f"{choice} has no such option")
+        for key, choice in removed.items()
+        for option in candidates
+        if f"{option.key}.".startswith(f"{key}.")
+    }
+    overrides = [override for override in arranged.overrides if override not in messages]
+    return Arranged(overrides, arranged.replaced, [*arranged.unused, *messages.values()])
+
+
+def _add_recipe(definition: dict[str, Any], file: str) -> None:
+    """Read a swept recipe file into a sweep's definition, for `_precedence.arrange_job`."""
+    translated = _translate([f"recipe={file}"], schema.CONF, definition["precedence"], check_keys=False)
+    definition["recipes"][file] = translated.overrides
+    if any(option.from_mapping for option in _recipe_file.read_options(file)):
+        definition["mappings"].append(file)
 
 
 def keep_recipe_optimizer(options: Sequence[str], conf: Path) -> list[str]:
@@ -141,14 +185,14 @@ def is_recipe_file(value: object) -> bool:
     return isinstance(value, str) and re.fullmatch(r".+\.ya?ml", value) is not None
 
 
-def _expand_recipes(argument: str, conf: Path, check_keys: bool) -> list[str]:
+def _expand_recipes(argument: str, conf: Path, check_keys: bool) -> list[Option]:
     """Expand `recipe=FILE.yaml` to the overrides in the file. A sweep over several recipes is checked, but not expanded."""
     value = argument.removeprefix("recipe=")
     names = [value] if os.path.isfile(value) else [name.strip("'\"") for name in value.split(",")]
     if not any(map(is_recipe_file, names)):
-        return [argument]
+        return [Option(argument)]
     if len(names) == 1:
-        return _recipe_file.read_overrides(names[0])
+        return _recipe_file.read_options(names[0])
     for name in filter(is_recipe_file, names):
         with exit_on_hydra_error():
             overrides = translate_arguments([f"recipe={name}"], conf, check_keys=check_keys)
@@ -158,15 +202,15 @@ def _expand_recipes(argument: str, conf: Path, check_keys: bool) -> list[str]:
                 f"error: {name} has {sweeps[0]}, but a recipe file cannot contain a sweep if the recipes are swept too. "
                 "Move that override to the command line"
             )
-    return [f"recipe={','.join(settings.format_override('', name)[1:] for name in names)}"]
+    return [Option(f"recipe={','.join(settings.format_override('', name)[1:] for name in names)}")]
 
 
 def _expand_for_hint(override: str) -> list[str]:
     """Return the overrides in a recipe file, or any other override alone."""
     key, _, value = override.partition("=")
     file = value.strip("'\"")
-    options = _recipe_file.read_overrides(file) if key == "recipe" and is_recipe_file(file) else [override]
-    return [normalize_option(option, schema.CONF) for option in options]
+    options = _recipe_file.read_options(file) if key == "recipe" and is_recipe_file(file) else [Option(override)]
+    return [normalize_option(option.text, schema.CONF) for option in options]
 
 
 def normalize_option(word: str, conf: Path) -> str:
@@ -229,6 +273,8 @@ def _explain_unknown_key(override: str, overrides: Sequence[str]) -> str:
     key, _, value = override.lstrip("+").partition("=")
     top = re.split("[./@]", key)[0]
     others = [each for each in overrides if each != override]
+    if missing := _trying.find_missing_choice(others):  # without it, there is no config to take a hint from
+        return explain_hydra_error(missing)
     if remedy := _trying.suggest(f"{top}={value}", others, _expand_for_hint):
         return f"{override}: there is no key {top} in the config. {remedy}"
     return f"{override}: there is no such option. {_SEE_HELP}"

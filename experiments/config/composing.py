@@ -17,7 +17,7 @@ from hydra.errors import HydraException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments.config import command_line, epochs, own_files, reusing
+from experiments.config import _precedence, command_line, epochs, own_files, reusing
 from experiments.config.loading import Loader
 from experiments.config.schema import CONF
 
@@ -46,18 +46,22 @@ class Composer(Loader):
         super().__init__(loader.config_search_path)
         self.repository: Any = Snapshot(self.repository)
         self._cache = reusing.CompositionCache()  # one per sweep, as it is valid only for this snapshot
-        self._recipes: dict[str, list[str]] = {}  # file → its options
+        # The part of sweep.json that `_precedence.arrange_job` needs.
+        self._definition: dict[str, Any] = {"recipes": {}, "mappings": [], "precedence": _precedence.CURRENT}
         self._searched: list[str] | None = None  # the overrides that set the repository's search path
 
     def load_sweep_config(self, master_config: DictConfig, sweep_overrides: Sequence[str]) -> DictConfig:
         """Return the config of a job. It equals the one from Hydra's loader, except that it omits the --help texts."""
         parser = OverridesParser.create()
         given = parser.parse_overrides(list(sweep_overrides))
-        overrides = [option for override in given for option in self._expand_override(override, parser)]
-        lines = [str(override.input_line) for override in overrides]
+        for file in filter(None, map(_recipe_file, given)):
+            self.read_recipe(file)
+        lines = [command_line.normalize_option(line, CONF) for line in sweep_overrides]  # a grid is not translated yet
+        lines = _precedence.arrange_job(self._definition, lines).overrides
         if (chosen := own_files.choose_model(lines)) != lines:  # a recipe file or a grid has the model or its options
             own_files.register_choices(chosen)
-            overrides = parser.parse_overrides(chosen)
+        parsed = dict(zip(sweep_overrides, given))  # parsing is slow
+        overrides = [parsed.get(line) or parser.parse_override(line) for line in chosen]
         self._update_search_path(
             master_config, [str(override.input_line) for override in overrides if override.is_hydra_override()]
         )
@@ -97,9 +101,10 @@ class Composer(Loader):
 
     def read_recipe(self, file: str) -> list[str]:
         """Return the overrides in a recipe file, as they were when it was first read."""
-        if file not in self._recipes:
-            self._recipes[file] = command_line.translate_arguments([f"recipe={file}"], CONF, check_keys=False)
-        return self._recipes[file]
+        recipes = self._definition["recipes"]
+        if file not in recipes:
+            command_line._add_recipe(self._definition, file)
+        return recipes[file]
 
     def read_grid(self, master_config: DictConfig, choice: str) -> dict[str, Any]:
         """Return the grid (`hydra.sweeper.params`) that a choice such as `study=demo` results in, or {} for other overrides."""
@@ -128,13 +133,6 @@ class Composer(Loader):
             given: Any = OmegaConf.to_container(master_config.hydra.overrides.hydra)
             self._parse_overrides_and_create_caching_repo(master_config.hydra.job.config_name, [*given, *overrides])
             self._searched = overrides
-
-    def _expand_override(self, override: Override, parser: OverridesParser) -> list[Override]:
-        """Expand `recipe=FILE.yaml` to the overrides in the file, and normalize any other override."""
-        if file := _recipe_file(override):
-            return parser.parse_overrides(self.read_recipe(file))
-        normal = command_line.normalize_option(str(override.input_line), CONF)  # a grid is not translated yet
-        return [override if normal == override.input_line else parser.parse_override(normal)]
 
 
 class ListSweeper:

@@ -2,8 +2,6 @@
 
 import difflib
 import inspect
-import re
-import types
 import typing
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import make_dataclass
@@ -15,7 +13,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import MISSING, DictConfig, OmegaConf, flag_override
 from omegaconf.errors import ValidationError
 
-from experiments.config import epochs, own_files, undeclared
+from experiments.config import _annotations, epochs, own_files, undeclared
 from experiments.config.resolvers import register_resolvers
 from experiments.record import keys
 from experiments.run_config import GROUPS, SYNONYMS, RunConfig, resolve_target
@@ -264,6 +262,9 @@ def _check_target_options(node: Any, path: str) -> None:
         raise ValueError(f"{path}._partial_ must be true or false, got {partial!r}")
     options, hints = _read_signature(own_files.target_of(node))
     target = node.get("_file_", node.get("_target_"))
+    passed_on: dict[str, Any] = {}
+    for receiver in _annotations.list_receivers(target) if options is None else ():
+        passed_on |= _read_signature(receiver)[1]
     for name, value in node.items():
         if name.startswith("_"):
             continue
@@ -272,59 +273,16 @@ def _check_target_options(node: Any, path: str) -> None:
             raise ValueError(f"{path}.{name} is not an option of {target}. {suggest_name(name, others)}")
         if value is True and f"{path}.{name}" == "algorithm.secret":  # it may mask a number, see `secret.mask_config`
             continue
-        _check_type(f"{path}.{name}", value, hints.get(name), target)
-        _check_target_options(value, f"{path}.{name}")
-
-
-def _check_type(key: str, value: Any, hint: Any, target: str | None) -> None:
-    """Raise ValueError if an option's value does not match the type hint of the parameter of `target`."""
-    is_union = typing.get_origin(hint) in (typing.Union, types.UnionType)
-    kinds = typing.get_args(hint) if is_union else (hint,)
-    takes_number = int in kinds or float in kinds
-    if isinstance(value, bool) and bool not in kinds and takes_number:
-        expected = "a number" if float in kinds else "an integer"
-        raise ValueError(f"{key} must be {expected} for {target}, got {str(value).lower()}")
-    if isinstance(value, float) and int in kinds and not {float, str} & {*kinds}:
-        raise ValueError(f"{key} must be an integer for {target}, got {value}")
-    if isinstance(value, int) and abs(value) >= 2**63:
-        raise ValueError(f"{key} must be below 2^63 in absolute value, got {value}")
-    if kinds == (bool,) and not isinstance(value, bool):
-        raise ValueError(f"{key} must be true or false for {target}, got {value!r}")
-    if takes_number and str not in kinds:
-        if isinstance(value, str):
-            raise ValueError(f"{key} must be a number for {target}, got {value!r}")
-        if value is None and types.NoneType not in kinds:
-            raise ValueError(f"{key} must be a number for {target}, got null")
-    if not _fits_type(value, hint):
-        type_name = re.sub(r"\w+\.|<class '|'>", "", str(hint))
-        raise ValueError(f"{key} must be {type_name} for {target}, got {value!r}")
-
-
-def _fits_type(value: Any, hint: Any) -> bool:
-    """Return whether plain data fits a type hint; always True for types other than plain data.
-
-    >>> from collections.abc import Sequence
-    >>> [_fits_type(value, Sequence[int] | None) for value in ([0, 1], None, 5, ["a"])]
-    [True, True, False, False]
-    """
-    import torch
-
-    origin = typing.get_origin(hint)
-    inner = typing.get_args(hint)
-    if origin in (typing.Union, types.UnionType):
-        return any(_fits_type(value, kind) for kind in inner)
-    if isinstance(value, dict):  # to be instantiated
-        return "_target_" in value or hint not in (int, float, str, Path, torch.Tensor, types.NoneType)
-    if origin in (Sequence, list, tuple):
-        if not isinstance(value, list):
-            return False
-        has_fixed_length = origin is tuple and ... not in inner
-        kinds = inner if has_fixed_length else inner[:1] * len(value)
-        return len(value) == len(kinds) and all(map(_fits_type, value, kinds))
-    if origin in (Mapping, dict):
-        return False
-    if hint in (int, float):
-        return isinstance(value, int | float) and not isinstance(value, bool)
-    if hint in (str, Path):
-        return isinstance(value, str)
-    return value is None if hint is types.NoneType else True
+        key = f"{path}.{name}"
+        # `gossip.prepare` replaces it by a number before the algorithm uses it.
+        if (
+            key == "algorithm.gamma"
+            and value == "auto"
+            and "compressor" in node
+            and not str(target).startswith("gossip.")
+        ):
+            continue
+        _annotations.check_value(key, value, hints.get(name), target)
+        if name not in hints:
+            _annotations.check_passed_on(key, value, passed_on.get(name), target)
+        _check_target_options(value, key)

@@ -18,7 +18,17 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 from omegaconf.errors import OmegaConfBaseException
 from tqdm import tqdm
 
-from experiments.config import command_line, extending, former_defaults, grids, own_files, schema, secret, varied
+from experiments.config import (
+    _sweep_precedence,
+    command_line,
+    extending,
+    former_defaults,
+    grids,
+    own_files,
+    schema,
+    secret,
+    varied,
+)
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
@@ -44,6 +54,7 @@ class Sweep(Callback):
     folder: ClassVar[Path | None] = None  # the folder of the running sweep
     processes: ClassVar[contextlib.ExitStack | None] = None  # ends the pool with the command; None forbids a pool
     _printed: ClassVar[Sequence[Caught]] = ()  # the warnings that the command has printed outside of its jobs
+    _command: ClassVar[_sweep_precedence.Command | None] = None  # if `train` has started the sweep
 
     def __init__(self) -> None:
         self.bar: tqdm | None = None
@@ -79,6 +90,8 @@ class Sweep(Callback):
         folder = Path(config.hydra.sweep.dir)
         hydra: Any = GlobalHydra.instance().hydra
         loader = hydra.config_loader = _make_loader(hydra.config_loader)
+        rules = _sweep_precedence.find_rules(folder)
+        command = _sweep_precedence.retranslate(Sweep._command, rules, config)
         params = to_unresolved(config.hydra.sweeper).get("params") or {}
         task = to_unresolved(config.hydra.overrides.task)
         keys = {override.partition("=")[0].lstrip("+") for override in task}
@@ -101,6 +114,8 @@ class Sweep(Callback):
         swept_grids = _find_swept_grids(config, loader, overrides, is_grid, previous_definition)
         overrides += swept_grids
         order += swept_grids
+        precedence = getattr(loader, "_definition", {})
+        precedence.update(precedence=rules, overrides=overrides)
         if is_grid:
             _check_first_job(config, loader, order)
         if previous is not None:
@@ -116,6 +131,10 @@ class Sweep(Callback):
             "git": writing.read_git_state(),
         }
         definition["recipes"] = _read_recipes(overrides, loader)
+        definition["mappings"] = precedence.get("mappings", [])
+        definition["precedence"] = rules
+        jobs = extending.overrides_of_jobs(order, loader) if definition["recipes"] else []
+        _sweep_precedence.report(command, definition, jobs)
         definition["former_defaults"] = _find_former_defaults(folder, previous_definition)
         if previous is not None and previous_definition.get("git") != definition["git"]:
             warnings.warn(

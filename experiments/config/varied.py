@@ -6,7 +6,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
-from experiments.config import extending
+from experiments.config import _precedence, extending
 
 
 def find_varied(definition: Mapping[str, Any], overrides: Sequence[str]) -> list[str]:
@@ -24,27 +24,27 @@ def find_varied(definition: Mapping[str, Any], overrides: Sequence[str]) -> list
     sweep_overrides = _index_by_key([*shared, *from_grids])
     job_overrides = _index_by_key(overrides)
     varied = []
-    for position, (key, override) in enumerate(job_overrides.items()):
+    for key, override in job_overrides.items():
         sweep_override = sweep_overrides.get(key)
         if sweep_override is None or override == sweep_override or not _is_sweep(parser, sweep_override):
             continue
         if key == "recipe":
             file = str(parser.parse_override(override).value())
-            later = list(job_overrides)[position + 1 :]
-            varied += _find_varied_in_recipe(file, definition.get("recipes"), later) or [override]
+            applied = _index_by_key(_precedence.arrange_job(definition, overrides).overrides)
+            varied += _find_varied_in_recipe(file, definition.get("recipes"), applied, job_overrides) or [override]
         else:
             varied.append(override)
     return list(_index_by_key(varied).values())
 
 
-def _find_varied_in_recipe(file: str, recipes: Any, overridden: Sequence[str]) -> list[str]:
-    """Return the options of a recipe file that another of the `recipes` lacks or sets differently."""
+def _find_varied_in_recipe(file: str, recipes: Any, applied: Mapping[str, str], typed: Mapping[str, str]) -> list[str]:
+    """Return the applied options of a recipe file that another of the `recipes` lacks or sets differently."""
     if not isinstance(recipes, dict) or file not in recipes:
         return []
     all_options = [_index_by_key(overrides) for overrides in recipes.values()]
     varied = []
     for key, override in _index_by_key(recipes[file]).items():
-        if key in overridden or key.startswith("hydra"):
+        if applied.get(key) != override or typed.get(key) == override or key.startswith("hydra"):
             continue
         if any(options.get(key) != override for options in all_options):
             varied.append(override)

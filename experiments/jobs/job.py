@@ -15,7 +15,9 @@ from typing import Any, cast
 
 import torch
 from hydra.core.hydra_config import HydraConfig
+from hydra.errors import InstantiationException
 from hydra.types import RunMode
+from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
 import gossip
@@ -30,6 +32,7 @@ from experiments.config import (
     sweep,
     unused,
 )
+from experiments.config._precedence import arrange_job
 from experiments.config.command_line import format_error
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
@@ -308,12 +311,25 @@ def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]
     if has_gamma_and_compressor and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
         name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # the layout lists every layer
+        advice = ", or let algorithm.gamma=auto find one" if _takes_auto(config) else ""
         text = (
             f"algorithm.gamma={value} is beyond the stability limit of {name} on this graph, even without "
-            "gradients. The models may drift apart. Lower it, or let algorithm.gamma=auto find one."
+            f"gradients. The models may drift apart. Lower it{advice}."
         )
         notes.warn(Caveat(text, "algorithm.gamma is beyond the stability limit, so the models may drift apart"))
     return config
+
+
+def _takes_auto(config: RunConfig) -> bool:
+    """Return whether the algorithm can be made with gamma="auto". A user's class may compute with γ when it is made."""
+    node = config["algorithm"] | {"gamma": "auto"}
+    try:
+        schema._check_target_options(node, "algorithm")
+        if "_target_" in node:
+            instantiate(node)
+    except (ValueError, InstantiationException):
+        return False
+    return True
 
 
 def _is_gamma_unstable(setup: Setup) -> bool:
@@ -453,7 +469,7 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
         sweep.write_hydra_files(cfg, hydra_config, folder)
     varied = sweep.find_varied_overrides(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
     definition = records.read_sweep_definition(Path(hydra_config.sweep.dir)) if in_sweep else {}
-    given = list_given(hydra_config, overrides, definition.get("recipes") or {}, removed_options)
+    given = list_given(hydra_config, arrange_job(definition, overrides).overrides, {}, removed_options)
     if removed_options:
         log.info("%s: not used in this job, as they belong to other choices of the sweep", ", ".join(removed_options))
         unused.warn_of_removed(removed_options, overrides, varied or list(_agent.read_values()), choices)

@@ -46,6 +46,7 @@ Format 8 added these fields:
   has the same rate.
 
 Format 9 added these fields:
+- `precedence` in `sweep.json`: the rules for its recipe files. `mappings` lists those files that hold keys and values.
 - `time` in `run.json`: the seconds of `training`, `evaluation`, `saving` and `startup`, and their `total`.
 - `gradients_per_step` in `run.json`: the mean number of gradients or losses that a local step has computed for its batch. It
   describes the first process, since the last resume.

@@ -8,6 +8,7 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from experiments.config._precedence import reset_model
 from experiments.config.options import compose_cached, make_config
 from experiments.config.schema import GROUPS
 from experiments.config.swept_options import has_option
@@ -139,8 +140,8 @@ def _has_more_stored(
 
 
 def _drop_budget(options: Sequence[str]) -> tuple[str, ...]:
-    """Return the options without the budget, which differs between the trials of one point."""
-    return tuple(option for option in options if not option.startswith("budget="))
+    """Return the options without the budget, which differs between the trials of one point, and a replaced model's."""
+    return tuple(option for option in reset_model(options) if not option.startswith("budget="))
 
 
 def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:

@@ -1,0 +1,196 @@
+"""Decides between the options that the user has typed and those of `recipe=FILE.yaml`. Hydra applies the last of two overrides.
+
+- A typed option wins over a file of keys and values, wherever it stands.
+- A list of overrides replaces the typed options before it, with a warning, but no swept one.
+- A file's options for one model do not reach another model that is named later. Typed options do.
+
+A stored sweep or search keeps the rules with which it began. Under `IN_ORDER`, every file stands for its overrides at its place.
+Under `NAME_RESETS_MODEL`, `task.model=NAME` also discards all earlier options of the model.
+"""
+
+import itertools
+import logging
+import re
+import warnings
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
+
+from experiments.config import epochs, extending
+from experiments.run_config import GROUPS
+
+log = logging.getLogger(__name__)
+# sweep.json stores these names.
+CURRENT = "command_line_wins"
+IN_ORDER = "in_order"  # 0.9.0
+NAME_RESETS_MODEL = "name_resets_model"  # before 0.9.0
+RULES = (CURRENT, IN_ORDER, NAME_RESETS_MODEL)
+_MODEL = "task.model"
+_LENGTHS = (*epochs.ALTERNATIVES, ("budget", "tokens", "epochs", "rounds"))
+
+
+class Option(NamedTuple):
+    """An override, and the recipe file that it comes from. The file is "" if the user has typed it."""
+
+    text: str
+    file: str = ""
+    from_mapping: bool = False
+
+    @property
+    def key(self) -> str:
+        """The dotted key, without a prefix such as +."""
+        return self.text.partition("=")[0].lstrip("+~").replace("/", ".")
+
+    @property
+    def value(self) -> str:
+        """The value, without quotes and escapes."""
+        return self.text.partition("=")[2].strip("'\"").replace("\\", "")
+
+
+class Arranged(NamedTuple):
+    """The overrides for Hydra, with messages on the typed options that are `replaced`, and a file's that are `unused`."""
+
+    overrides: list[str]
+    replaced: Sequence[str] = ()
+    unused: Sequence[str] = ()
+
+
+def report(results: Sequence[Arranged]) -> None:
+    """Give each message once."""
+    for text in dict.fromkeys(text for each in results for text in each.replaced):
+        warnings.warn(text, stacklevel=1)
+    for text in dict.fromkeys(text for each in results for text in each.unused):
+        log.warning(text)
+
+
+def report_former_rules(what: str, folder_option: str) -> None:
+    """Say that a stored sweep or search gets other options than a new one would."""
+    log.warning(
+        "This %s keeps the rules of the release that began it, under which the order of a recipe file, a model's name and the "
+        "other options decides which of them apply. For today's rules, give it a new folder (%s).",
+        what,
+        folder_option,
+    )
+
+
+def arrange(options: Sequence[Option], rules: str = CURRENT, sweep: Sequence[str] = ()) -> Arranged:
+    """Order the options so that each one follows those over which it wins. `sweep` has the overrides of a job's whole sweep.
+
+    >>> arrange([Option("n=4,8"), Option("seed=1"), Option("n=2", "list.yaml")]).overrides
+    ['seed=1', 'n=2', 'n=4,8']
+    """
+    if rules != CURRENT or not any(option.file for option in options):
+        return Arranged([option.text for option in options])
+    swept = _find_swept_keys([*sweep, *(option.text for option in options if not option.file)])
+    ordered: list[Option] = []
+    for _, group in itertools.groupby(options, key=lambda option: option.file):
+        later = list(group)
+        protected = [each for each in ordered if later[0].from_mapping or each.key in swept]
+        winners = [each for each in protected if any(_competes(each, option) for option in later)]
+        ordered = [each for each in ordered if each not in winners]
+        ordered += [*later, *map(_allow_existing_key, winners)]
+    foreign = _find_options_of_other_model(ordered)
+    ordered = [option for option in ordered if option not in foreign]
+    unused = [describe_unused(each, "another model is named after it") for each in foreign if each.key != _MODEL]
+    return Arranged([option.text for option in ordered], _describe_replaced(ordered), unused)
+
+
+def arrange_job(definition: Mapping[str, Any], overrides: Sequence[str]) -> Arranged:
+    """Replace a swept recipe file in a job's overrides by its options, and arrange them. `definition` is as in sweep.json."""
+    recipes: Any = definition.get("recipes")
+    options = []
+    for text in overrides:
+        may_be_file = recipes and isinstance(recipes, dict) and text.startswith("recipe=")
+        if may_be_file and (file := str(OverridesParser.create().parse_override(text).value())) in recipes:
+            options += [Option(each, file, file in definition.get("mappings", ())) for each in recipes[file]]
+        else:
+            options.append(Option(text))
+    rules = definition.get("precedence", IN_ORDER)
+    sweep, grids = extending.split_grids(definition.get("overrides", ()))
+    sweep += [text for choice in grids if choice in overrides for text in grids[choice]]
+    arranged = arrange(options, rules, sweep)
+    return Arranged(reset_model(arranged.overrides)) if rules == NAME_RESETS_MODEL else arranged
+
+
+def reset_model(overrides: Sequence[str]) -> list[str]:
+    """Remove the options of a model that precede the last `task.model=NAME`."""
+    last = max((k for k, text in enumerate(overrides) if text.lstrip("+").startswith(f"{_MODEL}=")), default=0)
+    return [text for k, text in enumerate(overrides) if k >= last or not Option(text).key.startswith(f"{_MODEL}.")]
+
+
+def describe_unused(option: Option, reason: str) -> str:
+    """Say that an option of a recipe file is left out."""
+    return f"{option.text.lstrip('+')} of recipe={option.file} is not used, because {reason}."
+
+
+def _find_swept_keys(overrides: Iterable[str]) -> Collection[str]:
+    keys = set()
+    for text in overrides:
+        try:
+            if re.search("[,(]", text) and OverridesParser.create().parse_override(text).is_sweep_override():
+                keys.add(Option(text).key)
+        except HydraException:  # a sweeper's own syntax, or an error that Hydra reports
+            keys.add(Option(text).key)
+    return keys
+
+
+def _competes(typed: Option, later: Option) -> bool:
+    """Return whether a file's option sets the same thing as an earlier, typed one, or a part of it, or what contains it."""
+    is_override = "=" in typed.text or typed.text.startswith("~")  # and not the value of a flag
+    if typed.file or not later.file or not is_override or typed.key == "recipe":
+        return False
+    if typed.key == later.key or any({typed.key, later.key} <= set(keys) for keys in _LENGTHS):
+        return True
+    return _contains(typed, later) or _contains(later, typed)
+
+
+def _contains(outer: Option, inner: Option) -> bool:
+    """Return whether one option sets a node that holds another. Choices of files do not, as Hydra applies them first."""
+    return inner.key.startswith(f"{outer.key}.") and outer.key not in (*GROUPS, _MODEL, "cost.work", "hydra.launcher")
+
+
+def _allow_existing_key(option: Option) -> Option:
+    """Turn +group.key into ++group.key, because a file has now added the key first."""
+    return option._replace(text=re.sub(r"^\+(?=\w+\.)", "++", option.text))
+
+
+def _describe_replaced(options: Sequence[Option]) -> list[str]:
+    messages = []
+    for index, typed in enumerate(options):
+        rivals: set[str] = set()
+        if typed.value != "null":
+            rivals.update(*(keys for keys in epochs.ALTERNATIVES if typed.key in keys))
+        last = typed
+        for each in options[index:]:
+            if (
+                each.key == typed.key
+                or (each.key in rivals and each.value != "null")
+                or (_contains(each, typed) and not each.value.startswith("{"))
+            ):
+                last = each
+        if "=" in typed.text and not typed.file and last.file and (last.key, last.value) != (typed.key, typed.value):
+            messages.append(
+                f"{typed.text} is replaced by {last.text} of recipe={last.file}. To keep your value, "
+                "write it after the recipe."
+            )
+    return messages
+
+
+def _find_options_of_other_model(options: Sequence[Option]) -> list[Option]:
+    """Return what recipe files say about the model before another one is named. Built-in models share their options."""
+    names = [k for k, option in enumerate(options) if option.key == _MODEL and not option.value.startswith("{")]
+    if not names:
+        return []
+    final = options[names[-1]]
+    foreign = []
+    for index, option in enumerate(options[: names[-1]]):
+        if option.file in ("", final.file) or not f"{option.key}.".startswith(f"{_MODEL}."):
+            continue
+        in_file = [options[k].value for k in names if options[k].file == option.file]
+        earlier = [options[k].value for k in names if k < index]
+        meant = (in_file or earlier or [""])[-1]
+        if meant != final.value and re.search("[.:]", meant + final.value):
+            foreign.append(option)
+    return foreign

@@ -1,0 +1,67 @@
+"""Lets a sweep continue under the rules of `_precedence` with which it began. Its folder is known only once Hydra has started."""
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from omegaconf import DictConfig, flag_override
+
+from experiments.config import _precedence, command_line
+from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
+from experiments.config.schema import CONF
+from experiments.config.swept_options import mark_swept_options
+from experiments.record import records
+
+_FORMAT_OF_IN_ORDER = 8  # of the records of 0.9.0
+
+
+class Command(NamedTuple):
+    """A command's arguments and their translation. `differs` says that today's rules would give another one."""
+
+    arguments: Sequence[str]
+    translated: Arranged
+    differs: bool = False
+
+
+def find_rules(folder: Path) -> str:
+    """Return the rules of the sweep in a folder, or the current ones if it holds none."""
+    definition = records.read_sweep_definition(folder) if folder.is_dir() else {}
+    if not definition:
+        return CURRENT
+    if definition.get("precedence") in _precedence.RULES:
+        return definition["precedence"]
+    if any(re.match("task/model=.*[.:]", override) for override in definition["overrides"]):  # new in 0.9.0
+        return IN_ORDER
+    formats = []
+    for job in records.find(folder):
+        with contextlib.suppress(OSError, ValueError):  # the job reports a damaged record
+            formats.append(records.read_header(job).get("format", 1))
+    return IN_ORDER if min(formats, default=0) >= _FORMAT_OF_IN_ORDER else NAME_RESETS_MODEL
+
+
+def retranslate(command: Command | None, rules: str, config: DictConfig) -> Command | None:
+    """Translate a command under `rules`, and put the result into the config from which the sweeper takes its overrides."""
+    if command is None or rules == CURRENT:
+        return command
+    former = command_line._translate(command.arguments, CONF, rules)
+    if former.overrides == command.translated.overrides:
+        return command
+    options, _ = command_line._split_flags(mark_swept_options(former.overrides, CONF))
+    with flag_override(config.hydra.overrides, "readonly", False):
+        config.hydra.overrides.task = [option for option in options if not re.match(r"[+~]*hydra[./]", option)]
+    applied = _precedence.reset_model(former.overrides) if rules == NAME_RESETS_MODEL else former.overrides
+    return Command(command.arguments, former, differs=applied != command.translated.overrides)
+
+
+def report(command: Command | None, definition: Mapping[str, Any], jobs: Sequence[Sequence[str]]) -> None:
+    """Say which options of the command and its `jobs` do not apply, or that former rules decide this."""
+    today = [_precedence.arrange_job({**definition, "precedence": CURRENT}, job) for job in jobs]
+    differs = definition["precedence"] != CURRENT and any(
+        _precedence.arrange_job(definition, job).overrides != each.overrides for job, each in zip(jobs, today)
+    )
+    if differs or (command and command.differs):
+        _precedence.report_former_rules("sweep", "hydra.sweep.dir")
+    else:
+        _precedence.report([command.translated, *today] if command else today)

@@ -1,0 +1,84 @@
+"""Expands the options of `tune` into its methods, under the rules of precedence with which the search began."""
+
+import contextlib
+import itertools
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+
+from experiments.config import _precedence, command_line
+from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
+from experiments.config.options import raise_as_value_error
+from experiments.config.schema import CONF
+from experiments.tuning.trials import _parse_name, read_trials
+
+ONLY_METHOD = "all"  # the method's name, in the table and in file names, if no option has several values
+Methods = dict[str, list[str]]
+
+
+def list_methods(options: Sequence[str], memory: Path | None = None) -> Methods:
+    """Return each method's overrides by its name. `memory` is the file of trials, which an earlier release may have begun."""
+    current, messages = _expand(options, CURRENT)
+    trials = [_parse_name(name) for name in read_trials(memory)] if memory else []
+    trials = [trial for trial in trials if isinstance(trial[0], list)]
+    stored: dict[str, list[list[str]]] = {IN_ORDER: [], NAME_RESETS_MODEL: []}
+    for overrides, *rest in trials:
+        if any(isinstance(item, dict) and "format" in item for item in rest):  # since 0.9.0
+            stored[IN_ORDER].append(overrides)
+        else:
+            stored[NAME_RESETS_MODEL].append(_precedence.reset_model(list(map(str, overrides))))
+    # Trials do not name their rules, so those that explain most of the stored methods apply.
+    chosen = current
+    most = _count_begun(current, [*stored[IN_ORDER], *stored[NAME_RESETS_MODEL]])
+    for rules in filter(stored.get, stored):
+        with contextlib.suppress(ValueError):  # the command was not valid then
+            former, _ = _expand(options, rules)
+            if (count := _count_begun(former, stored[rules])) > most:
+                chosen, most = former, count
+    if chosen == current:
+        _precedence.report(messages)
+    else:
+        _precedence.report_former_rules("search", "out")
+    return chosen
+
+
+def _count_begun(methods: Methods, trials: Sequence[Sequence[str]]) -> int:
+    """Count the methods that have a trial. Its options are the method's, followed by its point, and its budget may differ."""
+
+    def without_budget(options: Sequence[str]) -> list[str]:
+        return [option for option in options if not str(option).startswith("budget=")]
+
+    stored = list(map(without_budget, trials))
+    return sum(
+        any(trial[: len(method)] == method for trial in stored) for method in map(without_budget, methods.values())
+    )
+
+
+def _expand(options: Sequence[str], rules: str) -> tuple[Methods, list[Arranged]]:
+    """Return the methods, and the messages on their options. Recipe files are expanded, so that a tuned recipe lists them."""
+    alternatives = []
+    parser = OverridesParser.create()
+    with raise_as_value_error():
+        command = command_line._translate(options, CONF, rules)
+        arguments = [each for each in command.overrides if each not in ("-m", "--multirun")]  # tune needs neither
+        definition: dict[str, Any] = {"overrides": arguments, "recipes": {}, "mappings": [], "precedence": rules}
+        for argument in arguments:
+            if argument.startswith("-"):
+                raise ValueError(
+                    f"{argument} is a flag of train only. tune takes --config-dir, --config-path and --config-name."
+                )
+            override = parser.parse_override(argument)
+            values = override.sweep_string_iterator() if override.is_sweep_override() else ()
+            values = [value.replace("\\:", ":") for value in values]  # Hydra escapes it needlessly
+            alternatives.append([f"{override.get_key_element()}={value}" for value in values] or [argument])
+            for choice in alternatives[-1] if argument.startswith("recipe=") else ():
+                if command_line.is_recipe_file(file := str(parser.parse_override(choice).value())):
+                    command_line._add_recipe(definition, file)
+    swept = [k for k, values in enumerate(alternatives) if len(values) > 1]
+    methods = {}
+    for chosen in itertools.product(*alternatives):
+        name = " ".join(chosen[k] for k in swept) or ONLY_METHOD
+        methods[name] = _precedence.arrange_job(definition, chosen)
+    return {name: method.overrides for name, method in methods.items()}, [command, *methods.values()]
