@@ -128,10 +128,13 @@ def consensus_distance(x: Tensor) -> float:
     """
     if widest(x.device) != torch.float64:
         x = x.cpu()
-    rows_per_chunk = max(1, 2**18 // max(1, x.shape[1:].numel()))  # chunks bound the memory of the float64 copies
-    chunks = x.split(rows_per_chunk)
-    center = sum(chunk.sum(0, dtype=torch.float64) for chunk in chunks) / len(x)
-    return sum(float((chunk.double() - center).square().sum()) for chunk in chunks) / len(x)
+    rows = x.detach().reshape(len(x), -1)
+    elements = 2**16 if x.is_cpu else 2**24  # a CPU keeps the float64 copy in its cache, and a GPU needs few kernels
+    total = rows.new_zeros((), dtype=torch.float64)
+    for columns in rows.split(max(16, elements // len(x)), 1):
+        block = columns.to(torch.float64, copy=True)
+        total += block.sub_(block.sum(0).div_(len(x))).square_().sum()
+    return float(total) / len(x)
 
 
 def _without_gradients(generator: Callable[P, Iterator[Record]]) -> Callable[P, Iterator[Record]]:

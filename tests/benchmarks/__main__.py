@@ -48,6 +48,7 @@ GROUPS = (
     "straggler",
     "traffic",
     "training",
+    "whole_job",
     "wire",
 )
 KEPT = Path("bench.json")

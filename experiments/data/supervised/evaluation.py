@@ -14,13 +14,12 @@ import gossip
 from experiments.data.supervised import losses
 from experiments.data.supervised._blocks import measure_footprint, read_ahead
 from experiments.data.supervised.batches import BLANK
-from gossip import devices
+from gossip import devices, rng
 from gossip._caveat import Caveat
 from gossip.oracle._inference import can_share_pass, load
 from gossip.oracle.calls import Batch, applied, default_loss, logits, mapped, take, tensors
 from gossip.oracle.criteria import Observer
 from gossip.oracle.replica import Buffers
-from gossip.state.memory import are_rows_equal
 
 KEPT = 1 << 22  # limit on the output elements kept per model, for a loss that may not be a mean over samples
 GROUP = 16  # minimum number of models that share one pass over the test set
@@ -61,15 +60,21 @@ def evaluated(
         return scores
 
     results: list[dict[str, float]] = []
-    if not any(buffers) and are_rows_equal(x):  # as after an all-reduce
-        rng_state = torch.get_rng_state()
+    if _are_equal(x, buffers):  # as at the start, or after an all-reduce
+        rng_state = rng.get_torch_state(x.device)
         results = score(x[:1], buffers[:1])
-        if torch.equal(rng_state, torch.get_rng_state()):  # otherwise the model is stochastic even in evaluation mode
+        if all(map(torch.equal, rng_state, rng.get_torch_state(x.device))):  # or it is stochastic in evaluation mode
             results *= len(x)
     results += score(x[len(results) :], buffers[len(results) :])
     columns = {name: torch.tensor([row[name] for row in results], dtype=torch.float64) for name in (*metrics, "loss")}
     columns |= {name: metric[1](columns[name]) for name, metric in metrics.items() if isinstance(metric, tuple)}
     return {name: devices.upload(values, x.device, devices.widest(x.device)) for name, values in columns.items()}
+
+
+def _are_equal(x: Tensor, buffers: Sequence[Buffers]) -> bool:
+    """Return whether there are several models, all with equal parameters and the very same buffers."""
+    identities = {tuple((name, id(value)) for name, value in each.items()) for each in buffers}
+    return len(x) > 1 and len(identities) == 1 and all(torch.equal(x[0], row) for row in x[1:])
 
 
 def _test_in_turn(

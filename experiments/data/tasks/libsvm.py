@@ -1,5 +1,6 @@
 """A file in the format of LIBSVM (a9a, rcv1, epsilon), task=libsvm: each line is `label index:value …`."""
 
+import hashlib
 import io
 import zlib
 from pathlib import Path
@@ -9,11 +10,13 @@ import numpy as np
 import torch
 
 from experiments.data import samples
+from experiments.data.kept import kept
 from experiments.data.paths import existing
 from experiments.data.supervised.task import Supervised
 from graphs.delimited.decoding import OPENERS, decode
 
 LARGEST = 4 * 2**30  # limit on the bytes of the dense feature matrix
+_CACHED = 2**23  # a file of this many bytes takes seconds to unpack and parse
 
 
 def libsvm(path: str, kind: str = "auto", test: float | str = 0.2, split_seed: int = 0, **run: Any) -> Supervised:
@@ -66,6 +69,27 @@ def read(*paths: str) -> Any:
     if not all(len(labels) for labels in arrays[1::2]):
         raise ValueError(f"{path} has no samples. Each line must be: label index:value index:value.")
     return arrays
+
+
+def _read_matrix(path: str) -> tuple[Any, np.ndarray]:
+    """Read one file like `read`, but return a dense array if most entries are given. Such an array is cached if it is large."""
+    parsed = []
+
+    def parse() -> tuple[np.ndarray, ...]:
+        a, y = read(path)
+        if 2 * a.nnz > a.shape[0] * a.shape[1]:
+            return a.toarray(), y
+        parsed.extend((a, y))
+        return ()
+
+    file = existing(path)
+    if file.stat().st_size < _CACHED:
+        dense = parse()
+    else:
+        with file.open("rb") as opened:
+            dense = kept(f"libsvm-{hashlib.file_digest(opened, 'sha256').hexdigest()}", parse)
+    a, y = dense or parsed or read(path)
+    return a, y
 
 
 def _source(file: Path) -> str | io.BytesIO:

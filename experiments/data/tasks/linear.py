@@ -16,9 +16,9 @@ from experiments.data.partition import iid
 from experiments.data.rows import Dense, Sparse
 from experiments.data.supervised.batches import batches_of
 from experiments.data.supervised.task import split
-from experiments.data.tasks.libsvm import read
+from experiments.data.tasks.libsvm import _read_matrix
 from gossip import rng
-from gossip.devices import as_double
+from gossip.devices import as_double, upload
 from gossip.oracle.parts import slices
 
 
@@ -132,7 +132,7 @@ class Linear:
         return task
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
-        index = self.batches(workers.cpu(), step.cpu() if isinstance(step, Tensor) else step).to(self.device)
+        index = upload(self.batches(workers.cpu(), step.cpu() if isinstance(step, Tensor) else step), self.device)
         weights = (index >= 0).to(x.dtype)  # a full batch is padded with −1
         weights /= weights.sum(1, keepdim=True)
         index = index.clamp(min=0)
@@ -160,7 +160,10 @@ class Linear:
 
     def objective(self, x: Tensor) -> Tensor:
         """Return the objective f of each model in `x` (k, d), in float64."""
-        loss, _ = self._loss(self.rows.all_products(x), self.y)
+        return self._objective_of(x, self.rows.all_products(x))
+
+    def _objective_of(self, x: Tensor, products: Tensor) -> Tensor:
+        loss, _ = self._loss(products, self.y)
         return as_double(loss) @ self.weight + self.l2 / 2 * as_double(x).square().sum(1)
 
     def get_test_labels(self) -> Tensor | None:
@@ -168,30 +171,34 @@ class Linear:
         return self.y if self.logistic else None
 
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
-        metrics = {"suboptimality": self.objective(x) - self.least, "distance": (x - self.optimum).norm(dim=1)}
+        products = self.rows.all_products(x)  # the one pass over the data
+        is_overridden = getattr(self.objective, "__func__", None) is not Linear.objective
+        objective = self.objective(x) if is_overridden else self._objective_of(x, products)
+        metrics = {"suboptimality": objective - self.least, "distance": (x - self.optimum).norm(dim=1)}
         if self.logistic:
-            metrics["accuracy"] = as_double((self.rows.all_products(x) > 0) == (self.y > 0)).mean(1)
+            metrics["accuracy"] = as_double((products > 0) == (self.y > 0)).mean(1)
         return metrics
 
 
 def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool) -> tuple[np.ndarray, float]:
     """Minimise Σ w ℓ(aᵀx, y) + (λ/2)‖x‖² with Newton-CG, and return the minimiser x* and the smoothness constant L."""
-    from scipy.sparse import identity
-    from scipy.sparse.linalg import aslinearoperator, cg, eigsh
+    from scipy.sparse.linalg import LinearOperator, cg, eigsh
     from scipy.special import expit
 
     d = a.shape[1]
+    a = a.astype(np.float64, copy=False)
     y = np.asarray(y, dtype=np.float64)
 
     def hessian(curvature: np.ndarray) -> Any:
-        root = aslinearoperator(_scale_rows(a, np.sqrt(curvature)))
-        return root.T @ root + l2 * aslinearoperator(identity(d))
+        # pyrefly: ignore[bad-argument-count, bad-keyword-argument]
+        return LinearOperator((d, d), lambda v: a.T @ (curvature * (a @ v)) + l2 * v, dtype=np.float64)
 
-    def objective(x: np.ndarray) -> float:
-        m = a @ x
+    def objective(x: np.ndarray, m: np.ndarray) -> float:
         losses = np.logaddexp(0, -y * m) if logistic else (m - y) ** 2 / 2
         return float(weight @ losses + l2 / 2 * x @ x)
 
+    # Each iteration of CG reads all data twice. Where Newton's method needs several steps anyway, rough ones suffice.
+    tolerance = 1e-3 if logistic and l2 > 0 and a.size > 10**6 else 1e-10
     x = np.zeros(d)
     for _ in range(100):
         m = a @ x
@@ -203,9 +210,10 @@ def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool
             slope = m - y
             curvature = np.ones(len(y))
         g = a.T @ (weight * slope) + l2 * x
-        step, _ = cg(hessian(weight * curvature), -g, rtol=1e-10, maxiter=10 * d)
+        step, _ = cg(hessian(weight * curvature), -g, rtol=tolerance, maxiter=10 * d)
         length = 1.0
-        while length > 1e-6 and objective(x + length * step) > objective(x) + 1e-14:
+        change = a @ step
+        while length > 1e-6 and objective(x + length * step, m + length * change) > objective(x, m) + 1e-14:
             length /= 2
         x = x + length * step
         if np.linalg.norm(step) <= 1e-12 * (1 + np.linalg.norm(x)):
@@ -213,7 +221,7 @@ def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool
     largest = hessian(weight / 4 if logistic else weight)
     if d == 1:
         return x, float(largest.matvec(np.ones(1))[0])
-    return x, float(eigsh(largest, k=1, v0=np.ones(d) / d, return_eigenvectors=False)[0])
+    return x, float(eigsh(largest, k=1, v0=np.ones(d) / d, tol=1e-8, return_eigenvectors=False)[0])
 
 
 def _load_sklearn(name: str) -> tuple[np.ndarray, ...]:
@@ -251,7 +259,7 @@ def logistic(data: str = "digits", normalise: bool = True, l2: float | None = No
         a = (a - a.mean(0)) / a.std(0)
         y = 2.0 * label - 1
     else:
-        a, label = read(data)
+        a, label = _read_matrix(data)
         targets = samples.targets(label, "label", "classification")
         if targets.outputs != 2:
             raise ValueError(
@@ -273,6 +281,6 @@ def least_squares(data: str = "diabetes", l2: float | None = None, *, n: int, **
     if data == "diabetes":
         a, y = ((array - array.mean(0)) / array.std(0) for array in _load_sklearn("diabetes"))
     else:
-        a, y = read(data)
+        a, y = _read_matrix(data)
     about = f"{data}: least squares of {a.shape[0]} samples with {a.shape[1]} features"
     return Linear(a, np.asarray(y, dtype=np.float64), n, False, l2=l2, about=about, **run)

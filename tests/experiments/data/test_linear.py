@@ -10,6 +10,7 @@ from sklearn.datasets import dump_svmlight_file
 
 import gossip
 import graphs
+from experiments.data.tasks import libsvm
 from experiments.data.tasks.linear import Linear, least_squares, logistic
 
 
@@ -69,6 +70,30 @@ def test_linear_gradients_match_autograd_for_dense_and_sparse_data(classes, batc
     full = Linear(a, y, 4, classes, batch=None, l2=0.1)
     at_best = full.gradient(full.optimum.repeat(4, 1), workers, 0)[0].mean(0)
     assert float(at_best.abs().max()) < 1e-10
+
+
+@pytest.mark.parametrize(("density", "kind", "parses"), [(0.9, "Dense", 2), (0.2, "Sparse", 4)])
+def test_mostly_full_libsvm_file_is_dense_and_parsed_once_per_content(density, kind, parses, tmp_path, monkeypatch):
+    calls, read, rng = [], libsvm.read, np.random.default_rng(0)
+    monkeypatch.setattr(libsvm, "_CACHED", 0)
+    monkeypatch.setattr(libsvm, "read", lambda path: calls.append(path) or read(path))
+    monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
+    for _ in range(2):
+        a, y = rng.normal(size=(30, 4)) * (rng.random((30, 4)) < density), rng.normal(size=30)
+        dump_svmlight_file(a, y, str(tmp_path / "data"))
+        for _ in range(2):
+            task = least_squares(str(tmp_path / "data"), l2=0.0, n=3)
+            assert type(task.rows).__name__ == kind
+            np.testing.assert_allclose(task.optimum, np.linalg.lstsq(a, y, rcond=None)[0])
+    assert len(calls) == parses
+
+
+def test_rough_newton_steps_on_large_data_reach_the_optimum():
+    rng = np.random.default_rng(0)
+    a = rng.normal(size=(51_000, 20)) * np.logspace(-2, 0, 20)
+    task = Linear(a, np.sign(a.sum(1) + rng.normal(size=len(a))), 1, batch=None)
+    assert float(task.gradient(task.optimum[None], torch.arange(1), 0)[0].norm()) < 1e-13
+    assert task.smoothness == pytest.approx((np.linalg.eigvalsh(a.T @ a)[-1] / 4 + 1) / len(a), rel=1e-12)
 
 
 def test_linear_tasks_read_binary_libsvm_and_reject_three_classes_or_negative_l2(tmp_path):

@@ -49,7 +49,7 @@ def compare(kind, model, data, options):
         with emulator.counting() as counts:
             found = task.evaluate(rows)
         assert_equal(found, on_cpu.evaluate(x))
-        assert counts["waits"] <= 2 * len(x) + 1, (model, options, counts)
+        assert counts["waits"] <= 2 * len(x) + 2, (model, options, counts)
 
 
 def count_resnet20(kind):

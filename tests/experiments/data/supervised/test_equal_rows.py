@@ -35,6 +35,13 @@ def test_identical_models_use_per_worker_batch_norm_statistics():
     assert len(task.evaluate(x)["loss"].unique()) == 3
 
 
+def test_untrained_models_with_batch_norm_are_evaluated_once():
+    calls = []
+    model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2))
+    task = make_task(model, metrics={"calls": lambda outputs, targets: calls.append(1) or 0.0})
+    assert (len(task.evaluate(task.initial().repeat(3, 1))["loss"]), len(calls)) == (3, 1)
+
+
 def test_identical_stochastic_models_are_evaluated_separately():
     task = make_task(lambda: Noisy(4, 2))
     assert len(task.evaluate(task.initial().repeat(3, 1))["loss"].unique()) == 3
