@@ -100,6 +100,7 @@ class RunConfig(TypedDict):
     interval: float | None
     init: str
     measure_gap: bool
+    deterministic_algorithms: bool
 
 
 def get_resume_folder(config: RunConfig) -> Path:

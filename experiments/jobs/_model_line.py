@@ -25,6 +25,9 @@ def _describe_model(config: RunConfig, task: Task) -> str:
     facts = [name, f"{task.initial().numel():,} parameters"]
     if shapes := [" × ".join(map(str, shape)) or "1" for shape in getattr(task, "_input_shapes", ())]:
         facts.append(f"inputs of {' and '.join(dict.fromkeys(shapes))}")
+    size = config["task"].get("size")
+    if size and "standardise" in config["task"] and not any(shape.endswith(f"{size} × {size}") for shape in shapes):
+        facts.append(f"from images of {size} × {size}")  # the task flattens them
     return ", ".join(facts)
 
 

@@ -17,6 +17,7 @@ from experiments.config.command_line import format_error
 from experiments.jobs._other_ranks import Outbox
 from experiments.run_config import RunConfig
 from experiments.runners import launch, live, preemption
+from experiments.runners._deterministic import deterministic_if_asked
 from experiments.runners._failure import find_divergence
 from experiments.runners.coordinator import Coordinator
 from experiments.runners.devices import devices_of
@@ -195,7 +196,10 @@ def _run_child_worker(
 ) -> None:
     """Train one worker in a child process of the coordinator. The launcher reports its errors and its death."""
     setup = build(config)
-    with contextlib.closing(Uplink(coordinator, rank, supervised.restarts, timeout=None)) as uplink:
+    with (
+        contextlib.closing(Uplink(coordinator, rank, supervised.restarts, timeout=None)) as uplink,
+        deterministic_if_asked(config),
+    ):
         if store_port is None:
             live.train_worker(config, setup, rank, uplink, str(Path(supervised.folder, "live")), supervised)
         else:
@@ -210,6 +214,7 @@ def _run_torchrun_worker(
     with (
         preemption.deferred(bool(config["checkpoint_every"])),
         contextlib.closing(Uplink(coordinator, rank, 0, config["launch"]["timeout"])) as uplink,
+        deterministic_if_asked(config),
     ):
         outbox.send_with(uplink._send_warning)
         try:

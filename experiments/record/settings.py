@@ -12,6 +12,7 @@ from experiments.record.upgrade import is_walk, upgrade_config
 _SPECIAL = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 _OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"}  # these do not affect the results
 _OUTPUT |= {"checkpoint_sharded", "checkpoint_background", "dearest_round", "schedule_stretched", "measure_gap"}
+_OUTPUT |= {"deterministic_algorithms"}  # it only fixes an order of rounding that otherwise varies from run to run
 
 # A checkpoint can only be resumed by a run with the same values of these keys.
 _IDENTITY = {"seed", "dtype", "algorithm", "compressor", "task", "partition", "count_idle"}

@@ -15,6 +15,7 @@ from experiments.record.data_files import watch_data_folders
 from experiments.record.settings import flatten_config, refuse_another_run
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live, preemption
+from experiments.runners._deterministic import deterministic_if_asked
 from experiments.runners._simulated_live import SimulatedLiveRun
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
@@ -126,7 +127,7 @@ def train(
         keep: if True, rank 0 returns the trajectory (evaluations, n, d) of all models. An integer k keeps the last k evaluations.
         supervised: this worker's link to the launcher, in a run whose processes may die.
     """
-    with torch.no_grad(), watch_data_folders(config):
+    with torch.no_grad(), watch_data_folders(config), deterministic_if_asked(config):
         # A restarted worker gets its state from a neighbour, as the checkpoint is older.
         is_restarted = supervised is not None and supervised.restarts > 0
         resumes = config["resume"] is not None and not is_restarted

@@ -26,7 +26,15 @@ DEFAULT_CHOICES = {
 }
 # These keys change no result, name repetitions, or are labels themselves.
 NO_SETTINGS = {"track", "progress", "resume", "resume_average", "checkpoint_every", "checkpoint_sharded", "seed"}
-NO_SETTINGS |= {"checkpoint_background", "measure_gap", "recipe", "study", "fitted", "count_idle"}
+NO_SETTINGS |= {
+    "checkpoint_background",
+    "measure_gap",
+    "recipe",
+    "study",
+    "fitted",
+    "count_idle",
+    "deterministic_algorithms",
+}
 
 
 def write_run(folder, setting, choices, accuracy):
