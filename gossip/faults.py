@@ -14,6 +14,7 @@ If an algorithm only ever sends along its own W, the simulated failure of a link
 when a message crosses the failed link.
 """
 
+import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -287,6 +288,14 @@ def remaining_subgraph(
     else:
         schedule = as_schedule(W)
     return Subgraph(workers, schedule, tuple(tuple(alive[i] for i in part) for part in parts))
+
+
+def _warn_of_return_across_cut(worker: int) -> None:
+    logging.getLogger("gossip").warning(
+        "Worker %d returns while its links are cut, and gets a model as if they worked.",
+        worker,
+        extra={"caveat": "a returning worker's model crosses a cut link"},
+    )
 
 
 def _induced(topology: Topology, workers: tuple[int, ...], cut: frozenset[tuple[int, int]]) -> Topology:

@@ -11,7 +11,7 @@ import torch
 from gossip.algorithm import Algorithm
 from gossip.clocks.rounds import Rounds
 from gossip.cost.model import Cost
-from gossip.faults import Cut, Faults
+from gossip.faults import Cut, Faults, _warn_of_return_across_cut
 from gossip.membership.group import View
 from gossip.membership.schedules import CutLinks, links_of
 from gossip.network.network import Network
@@ -178,11 +178,7 @@ def _warn_of_cut_off_newcomers(view: View, cut: CutLinks) -> None:
         if not any(worker in pair for pair in cut):
             continue
         if view.workers.index(worker) not in links_of(view.schedule, Faults()).target:
-            log.warning(
-                "Worker %d returns while its links are cut, and gets a model as if they worked.",
-                worker,
-                extra={"caveat": "a returning worker's model crosses a cut link"},
-            )
+            _warn_of_return_across_cut(worker)
 
 
 def find_detours(cut: Collection[Pair], lines: Lines) -> list[Pair]:

@@ -6,8 +6,11 @@ It needs idle cores. A message must take less than a quarter of a second, or the
 
 The models are tested when that total is really reached. A worker stops later, just after a message, when its model is unusually
 good.
+
+`python -m tests.benchmarks.simulated_live [--seeds 5] [--only TEXT]` prints the rows of the manual's table.
 """
 
+import argparse
 import multiprocessing
 import sys
 import tempfile
@@ -25,26 +28,29 @@ from tests import netlab
 
 from .harness import Row
 
-ROUNDS, STEP_SECONDS, SEEDS = 200, 0.05, range(5)
+ROUNDS, STEP_SECONDS, SEEDS = 200, 0.05, 5
 PAYLOAD = 8948 / 9000  # of a packet of the link emulator, without the headers of IP and TCP
 DATA = "partition=by_label partition.classes_per_worker=3 batch=16 optimizer.lr=0.1"
 METHODS = {"AD-PSGD": "algorithm=adpsgd", "CHOCO-SGD": "algorithm=choco compressor=topk compressor.ratio=0.1"}
 
 
 class Scenario(NamedTuple):
-    """A graph, the Mbit/s of each host, the latency in ms, and how many times slower worker 0 is."""
+    """A graph, the Mbit/s of each host, the latency in ms, how many times slower worker 0 is, and the MLP's width."""
 
     topology: str
     n: int
     rate: float
     latency: float = 0.0
     straggler: float = 1.0
+    hidden: int = 128
+    methods: tuple[str, ...] = tuple(METHODS)
 
 
 SCENARIOS = {
     "ring of 4": Scenario("ring", 4, 2),
     "star of 6": Scenario("star", 6, 4),
     "complete graph of 5, straggler": Scenario("complete", 5, 10, latency=40, straggler=4),
+    "ring of 4, model of 1 MB": Scenario("ring", 4, 100, latency=30, hidden=3333, methods=("AD-PSGD",)),
 }
 
 
@@ -125,20 +131,50 @@ def compare(name: str, simulated: list[Outcome], real: list[Outcome]) -> Iterato
             yield Row(f"{name}: accuracy, {field}", "hosts", ratio, f"± {tolerance} points", is_met, detail)
 
 
-def rows() -> Iterator[Row]:
-    """The part of the table about the simulated live clock."""
+def measure(seeds: int, only: str = "") -> Iterator[tuple[str, str, list[Outcome], list[Outcome]]]:
+    """Yield each method and scenario whose name contains `only`, with the simulated and the real outcomes."""
     if (reason := netlab.unavailable()) is not None:
         print(f"simulated_live: skipped, {reason}", file=sys.stderr)
         return
     torch.set_num_threads(1)
     for where, scenario in SCENARIOS.items():
+        if only not in where:
+            continue
         paces = [STEP_SECONDS * scenario.straggler] + [STEP_SECONDS] * (scenario.n - 1)
-        shared = f"clock=live topology={scenario.topology} n={scenario.n} {DATA}"
+        shared = f"clock=live topology={scenario.topology} n={scenario.n} task.model.hidden=[{scenario.hidden}] {DATA}"
         with netlab.delayed(scenario.n, scenario.rate, scenario.latency) as hosts:
-            for method, options in METHODS.items():
+            for method in scenario.methods:
                 simulated, real = [], []
-                for seed in SEEDS:
-                    setup = build(make_config(f"{shared} {options} seed={seed}".split()))
+                for seed in range(seeds):
+                    setup = build(make_config(f"{shared} {METHODS[method]} seed={seed}".split()))
                     simulated.append(run_simulated(scenario, setup, paces, seed))
                     real.append(run_between_hosts(hosts, setup, paces, seed))
-                yield from compare(f"{method}, {where}", simulated, real)
+                yield method, where, simulated, real
+
+
+def rows() -> Iterator[Row]:
+    """The part of the table about the simulated live clock."""
+    for method, where, simulated, real in measure(SEEDS):
+        yield from compare(f"{method}, {where}", simulated, real)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--seeds", type=int, default=SEEDS)
+    parser.add_argument("--only", default="")
+    arguments = parser.parse_args()
+    spreads = []
+    for method, where, simulated, real in measure(arguments.seeds, arguments.only):
+        columns = list(zip(zip(*simulated), zip(*real)))
+        cells = [
+            f"{fmean(ours):.{digits}f}, {fmean(theirs):.{digits}f}"
+            for (ours, theirs), digits in zip(columns, (1, 0, 0, 0))
+        ]
+        print(f"| {method} | {where}, {SCENARIOS[where].rate:g} Mbit/s | {' | '.join(cells)} |", flush=True)
+        spreads += [stdev(values) for accuracies in columns[2:] for values in accuracies if len(values) > 1]
+    if spreads:
+        print(f"The accuracies have standard deviations of {min(spreads):.0f} to {max(spreads):.0f} points.")
+
+
+if __name__ == "__main__":
+    main()

@@ -26,9 +26,10 @@ from gossip.clocks.live.former_arguments import accepts_most, algorithm_optional
 from gossip.clocks.live.handover import encode_handover, receive_handover
 from gossip.clocks.live.liveness import Heartbeat, StallWatch
 from gossip.clocks.live.pair import PairNetwork, SkippingPairNetwork, find_in_flight_leaves, refuse_unless_pairwise
-from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, Envelope, StatusTable
+from gossip.clocks.live.protocol import _HELD, ANSWER, COPY, END, MODEL, NOTE, REQUEST, Envelope, StatusTable
 from gossip.clocks.live.stream import SharedStream
 from gossip.clocks.reweighting import compute_step_scale, scale_step_
+from gossip.faults import _warn_of_return_across_cut
 from gossip.network.meter import Meter
 from gossip.network.payload import naming
 from gossip.network.transports.connecting import as_store
@@ -72,27 +73,28 @@ class Live:
     both models change meanwhile. No deadlock is possible on any graph.
 
     A worker begins one exchange at a time. With more, the models overshoot: if all workers of a ring begin one with both
-    neighbours at once, the largest disagreement doubles. If an exchange takes much longer than the former ones (a paused
-    neighbour), the worker uses its other edges. Likewise, it answers large messages one at a time, so that all edges can
-    share two sets of buffers.
+    neighbours at once, the largest disagreement doubles. So it uses its other edges only if the exchange is overdue and the
+    neighbour has stalled: its heartbeats are missing, or say that it leaves the message waiting. A slow link is no such reason.
+    A worker also answers messages above 4 MiB one at a time, so that all edges can share two sets of buffers.
 
     Every edge has its own copy of the state's tensors that depend on earlier exchanges (`algorithm.memory`: x̂ and lag of CHOCO,
     the warm start of a compressor), and of those that `send` writes and `receive` reads.
 
     Every message also contains the step counts and the status of all workers, as far as its sender knows them. So every worker
     learns, without a server, the total number of steps, which workers are lost, and when all have finished. A thread sends
-    such a message as a heartbeat on idle edges. The logger `gossip` warns of each lost neighbour.
+    such a message as a heartbeat on each edge. The logger `gossip` warns of each lost neighbour.
 
     The worker's own thread and one thread for each edge share the state, the edges and the counts. One reentrant condition,
     `lock`, guards them all. Messages are posted under the lock, which keeps their order, but never awaited under it, so that a
     paused neighbour holds up only the thread of its edge. On an accelerator, the threads use the stream of the last `hold()`.
     Heartbeats have their own connections and threads, and need neither the lock nor the device.
 
-    All edges of a worker share the buffers of two exchanges: one that it has begun, and one that it answers. So AD-PSGD keeps a
-    snapshot of the model and four messages at any degree. CHOCO keeps two more copies of the model for each neighbour.
+    Messages of up to 4 MiB need no handshake, as each edge keeps room for two of them. With larger ones, all edges of a worker
+    share the buffers of two exchanges: one that it has begun, and one that it answers. AD-PSGD then keeps a snapshot of the
+    model and four messages at any degree. CHOCO keeps two more copies of the model for each neighbour.
 
     An exchange is overdue after one second plus four times the usual duration, and later if this worker's own cores are busy.
-    The other edges then continue with new buffers, so each paused neighbour costs two more messages.
+    It keeps its buffers, so each paused neighbour costs two more messages.
     `make bench only=live_memory` measures the peak.
 
     Args:
@@ -105,7 +107,7 @@ class Live:
         start: makes the state from a network; `algorithm.init(x, net)` if None.
         seed: for the choice of neighbours, for compressors and for lost exchanges.
         drop: probability that an exchange is lost. Both of its messages are lost, so the sum is conserved.
-        cut: returns the links (i, j), i < j, that cannot be used now.
+        cut: returns the links (i, j), i < j, that cannot be used now. An exchange that has begun still completes.
         restarts: how often this worker was restarted; a restarted worker begins with a neighbour's model, optimizer and
             scheduler, and continues its own count of steps.
         returning: workers that may be restarted, so that their edges are kept.
@@ -270,7 +272,7 @@ class Live:
         edges = {}
         for peer in peers:
             net = self._make_network(peer, self.meter)
-            edge = Edge(self.rank, peer, net, leaves)
+            edge = Edge(self.rank, peer, net, leaves, message_bytes=self._buffer_pool.message_bytes)
             edges[peer] = edge
             net.link.post = lambda buffer, edge=edge: self._post_message(edge, edge.kind, buffer)
         return edges
@@ -295,7 +297,7 @@ class Live:
 
     @property
     def _overdue_after(self) -> float:
-        """The seconds after which an exchange no longer holds up the other edges."""
+        """The seconds after which an exchange is overdue."""
         pool = self._buffer_pool
         usual_seconds = self._reply_seconds - self._overdue_seconds  # a neighbour's long pause does not count
         expected = _rules.expect_seconds(self.exchanges, usual_seconds, pool.message_bytes)
@@ -379,6 +381,7 @@ class Live:
 
     def _begin_exchange(self, edge: Edge) -> None:
         edge.begun = time.monotonic()
+        edge._peer_is_held = False
         edge.step = int(self.step_counts[self.rank])
         is_receiving = self._buffer_pool.has_lent(edge.net)
         self._buffer_pool.lend(edge.net, to_answer=False)
@@ -393,8 +396,8 @@ class Live:
     def _choose_edge(self) -> Edge | None:
         """Return a random free edge, or None if an exchange is still in flight, no edge is free, or the exchange is dropped."""
         patience = self._overdue_after
-        starts = [e.begun for e in self.edges.values() if e.pending]
-        in_flight = _rules.seconds_until_turn(starts, time.monotonic(), patience)
+        pending = [e for e in self.edges.values() if e.pending]
+        in_flight = any(_rules.holds_up(e.begun, time.monotonic(), patience, e._has_stalled(patience)) for e in pending)
         if in_flight or self._buffer_pool.seconds_until_free(to_answer=False, patience=patience):
             self.busy += 1
             return None
@@ -402,7 +405,7 @@ class Live:
         free = [e for e in self.edges.values() if e.free and e.pair not in cut]
         if meetings := self.progress.meetings:
             free = [e for e in free if self._awake_after.get(e.peer) == meetings or e.peer in self._resting_peers]
-        elif not self._buffer_pool.is_small:  # An unanswered exchange would occupy a set of large buffers.
+        elif pending or not self._buffer_pool.is_small:  # Unanswered exchanges would pile up, or occupy large buffers.
             free = [e for e in free if e.peer_answers]
         if not free:
             return None
@@ -508,11 +511,11 @@ class Live:
                 self._post_message(edge, NOTE)
 
     def _post_heartbeats(self) -> None:
-        """Send a note on each idle edge. A worker with a failed thread no longer answers, so it falls silent."""
+        """Send a note on each edge. A worker with a failed thread no longer answers, so it falls silent."""
         if self.ending or self.error is not None:
             return
         for edge in self.edges.values():
-            if edge.open and time.monotonic() - edge.last_sent >= self._heartbeat.interval:
+            if edge.open:
                 self._post_message(edge, NOTE)
 
     # -- the end ---------------------------------------------------------------------------------------------------
@@ -532,7 +535,7 @@ class Live:
         Args:
             rounds: the number of final synchronous gossip rounds, with Metropolis weights on the remaining edges. None takes
                 none if `average` succeeds, and otherwise as many as reduce the disagreement to 1 %. With 0, the models stay
-                different.
+                different. The rounds avoid the links that are cut when they begin, and `drop` applies to them.
             average: returns the exact average of all workers' models (a collective operation). It is called unless `rounds` is 0
                 or a worker was lost. The report's `averaged` is True if it has succeeded.
             before_rounds: called after the last exchange, if gossip rounds follow.
@@ -556,12 +559,15 @@ class Live:
                 edge.close()
             return self.report() | {"averaged": True}
         may_average = rounds is not None
+        cut = self.cut()
         if rounds is None:
-            rounds = count_last_rounds(self.topology)
+            rounds = count_last_rounds(_rules.find_remaining_graph(self.topology, self.progress.lost, cut))
         if rounds and before_rounds is not None:
             before_rounds()
         bits = self.bits
-        mix_last_rounds(self.x, list(self.edges.values()), rounds, self._lock_and_lose)
+        mix_last_rounds(
+            self.x, list(self.edges.values()), rounds, self._lock_and_lose, cut=cut, drop=self.drop, seed=self.seed
+        )
         self._final_rounds = rounds
         self._final_bits = self.bits - bits
         if rounds and average is not None and not (may_average and self._try_average(average)):
@@ -629,7 +635,7 @@ class Live:
         for edge in self.edges.values():
             with self.hold(), torch.no_grad():
                 self._wait_for(lambda edge=edge: edge.free or not edge.open, self.timeout)
-                if edge.free and not is_finite(self.x):
+                if edge.free and edge.pair not in self.cut() and not is_finite(self.x):
                     self._begin_exchange(edge)
                     self._wait_for(lambda edge=edge: not edge.pending, self.timeout)
 
@@ -677,18 +683,22 @@ class Live:
         header = torch.empty(self.progress.header_length, dtype=torch.int64)
         edge.receive(header)
         envelope = Envelope.read(header)
+        edge._is_held = True
         with self.lock:
             # An answer before the checkpoint is loaded would send the former model.
             self.lock.wait_for(lambda: self._answering or self.ending)
             self._check_open(edge)
             kind, number = self.progress.update(header, edge.peer)
             self._shared_stream.join()
+        edge._is_held = False
         handover = None
         if kind in (MODEL, ANSWER):
             edge.receive(self._wait_for_buffer(edge, envelope.length))
         elif kind == COPY:
             handover = receive_handover(edge, envelope.length, self.x)
+        edge._is_held = True
         with self.lock:
+            edge._is_held = False
             self._check_open(edge)
             self._shared_stream.join()  # again, as the loop may have changed it meanwhile
             if kind in (MODEL, ANSWER):
@@ -721,6 +731,7 @@ class Live:
         edge.peer_answers = envelope.answers
         if envelope.answers:
             self._awake_after[edge.peer] = envelope.meetings
+        edge._peer_is_held = envelope.kind == _HELD
         edge.delivered = envelope.received
         if self.lock.acquire(
             timeout=self._heartbeat.interval / 20
@@ -759,8 +770,18 @@ class Live:
         """Send this worker's state to the restarted neighbours that have asked, unless it still waits for one itself."""
         while self._handover_requests and (self.received_model or not self.restarts):
             edge = self._handover_requests.pop()
-            if edge.open:
+            if edge.open and self._may_hand_over(edge):
                 self._post_message(edge, COPY, encode_handover(self._make_handover(edge.peer)))
+
+    def _may_hand_over(self, edge: Edge) -> bool:
+        """Return False if the edge is cut and its restarted neighbour has another. Warn if it has none."""
+        cut = self.cut()
+        if edge.pair not in cut:
+            return True
+        if edge.peer in _rules.find_remaining_graph(self.topology, self.progress.lost, cut).source:
+            return False
+        _warn_of_return_across_cut(edge.peer)
+        return True
 
     def _make_handover(self, peer: int) -> Handover:
         """Return this worker's state for the restarted neighbour `peer`, with that neighbour's last known step count."""
@@ -830,7 +851,8 @@ class Live:
         length = 0 if body is None else body.numel()
         with self._posting:
             answers = self._answering and not self._resting
-            header = self.progress.make_header(kind, edge.number, length, edge.received, answers)
+            is_held = kind == NOTE and edge._is_held
+            header = self.progress.make_header(_HELD if is_held else kind, edge.number, length, edge.received, answers)
             if kind == NOTE:
                 edge.send_note(header)
                 return

@@ -12,7 +12,8 @@ from graphs import Topology
 
 # Kinds of messages. MODEL begins an exchange, and ANSWER answers it. A restarted worker sends REQUEST to get a COPY of the
 # neighbour's `Handover`. A NOTE is a header without a body, and serves as a heartbeat. END is the last message.
-MODEL, ANSWER, REQUEST, COPY, NOTE, END = range(6)
+# _HELD is a note whose sender leaves a message of its receiver waiting, as it does inside `hold()`.
+MODEL, ANSWER, REQUEST, COPY, NOTE, END, _HELD = range(7)
 # The status of a worker. Its state is STATUSES · restarts + status, so the larger of two states is the newer one.
 WORKING, FINISHED, LOST = range(3)
 STATUSES = 3
@@ -130,7 +131,7 @@ class StatusTable:
         """Return a phrase that says why a header is invalid, or "" if it is valid."""
         if claimed != sender:
             return f"says that it comes from worker {claimed}"
-        if not MODEL <= kind <= END:
+        if not MODEL <= kind <= _HELD:
             return f"has the unknown kind {kind}"
         for i, (count, known) in enumerate(zip(steps, self._steps.tolist())):
             if not 0 <= count <= known + MAX_NEW_STEPS:

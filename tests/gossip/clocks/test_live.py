@@ -175,25 +175,32 @@ def test_dropped_exchanges_conserve_the_sum():
     assert 0.3 < lost / (lost + kept) < 0.7
 
 
-def test_overdue_reply_does_not_block_exchange_with_another_neighbour():
-    tried = []
+@pytest.mark.parametrize("stall", ["holds its model", "is silent"])
+def test_stalled_neighbour_does_not_block_exchange_with_another(stall, monkeypatch):
+    monkeypatch.setattr("gossip.clocks.live.liveness.compute_heartbeat_interval", lambda timeout: 0.02)
+    monkeypatch.setattr(Live, "_overdue_after", PATIENCE if stall == "holds its model" else 0.1)
+    served = threading.Event()
 
     def act(worker):
-        begun = None
+        if worker.rank == 1:
+            if stall == "is silent":
+                worker._heartbeat.stop()
+            with worker.hold():
+                worker.barrier.wait()
+                assert served.wait(PATIENCE)
+        else:
+            worker.barrier.wait()
         if worker.rank == 0:
-            until(lambda: worker.edges[2].free)
-            with worker.hold():  # 1,000 exchanges took 10 s, and worker 1 has not answered for 2 s
-                worker.exchanges, worker._reply_seconds = 1000, 10.0
-                worker.edges[1].pending, worker.edges[1].begun = True, time.monotonic() - 2
-                begun = worker.exchange()
-                worker.edges[1].pending = False
-            tried.append(True)
-        until(lambda: tried)  # an answer to another worker's end would occupy its edge
-        worker.finish(rounds=0)
-        return begun
+            worker.cut = lambda: frozenset({(0, 2)})
+            assert worker.exchange()
+            worker.edges[1].begun -= PATIENCE
+            worker.cut = frozenset
+            until(lambda: worker.edges[2].number or worker.exchange())
+            served.set()
+        return worker.finish(rounds=0)
 
-    begun, _ = together(graphs.star(3), act)
-    assert begun[0]
+    reports, _ = together(graphs.star(3), act)
+    assert [report["answers"] for report in reports] == [0, 1, 1]
 
 
 def test_a_link_that_is_cut_carries_nothing():

@@ -27,16 +27,16 @@ def frequent_heartbeats(monkeypatch):
     monkeypatch.setattr("gossip.clocks.live.liveness.compute_heartbeat_interval", lambda timeout: 0.02)
 
 
-def connect(own, store) -> Any:
+def connect(own, store, message_bytes=0) -> Any:
     net: Any = SimpleNamespace(forget=lambda: None)
-    edge = Edge(own, 1 - own, net, {})
+    edge = Edge(own, 1 - own, net, {}, message_bytes=message_bytes)
     edge.connect(store, "0-0", PATIENCE)
     return edge
 
 
-def connect_both():
+def connect_both(message_bytes=(0, 0)):
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(connect, range(2), [dist.HashStore()] * 2))
+        return list(pool.map(connect, range(2), [dist.HashStore()] * 2, message_bytes))
 
 
 def get_group(edge):
@@ -49,8 +49,9 @@ def replace_send(edge, send):
     return group
 
 
-def test_message_may_take_longer_than_the_timeout_while_its_pieces_arrive():
-    sender, receiver = connect_both()
+@pytest.mark.parametrize("inbox", [0, _link.EAGER_BYTES])
+def test_message_may_take_longer_than_the_timeout_while_its_pieces_arrive(inbox):
+    sender, receiver = connect_both((inbox, inbox))
     receiver.timeout = 1.5
     message = torch.arange(40 * _link.FRAME_BYTES // 8)
 
@@ -67,6 +68,35 @@ def test_message_may_take_longer_than_the_timeout_while_its_pieces_arrive():
     with pytest.raises(EdgeClosed, match=r"within the timeout of 0\.1 s"):
         receiver.receive(arrived)
     receiver.close()
+
+
+@pytest.mark.skipif(_link.uses_libuv(), reason="libuv posts no receive in advance")
+def test_two_models_of_a_megabyte_leave_before_their_receiver_asks_for_them():
+    messages = start(12, 131_073)
+    sender, receiver = connect_both([messages[0].nbytes] * 2)
+    receiver._link._piece_seconds = 10 * PATIENCE  # so that the pieces grow
+    for pair in messages.split(2):
+        for message in pair:
+            sender.send(message)
+        sender.wait_until_sent()
+        for message in pair:
+            receiver.receive(arrived := torch.empty_like(message))
+            assert torch.equal(arrived, message)
+        receiver.send(torch.zeros(1))
+        sender.receive(torch.empty(1))
+    assert receiver._link._lanes[_link.MODELS].piece > messages[0].nbytes
+
+
+@pytest.mark.parametrize("inbox", [8 * LARGE, 8 * LARGE - 1])
+def test_messages_that_find_their_inbox_full_or_too_small_arrive_whole(inbox):
+    sender, receiver = connect_both((8 * LARGE, inbox))
+    messages = start(5, LARGE)
+    for message, frames in zip(messages, (4, 4, 1, 2, 3)):
+        sender._link._piece_for_peer = frames * _link.FRAME_BYTES
+        sender.send(message)
+    for message in messages:
+        receiver.receive(arrived := torch.empty_like(message))
+        assert torch.equal(arrived, message)
 
 
 def test_messages_behind_a_large_one_arrive_whole_and_in_order():

@@ -26,6 +26,7 @@ def used_buffers(monkeypatch):
         return lent
 
     monkeypatch.setattr(buffers, "SMALL", 0)
+    monkeypatch.setattr("gossip.clocks.live._link.EAGER_BYTES", 0)
     monkeypatch.setattr(buffers.BufferPool, "lend", record)
     return used
 
