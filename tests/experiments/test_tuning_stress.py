@@ -81,6 +81,20 @@ def test_a_collapse_on_an_easy_seed_is_not_hidden_by_the_seed_of_the_tuner(tmp_p
     assert stress(tmp_path, accuracy, {"lr": 0.1}, {"lr": RANGE})[0].trials[0].point == {"lr": 0.0769}
 
 
+@pytest.mark.parametrize(("in_full", "chosen"), [(0.85, 0.1), (0.3, 0.05), (math.nan, 0.05)])
+def test_a_costly_step_back_needs_a_breakdown_in_a_full_run(in_full, chosen, tmp_path):
+    key = "optimizer.lr"
+
+    def accuracy(point, seed, share):
+        if point[key] > 0.1 and seed == 1003:
+            return in_full if share == 1 else 0.3
+        return 0.8 if point[key] >= 0.1 else 0.7
+
+    found, ran = stress(tmp_path, accuracy, {key: 0.1}, {key: [0.05, 0.1]})
+    assert (found.trials[0].point, found.survived) == ({key: chosen}, True)
+    assert ({key: 0.13}, (1003,), 1.0) in ran
+
+
 def test_only_the_failing_rate_is_lowered_to_its_next_listed_value(tmp_path):
     point = {"optimizer.lr": 0.1, "algorithm.outer.lr": 1.0, "algorithm.gamma": 0.5}
     space = dict.fromkeys(point, RANGE) | {"algorithm.outer.lr": [0.2, 0.7, 1.0]}

@@ -70,11 +70,12 @@ def list_metrics(folder):
 
 
 @pytest.mark.integration
-def test_a_search_for_a_given_metric_does_not_change_the_default():
+def test_a_search_for_a_given_metric_keeps_it_and_names_the_default():
+    """Its file is like one of 0.8.0, which kept the objective."""
     said = []
     assert tune.main(commands.SEARCH, said.append) == 0
-    assert list_metrics("search") == ["consensus/distance", "eval/average/suboptimality"]
-    assert "pass metric=consensus/distance" in "".join(said)
+    assert list_metrics("search") == ["consensus/distance"]
+    assert "pass metric=eval/average/suboptimality" in "".join(said)
 
 
 @pytest.mark.integration

@@ -3,10 +3,12 @@
 import json
 import pickle
 import re
+import shlex
 
 import pytest
+from omegaconf import OmegaConf
 
-from experiments.config.options import make_config
+from experiments.config.options import compose_cached, make_config
 from experiments.record import records
 from experiments.studies.benchmark import __main__ as study
 from experiments.studies.benchmark import lead, running
@@ -222,6 +224,29 @@ def test_a_method_from_a_file_is_tuned_and_shown_beside_the_stored_ones(small, t
     assert all(f"| {entry.name} |" in printed for entry in SCENARIOS["images_8"].entries.values())
     assert "| Mine |" in printed
     assert "algorithm.beta=0.5" in load_results("images_8", tmp_path)[0].options
+
+
+@pytest.mark.integration
+def test_an_entered_method_pays_for_all_its_gradients(small, tmp_path, monkeypatch):
+    def count_epochs(*words):
+        study.main([*words, "trials=1", "seeds=1", "jobs=1", f"out={tmp_path}"])
+        return load_results("images_8", tmp_path)[0].scores["epoch"]["600"]
+
+    monkeypatch.setattr(halving, "measured", lambda *_: 0.5)
+    assert count_epochs("algorithm=dfedsam") < 0.85 * count_epochs("algorithm=dfedsam", "cost.all_gradients=false")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name == "geant" else pytest.mark.slow) for name in SCENARIOS]
+)
+def test_the_command_of_a_stored_entry_has_its_config_and_seeds(name):
+    scenario = SCENARIOS[name]
+    for result in load_results(name):
+        _, _, _, *options, seeds = shlex.split(running._format_command(scenario, result))
+        assert seeds == f"seed={','.join(str(scenario.first_seed + k) for k in range(scenario.seeds))}"
+        used = (*running.list_shared_options(scenario, result.key, ()), *result.options)
+        printed = (*options, "progress=false")
+        assert OmegaConf.to_container(compose_cached(printed)) == OmegaConf.to_container(compose_cached(used))
 
 
 def test_a_method_with_the_name_of_an_entry_gets_a_row_of_its_own():
