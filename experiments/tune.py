@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from hydra.utils import instantiate
 
+from experiments.comparison._caveats import describe_caveats
 from experiments.config import grids
 from experiments.config.options import (
     compose_cached,
@@ -32,6 +33,8 @@ from experiments.data._chance import find_chance, is_at_chance
 from experiments.data.protocols import CanHoldOut, Task, supports
 from experiments.jobs.notes import find_notes
 from experiments.record import metrics
+from experiments.record._catching import Caught, listen
+from experiments.record._search import Search
 from experiments.record.effective import uses_graph
 from experiments.record.files import say
 from experiments.record.keys import (
@@ -43,7 +46,7 @@ from experiments.record.keys import (
     personal_metric,
     tuning_metric,
 )
-from experiments.record.notes import JobNotes, merge_notes
+from experiments.record.notes import JobNotes, _find_caveat, merge_notes
 from experiments.run_config import RunConfig
 from experiments.runners.building import build, check_parts
 from experiments.runners.pool import parallel_map
@@ -54,8 +57,9 @@ from experiments.tuning._methods import ONLY_METHOD as _ONLY_METHOD
 from experiments.tuning._methods import list_methods
 from experiments.tuning._plan import find_weaknesses, format_plans
 from experiments.tuning._recipes import FIGURE, Recipes
-from experiments.tuning.halving import Trial, Tuner, run_trial, words
-from experiments.tuning.report import figure, table
+from experiments.tuning._warnings import attach_caveats, list_caveats, run_quietly
+from experiments.tuning.halving import Trial, Tuner, words
+from experiments.tuning.report import advise, figure, table
 from experiments.tuning.search import (
     BAD_OPTIONS,
     SAMPLERS,
@@ -65,8 +69,9 @@ from experiments.tuning.search import (
     plan_trial,
     search,
 )
-from experiments.tuning.stress import FACTOR, stress_rates
+from experiments.tuning.stress import FACTOR, _began_without_confirming, _list_stress_caveats, stress_rates
 from experiments.tuning.trials import Trials
+from gossip._caveat import Caveat
 
 USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of gossip-sgd train]
 
@@ -86,17 +91,20 @@ halving=true   Successive halving: all configurations train briefly, then the be
 metric=…       The objective. The default is the accuracy of the averaged model, or its first metric if it has no accuracy.
                On a convex task with a known optimum, it is the suboptimality f(x) − f*.
                If any method is personalized, the default is that metric of each worker's model on the worker's own samples.
-               A search that a release with another default has begun keeps that default.
+               A search that began before 0.9.0 keeps the objective of its stored trials.
 validation=0.1 Holds out this fraction of the training samples, and tunes on it instead of the test set.
 seeds=1        The number of runs that each trial averages. Their seeds start at 1000, so they differ from your final runs.
 stress=1.3     Tests this multiple of the tuned learning rate in short runs on other seeds, and lowers the rate until these
                runs are stable. stress=false skips the test.
+stress_confirm=true   A lower rate that costs several points is taken only if a full run breaks down too. The default is false
+               for a search that began before 0.10.0.
 budget=…       The cost of a full trial, such as simulated:7.5 or megabytes:10. You can give epochs, tokens or rounds instead.
 jobs=0         The number of processes. 0 starts one per core.
 out=FOLDER     The folder for the trials, the figure and the tuned options (default: runs/tuned/DATE). To resume a search,
                give the same folder again. A recipe of another method that has the same file name is renamed, not replaced.
 
-At the end, tune prints the commands that train the methods with their tuned options and compare them.
+At the end, tune prints the commands that train the methods with their tuned options and compare them. Each recipe keeps the
+reasons to doubt its search, and compare repeats them.
 """
 OWN = {
     "over": "",
@@ -106,6 +114,7 @@ OWN = {
     "metric": "",
     "seeds": "1",
     "stress": str(FACTOR),
+    "stress_confirm": "",
     "jobs": "0",
     "out": "",
 }
@@ -135,7 +144,9 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     )
     spaces = _spaces_by_method(over, method_options)
     # Report invalid options before any trial runs.
-    started = [_start_first_trial(options, spaces[name], trials) for name, options in method_options.items()]
+    startup_warnings: list[Caught] = []
+    with listen(startup_warnings.append):
+        started = [_start_first_trial(options, spaces[name], trials) for name, options in method_options.items()]
     first_configs = {name: config for name, (config, _) in zip(method_options, started)}
     personalized = any(
         _personalizes(options, spaces[name], first_configs[name]) for name, options in method_options.items()
@@ -147,8 +158,8 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     folder = Path(tune_options["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
     memory = folder / "trials.jsonl"
     if not tune_options["metric"]:
-        former_default = tuning_metric(measured, personalized=personalized)
-        metric = _choose_continued_metric(Trials(memory), method_options.values(), metric, former_default, say)
+        is_usable = partial(_is_usable, measured=measured, personalized=personalized)
+        metric = _choose_continued_metric(Trials(memory), method_options.values(), metric, is_usable, say)
     warnings = list(_find_use_of_test_set(metric, measured, first_config, task))
     warnings += _find_unequal_work(over, list(first_configs.values()))
     if personalized:
@@ -165,11 +176,12 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         say(str(note))
     folder.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
+    printed = {warning.summary for warning in startup_warnings}
 
     def run(todo: list[tuple]) -> Iterator[float | str]:
         if jobs == 1 or len(todo) <= 1:
-            return itertools.starmap(run_trial, todo)
-        return parallel_map(run_trial, *zip(*todo), unit="trial", processes=jobs)
+            return attach_caveats(itertools.starmap(run_quietly, todo), printed)
+        return attach_caveats(parallel_map(run_quietly, *zip(*todo), unit="trial", processes=jobs), printed)
 
     tuner = Tuner(memory, metric, range(1000, 1000 + seeds), run, plan_trial)
     sampler = tune_options["sampler"]
@@ -185,6 +197,8 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     results: dict[str, list[Trial]] = {}
     commands = []
     notes = []
+    run_caveats: dict[str, list[str]] = {name: [] for name in method_options}
+    confirm = {"true": True, "false": False, "": None}[tune_options["stress_confirm"]]
     for (name, options), (_, setup) in zip(method_options.items(), started):
         for_method = "" if name == _ONLY_METHOD else f" for {name}"
         if release := _keeps_stored_points(tuner, options, spaces[name], trials, sampler):
@@ -193,17 +207,33 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
                 "For even points, pass a new folder as out="
             )
         results[name] = search(tuner, options, spaces[name], trials, sampler, halving)
+        tuned = results[name][0]
+        count = plans[name].count  # a sampler that converges early needs no more
+        if plans[name].points is not None:
+            count = len({repr(trial.point) for trial in results[name]})
+        search_caveats = plans[name].list_caveats()
         survived = True
         stress_notes = []
         if factor is not None:
-            results[name], survived, stress_notes = stress_rates(tuner, results[name], spaces[name], factor)
+            stressed = stress_rates(tuner, results[name], spaces[name], factor, confirm=confirm)
+            results[name], survived, stress_notes = stressed
+            search_caveats += _list_stress_caveats(tuned, stressed)
+            if confirm is None and results[name][0] is not tuned and _began_without_confirming(tuner, options):
+                stress_notes.append(
+                    "the search began before 0.10.0, so only stress_confirm=true checks this by full runs"
+                )
         if failure := _describe_failure_to_learn(results[name][0].value, metric, setup.task):
             notes.append(f"warning: the best trial{for_method} {failure}. Search among other values, or train longer")
+            search_caveats.append("even the best trial of the search hardly learned")
         elif stress_notes:
             prefix = "" if survived else "warning: "
             notes.append(f"{prefix}stress test of the tuned learning rate{for_method}: {'; '.join(stress_notes)}")
         if not math.isnan(results[name][0].value):
-            commands.append(recipes.write(name, results[name][0]))
+            run_caveats[name] = list_caveats(tuner, results[name][0])
+            search_caveats += filter(None, map(_find_caveat, [*warnings, *advise(results[name], over)]))
+            commands.append(recipes.write(name, results[name][0], Search(list(spaces[name]), count, search_caveats)))
+    winners = {"the best trial" if name == _ONLY_METHOD else name: found for name, found in run_caveats.items()}
+    notes += [f"warning: {text}" for text in describe_caveats(winners, "all methods")]
     notes += [f"note: {note}" for note in recipes.notes]
     say(f"\n{table(results, metric, over)}\n")
     for note in notes:
@@ -245,6 +275,8 @@ def _check_options(tune_options: Mapping[str, str], given: Sequence[str], trials
         sampling.check()
     if tune_options["halving"] not in ("true", "false"):
         raise ValueError(f"halving must be true or false, got {tune_options['halving']!r}")
+    if tune_options["stress_confirm"] not in ("", "true", "false"):
+        raise ValueError(f"stress_confirm must be true or false, got {tune_options['stress_confirm']!r}")
     if any(re.match(r"\+*seed=", option) for option in given):
         raise ValueError(
             "seed=… has no effect in tune, whose trials use the seeds from 1000 on. Pass seeds=3 for three runs of each trial."
@@ -279,7 +311,8 @@ def _find_use_of_test_set(metric: str, measured: Collection[str], config: RunCon
         remedy = "validation=0.1 holds out training samples for tuning"
     else:
         remedy = "This task cannot hold out samples, so tune on other data than you report"
-    yield f"the options are chosen on the test set, which makes the result optimistic. {remedy}"
+    fact = "the options are chosen on the test set, which makes the result optimistic"
+    yield Caveat(f"{fact}. {remedy}", fact)
 
 
 def _find_unequal_work(over: Mapping[str, ranges.Values], configs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -287,16 +320,20 @@ def _find_unequal_work(over: Mapping[str, ranges.Values], configs: Sequence[Mapp
     in_rounds = any(all(config.get(key) is None for key in ("budget", "epochs", "tokens")) for config in configs)
     more_work = [key for key in MORE_WORK if key in over]
     if in_rounds and more_work:
-        yield (
+        yield Caveat(
             f"with a fixed number of rounds, a larger {more_work[0]} gets more computation, which is unfair. "
-            "Pass budget=simulated:SECONDS or epochs=…"
+            "Pass budget=simulated:SECONDS or epochs=…",
+            f"the search gave more computation to a larger {more_work[0]}",
         )
 
 
 def _find_unfairness_to_personalized(metric: str, measured: Collection[str], task: Task) -> Iterator[str]:
     """Yield warnings if the metric or the test set would misjudge a method that trains a personalized model per worker."""
     if metric.startswith(AVERAGED):
-        yield "a method is personalized, so none of its workers uses the averaged model. Leave out metric=…"
+        yield Caveat(
+            "a method is personalized, so none of its workers uses the averaged model. Leave out metric=…",
+            "the search judged by the averaged model, which a personalized method does not use",
+        )
     if supports(task, CanHoldOut) and not personal_metric(measured, (OWN_TEST,)):
         yield "a method is personalized, but the workers have no local test sets. Pass worker_tests=0.2 to hold them out"
 
@@ -365,19 +402,28 @@ def _metric(asked: str, measured: Mapping[str, float], personalized: bool) -> st
     return asked
 
 
+def _is_usable(metric: str, measured: Collection[str], personalized: bool) -> bool:
+    """Return whether the objective of stored trials still suits the task and the methods, which may have changed since."""
+    return not metric.startswith(AVERAGED) or (metric in measured and not personalized)
+
+
 def _choose_continued_metric(
-    trials: Trials, options: Collection[Sequence[str]], default: str, former_default: str, say: Callable[[str], None]
+    trials: Trials,
+    options: Collection[Sequence[str]],
+    default: str,
+    is_usable: Callable[[str], bool],
+    say: Callable[[str], None],
 ) -> str:
-    """Return the objective of a search without `metric=`: the default, unless a release with another default has begun it."""
+    """Return the objective of a search without `metric=`: the default, unless it began before 0.9.0."""
     stored = trials.list_metrics(options)
     if not stored or default in stored:
         return default
-    if former_default in trials.list_metrics(options, only_unversioned=True):
+    if former := list(filter(is_usable, trials.list_metrics(options, only_unversioned=True))):
         say(
-            f"note: the search keeps the objective of its stored trials, {former_default}. For the default of a new search, "
+            f"note: the search keeps the objective of its stored trials, {former[-1]}. For the default of a new search, "
             f"pass metric={default} or a new folder as out="
         )
-        return former_default
+        return former[-1]
     say(
         f"note: the search has the default objective, {default}. To continue its stored trials, pass metric={stored[-1]}"
     )

@@ -10,6 +10,7 @@ from pathlib import Path
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
+from experiments.record._search import Search
 from experiments.record.settings import format_override
 from experiments.tuning.halving import Trial, words
 
@@ -36,7 +37,7 @@ class Recipes:
         self._files = {_name_file(name) for name in names}
         self._ignored = {*tuned, *_OF_THE_SEARCH}
 
-    def write(self, name: str, best: Trial) -> str:
+    def write(self, name: str, best: Trial, search: Search) -> str:
         """Write the best trial's options to the method's file, and return the command that trains with it.
 
         The search path is made relative, so that the file also works in a copy of the project.
@@ -47,7 +48,9 @@ class Recipes:
         path = self.folder / f"{_name_file(name)}.yaml"
         if path.exists() and (earlier := self._read_method(path)) != method:
             self._move_aside(path, [option for option in earlier or () if option not in method])
-        path.write_text(yaml.safe_dump(options, allow_unicode=True), encoding="utf-8")
+        text = yaml.safe_dump(options, allow_unicode=True)
+        if search.caveats or not path.exists() or path.read_bytes() != text.encode():  # an earlier release's file stays
+            path.write_text(search.format_comments() + text, encoding="utf-8")
 
         distinctive = set()  # the runs of another method may be in the folder that the file's name would give
         for other in sorted(self.folder.glob("*.yaml")):
