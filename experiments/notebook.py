@@ -198,7 +198,7 @@ def run(
     config = resuming.keep_former_defaults(config, explicit_keys)
     has_objects = is_task or any(not isinstance(part, str | None) for part in components.values())
     advice = _advise_on_tuning(model, data or {}, all_options, has_objects)
-    return _train_and_record(config, objects, folder, choices, given, advice, foreign)
+    return _train_and_record(config, objects, folder, choices, given, advice, foreign, str(options.get("recipe", "")))
 
 
 def _flatten_groups(options: Mapping[str, Any], **arguments: Any) -> dict[str, Any]:
@@ -311,6 +311,7 @@ def _train_and_record(
     given: list[str],
     advice: TuneAdvice,
     foreign: list[str],
+    recipe: str,
 ) -> Result:
     setup = build(config, objects)
     timestamp = time.strftime("%Y-%m-%d/%H-%M-%S") + f"-{time.time_ns() // 1000 % 10**6:06d}"
@@ -333,6 +334,7 @@ def _train_and_record(
                 given=given,
                 tune_advice=advice,
                 choices=choices,
+                recipe=recipe,
             )
     except BaseException:
         if folder is None:

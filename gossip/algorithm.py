@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, 
 import torch
 from torch import Tensor
 
+from gossip._caveat import Caveat
 from gossip._once import warn_once
 from gossip.compress.compressor import Compressor, lossless
 from gossip.compress.rounding import MessageDtype, rounded
@@ -591,7 +592,13 @@ def check(
     except Incompatible as reason:
         if not force:
             raise
-        warnings.warn(f"forced although incompatible: {reason}", stacklevel=2)
+        warnings.warn(
+            Caveat(
+                f"forced although incompatible: {reason}",
+                "force=true runs a combination that the method does not support",
+            ),
+            stacklevel=2,
+        )
     if _drifts_by_design(algorithm, schedule):
         warn_once(
             logging.getLogger("gossip"),

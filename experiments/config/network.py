@@ -14,6 +14,7 @@ from omegaconf import OmegaConf
 
 import graphs
 from experiments.run_config import RunConfig
+from gossip._caveat import Caveat
 from graphs.delimited.sheet import add_report, is_reporting
 from graphs.io.maps import get_map
 from graphs.routed_links import Assumed, RoutedLinks, build_links
@@ -120,6 +121,7 @@ def describe_unshared_lines(config: RunConfig) -> str:
     links = (config["cost"] or {}).get("links") or {}
     if links.get("_target_") != "gossip.fibre":
         return ""
-    return (
-        "this cost leaves out congestion: messages that share a link do not wait for each other. cost=routed models it"
+    return Caveat(
+        "this cost leaves out congestion: messages that share a link do not wait for each other. cost=routed models it",
+        "the simulated time leaves out congestion",
     )

@@ -504,6 +504,7 @@ def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> 
         "files",
         "revisions",
         "data_traits",
+        "search",
         "started",
     )
     header_fields = {key: header[key] for key in header_keys if key in header}

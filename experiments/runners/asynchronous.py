@@ -14,6 +14,7 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
+from experiments.record._catching import _find_listener
 from experiments.run_config import RunConfig
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.loop import Emit, _emit_event, _find_next_stop
@@ -148,7 +149,8 @@ class EventRun:
         if stopped_by_time:
             queue.time = evaluation_time  # no event is left before that time
         if self.finished:
-            if self.setup.tests_workers and self.net.placement.rank == 0:  # not in a trial run
+            # A trial run says nothing, unless its search keeps the warnings.
+            if (self.setup.tests_workers or _find_listener() is not None) and self.net.placement.rank == 0:
                 note_waiting(self.events, "clock=live")
             return True
         if self.every_seconds is not None:
