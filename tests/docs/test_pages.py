@@ -25,7 +25,7 @@ import torch
 
 import gossip
 from tests.docs import commands
-from tests.support.guides import DOCS, FENCE, PAGES, ROOT, page, parse
+from tests.support.guides import DOCS, FENCE, PAGES, README, ROOT, page, parse
 from tests.support.shown import check_records
 from tests.tables import filled
 
@@ -104,7 +104,7 @@ def test_examples_run_and_print_documented_output(path, folder, capsys):
                 names = {"__name__": "__main__"}
             exec(compile(block.code, f"{name(path)}, block {number}", "exec"), names)
             printed = capsys.readouterr().out
-    if path.parent.name == "tutorials":
+    if path.parent.name == "tutorials" or path == README:
         check_records(folder)
 
 

@@ -9,10 +9,12 @@ from experiments import compare, train
 from experiments.studies import demo
 from tests.docs import commands
 from tests.support import slow_unless
-from tests.support.guides import README, blocks, page
+from tests.support.guides import README, blocks, page, parse
 from tests.support.shown import check_records
 
-SCRIPTS = [list(commands.invocations(script)) for script in blocks(page(README), "bash")]
+# test_pages.py runs the blocks that have a directive.
+BLOCKS = [block for block in parse(page(README)) if block.language == "bash" and not block.directive]
+SCRIPTS = [list(commands.invocations(block.code)) for block in BLOCKS]
 SCRIPTS = [script for script in SCRIPTS if any(module == "experiments.train" for module, _ in script)]
 (SWEEP,) = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
 SUMMARY, TABLE, _ = blocks(page(README), "text")  # test_pages.py checks the last one
