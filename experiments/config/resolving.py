@@ -12,6 +12,7 @@ from experiments.config import epochs, former_defaults, optional_compressor, own
 from experiments.config.helper_keys import resolve_without_helpers
 from experiments.config.schema import CONF, KEYS, check_config, remove_replaced_options
 from experiments.config.secret import mask_config
+from experiments.record.upgrade import _has_unmarked_statistics
 from experiments.run_config import RunConfig
 
 
@@ -100,6 +101,8 @@ def _complete_config(config: RunConfig, objects: Mapping[str, Any] | None) -> Ru
     """Fill in the version of the user's code, and leave out an optional compressor that the run cannot take."""
     if "code" in config and config["code"] is None:
         config["code"] = own_code.compute_version(config)
+    if _has_unmarked_statistics(config.get("task")):  # a user's own task file must not be read as a former run's
+        config["task"]["shift"] = None
     return optional_compressor.drop_if_refused(config, objects)
 
 

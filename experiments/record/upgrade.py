@@ -41,6 +41,8 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
         root["batchnorm"] = "pool"
     if is_hf_task(root):
         root["task"] |= {key: value for key, value in FORMER_HF_OPTIONS.items() if key not in root["task"]}
+    if _has_unmarked_statistics(root["task"]):
+        root["task"]["standardise"] = bool(root["task"]["standardise"])
     if is_simulated_live(root):
         root["clock"].setdefault("eager_bytes", FORMER_EAGER_BYTES)
     _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _get_kind(node)})
@@ -51,6 +53,13 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
         if node is root["algorithm"] and key == "compressor":  # older runs did not compress
             node[key] = dict(IDENTITY)
     return _rename_targets(root)  # a copy in which no two keys share a node
+
+
+def _has_unmarked_statistics(task: Any) -> bool:
+    """Return whether a built-in task has numbers for `standardise`, but no `shift`. Before that key, numbers meant true."""
+    if not isinstance(task, Mapping) or not str(task.get("_target_")).startswith("experiments.data.tasks."):
+        return False
+    return "shift" not in task and not isinstance(task.get("standardise"), bool | str | None)
 
 
 def is_hf_task(config: Mapping[str, Any]) -> bool:

@@ -17,6 +17,7 @@ from experiments.data.samples import Samples
 from experiments.data.tasks.digits import digits
 from experiments.planning.trust import with_code
 from experiments.record import records
+from experiments.record.upgrade import upgrade_config
 from experiments.record.user_code import find_user_code
 
 PIXELS = torch.randint(1, 256, (24, 3, 8, 8), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
@@ -51,6 +52,13 @@ def test_given_mean_and_deviation_apply_to_training_and_test_images(given):
     task = make(standardise=given)
     torch.testing.assert_close(batch(task), (batch(make()) - mean) / deviation)
     torch.testing.assert_close(task.tested(0, 24)[0], (PIXELS / 255 - mean) / deviation)
+
+
+def test_numbers_in_a_former_config_keep_meaning_true():
+    config = make_config(["task.standardise=[0.5,0.5]", "~task.shift"])
+    assert upgrade_config(config)["task"]["standardise"] == [0.5, 0.5]
+    del config["task"]["shift"]
+    assert upgrade_config(config)["task"]["standardise"] is True
 
 
 @pytest.mark.parametrize(
