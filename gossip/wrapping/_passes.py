@@ -174,7 +174,7 @@ def _capture_parts(loader: object) -> dict[str, Any]:
             states[name] = source.bit_generator.state
         elif isinstance(source, random.Random):
             states[name] = source.getstate()
-        elif isinstance(source, _GENERATORS):
+        elif isinstance(source, (torch.Generator, np.random.RandomState)):
             states[name] = source.get_state()
         else:
             states[name] = read_epoch(source)
@@ -189,7 +189,7 @@ def _restore_parts(loader: object, states: dict[str, Any]) -> None:
             source.bit_generator.state = states[name]
         elif isinstance(source, random.Random):
             source.setstate(states[name])
-        elif isinstance(source, _GENERATORS):
+        elif isinstance(source, (torch.Generator, np.random.RandomState)):
             source.set_state(states[name])
         elif read_epoch(source) != states[name]:
             source.set_epoch(states[name])
