@@ -8,6 +8,8 @@ from experiments.record.files import printable
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
 
+_NOT_SHOWN = ("kind", "token")  # the second is the password of a model hub
+
 
 def describe_model_and_schedule(config: RunConfig, setup: Setup) -> str:
     return printable(f"model: {_describe_model(config, setup.task)}; schedule: {_describe_schedule(config)}", 1000)
@@ -22,7 +24,9 @@ def _describe_model(config: RunConfig, task: Task) -> str:
         name = _name_with_options(node)
     else:
         name = "a vector" if model is None else type(model).__name__
-    facts = [name, f"{task.initial().numel():,} parameters"]
+    facts = [name]
+    if model is not None:  # not from `task.initial()`, in which a user's task may draw random numbers
+        facts.append(f"{sum(p.numel() for p in model.parameters() if p.requires_grad):,} parameters")
     if shapes := [" × ".join(map(str, shape)) or "1" for shape in getattr(task, "_input_shapes", ())]:
         facts.append(f"inputs of {' and '.join(dict.fromkeys(shapes))}")
     size = config["task"].get("size")
@@ -53,6 +57,6 @@ def _describe_schedule(config: RunConfig) -> str:
 
 
 def _name_with_options(node: Mapping[str, object]) -> str:
-    shown = {key: value for key, value in node.items() if not key.startswith("_") and key != "kind"}
+    shown = {key: value for key, value in node.items() if not key.startswith("_") and key not in _NOT_SHOWN}
     options = [f"{key}={class_of(value) or value}" for key, value in shown.items() if value not in (None, {})]
     return class_of(node) + (f"({', '.join(options)})" if options else "")
