@@ -54,7 +54,7 @@ TOPICS = (
     ),
     Topic(
         "Time-varying graphs",
-        "graphs.Schedule",
+        "graphs.Schedule graphs.per_round",
         "schedules random_schedules finite wrappers link_budget two_state_averaging equitopo",
         "graphs",
     ),

@@ -15,8 +15,6 @@ _TASKS = "experiments.data.tasks"
 
 def list_receivers(target: object) -> list[str]:
     """Return the functions whose annotations describe the options that a built-in target passes on as **kwargs."""
-    if target == "experiments.config.network.routed":
-        return ["graphs.links.table"]
     if target == f"{_TASKS}.named_graphs.nodes":
         return [f"{_TASKS}.nodes.Nodes"]
     if str(target).startswith(f"{_TASKS}."):  # an option means the same in all tasks

@@ -238,6 +238,10 @@ def _may_resume_from_other_average(config: Config) -> bool:
     return bool(config.get("resume_average") and (config.get("attack") or _may_weigh_batchnorm_unequally(config)))
 
 
+def _reads_latency_matrix(config: Config) -> bool:
+    return bool(_get_part(_get_part(config, "cost"), "links").get("unit"))
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _may_weigh_batchnorm_unequally),
@@ -266,6 +270,7 @@ CORRECTIONS = (
     Correction(4, "the final average under an attack", lambda c: bool(c.get("attack") and c.get("final_average"))),
     Correction(5, "the end at a skipped NaN", lambda c: bool(c.get("overlap")) and c.get("nonfinite") == "skip"),
     Correction(5, "the faults in a live run's final rounds and restarts", _may_have_ignored_live_faults),
+    Correction(5, "the labels in matrices of latencies", _reads_latency_matrix),
 )
 
 
