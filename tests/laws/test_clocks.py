@@ -1,6 +1,7 @@
 """Laws of every clock: nothing crosses a cut link in any phase, and gossip alone brings workers closer in any unit of time."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -77,6 +78,26 @@ def test_nothing_crosses_a_cut_until_real_workers_end(knowing):
     reports, x = together(graphs.path(4), act)
     torch.testing.assert_close(x, sum_halves(start(4)).repeat_interleave(2, 0) / 2)
     assert [report["lost"] for report in reports] == [{}] * 4
+
+
+def test_restarted_real_worker_gets_no_model_across_a_cut(monkeypatch):
+    donors = []
+    make_handover = gossip.Live._make_handover
+    monkeypatch.setattr(
+        gossip.Live, "_make_handover", lambda live, peer: donors.append(live.rank) or make_handover(live, peer)
+    )
+    graph, x, store = graphs.path(3), start(3), torch.distributed.HashStore()
+    store.set("restarts/1", "1")
+
+    def work(rank):
+        options = {"cut": lambda: frozenset({CUT.link}), "returning": frozenset({1}), "restarts": int(rank == 1)}
+        worker = gossip.Live(gossip.DPSGD(), x[[rank]], graph, rank, store, **options)
+        worker.finish(rounds=0)
+        return worker.x
+
+    with ThreadPoolExecutor(3) as pool:
+        assert torch.equal(torch.cat(list(pool.map(work, range(3)))), x[[0, 0, 2]])
+    assert donors == [0]
 
 
 @pytest.mark.parametrize("drop", [0.0, 0.6])
