@@ -107,7 +107,8 @@ class _Reader:
             path = f"{key}.{option}"
             if option == "_file_" and "_digest_" in node:  # copies of a file are the same code
                 continue
-            setting = self._describe(path, value)._replace(family=family, is_problem=parent.is_problem)
+            is_problem = parent.is_problem and path != "cost.all_gradients"  # a caveat says where that option matters
+            setting = self._describe(path, value)._replace(family=family, is_problem=is_problem)
             if path in self.swept_seeds:
                 setting = setting._replace(text="several", value="several", is_implied=True)
             elif self._is_copy(option, value):
@@ -162,8 +163,6 @@ def _read_used_config(run: Run, shown: Collection[str]) -> dict[str, Any]:
     config |= {key: algorithm[key] for key in ("optimizer", "compressor") if key in algorithm}
     if config.get("compressor") == IDENTITY and "compressor" not in algorithm:
         del config["compressor"]
-    if isinstance(config.get("cost"), Mapping):  # a caveat says where this option matters
-        config["cost"] = {key: value for key, value in config["cost"].items() if key != "all_gradients"}
     given = run.config.get("topology")
     if isinstance(config.get("faults"), Mapping) and "topology" in config["faults"]:  # a copy, see `drop_unused_parts`
         config["faults"] = run.config["faults"]

@@ -144,9 +144,9 @@ def test_the_command_searches_both_momenta_steps_bits_accumulation_and_the_graph
     tuned = {option for options, *_ in trials for option in options[len(method) :]}
     assert len(trials) == 7
     assert len(tuned) == 12
-    assert "warning" not in printed.replace(
-        "warning: the best trial is at chance", ""
-    )  # the search is too short to learn
+    # The search is too short to learn, or to notice that its winner is unstable.
+    expected = ("warning: the best trial is at chance", "warning: the best trial: algorithm.gamma is beyond")
+    assert all(line.startswith(expected) for line in printed.splitlines() if "warning" in line)
     assert (tmp_path / "tuned.png").stat().st_size > 5_000
 
 
