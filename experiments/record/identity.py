@@ -42,6 +42,7 @@ NEWER_KEYS: dict[str, Any] = {
     "task.lora": None,
     "clock.eager_bytes": FORMER_EAGER_BYTES,
 }
+_IMAGE_TASKS = {"arrays", "cifar10", "cifar100", "digits", "fashion", "hf", "images", "mnist"}
 # The same for options that were added to certain classes and functions, anywhere in a config: option → (default, their names).
 NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
     "kernels": (False, {"ByRole", "ByShape"}),
@@ -57,6 +58,12 @@ NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
     "encoding": (None, {"hf"}),
     "test_rows": ("last", {"hf"}),
     "unlabelled": (None, {"hf"}),
+    "shift": (None, _IMAGE_TASKS),
+    "transform": (None, _IMAGE_TASKS),
+    "test_transform": (None, _IMAGE_TASKS),
+    "kernel": (3, {"cnn"}),
+    "hidden": ([], {"vgg11"}),
+    "relay": (False, {"double_tree"}),
 }
 
 

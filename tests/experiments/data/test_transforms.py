@@ -5,11 +5,13 @@ import random
 import numpy as np
 import pytest
 import torch
+from omegaconf import open_dict
 from PIL import Image
 from torch import nn
 
 from experiments import export, train
 from experiments.config.options import make_config
+from experiments.config.resolving import resolve_config
 from experiments.config.stored import apply_options
 from experiments.data import models
 from experiments.data.export_inputs import _describe_images
@@ -19,6 +21,7 @@ from experiments.planning.trust import with_code
 from experiments.record import records
 from experiments.record.upgrade import upgrade_config
 from experiments.record.user_code import find_user_code
+from tests.support import configs
 
 PIXELS = torch.randint(1, 256, (24, 3, 8, 8), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
 DATA = (PIXELS, torch.arange(24) % 2)
@@ -55,7 +58,10 @@ def test_given_mean_and_deviation_apply_to_training_and_test_images(given):
 
 
 def test_numbers_in_a_former_config_keep_meaning_true():
-    config = make_config(["task.standardise=[0.5,0.5]", "~task.shift"])
+    composed = configs.composed("task.standardise=[0.5,0.5]")
+    with open_dict(composed):
+        del composed.task["shift"]  # as in a user's own task file
+    config = resolve_config(composed)
     assert upgrade_config(config)["task"]["standardise"] == [0.5, 0.5]
     del config["task"]["shift"]
     assert upgrade_config(config)["task"]["standardise"] is True
