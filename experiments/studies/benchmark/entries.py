@@ -72,7 +72,7 @@ _FOUR_BITS = "compressor=nearest compressor.bits=4"
 _CHOCO = "algorithm=choco compressor=block_sign algorithm.gamma=1.0 topology=hypercube overlap=1"
 _DEMUON = f"algorithm=beer {_FOUR_BITS} algorithm.gamma=1.0 topology=hypercube overlap=1"
 _DPSGD = f"algorithm=dpsgd {_BFLOAT16} schedule=one_peer_exponential topology=hypercube local_steps=2 overlap=1"
-_ADPSGD = f"algorithm=adpsgd {_BFLOAT16} clock=live +clock.handshake=false"  # no other entry pays for one either
+_ADPSGD = f"algorithm=adpsgd {_BFLOAT16} clock=live"
 
 
 # -- images --------------------------------------------------------------------------------------------------------------
