@@ -70,9 +70,10 @@ class PushPull(Algorithm):
         """Whether a matrix is given, which needs all workers at once."""
         return self.pull is not None or self.push is not None
 
-    @conditional_flag(True)
-    def restarts(self, declared: bool) -> bool:
+    def _require_default_matrices(self, declared: bool) -> bool:
         return declared and not self.follows_rounds
+
+    restarts = conditional_flag(True)(_require_default_matrices)
 
     def _check_options(self, schedule: Schedule) -> None:
         if not (schedule.row_stochastic or schedule.column_stochastic):
