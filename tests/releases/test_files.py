@@ -16,6 +16,7 @@ from experiments.compare import compare
 from experiments.config import extending, options
 from experiments.data.token_files import open_corpus
 from experiments.record import records, upgrade
+from experiments.record.effective import is_simulated_live
 from experiments.record.settings import dump, encode, extract_identity, find_differences
 from experiments.studies.benchmark import results
 from experiments.studies.benchmark.protocol import SCENARIOS
@@ -32,7 +33,8 @@ def releases(file: str = ""):
 @releases()
 def test_upgraded_stored_config_matches_current_config(release):
     for command, stored in json.loads((release / "configs.json").read_text()).items():
-        today = resolved(command)
+        had_early_handshake = is_simulated_live(stored) and "eager_bytes" not in stored["clock"]
+        today = resolved(f"{command} clock.eager_bytes=65536" if had_early_handshake else command)
         assert upgrade.upgrade_config(stored) == today == upgrade.upgrade_config(today), command
         assert dump(upgrade.upgrade_config(stored)) == dump(today), "train.yaml writes a float as 0.0, not as 0"
         assert find_differences(extract_identity(stored), today) == {}

@@ -9,6 +9,7 @@ import gossip
 from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
+from experiments.record.corrections import find_corrections
 from experiments.runners.building import build
 from gossip.checkpoint.average import average_row
 
@@ -102,3 +103,11 @@ def test_long_message_takes_a_round_trip_more_unless_the_handshake_is_left_out(o
     _, record = run(words, tmp_path)
     # The two workers' messages always cross, and only worker 0 counts these exchanges as its own.
     assert 2 * record.rows[-1]["live/seconds_per_exchange"] == pytest.approx(latencies * 0.01 + 80_000 / 12.5e6)
+
+
+@pytest.mark.parametrize(
+    ("fault", "count"),
+    [("drop", 1), ("kill", 1), ("cut faults.until=301", 1), ("cut", 0), ("rejoin", 0), ("drop clock.consensus=0", 0)],
+)
+def test_only_faults_that_reach_the_final_rounds_outdate_a_stored_result(fault, count):
+    assert len(find_corrections(make_config(f"{SMALL} faults={fault}".split()), since=4)) == count
