@@ -1,6 +1,7 @@
 """Averages the models and buffers of saved workers, loading one worker at a time."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import compress, repeat
 from typing import Any
 
@@ -9,8 +10,9 @@ from torch import Tensor
 
 from gossip.checkpoint.lazy import CHUNK, LazyTensor, load_tensors
 from gossip.devices import widest
+from gossip.state import _average
+from gossip.state._average import SINGULAR
 from gossip.state._contributors import Contributors
-from gossip.state.buffers import SINGULAR
 
 
 def mean(tensors: Iterable[Any], weights: Iterable[float] | None = None) -> Tensor:
@@ -91,18 +93,38 @@ def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> 
     return mean(read("x"))
 
 
-def average_buffers(buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None = None) -> dict[str, Tensor]:
+def average_buffers(
+    buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None = None, *, version: int | None = None
+) -> dict[str, Tensor]:
     """Return the average of each buffer over the workers. A buffer that cannot be averaged takes the first worker's value.
 
     Running variances include how much the workers' running means differ. The workers' `weights` are equal by default.
+    `version` is that of a migrated checkpoint, which keeps the rules of its release.
 
     >>> average_buffers({"running_mean": torch.tensor([[-2.0], [2.0]]), "running_var": torch.ones(2, 1)})
     {'running_mean': tensor([0.]), 'running_var': tensor([5.])}
     """
-    result = {}
     if weights is not None:
         buffers = {name: list(compress(values, weights)) for name, values in buffers.items()}
         weights = list(filter(None, weights))
+    if version is not None and version <= 8:
+        return _average_as_version_8(buffers, weights)
+    workers = [dict(zip(buffers, values)) for values in zip(*buffers.values())]
+    if len(workers) <= 1:  # Pooling would round a single worker's variance.
+        return {name: load_tensors(values[0]).clone() for name, values in buffers.items()}
+
+    def mean_of(names: Sequence[str], pack: _average.Pack) -> Tensor:
+        return mean((pack({name: load_tensors(worker[name]) for name in names}) for worker in workers), weights)
+
+    result = {}
+    for group in _average.agree(_average.describe(zip(each, map(load_tensors, each.values()))) for each in workers):
+        result |= _average.average([group], partial(mean_of, group.names))
+    return {name: result[name] if name in result else load_tensors(first).clone() for name, first in workers[0].items()}
+
+
+def _average_as_version_8(buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None) -> dict[str, Tensor]:
+    """Average masks too, and pool every name that ends in running_var, so that a stored checkpoint exports the same bits."""
+    result = {}
     for name, values in buffers.items():
         first = load_tensors(next(iter(values)))
         means = buffers.get(name.removesuffix("var") + "mean")
@@ -125,7 +147,9 @@ def average_values(values: Sequence[Any]) -> Tensor:
     return load_tensors(values[0])
 
 
-def average_modules(workers: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[str, dict[str, Any]]:
+def average_modules(
+    workers: Sequence[Mapping[str, Mapping[str, Any]]], *, version: int | None = None
+) -> dict[str, dict[str, Any]]:
     """Return the averaged state dict of each module that all workers have, following the rules of `average_buffers`.
 
     Args:
@@ -138,7 +162,7 @@ def average_modules(workers: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[
     for name, first in workers[0].items():
         if all(name in worker for worker in workers):
             keys = [key for key, value in first.items() if isinstance(value, Tensor | LazyTensor)]
-            tensors = average_buffers({key: [worker[name][key] for worker in workers] for key in keys})
+            tensors = average_buffers({key: [worker[name][key] for worker in workers] for key in keys}, version=version)
             for key in keys:
                 if key.rpartition(".")[2] in SINGULAR and not _is_singular_vector(key, first):
                     tensors[key] = load_tensors(average_nested([worker[name][key] for worker in workers]))

@@ -155,7 +155,7 @@ def _find_registered(optimizers: list[list[dict[str, Any]]], name: str) -> dict[
 def _build_registered(table: dict[str, Any], name: str, model: nn.Module | None, worker: int | None) -> dict[str, Any]:
     """Build the state dict of a module that was passed to `register_state`, averaged or for one worker."""
     saved = [table["workers"][row]["registered_modules"] for row in _choose_rows(table, worker)]
-    weights = average_modules([{name: modules[name]} for modules in saved])[name]
+    weights = average_modules([{name: modules[name]} for modules in saved], version=table.get("migrated_from"))[name]
     if model is None:
         return weights
     _warn_of_supplied(model, weights, table)
@@ -262,7 +262,9 @@ def _join_rows(
             buffer_weights = [float(i in rows) for i in range(len(list_workers(table)))]
         source_rows = [i for i, weight in enumerate(buffer_weights) if weight]
         buffers = average_buffers(
-            _collect_buffers(table, list(layout["buffers"]), source_rows), list(filter(None, buffer_weights))
+            _collect_buffers(table, list(layout["buffers"]), source_rows),
+            list(filter(None, buffer_weights)),
+            version=table.get("migrated_from"),
         )
         if is_average:  # prefer the buffers with which the run evaluated its model
             buffers |= {name: b for name, b in table.get("average_buffers", {}).items() if name in buffers}

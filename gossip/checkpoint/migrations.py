@@ -40,6 +40,7 @@ synchronous runs have all keys of `LockstepRun.state_dict`, of which `left_out` 
 Version 9 added to `loop` the batches without a step as a fourth number of `epoch`, the loop's `count`, `length` and
 `counts_steps`, the followed `schedules`, and which tensors of the objects were `on_cpu`. Its `loader` also holds the place in the
 pass, the random states that rebuild it, and pending gradients. Without these, each step of the epoch counts as one used batch.
+Its buffers are averaged as in `average_model`, whereas earlier versions keep their rules (see `average.py`).
 """
 
 import math

@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 
 from gossip.network.transports.transport import Transport
+from gossip.state import _average
+from gossip.wrapping._averaging import average_ranks_
 from gossip.wrapping.writes import distance, sketch
 
 _BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -38,11 +40,22 @@ def differing(transport: Transport, tensors: Mapping[str, Tensor]) -> dict[str, 
 def mean(transport: Transport, tensor: Tensor, weight: float | None = None) -> Tensor:
     """Return the average of `tensor` over all ranks, as a new tensor. All ranks pass their `weight`, or all None."""
     total = tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
-    count = transport.size
-    if weight is not None:
-        count = float(transport.sum_(total.new_full((1,), weight), "add the weights of the workers"))
-        total = total.mul_(weight) if weight else total.zero_()
-    return transport.sum_(total, "average the derived weights").div_(count).to(tensor.dtype)
+    average_ranks_(total, weight, "average the derived weights", transport)
+    return total.to(tensor.dtype)
+
+
+def _average_saved(
+    transport: Transport, tensors: Mapping[str, Tensor], model: torch.nn.Module, weight: float | None
+) -> dict[str, Tensor]:
+    """Return the average of each tensor that differs between the ranks, among a callback's copies of the model's tensors."""
+    result = differing(transport, tensors)
+    attributes = {_average.get_attribute(name) for name, _ in model.named_parameters()}
+    parameters = {path for path in tensors if _average.get_attribute(path) in attributes}
+    own = _average.describe(tensors.items(), parameters, counts=weight != 0)
+    for group in _average.agree(transport.gather(own, "describe the derived weights")):
+        if result.keys() & group.names:
+            result |= _average.average([group], lambda pack: mean(transport, pack(tensors), weight))
+    return result
 
 
 @contextlib.contextmanager

@@ -201,14 +201,12 @@ class GossipStrategy(DDPStrategy):
                 tensor.shape for tensor in (*self.lightning_module.parameters(), *self.lightning_module.buffers())
             }
             found = derived.tensors_in({key: value for key, value in checkpoint.items() if key not in NO_WEIGHTS})
-            local_weights = derived.differing(
-                transport, {path: t.detach() for path, t in found.items() if t.shape in shapes}
-            )
-            if local_weights:
-                weight = get_manager(self._trainings[0].optimizer).find_model_weight()
-                means = {path: derived.mean(transport, t, weight) for path, t in local_weights.items()}
+            found = {path: t.detach() for path, t in found.items() if t.shape in shapes}
+            weight = get_manager(self._trainings[0].optimizer).find_model_weight()
+            if means := derived._average_saved(transport, found, self.lightning_module, weight):
                 checkpoint = derived.with_tensors(checkpoint, means)
-            if local_weights and "optimizer_states" in checkpoint:
+            if means and "optimizer_states" in checkpoint:
+                local_weights = {path: found[path] for path in means}
                 checkpoint[OWN] = transport.collect(local_weights, "collect the derived weights")
         self._write_checkpoint(checkpoint, *args, **kwargs)
 

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from gossip.algorithm import Algorithm
 from gossip.integrations import derived
 from gossip.network.transports.connecting import connect, make_private_store
-from gossip.state.buffers import find_mixable, get_writable_view
 from gossip.state.metrics import PREFIX, average_metrics
 from gossip.state.optimizer import count_scheduler_steps
 from gossip.wrapping.base import get_manager
@@ -20,6 +19,7 @@ from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.progress import FollowingScheduler, can_follow
 from gossip.wrapping.rounds import GossipOptimizer, get_lockstep_manager
+from gossip.wrapping.row_state import restoring_buffers
 from graphs import Incompatible, Schedule, Topology
 
 Mixing = Schedule | Tensor | Topology
@@ -147,9 +147,6 @@ class Training:
         """Return the parameters that no optimizer trains. The module may compute them from the others, like a moving average."""
         return {name: p for name, p in self._parameters().items() if not self.optimizer.row.holds(p)}
 
-    def _buffers(self) -> dict[str, Tensor]:
-        return {name: get_writable_view(self._model.get_buffer(name)) for name in find_mixable(self._model)}
-
     def marks(self) -> derived.Marks:
         """Return `Marks` of the parameters, which tell later whether a callback has written to them."""
         return derived.Marks(self._parameters().values())
@@ -194,10 +191,8 @@ class Training:
             yield
             return
         manager = get_manager(self.optimizer)
-        weight = None
-        if manager.find_model_weight() is not None:
-            weight = manager.gather_contributors(transport).buffer_weights[manager.worker]
-        with self._average(self._parameters()), derived.averaged(transport, self._buffers(), weight):
+        with self._average(self._parameters()), restoring_buffers(manager.row):
+            manager.average_buffers()
             yield
 
     def _average(self, tensors: Mapping[str, Tensor]) -> contextlib.AbstractContextManager[list[Tensor]]:
@@ -231,7 +226,9 @@ class Training:
         if not self.finished:
             self._end_exchanges()
         if not self.optimizer.transport.closed:
-            self._set_to_average(self._parameters() | self._buffers())
+            self._set_to_average(self._parameters())
+            if derived.differing(self.optimizer.transport, derived.tensors_in(list(self.optimizer.row.buffers))):
+                get_manager(self.optimizer).average_buffers()
 
     def _set_to_average(self, tensors: Mapping[str, Tensor]) -> None:
         transport = self.optimizer.transport

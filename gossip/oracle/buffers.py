@@ -179,8 +179,8 @@ class WorkerBuffers:
         first = {name: each[0][name] for name in names if name in each[0]}
         with self._replica.holding(first):
             module = self._replica.module
-            shapes = {name: b.shape for name, b in get_dense_buffers(module).items() if name in first}
-            averageable = [n for n in shapes if all(getattr(own.get(n), "shape", None) == shapes[n] for own in each)]
+            written = [name for name in get_dense_buffers(module) if name in first]
+            averageable = [name for name in written if all(isinstance(own.get(name), Tensor) for own in each)]
             values = [[own[name] for name in averageable] for own in each]
             averaged = average_worker_buffers(module, values, averageable, weights)
             return first | dict(zip(averageable, averaged))

@@ -8,10 +8,10 @@ from torch import Tensor, nn
 
 from gossip import devices
 from gossip.devices import copy_all
+from gossip.state import _average
 from gossip.state.layout import Layout
 
-# The unit vectors of torch's two spectral_norms are not mixed: their mean is shorter than 1, so the norm would be too small.
-SINGULAR = {"_u", "_v", "weight_u", "weight_v"}
+SINGULAR = _average.SINGULAR
 
 
 def should_mix(buffers: str) -> bool:
@@ -39,15 +39,12 @@ def find_mixable(model: nn.Module) -> list[str]:
     >>> find_mixable(nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2))), find_mixable(nn.BatchNorm1d(2))
     ([], ['running_mean', 'running_var'])
     """
+    return list(_average.describe(get_dense_buffers(model).items()))
 
-    def is_mask(name: str, b: Tensor) -> bool:
-        return not name.startswith("running_") and bool(b.isinf().any())
 
-    floating = {name: b for name, b in get_dense_buffers(model).items() if b.is_floating_point() and b.itemsize > 1}
-    short_names = {name: name.rpartition(".")[2] for name in floating}
-    return [
-        name for name, b in floating.items() if short_names[name] not in SINGULAR and not is_mask(short_names[name], b)
-    ]
+def _view_buffers(model: nn.Module | None) -> dict[str, Tensor]:
+    """Return writable views of a module's dense buffers by name."""
+    return {} if model is None else {name: get_writable_view(b) for name, b in get_dense_buffers(model).items()}
 
 
 def average_worker_buffers(
@@ -64,22 +61,19 @@ def average_worker_buffers(
     >>> average_worker_buffers(nn.BatchNorm1d(1), [one, two])
     [tensor([0.]), tensor([5.]), tensor(7)]
     """
-    result = [b.clone() for b in workers[0]]
     if model is None:
-        return result
-    if names is None:
-        names = list(get_dense_buffers(model))
-    mixable = set(find_mixable(model))
-    positions = [i for i, name in enumerate(names) if name in mixable]
-    if positions:
-        mixed = MixedBuffers(model, [names[i] for i in positions])
-        rows = mixed.rows([[buffers[i] for i in positions] for buffers in workers])
-        rows = devices.widen(rows)
-        if weights is not None:  # `write` divides by the mean of the weights
-            rows = rows * rows.new_tensor(weights)[:, None]
-        mixed.row.copy_(rows.mean(0))
-        mixed.write([result[i] for i in positions])
-    return result
+        return [b.clone() for b in workers[0]]
+    each = [dict(zip(names or get_dense_buffers(model), buffers)) for buffers in workers]
+
+    def mean_of(pack: _average.Pack) -> Tensor:
+        rows = devices.widen(torch.stack([pack(buffers) for buffers in each]))
+        if weights is None:
+            return rows.mean(0)
+        column = rows.new_tensor(weights)[:, None]
+        return (rows * column).mean(0) / column.mean()
+
+    averages = _average.average(_average.agree(_average.describe(buffers.items()) for buffers in each), mean_of)
+    return [averages[name] if name in averages else b.clone() for name, b in each[0].items()]
 
 
 def get_writable_view(b: Tensor) -> Tensor:

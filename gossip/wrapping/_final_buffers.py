@@ -27,12 +27,8 @@ class FinalBuffers:
     def compute(self, transport: Transport, average: Callable[[], None]) -> None:
         """Record the buffers as `average` leaves them, and restore this worker's own. Every rank must call it."""
         checksums = self._checksum_buffers()
-        shapes = {name: shape for name, (shape, _, _) in checksums.items()}
         try:
-            if any(other != shapes for other in transport.gather(shapes, "finish: compare the buffers")):
-                self._row.warn_once("The workers' buffers differ in their names or shapes, so they are not averaged.")
-                return
-            if not shapes:
+            if not all(transport.gather(bool(checksums), "finish: compare the buffers")):
                 return
             with restoring_buffers(self._row):
                 average()

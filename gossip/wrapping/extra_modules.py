@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from gossip.network.transports.transport import Transport
-from gossip.state.buffers import MixedBuffers, find_mixable, get_writable_view
+from gossip.state.buffers import _view_buffers, find_mixable, get_writable_view
+from gossip.wrapping._averaging import average_buffers_
 from gossip.wrapping.changes import compute_checksum, has_plain_values
 from gossip.wrapping.parameters import local_shard
 
@@ -46,7 +47,7 @@ def averaged_modules(
         for name, p in combined.named_parameters()
         if p not in skipped and p.is_floating_point() and has_plain_values(p)
     }
-    buffer_names = [name for name in find_mixable(combined) if combined.get_buffer(name) not in skipped]
+    buffers = _view_buffers(combined)
     checksums = {name: compute_checksum(values) for name, values in parameters.items()}
     first, *others = transport.gather(checksums, "average_model: compare the modules")
     if any(other.keys() != first.keys() for other in others):
@@ -54,14 +55,14 @@ def averaged_modules(
     differing = [name for name in first if any(other[name] != first[name] for other in others)]
 
     own_parameters = {name: parameters[name].clone() for name in differing}
-    own_buffers = {name: get_writable_view(combined.get_buffer(name)).clone() for name in find_mixable(combined)}
+    own_buffers = {name: buffers[name].clone() for name in find_mixable(combined)}
     try:
         with torch.no_grad():
             for name in differing:
                 values = parameters[name]
                 values.copy_(average(values.to(torch.promote_types(values.dtype, torch.float32), copy=True)))
-            if buffer_names:
-                MixedBuffers(combined, buffer_names).mix(average)
+        separate = {name: b for name, b in buffers.items() if combined.get_buffer(name) not in skipped}
+        average_buffers_(separate, transport, average)
         yield
     finally:
         with torch.no_grad():

@@ -8,12 +8,12 @@ import os
 import sys
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 
+from gossip._once import is_first_mention
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import is_finite
 from gossip.clocks.live._meeting import FINISH, Arrival, Verdict, attend, close_edges
@@ -84,8 +84,6 @@ class LiveManager(Manager):
         self.final_step = math.inf
         self.finished = False
         self._dropped = 0  # gradients after `final_step`
-        self._warned_of_lateness = False
-        self._has_warned_of_overshoot = False
         self._refuses_steps = False
         self._error_in_average: int | None = None  # the id of the last exception that left `average_model`
         self._written_at: int | None = None  # the step count at the last accepted write
@@ -309,8 +307,7 @@ class LiveManager(Manager):
             )
 
     def _warn_of_overshoot(self, steps: int, done: int) -> None:
-        if self._last_budget is not None and self._last_budget < steps and not self._has_warned_of_overshoot:
-            self._has_warned_of_overshoot = True
+        if self._last_budget is not None and self._last_budget < steps and is_first_mention("overshoot", about=self):
             log.warning(
                 "Worker %d gets no batch from until for the steps up to %d: the run has overshot the previous budget of %d, and "
                 "is at %d. Steps are counted late if messages or a worker are slow. Take more steps in each call, or loop over "
@@ -527,7 +524,7 @@ class LiveManager(Manager):
         if not self.finished:
             self._warn_of_dropped_gradients()
             if report["averaged"]:
-                self._final_buffers.compute(self.transport, partial(self._average_buffers, None, None))
+                self._final_buffers.compute(self.transport, self.average_buffers)
         self.loaders.close()
         self.finished = True
         return report
@@ -556,8 +553,7 @@ class LiveManager(Manager):
         return self._late_steps.count(at_end=True) > 0
 
     def _warn_of_lateness(self, at_end: bool) -> None:
-        if not self._warned_of_lateness and (late := self._late_steps.count(at_end)):
-            self._warned_of_lateness = True
+        if (late := self._late_steps.count(at_end)) and is_first_mention("lateness", about=self):
             log.warning(
                 "Worker %d took %d of its %d steps after another worker had ended its loop or its epoch. That saves no time, "
                 "and pulls the model towards the data of the slowest workers. %s",

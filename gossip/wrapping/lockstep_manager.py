@@ -112,10 +112,9 @@ class LockstepManager(Manager):
 
     def gather_contributors(self, transport: Transport) -> Contributors:
         run = self.run
-        model = self.row.model
         alone = super().gather_contributors(transport)
         weight = self.find_model_weight()
-        if weight is None or model is None or not find_mixable(model):
+        if weight is None or not any(buffer.is_floating_point() for buffer in self.row.buffers):
             return alone
         status = (self.worker, int(weight), int(run.stepped is not None and bool(run.stepped)))
         workers, counted, stepped = torch.tensor(transport.gather(status, "name the model's trainers"), device="cpu").T

@@ -27,9 +27,10 @@ from gossip.network.transports.transport import Transport, ranks_of
 from gossip.state import tree
 from gossip.state._contributors import Contributors
 from gossip.state.batchnorm import estimate_statistics
-from gossip.state.buffers import MixedBuffers, find_mixable
+from gossip.state.buffers import _view_buffers
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping._accumulation import Accumulation
+from gossip.wrapping._averaging import average_buffers_, average_ranks_
 from gossip.wrapping.batches import LoaderPositions
 from gossip.wrapping.extra_modules import averaged_modules
 from gossip.wrapping.gradient import Closure
@@ -413,16 +414,12 @@ class Manager(ABC):
 
     def _average_by_weight(self, x: Tensor, weight: float | None, what: str, transport: Transport) -> Tensor:
         """Overwrite x with its weighted mean over the workers, and return it. For equal weights, all ranks pass None."""
-        if weight is None:
-            return transport.sum_(x, what).div_(transport.size)
-        # The values and the weights share one sum, as a recovery between two sums would change which workers count.
-        row = torch.cat((x.flatten() * weight if weight else torch.zeros_like(x).flatten(), x.new_full((1,), weight)))
-        count = float(transport.sum_(row, what)[-1])
+        count = average_ranks_(x, weight, what, transport)
         # All workers that count have failed during this sum, or this worker has just joined.
         if not count and self.member is not None:
-            return transport.sum_(x, what).div_(transport.size)
+            count = average_ranks_(x, None, what, transport)
         refuse_empty_model(self.describe_run().algorithm, count)
-        return x.copy_(row[:-1].view_as(x)).div_(count)
+        return x
 
     def compare_workers(self) -> None:
         """Warn of mistakes in the loop that only a comparison of the workers shows. Every rank must call it."""
@@ -472,7 +469,7 @@ class Manager(ABC):
                 weights.refresh()
                 self._inside_average = True
                 try:
-                    self._average_buffers(batches, forward)
+                    self.average_buffers(batches, forward)
                     yield
                 finally:
                     self._inside_average = False
@@ -486,7 +483,7 @@ class Manager(ABC):
             modules, shown, self.transport, lambda x: self.average_over_model(x, "average_model: average a module")
         )
 
-    def _average_buffers(self, batches: Iterable[Any] | None, forward: Forward | None) -> None:
+    def average_buffers(self, batches: Iterable[Any] | None = None, forward: Forward | None = None) -> None:
         """Average the model's buffers over the workers that trained it. With `batches`, re-estimate BatchNorm statistics too."""
         contributors = self.gather_contributors(self.transport)
         selects = self.find_model_weight() is not None
@@ -498,10 +495,13 @@ class Manager(ABC):
             self._pool_buffers(None if contributors.samples is None else contributors.data_weights[self.worker])
 
     def _pool_buffers(self, weight: float | None) -> None:
-        model = self.row.model
-        if model is not None and find_mixable(model):
-            MixedBuffers(model).mix(
-                lambda row: self._average_by_weight(row, weight, "average_model: average", self.transport)
+        def mean(row: Tensor) -> Tensor:
+            return self._average_by_weight(row, weight, "average_model: average", self.transport)
+
+        if left_out := average_buffers_(_view_buffers(self.row.model), self.transport, mean, counts=weight != 0):
+            self.row.warn_once(
+                f"The buffers {', '.join(left_out)} are not averaged, because they are missing, hold an infinity or have "
+                "another shape at another worker."
             )
 
     def estimate_batchnorm(self, batches: Iterable[Any], forward: Forward | None = None) -> None:

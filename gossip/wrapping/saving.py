@@ -576,7 +576,9 @@ def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[di
     """
     states = [WorkerState.from_dict(extract_worker(table, i)) for i in range(table["n"])]
     names = (states[0].layout or describe_layout(manager.row))["buffers"]
-    buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))), weigh_buffers(table))
+    version = table.get("migrated_from")
+    saved_buffers = dict(zip(names, zip(*(state.buffers or () for state in states))))
+    buffers = average_buffers(saved_buffers, weigh_buffers(table), version=version)
     rows = find_model_rows(table)
     common = replace(
         states[0].for_newcomer(),
@@ -584,7 +586,7 @@ def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[di
         optimizers=average_nested([state.optimizers for state in states]),
         buffers=list(buffers.values()),
         changed_parameters=_average_changed([states[row] for row in rows], manager),
-        registered_modules=average_modules([states[row].registered_modules or {} for row in rows]),
+        registered_modules=average_modules([states[row].registered_modules or {} for row in rows], version=version),
         meter=average_meter(table, n),
         steps=sum(state.steps for state in states) // len(states),
     )
