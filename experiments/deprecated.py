@@ -12,6 +12,8 @@ ROOT = Path(__file__).parent.parent
 AVERAGED_ALL_WITHOUT_BY = {"AllReduce", "DeMo", "DiLoCo", "PowerSGD", "SlowMo", "SparseLoCo"}
 # Before 0.5.0, the records of these classes counted idle workers.
 WALKS = {"RandomWalk", "Walkman", "APIBCD"}
+# Before 0.10.0, records had no count of gradients. These classes computed two in a step, and the other built-in ones one.
+_WITH_TWO_GRADIENTS = {"DFedSAM", "GTHSGD"}
 # These have the option `message_dtype` since 0.5.0, and other algorithms had it before.
 WITH_NEWER_MESSAGE_DTYPE = {"AllReduce"}
 # Before 0.6.0, some records of these classes have results that `experiments.record.corrections` keeps apart.

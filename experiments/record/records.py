@@ -66,6 +66,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from experiments.deprecated import _WITH_TWO_GRADIENTS
 from experiments.record import graph
 from experiments.record.columns import Columns
 from experiments.record.effective import (
@@ -154,7 +155,7 @@ class Run:
             return self.status.get("gradients_per_step")
         if not str(algorithm.get("_target_")).startswith("gossip."):
             return None
-        return 2 if class_of(algorithm) in ("DFedSAM", "GTHSGD") else 1
+        return 2 if class_of(algorithm) in _WITH_TWO_GRADIENTS else 1
 
     @property
     def complete(self) -> bool:
