@@ -146,6 +146,26 @@ def test_links_and_anchors_resolve(path):
         assert not anchor or anchor in anchors(target), target
 
 
+def find_links_to_source(text):
+    """The linked Python files, but for examples, and the algorithms and compressors whose links the site leads to their pages."""
+    return [
+        target
+        for label, target in re.findall(r"\[([^\]]*)\]\((?!https?:)[./]*([^)#]+\.py)[)#]", text)
+        if not target.startswith(("experiments/examples/", "gossip/algorithms/"))
+        and not (target.startswith("gossip/compress/") and label.strip("`") in gossip.__all__)
+    ]
+
+
+@pytest.mark.parametrize("path", [path for path in PAGES if path.parent.name != "development"], ids=name)
+def test_users_page_states_its_rules_instead_of_linking_to_source(path):
+    assert find_links_to_source(page(path)) == []
+
+
+@pytest.mark.parametrize("file", ["gossip/faults.py", "gossip/compress/compressor.py"])
+def test_check_detects_link_to_source(file):
+    assert find_links_to_source(f"See [the rules](../../{file}).") == [file]
+
+
 @pytest.mark.parametrize("path", [path for path in PAGES if "<!-- table:" in page(path)], ids=name)
 def test_generated_tables_are_up_to_date(path):
     assert filled(page(path)) == page(path), f"run python -m tests.tables {name(path)}"
