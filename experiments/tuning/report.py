@@ -40,7 +40,7 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
     >>> [advise(trials, {"lr": (0.05, high, True)}) for high in (1.2, 3)]
     [['lr: at the end of its range, widen it'], ['lr: at the edge of the values tried, increase trials=']]
     """
-    advice = []
+    advice: list[str] = []
     for key in edges(trials):
         best = trials[0].point[key]
         values = space.get(key, [])
