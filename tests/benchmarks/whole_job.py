@@ -1,7 +1,8 @@
 """An epoch of CHOCO-SGD with ResNet-20 and its evaluation, in processor time on one thread, against `plain_cifar10.py`.
 
 By default both sides get 4 % of CIFAR-10's size, which makes two rounds. `python -m tests.benchmarks.whole_job 1` takes all.
-Both pool the workers' BatchNorm statistics for the averaged model.
+Both pool the workers' BatchNorm statistics for the averaged model. Fixed costs weigh more at this size: our start-up, and
+the trial pass before our first gradient.
 """
 
 import json
