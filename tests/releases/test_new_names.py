@@ -19,6 +19,8 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 MODULES = {"gossip.algorithms.push_pull": "each algorithm has a public module"}
 MEMBERS = {  # "Class.member", by the class that defines it
     "Cost.all_gradients": "the option that charges every gradient of a step",
+    "GossipOptimizer.epoch_length": "lets ranks with uneven data build the same schedule",
+    "LiveOptimizer.epoch_length": "lets ranks with uneven data build the same schedule",
     "PushPull.optimizer": "an option of every algorithm",
     "PushPull.optimizer_input": "a flag of every algorithm that tracks gradients",
     "PushPull.pull": "the option for the matrix R",
