@@ -38,12 +38,12 @@ from experiments.studies.frontier.entries import BENCHMARKS, seeds_of
 from experiments.studies.published import beer, choco
 from experiments.studies.published.claim import checked
 from experiments.tuning.halving import words
-from tests.docs.tables_studies import BEER_SECTION
 from tests.results.tables import printed_row
 from tests.results.training import last_row
 
 AVERAGE, MEAN = "eval/average/accuracy", "eval/mean/accuracy"
 # Another processor adds in another order, and training in float32 amplifies that.
+BEER_SECTION = "Training results of the BEER paper"
 EXACT = {"rel": 0.01}
 
 
