@@ -161,7 +161,7 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
         _write_output(table, "table", lambda: parquet(list_values(result), table))
         comment(f"table: {table}")
     else:
-        say(result.table(table_format))
+        say(result._format_text(table_format))  # the caveats are among the notes
     for note in result.notes:
         comment(f"note: {note}")
     if (figure := result.figure) is not None:

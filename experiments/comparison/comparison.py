@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 
 from experiments.comparison import against, gaps, labels, notes, percent, sheet, versions
 from experiments.comparison import runs as selection
+from experiments.comparison._caveats import describe_caveats
 from experiments.comparison._hidden import HiddenSettings
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
@@ -26,7 +27,8 @@ from experiments.comparison.panels import draw_panels
 from experiments.comparison.rows import Rows, add_baseline, summarize
 from experiments.comparison.runs import complete, find
 from experiments.comparison.table import best as best_rows
-from experiments.comparison.table import cells, check_format, format_csv, legend, name_header, plain, table
+from experiments.comparison.table import cells, check_format, format_csv, legend, markdown, name_header, plain, table
+from experiments.record.files import printable
 from experiments.record.records import Run
 
 if TYPE_CHECKING:
@@ -67,10 +69,20 @@ class Comparison:
     def table(self, format: str = "text") -> str: ...
 
     def table(self, format: str = "text") -> str | bytes:
-        """Return the table as aligned "text", as "markdown", "latex" or "csv", or as the bytes of a "parquet" file."""
+        """Return the table as aligned "text", as "markdown", "latex" or "csv", or as the bytes of a "parquet" file.
+
+        All but "text" have the rows' caveats, LaTeX as comments. `print` shows the text with all notes.
+        """
         if format == "parquet":
             return encode_parquet(list_values(self))
-        return self._format_text(format)
+        text = self._format_text(format)
+        caveats = describe_caveats({row["label"]: getattr(row, "_caveats", ()) for row in self.rows})
+        lines = [printable(f"note: {caveat}", 4000) for caveat in caveats]
+        if format == "latex":  # a comment at the end would swallow what the caller appends
+            return "".join(f"% {line}\n" for line in lines) + text
+        if format == "markdown":
+            return "\n\n".join([text, *map(markdown, lines)])
+        return text
 
     def _format_text(self, format: str) -> str:
         return table(self.rows, self.by, format, self.interval, self.look.names)

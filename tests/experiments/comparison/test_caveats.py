@@ -49,6 +49,19 @@ def test_a_caveat_is_shown_once_with_its_rows_in_every_format(tmp_path, capsys):
     assert [row["caveats"] for row in rows][1:3] == ["a <doubt>", ""]
 
 
+@pytest.mark.parametrize("columns", [None, "n"])
+def test_a_table_from_python_has_its_caveats(tmp_path, columns):
+    write(tmp_path, "A", notes=[DOUBT])
+    write(tmp_path, "B")
+    result = compare(tmp_path, columns=columns, figure=False)
+    comment, table = result.table("latex").split("\n", 1)
+    assert comment.startswith("% note: A")
+    assert comment.endswith(": a <doubt>")
+    assert "doubt" not in table
+    assert result.table("markdown").endswith(": a &lt;doubt&gt;")
+    assert str(result).count("doubt") == 1
+
+
 def test_records_of_format_8_get_their_caveats_and_gradient_counts(tmp_path):
     write(tmp_path, "ADPSGD", notes=[Note("they were waiting for replies. Do this")], header={"format": 8})
     write(tmp_path, "DFedSAM", header={"format": 8})
