@@ -179,6 +179,7 @@ def simulate(
     label_smoothing: float = 0.0,
     interval: float | None = None,
     budget: Budget | str | None = None,
+    eager_bytes: int | None = None,
 ) -> Iterator[Record]:
     """Run an algorithm with all workers in this process and yield a `Record` every `every` rounds, and at the end.
 
@@ -214,6 +215,8 @@ def simulate(
         budget: replaces `rounds`. The run has as many rounds as fit into "simulated:7.5" (seconds) or "megabytes:10" (per
             worker); see `gossip.fit_rounds`. `algorithm` may then be a function that takes this number of rounds, so that it can
             fit its learning-rate schedule to the run.
+        eager_bytes: under the live clock, longer messages need a handshake. None is the 4 MiB of real workers, and 65536 is
+            their limit before 0.10.0.
 
     >>> import graphs
     >>> b = torch.arange(8.0)[:, None]                                 # f_i(x) = (x − b_i)² / 2
@@ -235,7 +238,7 @@ def simulate(
         attack=attack,
         faults=cast("Faults | None", faults),
     )
-    clock = as_clock(clock)
+    clock = as_clock(clock, eager_bytes)
     schedule = make_run_schedule(algorithm, mixing, clock, force)
     simulation = _Simulation(task, schedule, options, x0, force, clock, accumulate, label_smoothing)
     round_cost = 0.0
@@ -297,7 +300,7 @@ def fit_rounds(
         task = ModelWithoutData(task, schedule.n)
     simulation_keys = options.keys() & {"x0", "force", "clock", "accumulate", "label_smoothing"}
     simulation_options = {name: options.pop(name) for name in simulation_keys}
-    simulation_options["clock"] = as_clock(simulation_options.get("clock"))
+    simulation_options["clock"] = as_clock(simulation_options.get("clock"), options.pop("eager_bytes", None))
     mix_buffers = should_mix(options.pop("buffers", "local"))
     options.pop("every", None)
     unknown = sorted(options.keys() - {field.name for field in dataclasses.fields(RunOptions)})

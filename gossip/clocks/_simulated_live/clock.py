@@ -22,6 +22,7 @@ from gossip.cost.model import Cost
 from gossip.network.placement import Placement
 from gossip.network.transports.transport import Transport
 from graphs import Schedule
+from graphs.numbers import whole
 
 ALWAYS_SMALL = 1 << 20  # bytes of an exchange's buffers that need no turn, however low `eager_bytes` is
 
@@ -96,10 +97,12 @@ class SimulatedLive(Asynchronous):
         return run
 
 
-def as_clock(clock: Any) -> Asynchronous | None:
+def as_clock(clock: Any, eager_bytes: int | None = None) -> Asynchronous | None:
     """Return the clock that the argument `clock` of a simulation names, or raise `TypeError`."""
     if isinstance(clock, str) and clock == "live":
-        return SimulatedLive()
+        return SimulatedLive(eager_bytes=None if eager_bytes is None else whole("eager_bytes", eager_bytes, 0))
+    if eager_bytes is not None:
+        raise TypeError(f'eager_bytes needs clock="live", got clock={clock!r}')
     if not isinstance(clock, Asynchronous | None):
         raise TypeError(
             f'clock must be a gossip.Asynchronous(…), "live", or None for synchronous rounds, got clock={clock!r}'

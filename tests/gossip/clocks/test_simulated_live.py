@@ -243,6 +243,21 @@ def test_long_message_waits_for_a_handshake(eager_bytes, longest):
         assert run.queue.reply_seconds[0] == pytest.approx(seconds)
 
 
+def test_simulate_and_fit_rounds_take_the_former_limit_of_the_handshake():
+    run = lambda x, *_: 0 * x, gossip.ADPSGD(), graphs.path(2)
+    cost = gossip.Cost(Constant((0.25, 1e9)), gossip.Links(latency=0.1))
+    options = {"x0": torch.zeros(25_000), "cost": cost, "clock": "live"}
+    messages, rounds = [], []
+    for limit in (None, 65536):
+        messages.append(next(gossip.simulate(*run, 15, every=15, eager_bytes=limit, **options)).messages)
+        rounds.append(gossip.fit_rounds("megabytes:2", *run, eager_bytes=limit, **options))
+    # An exchange fits into one step, and with handshakes into three.
+    assert messages[0] / messages[1] == pytest.approx(3, rel=0.1)
+    assert rounds[1] / rounds[0] == pytest.approx(3, rel=0.1)
+    with pytest.raises(TypeError, match='eager_bytes needs clock="live"'):
+        next(gossip.simulate(*run, 1, x0=torch.zeros(1), eager_bytes=65536))
+
+
 def test_interval_and_local_steps_space_the_exchanges():
     cost = gossip.Cost(Constant((0.1, 1e9)))
     for options in ({"interval": 0.5}, {"local_steps": 5}):
