@@ -1,7 +1,10 @@
 """The benchmark's scenarios. Its methods are in entries.py, and the rest of the protocol is in conf/study/benchmark*.yaml.
 
-All of it is fixed before any reported seed runs. Three costs are left out, for all entries alike: the processor time of
-compression, that of Muon, and, but for the scenario `calibrated`, the handshake and the processor time of a message.
+The searches use no reported seed. But the three ways to deal with a straggler were chosen with knowledge of those seeds, and so
+was DiLoCo's setting on the rings of 32 and 64; see "Limits" in docs/results/benchmark.md.
+
+Three costs are left out, for all entries alike: the processor time of compression, that of Muon, and, but for the scenario
+`calibrated`, the handshake and the processor time of a message. There AD-PSGD pays for a handshake that real workers do not need.
 """
 
 import math
