@@ -41,9 +41,9 @@ from experiments.tuning.halving import words
 from tests.results.tables import printed_row
 from tests.results.training import last_row
 
+BEER_SECTION = "Training results of the BEER paper"
 AVERAGE, MEAN = "eval/average/accuracy", "eval/mean/accuracy"
 # Another processor adds in another order, and training in float32 amplifies that.
-BEER_SECTION = "Training results of the BEER paper"
 EXACT = {"rel": 0.01}
 
 
