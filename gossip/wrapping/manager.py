@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from gossip._once import warn_once
 from gossip.algorithm import Algorithm, State, get_sample_counts
+from gossip.clocks.finite import is_finite
 from gossip.clocks.idle import find_active_rows, find_model_rows, refuse_empty_model
 from gossip.devices import as_double, host_as_default
 from gossip.membership.member import Member
@@ -394,6 +395,15 @@ class Manager(ABC):
         counted = find_model_rows(run.algorithm, run.state)
         return None if counted is None else float(counted)
 
+    def agree_on_model_weight(self, transport: Transport) -> float | None:
+        """Like `find_model_weight`, but a model that awaits its repair does not count. Every rank must call it."""
+        weight = self.find_model_weight()
+        if weight is not None or self._common_facts["nonfinite"] != "skip":
+            return weight
+        finite = is_finite(self._copy_current_weights())
+        everyone = transport.gather(finite, "find the models that await their repair")
+        return float(finite) if any(everyone) and not all(everyone) else None
+
     def find_trainers(self, transport: Transport) -> list[int] | None:
         """Return the workers that trained the model last, if it was passed on without their buffers, or else None.
 
@@ -460,7 +470,9 @@ class Manager(ABC):
         self.meet("average_model()")
         weights = self.row.weights
         with restoring_buffers(self.row):
-            mean = self.average_over_model(self._copy_current_weights(), "average_model: average")
+            weight = self.agree_on_model_weight(self.transport)
+            mean = self._copy_current_weights()
+            self._average_by_weight(mean, weight, "average_model: average", self.transport)
             self.compare_workers()
             # The row is borrowed only now: a worker failure during the sum restarts the algorithm, which may move the row.
             with weights.borrow_row():
@@ -469,7 +481,7 @@ class Manager(ABC):
                 weights.refresh()
                 self._inside_average = True
                 try:
-                    self.average_buffers(batches, forward)
+                    self.average_buffers(batches, forward, weight)
                     yield
                 finally:
                     self._inside_average = False
@@ -483,12 +495,20 @@ class Manager(ABC):
             modules, shown, self.transport, lambda x: self.average_over_model(x, "average_model: average a module")
         )
 
-    def average_buffers(self, batches: Iterable[Any] | None = None, forward: Forward | None = None) -> None:
-        """Average the model's buffers over the workers that trained it. With `batches`, re-estimate BatchNorm statistics too."""
+    def average_buffers(
+        self, batches: Iterable[Any] | None = None, forward: Forward | None = None, weight: float | None = None
+    ) -> None:
+        """Average the model's buffers over the workers that trained it. With `batches`, re-estimate BatchNorm statistics too.
+
+        `weight` is the result of `agree_on_model_weight`.
+        """
         contributors = self.gather_contributors(self.transport)
         selects = self.find_model_weight() is not None
         if selects:
             self._pool_buffers(contributors.buffer_weights[self.worker])
+        elif weight is not None:
+            selects = True
+            self._pool_buffers(weight * contributors.data_weights[self.worker])
         if batches is not None:
             self.estimate_batchnorm(batches, forward)
         if batches is not None or not selects:

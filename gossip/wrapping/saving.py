@@ -446,7 +446,7 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport) -> dict[str
     } | state.to_part(transport.rank, run.meter.wire_bytes)
     if isinstance(manager, LiveManager):
         part["workers"][0]["run_progress"] = {"other_steps": manager.live._other_steps, "n": manager.schedule.n}
-    weight = manager.find_model_weight()
+    weight = manager.agree_on_model_weight(transport)
     if weight is None and has_idle_workers(run.algorithm):
         weight = 1.0
     if weight is not None:

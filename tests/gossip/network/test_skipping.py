@@ -137,6 +137,28 @@ def test_wrap_skips_and_counts_nonfinite_steps(tmp_path):
             torch.testing.assert_close(each[name][0], torch.ones(3), rtol=0, atol=0.35)
 
 
+def validates_before_the_repair(rank, size, store, path):
+    transport = gossip.connect(rank, size, store)
+    for options in ({"overlap": True}, {"local_steps": 2}, {"clock": "live", "local_steps": 2}):
+        model = torch.nn.BatchNorm1d(1, momentum=1)
+        options |= {"model": model, "transport": transport, "nonfinite": "skip"}
+        optimizer = gossip.wrap(SGD(model.parameters(), lr=1), gossip.DPSGD(), graphs.ring(size), **options)
+        value = [torch.nan, 1.0, 3.0][rank]
+        (model(torch.full((2, 1), value)).mean() * value).backward()
+        optimizer.step()
+        gossip.save(path, optimizer)
+        with optimizer.average_model():
+            assert (model.bias.item(), model.running_mean.item(), model.running_var.item()) == (-2, 2, 1)
+            torch.testing.assert_close(gossip.export(path), dict(model.state_dict()))
+        optimizer.finish()
+    gossip.disconnect()
+
+
+@pytest.mark.integration
+def test_wrap_averages_without_a_model_that_awaits_its_repair(tmp_path):
+    values(launch(validates_before_the_repair, 3, tmp_path, tmp_path / "run.pt"))
+
+
 class OnceNaN(Quadratic):
     """Worker 1 has a gradient that is not finite at step 5."""
 
