@@ -93,7 +93,7 @@ def _run_command(listener: Listener) -> None:
             *command_line.name_recipe_file(sys.argv[1:]),
             *command_line.make_config_path_absolute(sys.argv[1:]),
         ]
-        command = _sweep_precedence.Command(arguments, command_line._translate(arguments, CONF))
+        command = _sweep_precedence.Command(arguments, command_line._translate_run(arguments, CONF))
         sys.argv[1:] = restarts.add_restart_options(command.translated.overrides)
     overrides = sys.argv[1:]
     with contextlib.suppress(ValueError, HydraException):  # Hydra reports it

@@ -4,7 +4,7 @@
 - A list of overrides replaces the typed options before it, with a warning, but no swept one.
 - A file's options for one model do not reach another model that is named later. Typed options do.
 
-A stored sweep or search keeps the rules with which it began. Under `IN_ORDER`, every file stands for its overrides at its place.
+A stored run, sweep or search keeps the rules with which it began. Under `IN_ORDER`, a file stands for its overrides at its place.
 Under `NAME_RESETS_MODEL`, `task.model=NAME` also discards all earlier options of the model.
 """
 
@@ -50,11 +50,15 @@ class Option(NamedTuple):
 
 
 class Arranged(NamedTuple):
-    """The overrides for Hydra, with messages on the typed options that are `replaced`, and a file's that are `unused`."""
+    """The overrides for Hydra, with messages on the typed options that are `replaced`, and a file's that are `unused`.
+
+    `from_files` are the options of recipe files whose keys the user has not typed.
+    """
 
     overrides: list[str]
     replaced: Sequence[str] = ()
     unused: Sequence[str] = ()
+    from_files: Sequence[Option] = ()
 
 
 def report(results: Sequence[Arranged]) -> None:
@@ -94,7 +98,9 @@ def arrange(options: Sequence[Option], rules: str = CURRENT, sweep: Sequence[str
     foreign = _find_options_of_other_model(ordered)
     ordered = [option for option in ordered if option not in foreign]
     unused = [describe_unused(each, "another model is named after it") for each in foreign if each.key != _MODEL]
-    return Arranged([option.text for option in ordered], _describe_replaced(ordered), unused)
+    typed = {option.key for option in ordered if not option.file}
+    from_files = [option for option in ordered if option.key not in typed]
+    return Arranged([option.text for option in ordered], _describe_replaced(ordered), unused, from_files)
 
 
 def arrange_job(definition: Mapping[str, Any], overrides: Sequence[str]) -> Arranged:

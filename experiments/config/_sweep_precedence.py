@@ -2,14 +2,15 @@
 
 import contextlib
 import re
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from omegaconf import DictConfig, flag_override
+from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import _precedence, command_line
-from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
+from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged, Option
 from experiments.config.schema import CONF
 from experiments.config.swept_options import mark_swept_options
 from experiments.record import records
@@ -53,6 +54,32 @@ def retranslate(command: Command | None, rules: str, config: DictConfig) -> Comm
         config.hydra.overrides.task = [option for option in options if not re.match(r"[+~]*hydra[./]", option)]
     applied = _precedence.reset_model(former.overrides) if rules == NAME_RESETS_MODEL else former.overrides
     return Command(command.arguments, former, differs=applied != command.translated.overrides)
+
+
+def protect_grid(command: Command | None, params: Mapping[str, Any], config: DictConfig) -> None:
+    """Remove the options of a recipe file that would give all jobs of a config's grid, `params`, the same value.
+
+    An override with exactly the grid's key takes the place of that axis in Hydra, so it stays, with a warning.
+    """
+    grid = [Option(f"{key}={values}") for key, values in params.items()]
+    swept = _precedence._find_swept_keys(axis.text for axis in grid)
+    axes = {axis.key: axis.text for axis in grid if axis.key in swept}
+    files = {option.key: option.file for option in command.translated.from_files} if command else {}
+    task: Any = OmegaConf.to_container(config.hydra.overrides.task)
+    kept = []
+    for option in map(Option, task):
+        if option.key in axes and option.key in files:
+            if option.text.partition("=")[0] not in params:
+                continue
+            warnings.warn(
+                f"The grid's {axes[option.key]} is replaced by {option.text} of recipe={files[option.key]}. To sweep it, "
+                "write it on the command line.",
+                stacklevel=1,
+            )
+        kept.append(option.text)
+    if kept != task:
+        with flag_override(config.hydra.overrides, "readonly", False):
+            config.hydra.overrides.task = kept
 
 
 def report(command: Command | None, definition: Mapping[str, Any], jobs: Sequence[Sequence[str]]) -> None:

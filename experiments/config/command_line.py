@@ -26,8 +26,8 @@ from experiments.config import _precedence, _recipe_file, _trying, hydra_support
 from experiments.config._parameters import expand_nested
 from experiments.config._precedence import Arranged, Option
 from experiments.config.secret import mask_option
-from experiments.record import settings
-from experiments.record.files import say
+from experiments.record import records, settings
+from experiments.record.files import resolve_latest, say
 from experiments.record.warning_lines import WarningLine
 from experiments.run_config import SYNONYMS
 from experiments.runners import signals
@@ -61,9 +61,41 @@ def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: boo
 
     Raises SystemExit with a one-line message for an unknown key or flag, or for a sweep under torchrun.
     """
-    translated = _translate(arguments, conf, check_keys=check_keys)
+    translated = _translate_run(arguments, conf, check_keys=check_keys)
     _precedence.report([translated])
     return translated.overrides
+
+
+def _translate_run(arguments: Sequence[str], conf: Path, *, check_keys: bool = True) -> Arranged:
+    """Translate under today's rules, unless only those of 0.9.0 give the overrides of the run that is resumed."""
+    today = _translate(arguments, conf, check_keys=check_keys)
+    has_file = any(each.key == "recipe" and is_recipe_file(each.value) for each in map(Option, arguments))
+    if not has_file or not (stored := _read_resumed_overrides(today.overrides)):
+        return today
+    former = _translate(arguments, conf, _precedence.IN_ORDER, check_keys=check_keys)
+    repeated = [text for text in stored if text in (*today.overrides, *former.overrides)]
+
+    def repeats_run(translated: Arranged) -> bool:
+        return [text for text in translated.overrides if text in stored] == repeated
+
+    if repeats_run(today) or not repeats_run(former):
+        return today
+    return former._replace(
+        unused=["As when this run began, all options of its recipe file apply, at the file's place."]
+    )
+
+
+def _read_resumed_overrides(overrides: Sequence[str]) -> Sequence[str]:
+    """Return the recorded overrides of the single run that these resume, if all of its processes can read them."""
+    sources = [option.value for option in map(Option, overrides) if option.key == "resume"]
+    has_other_hosts = under_torchrun() and os.environ.get("LOCAL_WORLD_SIZE") != os.environ.get("WORLD_SIZE")
+    if not sources or has_other_hosts or {"-m", "--multirun"} & set(overrides):
+        return ()
+    try:
+        path = resolve_latest(sources[-1])
+        return records.read(path.parent if path.suffix == ".pt" else path).status.get("overrides", ())
+    except (OSError, ValueError):  # resuming reports it
+        return ()
 
 
 def _translate(
@@ -132,7 +164,7 @@ def _drop_options_of_replaced_choices(arranged: Arranged, options: Sequence[Opti
         if f"{option.key}.".startswith(f"{key}.")
     }
     overrides = [override for override in arranged.overrides if override not in messages]
-    return Arranged(overrides, arranged.replaced, [*arranged.unused, *messages.values()])
+    return arranged._replace(overrides=overrides, unused=[*arranged.unused, *messages.values()])
 
 
 def _add_recipe(definition: dict[str, Any], file: str) -> None:

@@ -29,6 +29,7 @@ from experiments.config import (
     secret,
     varied,
 )
+from experiments.config._precedence import CURRENT
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
@@ -93,6 +94,8 @@ class Sweep(Callback):
         rules = _sweep_precedence.find_rules(folder)
         command = _sweep_precedence.retranslate(Sweep._command, rules, config)
         params = to_unresolved(config.hydra.sweeper).get("params") or {}
+        if rules == CURRENT:
+            _sweep_precedence.protect_grid(command, params, config)
         task = to_unresolved(config.hydra.overrides.task)
         keys = {override.partition("=")[0].lstrip("+") for override in task}
         overrides = task + [f"{k}={v}" for k, v in params.items() if k not in keys]

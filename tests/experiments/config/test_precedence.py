@@ -9,12 +9,14 @@ from experiments.config.command_line import translate_arguments
 from experiments.config.options import make_config
 from experiments.config.schema import CONF
 from experiments.config.sweep import find_varied_overrides, read_jobs
+from experiments.record import records
 from tests.releases.recipes import FILES, SMALL
 from tests.support.command import here  # noqa: F401
 
 MORE = {
     "choco.yaml": "algorithm: choco\nalgorithm.gamma: 0.3\noptimizer: {lr: 0.25, momentum: 0.5}\nn: 8\nepochs: 2",
     "own.yaml": "task.model.hidden: [16]\ntask.model: models.py:net",
+    "grid.yaml": "hydra.sweeper.params: {optimizer.lr: '0.01,0.1'}",
     "width.yaml": "task.model.hidden: [16]",
 }
 
@@ -65,6 +67,20 @@ def test_the_jobs_of_a_sweep_follow_the_same_rules(here):  # noqa: F811
     with pytest.warns(UserWarning, match="replaced by optimizer.lr=0.2"):
         assert rates("optimizer.lr=0.01 recipe=keys.yaml,wide.yaml task.model=models.py:net", "c") == [0.01, 0.2]
     assert {run.config["task"]["model"] for run in read_jobs(Path("c"))} == {"models.py:net"}
+    for _ in range(2):
+        assert rates("recipe=grid.yaml recipe=keys.yaml", "d") == [0.01, 0.1]
+    with pytest.warns(UserWarning, match="grid's optimizer.lr=0.01,0.1 is replaced"):
+        assert rates("recipe=grid.yaml recipe=wide.yaml", "e") == [0.2]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("began", "rate"), [("recipe=keys.yaml", 0.01), ("++optimizer.lr=0.25", 0.25)])
+def test_a_resumed_run_keeps_the_precedence_with_which_it_began(began, rate, here):  # noqa: F811
+    common = ["n=2", "track=off", "progress=false", "checkpoint_every=1", "optimizer.lr=0.01"]
+    here(*common, began, "rounds=1", "hydra.run.dir=run1")  # 0.9.0 put the file's overrides in its place
+    for k in (2, 3):
+        here(*common, "recipe=keys.yaml", f"rounds={k}", f"resume=run{k - 1}", f"hydra.run.dir=run{k}")
+        assert records.read(f"run{k}").config["optimizer"]["lr"] == rate
 
 
 @pytest.mark.parametrize(
