@@ -26,7 +26,7 @@ def find_matrix(sheet: Sheet, unit: str | None, header: bool | None) -> Square |
         return square if square is not None and _looks_like_latencies(square) else None
     if square is None:
         found = f"{len(sheet.lines)} rows and {sheet.width} columns"
-    elif _has_list_header(square) and not square.has_equal_labels and not _has_empty_diagonal(square):
+    elif _looks_like_links(square):
         found = "the header of a list of links"
     else:
         return square
@@ -52,6 +52,16 @@ def _review_empty_corner(sheet: Sheet, square: Square) -> Square:
                 "%s: the first row and column are read as labels. If they are latencies, set header=False.", sheet.path
             )
     return square
+
+
+def _looks_like_links(square: Square) -> bool:
+    if not _has_list_header(square) or square.has_equal_labels or _has_empty_diagonal(square):
+        return False
+    columns = map(square.body.column, range(square.body.width))
+    may_be_hosts = [
+        all(not notation.is_number(cell) or parse_id(cell) is not None for cell in each) for each in columns
+    ]
+    return len(may_be_hosts) > 2 and sum(may_be_hosts) >= 2
 
 
 def _looks_like_latencies(square: Square) -> bool:

@@ -125,3 +125,9 @@ def test_the_graphs_of_a_stack_keep_their_direction():
     )
     with pytest.raises(graphs.Incompatible, match="Graph 0 of the stack"):
         graphs.per_round(graphs.from_adjacency([A, A.T]), graphs.metropolis)
+
+
+@pytest.mark.parametrize("text", ["host1,host2\n1,5\n5,1\n", "u,v,w\n0.1,5,2\n5,0.1,3\n2,3,0.1\n"])
+def test_hosts_may_be_named_like_the_ends_of_a_link(text, tmp_path):
+    (tmp_path / "ping.csv").write_text(text)
+    assert graphs.links.table(tmp_path / "ping.csv", unit="ms", bandwidth=1e7).tables[0][0, 1] == 0.005
