@@ -1,5 +1,6 @@
 """Checks the value of an option against the annotation of the parameter that receives it."""
 
+import logging
 import math
 import re
 import types
@@ -8,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+log = logging.getLogger(__name__)
 _UNIONS = (typing.Union, types.UnionType)
 _TRUE_WORDS = ("true", "yes", "on", "y")  # any other text would count as true, too, which "no" does not mean
 _TASKS = "experiments.data.tasks"
@@ -22,8 +24,11 @@ def list_receivers(target: object) -> list[str]:
     return []
 
 
-def check_value(key: str, value: Any, hint: Any, target: str | None) -> None:
-    """Raise ValueError if an option's value does not match the type hint of the parameter of `target`."""
+def check_value(key: str, value: Any, hint: Any, target: str | None, *, is_own: bool = False) -> None:
+    """Raise ValueError if an option's value does not match the type hint of the parameter of `target`.
+
+    A user's own code may take more than it annotates, so with `is_own`, a value that fits roughly gets only a warning.
+    """
     kinds = typing.get_args(hint) if typing.get_origin(hint) in _UNIONS else (hint,)
     takes_number = int in kinds or float in kinds
     if isinstance(value, bool) and bool not in kinds and takes_number:
@@ -40,8 +45,28 @@ def check_value(key: str, value: Any, hint: Any, target: str | None) -> None:
             raise ValueError(f"{key} must be a number for {target}, got {value!r}")
         if value is None and types.NoneType not in kinds:
             raise ValueError(f"{key} must be a number for {target}, got null")
-    if not fits(value, hint):
-        raise _make_error(key, value, hint, target)
+    if fits(value, hint):
+        return
+    error = _make_error(key, value, hint, target)
+    if not is_own or not _fits_roughly(value, hint):
+        raise error
+    from gossip._once import warn_once  # here, as it imports torch, which --help does not need
+
+    warn_once(log, f"By its annotation, {error}. The value is passed on as it is.")
+
+
+def _fits_roughly(value: Any, hint: Any) -> bool:
+    """Tell apart only numbers, text, null and containers."""
+    origin = typing.get_origin(hint)
+    inner = typing.get_args(hint)
+    if origin in _UNIONS:
+        return any(_fits_roughly(value, kind) for kind in inner)
+    if origin in (Sequence, list, tuple) and isinstance(value, list):
+        kinds = inner if origin is tuple and ... not in inner else inner[:1] * len(value)
+        return len(value) == len(kinds) and all(map(_fits_roughly, value, kinds))
+    if origin in (Sequence, list, tuple, Mapping, dict):
+        return isinstance(value, dict)
+    return hint not in (int, float, str, Path, types.NoneType) or fits(value, hint)
 
 
 def check_passed_on(key: str, value: Any, hint: Any, target: str | None) -> None:

@@ -282,7 +282,8 @@ def _check_target_options(node: Any, path: str) -> None:
             and not str(target).startswith("gossip.")
         ):
             continue
-        _annotations.check_value(key, value, hints.get(name), target)
+        is_own = "_file_" in node or not str(target).startswith(("gossip.", "graphs.", "experiments.", "torch."))
+        _annotations.check_value(key, value, hints.get(name), target, is_own=is_own)
         if name not in hints:
             _annotations.check_passed_on(key, value, passed_on.get(name), target)
         _check_target_options(value, key)

@@ -44,3 +44,14 @@ def test_gamma_may_be_auto_although_a_users_class_annotates_a_number(tmp_path, m
     assert 0 < build(make_config([*words, "algorithm.gamma=auto"])).algorithm.gamma <= 2
     with pytest.raises(ValueError, match="must be a number"):
         make_config([*words, "algorithm.gamma=other"])
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"), [("dict[str, float]", "{a:true}"), ("list[int]", "[0.5]"), ("bool | None", "auto")]
+)
+def test_a_users_code_may_take_more_than_it_annotates(hint, value, tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    source = f"import dataclasses, gossip\n@dataclasses.dataclass(frozen=True)\nclass Mine(gossip.DPSGD):\n extra: {hint} = None"
+    (tmp_path / "loose.py").write_text(source)
+    assert make_config(["algorithm=loose.py:Mine", f"++algorithm.extra={value}"])["algorithm"]["extra"]
+    assert "passed on as it is" in caplog.text
