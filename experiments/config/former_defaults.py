@@ -15,6 +15,7 @@ from experiments.record.effective import IDENTITY, class_of, is_simulated_live
 from experiments.record.upgrade import (
     FORMER_EAGER_BYTES,
     FORMER_HF_OPTIONS,
+    _has_unmarked_statistics,
     counted_idle_workers,
     is_hf_task,
     is_walk,
@@ -82,6 +83,18 @@ def _restore_early_handshake(config: RunConfig) -> RunConfig:
     return {**config, "clock": config["clock"] | {"eager_bytes": FORMER_EAGER_BYTES}}
 
 
+def _ignored_statistics(stored: StoredConfig) -> bool:
+    return _has_unmarked_statistics(stored.get("task")) and isinstance(stored["task"]["standardise"], list)
+
+
+def _ignore_statistics(config: RunConfig) -> RunConfig:
+    task = config.get("task") or {}
+    is_built_in = str(task.get("_target_")).startswith("experiments.data.tasks.")
+    if not is_built_in or not isinstance(task.get("standardise"), list):
+        return config
+    return {**config, "task": task | {"standardise": bool(task["standardise"])}}
+
+
 def _make_hf_default(key: str) -> FormerDefault:
     """Return the former default of an option of task=hf."""
     former = FORMER_HF_OPTIONS[key]
@@ -138,6 +151,12 @@ FORMER_DEFAULTS = {
         predates=lambda stored: is_simulated_live(stored) and "eager_bytes" not in stored["clock"],
         shown_by=_had_early_handshake,
         restore=_restore_early_handshake,
+    ),
+    "statistics_mean_true": FormerDefault(  # before 0.10.0
+        options=(),
+        predates=_ignored_statistics,
+        shown_by=lambda stored: False,  # once it is resumed, only a run's overrides show it, see `resuming`
+        restore=_ignore_statistics,
     ),
 }
 

@@ -9,6 +9,7 @@ used yet. There are two restrictions:
 """
 
 import contextlib
+import logging
 import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -31,9 +32,11 @@ from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, find_resume_round
 from gossip import CheckpointError
 from gossip._caveat import Caveat
+from gossip._once import warn_once
 from gossip.checkpoint import read as read_checkpoint
 from gossip.checkpoint._mismatch import OptionMismatch
 
+log = logging.getLogger(__name__)
 # These cannot change on resuming, because the checkpoint stores them with the optimizer's state.
 OPTIMIZER_KEYS = {
     "optimizer",
@@ -70,9 +73,25 @@ def keep_former_defaults(config: RunConfig, overrides: Iterable[str]) -> RunConf
     """Return the config with the resumed run's defaults, where they have changed since and no override sets them."""
     if (folder := find_source_folder(config)) is None:
         return config
+    with contextlib.suppress(OSError, ValueError):  # a checkpoint may be there without its record
+        config = _keep_statistics(config, records.read(folder))
     return former_defaults.restore_defaults(
         config, former_defaults.find_for_run(_read_stored_config(folder)), overrides
     )
+
+
+def _keep_statistics(config: RunConfig, record: records.Run) -> RunConfig:
+    """Read a list for `task.standardise` as true if the recorded run did so."""
+    former = former_defaults._ignore_statistics(config)
+    if former is config:
+        return config
+    stored = record.header.get("config", {})
+    given = [text for text in record.status.get("overrides", ()) if text.lstrip("+").startswith("task.standardise=")]
+    kept_before = given and "=[" in given[-1] and stored.get("task", {}).get("standardise") is True
+    if not kept_before and not former_defaults._ignored_statistics(stored):
+        return config
+    warn_once(log, "The numbers of task.standardise mean true, as in the release that began this run or sweep.")
+    return former
 
 
 def read_resumed_config(resume: str) -> Mapping[str, Any]:
@@ -231,6 +250,7 @@ def continue_job(config: RunConfig, folder: Path, overrides: Iterable[str] = ())
 
 def match_job(config: RunConfig, record: records.Run, overrides: Iterable[str]) -> RunConfig:
     """Return a job's config with the former defaults that its record used. Raise SystemExit if the configs still differ."""
+    config = _keep_statistics(config, record)
     config = former_defaults.restore_defaults(
         config, former_defaults.find_for_run(record.header.get("config", {})), overrides
     )

@@ -1,6 +1,7 @@
 """Given pixel statistics, the size of the shift, a user's transforms, and models without a norm."""
 
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from torch import nn
 from experiments import export, train
 from experiments.config.options import make_config
 from experiments.config.resolving import resolve_config
+from experiments.config.resuming import _keep_statistics
 from experiments.config.stored import apply_options
 from experiments.data import models
 from experiments.data.export_inputs import _describe_images
@@ -65,6 +67,23 @@ def test_numbers_in_a_former_config_keep_meaning_true():
     assert upgrade_config(config)["task"]["standardise"] == [0.5, 0.5]
     del config["task"]["shift"]
     assert upgrade_config(config)["task"]["standardise"] is True
+
+
+@pytest.mark.parametrize(
+    ("stored", "typed", "used"),
+    [
+        ({"standardise": [1, 2]}, "[1,2]", True),
+        ({"standardise": True, "shift": None}, "[1,2]", True),  # resumed once before
+        ({"standardise": True, "shift": None}, "true", [1, 2]),
+        ({"standardise": [1, 2], "shift": None}, "[1,2]", [1, 2]),
+    ],
+)
+def test_a_continued_run_keeps_the_meaning_of_its_numbers(stored, typed, used):
+    task = {"_target_": "experiments.data.tasks.digits.digits", "standardise": [1, 2]}
+    record = SimpleNamespace(
+        header={"config": {"task": task | stored}}, status={"overrides": [f"task.standardise={typed}"]}
+    )
+    assert _keep_statistics({"task": task}, record)["task"]["standardise"] == used
 
 
 @pytest.mark.parametrize(
