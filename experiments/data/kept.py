@@ -1,10 +1,15 @@
 """Caches arrays on disk that take seconds to load. Importing scikit-learn, for example, takes as long as importing torch."""
 
+import logging
 from collections.abc import Callable
 
 import numpy as np
 
 from gossip.cache_folder import cache_folder, keep
+
+log = logging.getLogger(__name__)
+
+_ANNOUNCED = 10**9  # bytes that may matter to the quota of a home directory
 
 
 def kept(name: str, load: Callable[[], tuple[np.ndarray, ...]]) -> tuple[np.ndarray, ...]:
@@ -15,5 +20,10 @@ def kept(name: str, load: Callable[[], tuple[np.ndarray, ...]]) -> tuple[np.ndar
             return tuple(archive.values())
     except Exception:  # missing, or damaged: zipfile and NumPy have many errors for that
         arrays = load()
+    size = sum(array.nbytes for array in arrays)
+    if size >= _ANNOUNCED:
+        log.warning(
+            "Caching %.1f GB in %s. You may delete it, or set XDG_CACHE_HOME to another folder.", size / 1e9, file
+        )
     keep(file, lambda part: np.savez(part, *arrays))
     return arrays

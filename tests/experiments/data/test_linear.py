@@ -88,6 +88,15 @@ def test_mostly_full_libsvm_file_is_dense_and_parsed_once_per_content(density, k
     assert len(calls) == parses
 
 
+def test_large_cache_is_announced_when_it_is_written(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
+    monkeypatch.setattr("experiments.data.kept._ANNOUNCED", 80)
+    for size in (9, 10, 10):
+        libsvm.kept(str(size), lambda size=size: (np.zeros(size),))
+    (message,) = caplog.messages
+    assert str(tmp_path / "arrays" / "10.npz") in message
+
+
 def test_rough_newton_steps_on_large_data_reach_the_optimum():
     rng = np.random.default_rng(0)
     a = rng.normal(size=(51_000, 20)) * np.logspace(-2, 0, 20)
