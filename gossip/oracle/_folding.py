@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 from collections.abc import Callable, Generator
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -12,27 +12,40 @@ from torch.nn import functional
 from torch.nn.utils import fuse_conv_bn_weights
 
 from gossip.oracle.dense import _is_modified
+from gossip.oracle.replica import _stamp_values
+
+_TENSORS: dict[type, tuple[str, ...]] = {
+    nn.Conv2d: ("weight", "bias"),
+    nn.BatchNorm2d: ("weight", "bias", "running_mean", "running_var"),
+}
 
 
 @contextlib.contextmanager
 def folded(replica: nn.Module, original: nn.Module) -> Generator[None]:
     """Let each `nn.Sequential` of a replica run Conv2d, BatchNorm2d and ReLU as one step.
 
-    The layers themselves stay as they are, for code that calls them one by one. Those with hooks in the original are not folded.
+    The layers themselves stay as they are, for code that calls them one by one. Those with hooks in the original are not folded,
+    nor is a chain to which a pass gives other weights or hooks.
     """
     if any(getattr(nn.modules.module, f"_global_forward{when}_hooks", True) for when in ("", "_pre")):
         yield
         return
     plain_names = {name for name, module in original.named_modules() if not _is_modified(module)}
     kinds: dict[Any, type] = {module: type(module) for name, module in replica.named_modules() if name in plain_names}
-    chains = [module for module, kind in kinds.items() if kind is nn.Sequential]
+    chains = [module for module, kind in kinds.items() if kind is nn.Sequential and nn.BatchNorm2d in map(type, module)]
 
-    @cache  # in the first call, so that it sees the weights that the pass has clamped or masked
-    def fold(chain: nn.Sequential) -> list[Callable[[Any], Any]]:
-        return _fold_chain(list(chain), kinds)
+    settings = {chain: _read_settings(chain) for chain in chains}
+    folds = {}
 
     def run(chain: nn.Sequential, input: Any) -> Any:
-        for step in fold(chain):
+        layers = [layer for layer in chain if type(layer) in (nn.Conv2d, nn.BatchNorm2d)]
+        values = [getattr(layer, name, None) for layer in layers for name in _TENSORS[type(layer)]]
+        stamps = _stamp_values(values)
+        if chain not in folds:  # in the first call, so that it sees the weights that the pass has clamped or masked
+            folds[chain] = _fold_chain(list(chain), kinds), stamps, values  # held, so that no id is used again
+        steps, folded_stamps, _ = folds[chain]
+        is_current = stamps == folded_stamps and _read_settings(chain) == settings[chain]
+        for step in steps if is_current else chain:
             input = step(input)
         return input
 
@@ -43,6 +56,11 @@ def folded(replica: nn.Module, original: nn.Module) -> Generator[None]:
     finally:
         for chain in chains:
             del chain.forward
+
+
+def _read_settings(chain: nn.Sequential) -> list[Any]:
+    hooks = "_forward_hooks", "_forward_pre_hooks"
+    return [(id(layer), layer.training, [len(vars(layer).get(name, ())) for name in hooks]) for layer in chain]
 
 
 def _fold_chain(layers: list[Any], kinds: dict[Any, type]) -> list[Callable[[Any], Any]]:

@@ -157,9 +157,11 @@ class Looped:
         """Yield `outputs` as a function of the inputs alone. The model is loaded again only if a pass has written to it."""
         loading = contextlib.ExitStack()
         loaded_state = None
+        custom: list[Tensor] = []
+        saved: list[Tensor] = []
 
         def forward(inputs: Any) -> Any:
-            nonlocal loaded_state
+            nonlocal loaded_state, custom, saved
             replica = self._replica(_TESTING, training=False)
             if loaded_state != replica._stamp_state():
                 loading.close()
@@ -168,6 +170,10 @@ class Looped:
                 if self._channels_last and self.autocast is None:
                     loading.enter_context(folded(replica.module, self.model))
                 loaded_state = replica._stamp_state()
+                custom = replica._get_custom_buffers()
+                saved = [buffer.clone() for buffer in custom]
+            else:
+                copy_all(custom, saved)
             return self._forward(replica, mapped(torch.clone, inputs))
 
         with torch.no_grad(), loading:

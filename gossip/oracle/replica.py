@@ -148,8 +148,12 @@ class Replica:
 
     def _stamp_state(self) -> list[Any]:
         """Return a value that changes when a pass writes to a parameter or a buffer."""
-        values = *self.parameters, *self._slots.read().values()
-        return [(id(v), _is_stamped(v) and stamp(v)) if isinstance(v, Tensor) else v for v in values]
+        return _stamp_values([*self.parameters, *self._slots.read().values()])
+
+    def _get_custom_buffers(self) -> list[Tensor]:
+        """Return the `.data` of the small buffers of custom modules. A write to it changes no stamp."""
+        found = (b for path in self._slots._custom for b in self._slots.modules[path].buffers(recurse=False))
+        return [b.data for b in found if _is_stamped(b) and b.numel() <= COMPARED and b.is_contiguous()]
 
     def _was_modified(self, name: str, thorough: bool) -> bool:
         """Return whether a pass has modified the replica's own copy of the buffer `name`."""
@@ -197,6 +201,10 @@ class Replica:
 def _set_momentum(calls: Iterator[int], norm: Any, _: Any) -> None:
     """Make BatchNorm keep a cumulative mean. With momentum=None, it would read its count from the device in every call."""
     norm.momentum = 1 / next(calls)
+
+
+def _stamp_values(values: Iterable[Any]) -> list[Any]:
+    return [(id(v), _is_stamped(v) and stamp(v)) if isinstance(v, Tensor) else v for v in values]
 
 
 def _is_stamped(tensor: Tensor) -> bool:

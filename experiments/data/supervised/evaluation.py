@@ -148,25 +148,34 @@ def _is_plain_classification(tally: "Tally", outputs: Any, targets: Any) -> bool
     return classes > 1 and targets.shape == outputs.shape[1:2]
 
 
-def _ignores_blocking(oracle: gossip.Oracle, x: Tensor, four: Batch, loss: losses.Loss, size: int) -> bool:
-    """Return whether the loss of the model x (d,) on `size` samples is the same in any blocks, judging by `four` of them."""
+def _ignores_blocking(
+    oracle: gossip.Oracle, x: Tensor, four: Batch, loss: losses.Loss, metrics: losses.Metrics, size: int
+) -> bool:
+    """Return whether the results of the model x (d,) on `size` samples are the same in any blocks, judging by `four` of them."""
     norms = (m for m in oracle.model.modules() if isinstance(m, torch.nn.modules.batchnorm._BatchNorm))
     if any(norm.running_mean is None for norm in norms):
         return False
     if not tensors(four[0]) or any(t.shape[:1] != (4,) for t in tensors(four)):
         return False
 
-    def measure(*blocks: list[int]) -> float:
-        tally = Tally(loss, {})
+    # A layer that starts at zero would hide what those before it do.
+    noise = torch.randn(len(x), generator=torch.Generator().manual_seed(0), dtype=x.dtype, device="cpu").mul_(0.02)
+    x = torch.where(x == 0, devices.upload(noise, x.device), x)
+    del noise
+    means = {name: m for name, m in metrics.items() if isinstance(m, tuple) and m[0] not in (loss, losses.accuracy)}
+
+    def measure(*blocks: list[int]) -> list[float]:
+        tally = Tally(loss, means)
         parts = (take(four, devices.upload(torch.tensor(block), x.device)) for block in blocks)
         _test_in_turn(oracle, x[None], [{}], parts, [tally], predicts=False)
-        return tally._mean(loss) if tally.numbers / 4 * size > KEPT else tally.values()["loss"]
+        tally.summed = tally.summed or tally.numbers / 6 * size > KEPT
+        return list(tally.values().values())
 
     with devices.fork_rng(x.device), suppress(Exception):  # the user's code may reject such blocks in any way
-        paired = measure([0, 1], [2, 3])
+        first = measure([0, 0, 1], [2, 2, 3])  # in a pair, the classes would always be balanced
         # Equal shapes and positions round alike. A larger block need not, least of all in mixed precision.
-        ignores_neighbours = math.isclose(paired, measure([0, 3], [2, 1]), rel_tol=2e-6)
-        return ignores_neighbours and math.isclose(paired, measure([0, 1, 2, 3]), rel_tol=0.02)
+        others = {2e-6: measure([0, 2, 3], [2, 0, 1]), 0.02: measure([0, 0, 1, 2, 2, 3])}
+        return all(math.isclose(a, b, rel_tol=limit) for limit, other in others.items() for a, b in zip(first, other))
     return False
 
 

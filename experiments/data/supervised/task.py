@@ -6,6 +6,7 @@ import inspect
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -610,10 +611,13 @@ class Supervised:
     @cached_property
     def _can_enlarge_blocks(self) -> bool:
         four = next(self.blocks(self.test, 4))
+        if isinstance(self.test, Tensors | Loaded) and self.test.size:  # the first samples often have one class
+            with suppress(Exception):  # distant samples need not fit into one batch
+                four = next(self.blocks(self.test.subset(torch.arange(4) * (self.test.size - 1) // 3), 4))
         has_collate_fn = self._is_collated_by_block(self.test) and getattr(self.test, "collate_fn", None) is not None
         if has_collate_fn and len(tensors(four[0])) > 1:  # sorted lengths or offsets cannot be concatenated
             return False
-        return _ignores_blocking(self.oracle, self._initial, four, self.loss, self.test.size or LONGEST)
+        return _ignores_blocking(self.oracle, self._initial, four, self.loss, self.metrics, self.test.size or LONGEST)
 
 
 def split(

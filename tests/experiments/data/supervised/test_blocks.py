@@ -56,6 +56,28 @@ class Clamping(nn.Module):
         return self.layers(x)
 
 
+class CountingInData(Counting):
+    def forward(self, x):
+        return x + self.calls.data.add_(1)
+
+
+class Tapping(Clamping):
+    def forward(self, x):
+        with self.layers[1].register_forward_hook(lambda _, __, y: y.abs()):
+            return self.layers(x)
+
+
+class Mirroring(Clamping):
+    def forward(self, x):
+        return self.layers(x) + torch.func.functional_call(self.layers, {"0.weight": self.layers[0].weight.flip(3)}, x)
+
+
+def centring_with_zero_head():
+    model = convolving(Apply(lambda x: x - x.mean(0)))
+    nn.init.zeros_(model[-1].weight)
+    return model
+
+
 def hooked():
     model = convolving(nn.BatchNorm2d(3))
     model[0].register_forward_hook(lambda _, __, y: y.abs())
@@ -93,6 +115,10 @@ MODELS = {
     "writes a buffer": lambda: convolving(Counting()),
     "writes a weight": Clamping,
     "writes a weight's data": lambda: Clamping(through_data=True),
+    "writes a buffer's data": lambda: convolving(CountingInData()),
+    "hooked within a pass": Tapping,
+    "two sets of weights": Mirroring,
+    "centres its batch before a zero head": centring_with_zero_head,
     "batch statistics": lambda: convolving(nn.BatchNorm2d(3, track_running_stats=False)),
     "centres its batch": lambda: convolving(Apply(lambda x: x - x.mean(0))),
 }
@@ -113,6 +139,16 @@ def test_losses_are_those_of_a_plain_loop_over_base_blocks(name):
 def test_contrastive_loss_keeps_its_base_blocks():
     task, x = make_task(convolving, loss=lambda y, _: F.cross_entropy(y @ y.T, torch.arange(len(y))), metrics={})
     assert_close(task.evaluate(x)["loss"], plain_losses(task, x))
+
+
+def balanced(scores, y):
+    return F.cross_entropy(scores, y, 1 / y.bincount(minlength=3).clamp(min=1).to(scores))
+
+
+@pytest.mark.parametrize("options", [{"loss": balanced}, {"metrics": {"balanced": (balanced, torch.exp)}}])
+def test_class_weights_of_a_block_are_noticed_in_a_sorted_test_set(options):
+    task, _ = make_task(convolving, (X, Y.sort().values), **options)
+    assert not task._can_enlarge_blocks
 
 
 class Jittered(torch.utils.data.Dataset):
