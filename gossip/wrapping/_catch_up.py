@@ -5,6 +5,7 @@ A step only appends to a list, which a thread publishes once its rank makes no p
 """
 
 import contextlib
+import logging
 import threading
 import time
 import weakref
@@ -18,6 +19,11 @@ from gossip.network.transports.transport import PeerError, Transport
 from gossip.network.waits import pause
 from gossip.wrapping.lockstep_manager import LockstepManager
 
+log = logging.getLogger("gossip")
+STRANDED = (
+    "Rank %d has used its batches, but others neither step nor end the epoch. If the ranks skip different batches, and the "
+    "inner loop has a collective or a break, pass steps=len(loader) to epochs()."
+)
 POLL = -1  # a look for SIGTERM; any other call is the index of the optimizer that steps
 STALL_SECONDS = 0.05
 MAX_LEAD = 1 << 16  # calls by which one rank can be ahead of another
@@ -99,6 +105,7 @@ class CatchUp:
         keys = [_name_call(prefix, place, call) for call in (POLL, 0) if call != POLL or self._polled_at != place]
         began = answered = time.monotonic()
         since = time.perf_counter()
+        has_warned = False
         while time.monotonic() < answered + transport.timeout / 2:
             try:
                 ends = _share_ends(store, prefix, transport.rank, place)
@@ -112,6 +119,9 @@ class CatchUp:
                 pass
             except RuntimeError:  # Its process has ended.
                 return
+            if not has_warned and transport._progress.is_quiet_for(transport.timeout / 2, since):
+                has_warned = True
+                log.warning(STRANDED, transport.rank)
             if transport.lost():
                 raise RuntimeError("A connection was closed.")
             if transport._progress.is_quiet_for(transport.timeout, since):

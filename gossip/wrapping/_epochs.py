@@ -88,6 +88,9 @@ def epochs(
     the next call that waits for other ranks must be `average_model()`, `gossip.save` or the end of the body. After a `break` in
     the outer loop, that epoch is not saved, and you call `finish` yourself.
 
+    Your loop's code does not run for a step without a gradient. So pass `steps` if the ranks skip different batches, and all
+    must act at a certain step, for example to validate or to stop.
+
     Args:
         batches: this worker's loader.
         count: the number of epochs of the whole run, including those before a resume and those of an earlier call.
