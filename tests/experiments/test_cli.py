@@ -65,7 +65,7 @@ def test_run_writes_its_record_and_one_offline_wandb_run(here, tmp_path, capfd):
     said = capfd.readouterr()
     assert "Traceback" not in said.err
     assert "warning" not in said.err.lower()
-    assert re.search(r"4 quadratics in 10 dimensions.*\n.*round 4, .* MB sent per worker", said.out)
+    assert re.search(r"4 quadratics in 10 dimensions.*\ntime: .*\n.*round 4, .* MB sent per worker", said.out)
     latest = tmp_path / "runs" / "latest"
     assert latest.is_symlink()
     folder = latest.resolve()
