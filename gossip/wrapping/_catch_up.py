@@ -5,7 +5,9 @@ A step only appends to a list, which a thread publishes once its rank makes no p
 """
 
 import contextlib
+import json
 import logging
+import sys
 import threading
 import time
 import weakref
@@ -22,7 +24,7 @@ from gossip.wrapping.lockstep_manager import LockstepManager
 log = logging.getLogger("gossip")
 STRANDED = (
     "Rank %d has used its batches, but others neither step nor end the epoch. If the ranks skip different batches, and the "
-    "inner loop has a collective or a break, pass steps=len(loader) to epochs()."
+    "inner loop has a collective, pass steps=len(loader) to epochs()."
 )
 POLL = -1  # a look for SIGTERM; any other call is the index of the optimizer that steps
 STALL_SECONDS = 0.05
@@ -36,11 +38,18 @@ class _Behind(Exception):
 
 
 class CatchUp:
-    """Keeps the steps of `managers` equal at all ranks. A place in the run is the sum of their steps."""
+    """Keeps the steps of `managers` equal at all ranks. A place in the run is the sum of their steps.
+
+    Attributes:
+        some_broke: whether some ranks, but not all, came to the last `end` by a `break`.
+        is_abandoned: whether another rank has left the loop over the epochs while this one waited in `end`.
+    """
 
     def __init__(self, managers: list[LockstepManager]) -> None:
         self.managers = managers
-        self._lock = threading.Lock()  # guards the attributes below, and is not held during a request
+        self.some_broke = False
+        self.is_abandoned = False
+        self._lock = threading.RLock()  # guards the attributes below, and is not held during a request
         self._calls: deque[tuple[int, int]] = deque(maxlen=MAX_LEAD)  # as (place, call)
         self._began = time.monotonic()  # the epoch
         self._polled_at: int | None = None
@@ -73,7 +82,7 @@ class CatchUp:
     def _read_place(self) -> int:
         return sum([manager.steps for manager in self.managers])
 
-    def end(self, repeat: Callable[[int], None], may_be_behind: bool, flag: bool) -> bool:
+    def end(self, repeat: Callable[[int], None], may_be_behind: bool, flag: bool, has_broken: bool) -> bool:
         """Pass the calls of other ranks to `repeat` until all have ended. Return whether any has set `flag`."""
 
         def meet(transport: Transport) -> bool:
@@ -81,12 +90,10 @@ class CatchUp:
             if may_be_behind and transport.size > 1:
                 with transport._collective(END_EPOCH):
                     self._await_others(transport)
-            flags = transport.gather(flag, END_EPOCH)
-            with self._lock:
-                self._calls.clear()
-                self._began = time.monotonic()
-                self._ended_at = self._polled_at = None
-                _ENDED[transport] = _ENDED.get(transport, 0) + 1
+            status = (flag, has_broken)
+            flags, breaks = zip(*([status] if self.is_abandoned else transport.gather(status, END_EPOCH)))
+            self.some_broke = any(breaks) and not all(breaks)
+            self._close_epoch(transport)
             return any(flags)
 
         if getattr(self.managers[0].transport, "alone", False):  # It has joined in a step of the others.
@@ -98,8 +105,25 @@ class CatchUp:
                 (call,) = behind.args
             repeat(call)
 
+    def leave(self) -> None:
+        """Publish all calls of this epoch, as this rank has left both loops and will not call `end`. Wait for no rank."""
+        transport = self.managers[0].transport
+        if transport.closed or sys.is_finalizing():
+            return
+        with contextlib.suppress(RuntimeError):  # The ranks that wait handle a failure of the store.
+            store, prefix = _open_store(transport)
+            store.set(f"{prefix}/left", json.dumps([entry for entry in self._calls if entry[1] != POLL]))
+        self._close_epoch(transport)
+
+    def _close_epoch(self, transport: Transport) -> None:
+        with self._lock:
+            self._calls.clear()
+            self._began = time.monotonic()
+            self._ended_at = self._polled_at = None
+            _ENDED[transport] = _ENDED.get(transport, 0) + 1
+
     def _await_others(self, transport: Transport) -> None:
-        """Return when all ranks have ended, or raise `_Behind`. Without a store, assume that their steps are equal."""
+        """Return when all ranks have ended or one has left, or raise `_Behind`. Without a store, assume equal steps."""
         store, prefix = _open_store(transport)
         place = self._read_place()
         keys = [_name_call(prefix, place, call) for call in (POLL, 0) if call != POLL or self._polled_at != place]
@@ -114,6 +138,12 @@ class CatchUp:
                 for key in keys:
                     if store.check([key]):
                         raise _Behind(int(store.get(key)))
+                if store.check([f"{prefix}/left"]):
+                    steps = dict(json.loads(store.get(f"{prefix}/left")))
+                    if place in steps:
+                        raise _Behind(steps[place])
+                    self.is_abandoned = True
+                    return
                 answered = time.monotonic()
             except PeerError:  # The store may answer later.
                 pass

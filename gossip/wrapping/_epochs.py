@@ -89,7 +89,7 @@ def epochs(
     the outer loop, that epoch is not saved, and you call `finish` yourself.
 
     Your loop's code does not run for a step without a gradient. So pass `steps` if the ranks skip different batches, and all
-    must act at a certain step, for example to validate or to stop.
+    must call a collective at a certain step. If the others leave both loops at such a step, this rank's loop ends after its body.
 
     Args:
         batches: this worker's loader.

@@ -106,6 +106,9 @@ class Loop:
                 began = self._steps_ended = time.monotonic()
                 self._open_epoch()
                 yield self._position.number
+                if self._have_others_left():
+                    log.warning("Rank %d ends its epochs, as another rank has left the loop.", manager.transport.rank)
+                    return
                 self._end_body(began)
             for optimizer in self._list_optimizers():
                 optimizer.finish()
@@ -113,6 +116,23 @@ class Loop:
     def _leave(self) -> None:
         if self._manager.loop is self:
             self._manager.loop = None
+            catch_up = self._catch_up
+            if catch_up is not None and self._can_leave_alone and (self._is_unsettled or catch_up.some_broke):
+                catch_up.leave()
+
+    @property
+    def _can_leave_alone(self) -> bool:
+        return self._counts_own_batches and self._manager.member is None
+
+    @host_as_default()
+    def _have_others_left(self) -> bool:
+        """Return whether others have left both loops, at a step that this rank took without a batch and so without the script."""
+        self.settle()
+        if self._catch_up is None or not self._can_leave_alone:
+            return False
+        if self._catch_up.some_broke:
+            self._catch_up.end(self._repeat_call, may_be_behind=True, flag=False, has_broken=False)
+        return self._catch_up.is_abandoned
 
     @property
     def _position(self) -> EpochPosition:
@@ -188,9 +208,7 @@ class Loop:
         if saved is None:
             if manager.epoch_position is not None and self._counts_own_batches:
                 self._move(start=manager.steps, surplus=0)
-        elif self._count > self._position.number or self._count == saved.get(
-            "count"
-        ):  # Otherwise a later loop saved it.
+        elif self._count > self._position.number or self._count == saved.get("count"):  # not a later loop's
             manager.loaded_loop = None
             self.restore(saved)
             former = saved.get("length", self._position.steps)
@@ -379,7 +397,6 @@ class Loop:
 
     def _end_body(self, began: float) -> None:
         """Take over weights that the body has loaded, and save."""
-        self.settle()
         progress = self._pause(AFTER_EPOCH)
         if self._is_open:  # The inner loop was left by `break`, and nothing was loaded.
             self._advance(progress)
@@ -500,13 +517,12 @@ class Loop:
         self._is_unsettled = False
         is_interrupted = self._has_lost_loader
         if self._catch_up is not None:
-            is_complete = not (
-                has_broken or self._count_left()
-            )  # Then no rank can be ahead, and the store is not needed.
+            # After a complete pass, no rank can be ahead, and the store is not needed.
+            is_complete = not (has_broken or self._count_left())
             if not self._counts_steps:
                 is_complete &= self._is_regular and len(self._catch_up.managers) == 1
                 is_complete &= not self._is_pass or has_exact_length(self._passes.loader)
-            is_interrupted = self._catch_up.end(self._repeat_call, not is_complete, is_interrupted)
+            is_interrupted = self._catch_up.end(self._repeat_call, not is_complete, is_interrupted, has_broken)
         if is_interrupted:
             self._drop_rest()
             self._pause(EPOCH)

@@ -205,6 +205,34 @@ def test_ranks_that_skip_different_batches_end_each_epoch_together(tmp_path, opt
     assert values(launch(_skips_batches, 3, tmp_path, options)) == [(18, pytest.approx(11), 0 if options else 9)] * 3
 
 
+def _stops_at_a_step(rank, size, store):
+    transport = gossip.connect(rank, size, store, timeout=NEVER)
+    results = []
+    for local_steps, validates in [(1, False), (4, False), (1, True), (4, True)]:
+        optimizer = wrap(size=size, local_steps=local_steps, transport=transport)
+        is_done = False
+        for epoch in optimizer.epochs(range(6), 3):
+            for i in epoch:
+                if i >= 2 * rank:
+                    step(optimizer)
+                if is_done := optimizer.steps == 11:
+                    break
+            if validates:
+                average(optimizer)
+            if is_done:
+                break
+        optimizer.finish()
+        results.append((optimizer.steps, average(optimizer)))
+    gossip.disconnect()
+    return results
+
+
+@pytest.mark.integration
+def test_rank_leaves_both_loops_after_the_passes_of_others_have_ended(tmp_path):
+    expected = (11, pytest.approx((11 + 8 + 4) / 3))
+    assert values(launch(_stops_at_a_step, 3, tmp_path)) == [[expected] * 4] * 3
+
+
 def _dies_while_others_wait(rank, size, store, on_loss):
     gossip.connect(rank, size, store, timeout=NEVER)
     optimizer = wrap(size=size, on_loss=on_loss)
