@@ -127,8 +127,8 @@ class Recorder:
         if not alone:
             self._update_header(merge_used_links(used_links))
             recorded = Evaluation(evaluation)
-            if isinstance(manager, LockstepManager) and manager._gradient_steps:
-                recorded._gradients_per_step = manager._gradients / manager._gradient_steps
+            if isinstance(manager, LockstepManager) and manager.gradient_steps:
+                recorded._gradients_per_step = manager.gradients / manager.gradient_steps
             for sink in self._sinks:
                 sink.log(recorded)
         self._since = time.perf_counter()

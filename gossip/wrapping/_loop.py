@@ -60,7 +60,7 @@ class Loop:
         self._count = count
         self._length = self._planned_length = length
         # With `interval`, the ranks take different numbers of batches between two exchanges.
-        self._counts_steps = counts_steps or (isinstance(manager, LockstepManager) and manager._interval > 0)
+        self._counts_steps = counts_steps or (isinstance(manager, LockstepManager) and manager.interval > 0)
         self._is_asynchronous = manager.clock == "live" and (len(manager.members) > 1 or manager.member is not None)
         self._is_even = True  # whether all ranks have the same length
         self._path = path

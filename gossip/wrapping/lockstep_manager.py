@@ -63,9 +63,9 @@ class LockstepManager(Manager):
         self.on_step: Callable[[], None] | None = None
         self._inside_no_sync = False
         self._inside_join = False
-        self._gradient_steps = 0
-        self._gradients = 0  # that these steps have computed
-        self._interval = options["interval"] or 0.0
+        self.gradient_steps = 0
+        self.gradients = 0  # that these steps have computed
+        self.interval = options["interval"] or 0.0
         self._last_exchange = time.perf_counter()
         self._unprepared_algorithm = algorithm
         self._schedule = schedule
@@ -175,8 +175,8 @@ class LockstepManager(Manager):
             run.compute(None, counts)
         else:
             run.compute(LoopGradient(self.row.whole, run.algorithm, evaluated, scale), counts)
-            self._gradient_steps += 1
-            self._gradients += 1 if evaluated is None else 1 + evaluated._repeats
+            self.gradient_steps += 1
+            self.gradients += 1 if evaluated is None else 1 + evaluated._repeats
         if not self.was_active():  # a scheduler warns unless the optimizer has stepped first
             vars(self.row.optimizer)["_opt_called"] = True
         self._exchange_if_due(counts)
@@ -184,7 +184,7 @@ class LockstepManager(Manager):
         return None if evaluated is None else evaluated.loss
 
     def _interval_has_passed(self) -> bool:
-        return time.perf_counter() - self._last_exchange >= self._interval
+        return time.perf_counter() - self._last_exchange >= self.interval
 
     def _exchange_if_due(self, counts: bool = True) -> None:
         """Exchange at the end of a round; with overlap, send the next message as soon as it is complete."""
@@ -283,7 +283,7 @@ class LockstepManager(Manager):
             self.complete_exchange()
         self.accept_writes()
         with torch.no_grad():
-            if self._interval:  # some workers may have taken no step since the last exchange
+            if self.interval:  # some workers may have taken no step since the last exchange
                 run.unmixed = int(self._any_worker_active(run.unmixed))
             has_unmixed_steps = run.unmixed > 0
             if self._attempt_exchange(run.flush) and has_unmixed_steps:
