@@ -80,7 +80,7 @@ def test_records_of_format_8_get_their_caveats_and_gradient_counts(tmp_path):
     ],
 )
 def test_unequal_gradient_counts_are_a_caveat_of_times_only(tmp_path, x, settings, ending):
-    write(tmp_path, "One", settings={"cost": {"all_gradients": False}}, gradients_per_step=1)
+    write(tmp_path, "One", settings={"cost": {"all_gradients": False}} | settings, gradients_per_step=1)
     write(tmp_path, "Three", settings={"cost": {"all_gradients": False}} | settings, gradients_per_step=3)
     notes = list_notes(tmp_path, "gradients", x=x, by="algorithm")
     assert len(notes) == bool(ending)
