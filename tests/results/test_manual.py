@@ -12,6 +12,7 @@ NOT_SIMULATED = {"race", "large-models"}
 NOT_RESULTS = {
     ("benchmark", "Protocol"),
     ("benchmark", "benchmark_sgd"),  # generated from the stored scores of other tables
+    ("benchmark", "benchmark_larger"),  # generated from scores that the rows of images_32 and geant check
     ("published", "Published results"),
     ("published", "The scripts behind this manual"),
 }
