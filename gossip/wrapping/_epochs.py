@@ -11,6 +11,8 @@ from typing import Any, Generic, Self, SupportsIndex, TypeVar
 
 import torch
 
+from gossip.wrapping._live_loop import LiveLoop
+from gossip.wrapping._lockstep_loop import LockstepLoop
 from gossip.wrapping._loop import Loop, average_lengths
 from gossip.wrapping._passes import read_length
 from gossip.wrapping.base import WrappedOptimizer, get_manager
@@ -130,7 +132,10 @@ def epochs(
     count = whole("count", count, 0)
     length = _require_length(batches, "epochs") if steps is None else whole("steps", steps, 1)
     path = None if checkpoint is None else Path(checkpoint)
-    return _yield_epochs(Loop(self, batches, count, length, steps is not None, path))
+    manager = get_manager(self)
+    is_asynchronous = manager.clock == "live" and (len(manager.members) > 1 or manager.member is not None)
+    loop_class = LiveLoop if is_asynchronous else LockstepLoop
+    return _yield_epochs(loop_class(self, batches, count, length, steps is not None, path))
 
 
 def _yield_epochs(loop: Loop) -> Iterator[Epoch[Any]]:

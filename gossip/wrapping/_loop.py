@@ -1,10 +1,11 @@
-"""One call of `optimizer.epochs`: it starts or resumes the run, hands out each epoch's batches, and saves."""
+"""One call of `optimizer.epochs`: it starts or resumes the run, and saves. A subclass hands out each epoch's batches."""
 
 import contextlib
 import copy
 import logging
 import math
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,10 +14,9 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.checkpoint import random_state, set_random_state
-from gossip.clocks.live._meeting import EPOCH, Arrival
+from gossip.clocks.live._meeting import Arrival
 from gossip.devices import host_as_default
-from gossip.wrapping._catch_up import POLL, CatchUp
-from gossip.wrapping._passes import END, Passes, has_exact_length, list_parts, read_length
+from gossip.wrapping._passes import END, Passes, list_parts, read_length
 from gossip.wrapping._resuming import describe_replaced, load_if_saved, read_settings, warn_of_unsaved_schedulers
 from gossip.wrapping._spare import Spare
 from gossip.wrapping.base import WrappedOptimizer, get_manager
@@ -30,7 +30,6 @@ from gossip.wrapping.saving import save
 log = logging.getLogger("gossip")
 AFTER_EPOCH = "the start of the next epoch"
 MAX_IDLE = 1000  # batches without a step, and at least two passes, after which an epoch of `steps=` ends
-FEW_BATCHES = 8  # with at most this many left, the save on SIGTERM may wait for the end of the epoch
 
 
 def average_lengths(lengths: Iterable[int]) -> int:
@@ -38,7 +37,7 @@ def average_lengths(lengths: Iterable[int]) -> int:
     return math.ceil(sum(lengths) / len(lengths))
 
 
-class Loop:
+class Loop(ABC):
     """Runs `count` epochs. The position is read from the manager at every turn, as the user may load a checkpoint.
 
     Args:
@@ -61,14 +60,12 @@ class Loop:
         self._length = self._planned_length = length
         # With `interval`, the ranks take different numbers of batches between two exchanges.
         self._counts_steps = counts_steps or (isinstance(manager, LockstepManager) and manager.interval > 0)
-        self._is_asynchronous = manager.clock == "live" and (len(manager.members) > 1 or manager.member is not None)
         self._is_even = True  # whether all ranks have the same length
         self._path = path
         self._save_options = {"sharded": True} if any(map(is_sharded, manager.row.params)) else {}
         self._spare: Spare | None = None
         if path is not None and manager.member is None and not self._save_options:
             self._spare = Spare(path, lambda: manager.preemption.describe_signal().received)
-        self._catch_up: CatchUp | None = None
         self._idle = 0  # batches since the last step
         self._has_lost_loader = False  # whether its processes have died of SIGTERM
         self._steps_ended = 0.0  # the time at which the body began
@@ -78,10 +75,7 @@ class Loop:
         self._is_open = False  # whether the epoch that the script is in is still that of the position
         self._has_begun = False  # whether the script has asked for a batch
         self._is_pass = False  # whether it lasts exactly as long as a pass
-        self._is_unsettled = False  # whether this rank has left the batches, and has not waited for the others yet
         self._used = 0  # batches
-        self._is_regular = True  # whether each of them had one step
-        self._spare_at = math.inf  # the step after which the ranks next consider a spare checkpoint
         self._random_at_top: dict[str, Any] | None = None
         self._resumed_state: tuple[Any, ...] | None = None
 
@@ -96,12 +90,7 @@ class Loop:
                 stack.callback(self._spare.close, is_replaced=False)
             manager.loop = None
             self._start()
-            manager.loop = self
-            stack.callback(self._leave)
-            if isinstance(manager, LockstepManager) and (len(manager.members) > 1 or manager.member is not None):
-                managers = map(get_manager, self._list_optimizers())
-                self._catch_up = CatchUp([each for each in managers if isinstance(each, LockstepManager)])
-                stack.enter_context(self._catch_up.watching())
+            stack.enter_context(self._running())
             while self._position.number < self._count:
                 began = self._steps_ended = time.monotonic()
                 self._open_epoch()
@@ -113,26 +102,29 @@ class Loop:
             for optimizer in self._list_optimizers():
                 optimizer.finish()
 
-    def _leave(self) -> None:
-        if self._manager.loop is self:
-            self._manager.loop = None
-            catch_up = self._catch_up
-            if catch_up is not None and self._can_leave_alone and (self._is_unsettled or catch_up.some_broke):
-                catch_up.leave()
+    @contextlib.contextmanager
+    def _running(self) -> Iterator[None]:
+        """Within this context, checkpoints and meetings know of this loop."""
+        self._manager.loop = self
+        try:
+            yield
+        finally:
+            if self._manager.loop is self:
+                self._manager.loop = None
 
-    @property
-    def _can_leave_alone(self) -> bool:
-        return self._counts_own_batches and self._manager.member is None
+    @abstractmethod
+    def _take_epoch(self) -> Generator[Any, None, int]:
+        """Yield the batches of an epoch that has begun, and return the run's progress."""
 
-    @host_as_default()
+    def _agree_on_epoch(self) -> None:  # noqa: B027
+        """Settle the epoch's length with the other ranks, before its first batch."""
+
+    def settle(self) -> None:  # noqa: B027
+        """If this rank has left its batches, step with the others until all have."""
+
     def _have_others_left(self) -> bool:
-        """Return whether others have left both loops, at a step that this rank took without a batch and so without the script."""
-        self.settle()
-        if self._catch_up is None or not self._can_leave_alone:
-            return False
-        if self._catch_up.some_broke:
-            self._catch_up.end(self._repeat_call, may_be_behind=True, flag=False, has_broken=False)
-        return self._catch_up.is_abandoned
+        """Return whether others have left both loops, at a step that this rank took without a batch."""
+        return False
 
     @property
     def _position(self) -> EpochPosition:
@@ -147,7 +139,8 @@ class Loop:
 
     @property
     def _counts_own_batches(self) -> bool:
-        return not (self._counts_steps or self._is_asynchronous)
+        """Whether the position counts this rank's batches, instead of steps or the mean of all workers."""
+        return False
 
     def _list_optimizers(self) -> list[Any]:
         return list(dict.fromkeys([self._optimizer, *self._manager.registered.find(WrappedOptimizer).values()]))
@@ -325,10 +318,7 @@ class Loop:
             self._begin_batches()
         manager.begin_loop()
         try:
-            if isinstance(manager, LiveManager) and self._is_asynchronous:
-                progress = yield from self._take_live(manager)
-            else:
-                progress = yield from self._take_in_step()
+            progress = yield from self._take_epoch()
         finally:
             self._steps_ended = time.monotonic()
         self._advance(progress)
@@ -345,24 +335,16 @@ class Loop:
             _set_options(self._list_groups(), options)
             set_random_state(random)
         self._has_begun = True
-        self._is_regular = not self._used
-        if not self._is_asynchronous and not getattr(manager.transport, "alone", False):
-            keeps_place = self._used > 0 and self._has_registered_part()
-            length = self._position.steps if keeps_place else self._read_own_length()
-            lengths, wishes = zip(*manager.transport.gather((length, self._wants_spare()), "begin the epoch"))
-            if any(wishes):
-                self._spare_at = 0
-            if not self._counts_steps:
-                self._agree_on_length(lengths)
-                self._used = self._used * self._length // max(1, self._position.steps)
-                self._move(steps=self._length)
-                has_rest = self._used < self._length or self._passes.taken > 0
-                self._is_pass = self._is_even and has_rest and not keeps_place
+        self._agree_on_epoch()
         if self._is_pass and self._used:
             self._passes.seek(self._used)
         elif self._is_pass or self._passes.is_resized():
             self._passes.close()
         self._record_batches()
+
+    def _record_batches(self) -> None:
+        if self._counts_own_batches and self._has_begun:
+            self._move(surplus=self._used - (self._manager.steps - self._position.start))
 
     def _take_batch(self) -> Any:
         """Return the next batch, or `END` if the epoch's pass is over or SIGTERM has ended the loader's processes."""
@@ -424,180 +406,3 @@ class Loop:
             return manager.preemption.should_save_after_meeting(manager)
         manager.preemption.poll.next = 0
         return manager.preemption.should_save(manager)
-
-    # -- workers in lockstep, and a single live one ------------------------------------------------------------------
-
-    def _take_in_step(self) -> Generator[Any, None, int]:
-        manager = self._manager
-        while True:
-            self._is_unsettled = self._has_lost_loader = False
-            try:
-                with manager.stepping_until(self._position.end):
-                    yield from self._take_own_batches()
-            finally:
-                self._is_unsettled = True
-            is_interrupted = self.settle(has_broken=False)
-            if not is_interrupted:
-                return self._pause(EPOCH)
-
-    def _take_own_batches(self) -> Iterator[Any]:
-        manager = self._manager
-        while (self._is_pass or self._count_left()) and (batch := self._take_batch()) is not END:
-            manager.until_at = steps = manager.steps
-            self._used += 1
-            self._idle += 1
-            try:
-                yield batch
-            finally:
-                taken = manager.steps - steps
-                if taken:
-                    self._idle = 0
-            if taken != 1:
-                self._is_regular = False
-            if taken and not self._is_regular:
-                self._record_batches()
-            if taken and self._path is not None and self._is_poll_due():
-                self._poll()
-            if not taken and self._is_stuck():
-                manager.row.warn_once(f"The epoch ends early, as the loop has taken no step for {self._idle} batches.")
-                self._idle = 0
-                return
-
-    def _count_left(self) -> int:
-        position = self._position
-        return max(0, position.end - self._manager.steps if self._counts_steps else position.steps - self._used)
-
-    def _record_batches(self) -> None:
-        if self._counts_own_batches and self._has_begun:
-            self._move(surplus=self._used - (self._manager.steps - self._position.start))
-
-    def _is_poll_due(self) -> bool:
-        manager = self._manager
-        if manager.clock == "live":
-            return manager.steps >= self._spare_at or manager.preemption.describe_signal().is_new
-        return manager.steps >= min(self._spare_at, manager.preemption.poll.next)
-
-    @host_as_default()
-    def _poll(self) -> None:
-        """Save if SIGTERM has arrived, or if it is time for the spare.
-
-        Both saves leave a step to the resumed epoch, because a script may print its last loss or divide by its batches.
-        """
-        manager = self._manager
-        if self._catch_up is not None:
-            self._catch_up.record(POLL)
-        if isinstance(manager, LiveManager):
-            self._pause(EPOCH)
-            is_preempted = self._agree_on_signal()
-        else:
-            is_preempted = manager.preemption.should_save(manager)
-        if is_preempted or manager.steps >= self._spare_at:
-            left = self._count_left()
-            steps_left = left
-            if not self._counts_steps:
-                steps_left = left * (manager.steps - self._position.start) // max(1, self._used)
-            batches, steps = zip(*manager.transport.gather((left, steps_left), "count the rest of the epoch"))
-            if is_preempted and (min(steps) or max(batches) > FEW_BATCHES):
-                self._save(may_leave=True)
-            elif is_preempted:
-                manager.preemption.drop_save()
-            elif min(steps) > 1:
-                self._spare_at = manager.steps + min(steps) // 2
-            else:
-                self._spare_at = math.inf
-                if min(batches):
-                    self._save_spare()
-        manager.begin_loop()
-
-    @host_as_default()
-    def settle(self, has_broken: bool = True) -> bool:
-        """If this rank has left its batches, step with the others until all have. Return whether a loader has failed."""
-        if not self._is_unsettled:
-            return False
-        self._is_unsettled = False
-        is_interrupted = self._has_lost_loader
-        if self._catch_up is not None:
-            # After a complete pass, no rank can be ahead, and the store is not needed.
-            is_complete = not (has_broken or self._count_left())
-            if not self._counts_steps:
-                is_complete &= self._is_regular and len(self._catch_up.managers) == 1
-                is_complete &= not self._is_pass or has_exact_length(self._passes.loader)
-            is_interrupted = self._catch_up.end(self._repeat_call, not is_complete, is_interrupted, has_broken)
-        if is_interrupted:
-            self._drop_rest()
-            self._pause(EPOCH)
-            self._agree_on_signal()
-            self._save(may_leave=True)
-        return is_interrupted
-
-    def _drop_rest(self) -> None:
-        """Record that this rank takes no further batch of the epoch, also after a resume, unless its loader has failed."""
-        if not self._has_lost_loader:
-            self._used = max(self._used, self._position.steps)
-            if self._is_pass:
-                self._passes.close()
-                self._is_pass = False
-        self._record_batches()
-
-    def _repeat_call(self, call: int) -> None:
-        assert self._catch_up is not None
-        self._drop_rest()
-        if call == POLL:
-            self._poll()
-        else:
-            self._catch_up.managers[call].take_empty_step()
-
-    # -- live workers ------------------------------------------------------------------------------------------------
-
-    def _take_live(self, manager: LiveManager) -> Generator[Any, None, int]:
-        """Yield batches until the workers have used the epoch's length on average, and return the run's progress."""
-        while True:
-            steps, surplus = yield from self._take_until_meeting(manager)
-            progress, has_given_way = manager.pause_loop(Arrival(EPOCH, optional=True))
-            if has_given_way:
-                return progress
-            status = (steps, surplus, self._read_own_length(), self._is_stuck(), self._wants_spare())
-            all_steps, surpluses, lengths, stuck, wishes = zip(*manager.transport.gather(status, "count the batches"))
-            self._idle = 0
-            if not self._counts_steps:
-                if len(lengths) == manager.schedule.n:
-                    self._agree_on_length(lengths)
-                length = max(self._length, self._position.steps)  # Steps for a longer epoch do not count for the next.
-                self._move(steps=length, surplus=self._position.surplus + sum(surpluses) / manager.schedule.n)
-            is_over = progress >= self._position.end
-            if any(stuck) and not any(all_steps):
-                manager.row.warn_once("The epoch ends early, as no worker takes a step.")
-                is_over = True
-            if self._path is not None and self._agree_on_signal():
-                self._save(may_leave=not is_over)
-            elif is_over and any(wishes):
-                self._save_spare()
-            if is_over:
-                return progress
-            manager.begin_loop()
-
-    def _take_until_meeting(self, manager: LiveManager) -> Generator[Any, None, tuple[int, int]]:
-        """Yield batches until there is a reason to meet. Return this worker's steps, and its batches beyond those.
-
-        It yields at least one, so that a worker that has just joined is at the same place of the loop as the others.
-        """
-        first_step = manager.steps
-        first_mean = manager.mean_steps
-        steps = self._used = 0
-        with manager.stepping_until(self._position.end):
-            while (batch := self._take_batch()) is not END:
-                manager.until_at = manager.mean_steps
-                yield batch
-                self._used += 1
-                self._idle = self._idle + 1 if manager.steps == first_step + steps else 0
-                steps = manager.steps - first_step
-                if not manager.end_batch():
-                    continue
-                surplus = 0.0 if self._counts_steps else (self._used - steps) / manager.schedule.n
-                if steps:  # Only the others' steps are known. They are taken to need as many batches as this worker's.
-                    surplus *= max(1, (manager.mean_steps - first_mean) * manager.schedule.n / steps)
-                has_signal = self._path is not None and manager.preemption.describe_signal().is_new
-                is_over = manager.mean_steps + surplus >= self._position.end
-                if is_over or has_signal or manager.is_meeting_due() or self._is_stuck():
-                    break
-        return steps, self._used - steps
