@@ -55,7 +55,7 @@ class Loop(ABC):
     ) -> None:
         self._optimizer = optimizer
         self._manager = manager = get_manager(optimizer)
-        self._passes = Passes(batches)
+        self._passes = Passes(batches, "epochs", is_replayable=True)
         self._count = count
         self._length = self._planned_length = length
         # With `interval`, the ranks take different numbers of batches between two exchanges.

@@ -24,16 +24,23 @@ _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.Ra
 class Passes:
     """The batches of a loader, pass after pass.
 
+    Args:
+        call: the method that the user has called, for errors.
+        is_replayable: whether to remember what has decided the order of a pass, so that a resume can build the same one.
+
     Attributes:
+        ended: the number of passes before the current one.
         taken: the number of batches that the current pass has yielded. It is 0 between two passes.
     """
 
-    def __init__(self, loader: Iterable[Any]) -> None:
+    def __init__(self, loader: Iterable[Any], call: str, is_replayable: bool) -> None:
         self.loader = loader
+        self.ended = 0
         self.taken = 0
+        self._call = call
+        self._is_replayable = is_replayable
         self._iterator: Iterator[Any] | None = None
         self._origin: dict[str, Any] | None = None  # what has decided the order of the current pass
-        self._ended = 0  # passes
         self._is_restored = False  # whether the loader has not been used since a resume
         self._has_own_place = False  # whether it has then loaded its own state
 
@@ -52,9 +59,9 @@ class Passes:
                 return END
             if was_empty and not may_be_used_up:
                 raise ValueError(
-                    f"epochs() got no batch from a new pass over its {type(self.loader).__name__}. A worker passes over its "
-                    "data as often as the run needs, but an iterator is exhausted after one pass. Pass a non-empty loader or "
-                    "list."
+                    f"{self._call}() got no batch from its {type(self.loader).__name__} in pass {self.ended + 1}. A worker "
+                    "passes over its data as often as the run needs, but an iterator is exhausted after one pass. Pass a "
+                    "non-empty loader or list."
                 )
             may_be_used_up = False
 
@@ -66,19 +73,20 @@ class Passes:
         if has_own_place and self.taken:
             with _keeping_order(loader):
                 return iter(loader)
-        if self._ended and (has_own_place or is_persistent):
+        if self.ended and (has_own_place or is_persistent):
             with _keeping_order(loader):  # The first iterator would continue the ended pass, or draw one seed more.
                 iter(loader)
         if self._origin is not None:
             with _keeping_order(loader):
                 _restore_order(loader, self._origin)
-                return skip_batches(loader, self.taken)
-        self._origin = _capture_order(loader)
-        return skip_batches(loader, self.taken) if self.taken else iter(loader)
+                return _skip_batches(loader, self.taken)
+        if self._is_replayable:
+            self._origin = _capture_order(loader)
+        return _skip_batches(loader, self.taken) if self.taken else iter(loader)
 
     def close(self) -> None:
         """End the current pass."""
-        self._ended += self.taken > 0
+        self.ended += self.taken > 0
         self.taken = 0
         self._iterator = self._origin = None
 
@@ -100,14 +108,14 @@ class Passes:
     def capture(self) -> dict[str, Any]:
         loader: Any = self.loader
         state = loader.state_dict() if self._saves_itself() else None
-        place = {"ended": self._ended, "taken": self.taken, "origin": self._origin}
+        place = {"ended": self.ended, "taken": self.taken, "origin": self._origin}
         return place | {"state": state, "parts": _capture_parts(loader)}
 
     def restore(self, saved: dict[str, Any], replays: bool) -> None:
         """Load the result of `capture`. Without `replays`, only a loader with a state of its own continues its pass."""
         loader: Any = self.loader
         self.seek(saved.get("taken", 0))
-        self._ended = saved.get("ended", 0)
+        self.ended = saved.get("ended", 0)
         self._origin = saved.get("origin")
         self._is_restored = True
         self._has_own_place = saved.get("state") is not None and self._saves_itself()
@@ -129,7 +137,7 @@ class Passes:
         return has_methods and is_stateful(self.loader)
 
 
-def skip_batches(loader: Iterable[Any], count: int) -> Iterator[Any]:
+def _skip_batches(loader: Iterable[Any], count: int) -> Iterator[Any]:
     """Begin a pass and read `count` batches. The global generators stay, as those batches have drawn their numbers before."""
     state = random_state()
     iterator = iter(loader)

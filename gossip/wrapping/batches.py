@@ -12,8 +12,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip._once import is_first_mention
 from gossip.wrapping._epoch_watch import EpochWatch
+from gossip.wrapping._passes import END, Passes, is_stateful, list_parts, read_epoch, read_length
 from gossip.wrapping._passes import MAX_PARTS as MAX_PARTS
-from gossip.wrapping._passes import is_stateful, list_parts, read_epoch, read_length, skip_batches
 
 log = logging.getLogger("gossip")
 Batch = TypeVar("Batch")
@@ -49,13 +49,19 @@ class RepeatedBatches(Iterator[Batch]):
     def __init__(self, loader: Iterable[Batch]) -> None:
         self.loader = loader
         self._shuffling = [part for part in list_parts(loader) if hasattr(part, "set_epoch")]
-        first_epochs = [read_epoch(part) for part in self._shuffling]
-        self.position = Position(length=read_length(loader), first_epochs=first_epochs, passes=0, batches=0)
-        self._iterator: Iterator[Batch] | None = None
+        self._first_epochs = [read_epoch(part) for part in self._shuffling]
+        self._length = read_length(loader)
+        self._passes = Passes(loader, "until", is_replayable=False)
         self._epochs = self._describe_epochs()  # at the last batch
         self._watches: list[EpochWatch] = []
         weakref.finalize(self, _end_watches, self._watches)
         self._was_paused = False  # in the current pass
+
+    @property
+    def position(self) -> Position:
+        """The place after the last batch."""
+        passes = self._passes
+        return Position(length=self._length, first_epochs=self._first_epochs, passes=passes.ended, batches=passes.taken)
 
     def __next__(self) -> Batch:
         try:
@@ -64,30 +70,16 @@ class RepeatedBatches(Iterator[Batch]):
             # Only Python's message reveals that a deque, dict or set behind the loader has changed, such as a replay buffer.
             if not (self._was_paused and str(error).endswith("during iteration")):
                 raise
-        self._iterator = None
-        self.position["batches"] = 0
+        self._passes.seek(0)
+        self._was_paused = False
         return self._take_batch()
 
     def _take_batch(self) -> Batch:
-        position = self.position
-        while True:
-            if self._iterator is None:
-                self._was_paused = False
-                self._iterator = iter(self.loader)
-            for batch in self._iterator:
-                position["batches"] += 1
-                self._epochs = self._describe_epochs()
-                return batch
-            self._iterator = None
-            if not position["batches"]:
-                raise ValueError(
-                    f"until() got no batch from its {type(self.loader).__name__} in pass {position['passes'] + 1}. A worker "
-                    "passes over its data as often as the run needs, but an iterator is exhausted after one pass. Pass a "
-                    "non-empty loader or list."
-                )
-            position["passes"] += 1
-            position["batches"] = 0
+        while (batch := self._passes.take(repeats=False)) is END:
+            self._was_paused = False
             self._set_epochs()
+        self._epochs = self._describe_epochs()
+        return batch
 
     def pause(self, watches: bool = True) -> None:
         """Note that a call of `until` has ended. With `watches`, watch for calls of `set_epoch` until `unpause`."""
@@ -101,36 +93,35 @@ class RepeatedBatches(Iterator[Batch]):
 
     def is_inside_pass(self) -> bool:
         """Return whether the current pass has begun, and is not known to be complete."""
-        return self.position["batches"] not in (0, self.position["length"])
+        return self._passes.taken not in (0, self._length)
 
     def can_continue(self) -> bool:
         """Return False if other code has set another epoch or resized the data since the last batch."""
-        return self._describe_epochs() == self._epochs and read_length(self.loader) == self.position["length"]
+        return self._describe_epochs() == self._epochs and read_length(self.loader) == self._length
 
     def seek(self, position: Position) -> None:
         """Move to `position`, unless it is of another loader or epoch, or the loader restores its own state."""
         if not self._fits(position):
             return
-        self.position = position.copy()
-        if position["batches"] == position["length"]:
-            self._iterator = iter(())
-            return
+        self._first_epochs = position["first_epochs"]
+        is_complete = position["batches"] == position["length"]
+        self._passes.ended = position["passes"] + is_complete
+        self._passes.seek(0 if is_complete else position["batches"])
         self._set_epochs()
-        self._iterator = skip_batches(self.loader, position["batches"])
 
     def _fits(self, position: Position) -> bool:
-        if position["length"] is None or position["length"] != self.position["length"]:
+        if position["length"] is None or position["length"] != self._length:
             return False
         if len(position["first_epochs"]) != len(self._shuffling) or any(map(is_stateful, list_parts(self.loader))):
             return False
         return all(
             first is not None and (now == first or (now == first + position["passes"] and part in _ADVANCED))
-            for part, first, now in zip(self._shuffling, position["first_epochs"], self.position["first_epochs"])
+            for part, first, now in zip(self._shuffling, position["first_epochs"], self._first_epochs)
         )
 
     def _set_epochs(self) -> None:
-        for part, first_epoch in zip(self._shuffling, self.position["first_epochs"]):
-            part.set_epoch((first_epoch or 0) + self.position["passes"])
+        for part, first_epoch in zip(self._shuffling, self._first_epochs):
+            part.set_epoch((first_epoch or 0) + self._passes.ended)
             with contextlib.suppress(TypeError):  # it has no weak references
                 _ADVANCED[part] = True
 
@@ -193,7 +184,7 @@ class LoaderPositions:
 
     def record(self, batches: RepeatedBatches[Any]) -> None:
         """Note the position of `batches` as the one to save."""
-        self._current = self._recorded = batches.position.copy()
+        self._current = self._recorded = batches.position
 
     @contextlib.contextmanager
     def showing_position(self, groups: list[dict[str, Any]]) -> Iterator[None]:
