@@ -96,6 +96,16 @@ class LiveMember(Member):
         if average:
             self.transport.sum_(self.model, "average").div_(self.transport.size)
 
+    def continue_after_finish(self) -> None:
+        """Begin a new view after `finish`, in which the workers exchange again. Every member must call it."""
+        generation = self.view.generation
+        self._finished = False
+        self.transport.barrier(
+            "continue after finish"
+        )  # so that no member is still finishing when the connections close
+        if self.view.generation == generation:  # Otherwise a loss has begun the new view.
+            self.regroup("", "paused")
+
     def report(self) -> dict[str, Any]:
         """Return the entries of the live clock's report that refer to workers, with worker ids instead of ranks."""
         live = self.live

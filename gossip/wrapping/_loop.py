@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from gossip.checkpoint import random_state, set_random_state
 from gossip.clocks.live._meeting import Arrival
 from gossip.devices import host_as_default
+from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.wrapping._passes import END, Passes, list_parts, read_length
 from gossip.wrapping._resuming import describe_replaced, load_if_saved, read_settings, warn_of_unsaved_schedulers
 from gossip.wrapping._spare import Spare
@@ -99,8 +100,9 @@ class Loop(ABC):
                     log.warning("Rank %d ends its epochs, as another rank has left the loop.", manager.transport.rank)
                     return
                 self._end_body(began)
-            for optimizer in self._list_optimizers():
-                optimizer.finish()
+            if not getattr(manager.transport, "alone", False):  # Otherwise it has joined during a later call.
+                for optimizer in self._list_optimizers():
+                    optimizer.finish()
 
     @contextlib.contextmanager
     def _running(self) -> Iterator[None]:
@@ -158,11 +160,13 @@ class Loop(ABC):
         path = self._path
         if getattr(manager.transport, "alone", False):
             self._length = self._planned_length = self._position.steps
+            manager.epochs_checkpoint = path
             return
         optimizers = self._list_optimizers()
-        for each in map(get_manager, optimizers):
-            if isinstance(each, LiveManager):
+        for optimizer in optimizers:
+            if isinstance(each := get_manager(optimizer), LiveManager) and each.finished:
                 each.continue_after_finish()
+                BEFORE_DISCONNECT[id(optimizer)] = optimizer.finish
         manager.meet("epochs()")
         plan = (self._count, self._length, manager.followers.list_final_steps())
         counts, lengths, final_steps = zip(*manager.transport.gather(plan, "epochs: compare the lengths"))

@@ -408,13 +408,17 @@ class LiveManager(Manager):
             log.warning("Workers that had lost each other have all come to a meeting, and are connected again.")
 
     def continue_after_finish(self) -> None:
-        """Connect the workers of a finished run again, unless it is elastic or has lost one. Every rank must call it."""
-        if self.finished and self.member is None and self.live.all_finished:
-            with torch.no_grad():
-                self.accept_writes()
+        """Connect the workers of a finished run again, unless it has lost one and is not elastic. Every rank must call it."""
+        if self.member is None and not self.live.all_finished:
+            return
+        with torch.no_grad():
+            self.accept_writes()
+        if self.member is None:
             self.replace_clock(self.live._reopen(self._open_store()))
-            self._final_buffers = FinalBuffers(self.row)
-            self.finished = False
+        else:
+            self.member.continue_after_finish()
+        self._final_buffers = FinalBuffers(self.row)
+        self.finished = False
 
     def _open_store(self) -> Any:
         """Return a view of the store that no other clock has used. Every rank must call it."""

@@ -358,3 +358,39 @@ def test_elastic_run_that_saved_without_a_worker_resumes_at_its_progress(tmp_pat
     (_, saved), *_ = values(launch(_saves_without_a_worker, 3, tmp_path, tmp_path / "run.pt", 2))
     for progress, _ in values(launch(_saves_without_a_worker, 3, tmp_path, tmp_path / "run.pt", 3)):
         assert progress == {"start": 20, "total": saved}
+
+
+def _joins_a_later_call(process, _, store, folder, algorithm):
+    """Process 2 is worker 1, which has left in the second call, started again."""
+    rank = min(process, 1)
+    if process == 2:
+        until((folder / "gone").exists)
+    model, optimizer = make_worker(rank, 2, store, algorithm, elastic=True, min_workers=2)
+    seen = []
+    for count in (1, 10**6, None):
+        for epoch in optimizer.epochs(range(4), count or seen[-1] + 2, checkpoint=folder / "run.pt"):
+            for _ in epoch:
+                if process == 1 and epoch == 2:
+                    os._exit(0)
+                time.sleep(0.02)
+                take_step(model, optimizer, torch.full((3,), 0.1 * rank))
+            with optimizer.average_model():
+                seen.append(epoch.number)
+                is_back = optimizer.transport.sum_(torch.tensor([int(process == 2)]))
+            if len(optimizer.members) == 1:
+                (folder / "gone").touch()
+            if is_back and count:
+                break
+    with optimizer.average_model():
+        result = seen, flat(model)
+    gossip.disconnect()
+    return result
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("algorithm", [gossip.ADPSGD(), slow_unless(False, gossip.DPSGD())])
+def test_elastic_run_continues_in_later_calls_which_a_worker_can_join(algorithm, tmp_path):
+    first, _, third = launch(_joins_a_later_call, 3, tmp_path, tmp_path, algorithm)
+    (seen, weights), returned = values([first, third])
+    assert seen == list(range(len(seen)))
+    assert returned == (seen[-2:], weights)
