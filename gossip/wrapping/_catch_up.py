@@ -1,32 +1,34 @@
 """Ends an epoch together in lockstep, although the ranks have skipped different batches.
 
-A rank whose pass has ended repeats what the others still do, with empty steps. It learns of their calls through the store.
+A rank whose pass has ended repeats what the others still do. It learns of their calls through the store.
 A step only appends to a list, which a thread publishes once its rank makes no progress and another one has ended.
 """
 
 import contextlib
-import json
 import logging
 import sys
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
+from gossip.devices import host_as_default
 from gossip.network.transports.bounded_store import BRIEF_TIMEOUT, SHORTEST_PAUSE
 from gossip.network.transports.transport import PeerError, Transport
 from gossip.network.waits import pause
+from gossip.wrapping._collectives import ScriptCollectives
 from gossip.wrapping.lockstep_manager import LockstepManager
 
 log = logging.getLogger("gossip")
 STRANDED = (
-    "Rank %d has used its batches, but others neither step nor end the epoch. If the ranks skip different batches, and the "
-    "inner loop has a collective, pass steps=len(loader) to epochs()."
+    "Rank %d has used its batches, but others neither step nor end the epoch. If the ranks skip different batches, and wait for "
+    "each other in your own code, pass steps=len(loader) to epochs()."
 )
-POLL = -1  # a look for SIGTERM; any other call is the index of the optimizer that steps
+# A call is one of these two, or the index of the optimizer that steps.
+POLL = -1  # a look for SIGTERM
+COLLECTIVE = -2  # of the script
 STALL_SECONDS = 0.05
 MAX_LEAD = 1 << 16  # calls by which one rank can be ahead of another
 END_EPOCH = "end the epoch"
@@ -37,18 +39,44 @@ class _Behind(Exception):
     """Another rank has made a call that this one has not. Its argument is that call."""
 
 
+class Ending(NamedTuple):
+    """How a rank has come to the end of its batches.
+
+    Attributes:
+        may_be_behind: whether others may have made more calls. If not, the store is not needed.
+        has_broken: whether the script has left the inner loop.
+        has_lost_loader: whether SIGTERM has ended the loader's processes.
+        takes_batches: whether the script can still be given a batch, so that it makes a collective.
+    """
+
+    may_be_behind: bool = True
+    has_broken: bool = False
+    has_lost_loader: bool = False
+    takes_batches: bool = False
+
+
 class CatchUp:
     """Keeps the steps of `managers` equal at all ranks. A place in the run is the sum of their steps.
 
     Attributes:
-        some_broke: whether some ranks, but not all, came to the last `end` by a `break`.
-        is_abandoned: whether another rank has left the loop over the epochs while this one waited in `end`.
+        collectives: those that the script has made at this place.
+        communicates: whether the script has made a collective in its inner loop, so that it must see every step.
+        unseen: for each manager, the empty steps of which the script does not know.
+        some_broke: whether some ranks, but not all, came to the last end by a `break`.
+        is_interrupted: whether any rank came to it without its loader.
+        is_abandoned: whether another rank has left the loop over the epochs while this one waited for the end.
     """
 
     def __init__(self, managers: list[LockstepManager]) -> None:
         self.managers = managers
+        self.collectives = ScriptCollectives()
+        self.communicates = False
+        self.unseen = [0] * len(managers)
         self.some_broke = False
+        self.is_interrupted = False
         self.is_abandoned = False
+        self._replays_until: float = 0
+        self._is_counting = False
         self._lock = threading.RLock()  # guards the attributes below, and is not held during a request
         self._calls: deque[tuple[int, int]] = deque(maxlen=MAX_LEAD)  # as (place, call)
         self._began = time.monotonic()  # the epoch
@@ -58,8 +86,8 @@ class CatchUp:
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         stopped = threading.Event()
-        for index, manager in enumerate(self.managers):
-            manager.on_step = partial(self.record, index)
+        for manager in self.managers:
+            manager.watcher = self
         thread = threading.Thread(target=self._watch, args=(stopped,), name="gossip epochs", daemon=True)
         thread.start()
         try:
@@ -67,53 +95,107 @@ class CatchUp:
         finally:
             stopped.set()
             for manager in self.managers:
-                manager.on_step = None
+                if manager.watcher is self:
+                    manager.watcher = None
             if thread is not threading.current_thread():  # which may collect an abandoned loop
                 thread.join(BRIEF_TIMEOUT)
 
+    def begin_epoch(self) -> None:
+        self._is_counting = True
+        self.collectives.start(getattr(self.managers[0].transport, "ranks", ()))
+
+    def begin_step(self, manager: LockstepManager) -> bool:
+        """Note a step of the script. Return False if it stands for one that this rank has taken without a batch."""
+        index = self.managers.index(manager)
+        count = self.collectives.count()
+        if count < self._replays_until and (self.unseen[index] > 0 or self.is_abandoned):
+            self.unseen[index] -= 1
+            return False
+        if count and self.managers[0].until_at is not None:
+            self.communicates = True
+        self.collectives.stop()
+        self.record(index)
+        return True
+
+    def end_step(self) -> None:
+        if self._is_counting:
+            self.collectives.restart()
+
+    @contextlib.contextmanager
+    def replaying(self, until: float) -> Iterator[None]:
+        """Within this context, the script's steps stand for unseen ones, until it has made `until` collectives."""
+        self._replays_until = until
+        try:
+            yield
+        finally:
+            self._replays_until = 0
+
+    def take_empty_step(self, index: int) -> None:
+        manager = self.managers[index]
+        self.collectives.stop()
+        manager.take_empty_step()
+        self.end_step()
+        if not manager.sends_in_backward:  # Otherwise the script could not replay it without sending.
+            self.unseen[index] += 1
+
     def record(self, call: int) -> None:
         """Note that this rank begins a call in which it may wait for others."""
-        place = self._read_place()
+        place = self.read_place()
         with self._lock:
             self._calls.append((place, call))
         if call == POLL:
             self._polled_at = place
 
-    def _read_place(self) -> int:
+    def read_place(self) -> int:
         return sum([manager.steps for manager in self.managers])
 
-    def end(self, repeat: Callable[[int], None], may_be_behind: bool, flag: bool, has_broken: bool) -> bool:
-        """Pass the calls of other ranks to `repeat` until all have ended. Return whether any has set `flag`."""
+    @host_as_default()
+    def try_to_end(self, ending: Ending) -> int | None:
+        """Return the next call that another rank has made and this one has not, or None once all have ended the epoch."""
 
-        def meet(transport: Transport) -> bool:
-            self._ended_at = self._read_place()
-            if may_be_behind and transport.size > 1:
-                with transport._collective(END_EPOCH):
-                    self._await_others(transport)
-            status = (flag, has_broken)
-            flags, breaks = zip(*([status] if self.is_abandoned else transport.gather(status, END_EPOCH)))
+        def meet(transport: Transport) -> None:
+            self._ended_at = self.read_place()
+            if ending.may_be_behind and transport.size > 1:
+                self._await_others(transport, collectives + 1 if ending.takes_batches else None)
+            status = (ending.has_lost_loader, ending.has_broken)
+            losses, breaks = zip(*([status] if self.is_abandoned else transport.gather(status, END_EPOCH)))
+            self.is_interrupted = any(losses)
             self.some_broke = any(breaks) and not all(breaks)
             self._close_epoch(transport)
-            return any(flags)
 
         if getattr(self.managers[0].transport, "alone", False):  # It has joined in a step of the others.
-            repeat(0)
-        while True:
+            return 0
+        collectives = self.collectives.count()
+        with self.collectives.ignoring():
             try:
-                return bool(self.managers[0].run_collective(meet))
+                self.managers[0].run_collective(meet)
             except _Behind as behind:
-                (call,) = behind.args
-            repeat(call)
+                return behind.args[0]
+        self._is_counting = False
+        self.collectives.stop()
+        return None
 
-    def leave(self) -> None:
-        """Publish all calls of this epoch, as this rank has left both loops and will not call `end`. Wait for no rank."""
+    def leave(self, steps: int) -> Iterator[int]:
+        """Publish all calls of this epoch, as this rank has left both loops. Yield the others' calls for up to `steps` steps."""
         transport = self.managers[0].transport
         if transport.closed or sys.is_finalizing():
             return
-        with contextlib.suppress(RuntimeError):  # The ranks that wait handle a failure of the store.
+        place = self.read_place()
+        try:
             store, prefix = _open_store(transport)
-            store.set(f"{prefix}/left", json.dumps([entry for entry in self._calls if entry[1] != POLL]))
-        self._close_epoch(transport)
+            store.set(_name_leaver(prefix, transport.rank), _join_pairs([e for e in self._calls if e[1] != POLL]))
+            store.append(
+                f"{prefix}/left", _join_pairs([(transport.rank, place)])
+            )  # before the end, after which it is read
+            _share_ends(store, prefix, transport.rank, place)
+            while self.read_place() < place + steps:
+                try:
+                    self._await_others(transport, None)
+                    break
+                except _Behind as behind:
+                    yield behind.args[0]
+        finally:
+            self._close_epoch(transport)
 
     def _close_epoch(self, transport: Transport) -> None:
         with self._lock:
@@ -122,41 +204,52 @@ class CatchUp:
             self._ended_at = self._polled_at = None
             _ENDED[transport] = _ENDED.get(transport, 0) + 1
 
-    def _await_others(self, transport: Transport) -> None:
-        """Return when all ranks have ended or one has left, or raise `_Behind`. Without a store, assume equal steps."""
+    def _await_others(self, transport: Transport, collective: int | None) -> None:
+        """Return when all ranks have ended or left, or raise `_Behind`. Without a store, assume equal steps.
+
+        `collective` is the number of the script's next collective at this place, or None if it can make none.
+        """
         store, prefix = _open_store(transport)
-        place = self._read_place()
-        keys = [_name_call(prefix, place, call) for call in (POLL, 0) if call != POLL or self._polled_at != place]
+        place = self.read_place()
+        keys = [] if collective is None else [_name_collective(prefix, place, collective)]
+        keys += [_name_call(prefix, place, call) for call in (POLL, 0) if call != POLL or self._polled_at != place]
         began = answered = time.monotonic()
         since = time.perf_counter()
         has_warned = False
-        while time.monotonic() < answered + transport.timeout / 2:
-            try:
-                ends = _share_ends(store, prefix, transport.rank, place)
-                if len(ends) == transport.size and place >= max(ends.values()):
+        with transport._collective(END_EPOCH):
+            while time.monotonic() < answered + transport.timeout / 2:
+                try:
+                    if self._have_all_ended(transport, store, prefix, keys):
+                        return
+                    answered = time.monotonic()
+                except PeerError:  # The store may answer later.
+                    pass
+                except RuntimeError:  # Its process has ended.
                     return
-                for key in keys:
-                    if store.check([key]):
-                        raise _Behind(int(store.get(key)))
-                if store.check([f"{prefix}/left"]):
-                    steps = dict(json.loads(store.get(f"{prefix}/left")))
-                    if place in steps:
-                        raise _Behind(steps[place])
-                    self.is_abandoned = True
-                    return
-                answered = time.monotonic()
-            except PeerError:  # The store may answer later.
-                pass
-            except RuntimeError:  # Its process has ended.
-                return
-            if not has_warned and transport._progress.is_quiet_for(transport.timeout / 2, since):
-                has_warned = True
-                log.warning(STRANDED, transport.rank)
-            if transport.lost():
-                raise RuntimeError("A connection was closed.")
-            if transport._progress.is_quiet_for(transport.timeout, since):
-                raise RuntimeError("Other ranks have neither stepped nor ended the epoch.")
-            pause(began, SHORTEST_PAUSE)
+                if not has_warned and transport._progress.is_quiet_for(transport.timeout / 2, since):
+                    has_warned = True
+                    log.warning(STRANDED, transport.rank)
+                if transport.lost():
+                    raise RuntimeError("A connection was closed.")
+                if transport._progress.is_quiet_for(transport.timeout, since):
+                    raise RuntimeError("Other ranks have neither stepped nor ended the epoch.")
+                pause(began, SHORTEST_PAUSE)
+
+    def _have_all_ended(self, transport: Transport, store: Any, prefix: str, keys: list[str]) -> bool:
+        """Look at the store once. Raise `_Behind` if it has one of the `keys`, or a step of a rank that has left."""
+        place = self.read_place()
+        ends = _share_ends(store, prefix, transport.rank, place)
+        left = _read_pairs(store, f"{prefix}/left")
+        if len(ends) == transport.size and place >= max([*ends.values(), *left.values()]):
+            self.is_abandoned = bool(left)
+            return True
+        for key in keys:
+            if store.check([key]):
+                raise _Behind(int(store.get(key)))
+        for rank, last in left.items():
+            if last > place and place in (steps := _read_pairs(store, _name_leaver(prefix, rank))):
+                raise _Behind(steps[place])
+        return False
 
     def _watch(self, stopped: threading.Event) -> None:
         published: set[str] = set()
@@ -164,7 +257,7 @@ class CatchUp:
         moved = time.monotonic()
         seconds = STALL_SECONDS
         while not stopped.wait(seconds):
-            if place != (place := self._read_place()):
+            if place != (place := self.read_place()):
                 moved = time.monotonic()
                 if not published:
                     continue
@@ -178,8 +271,11 @@ class CatchUp:
     def _publish(self, published: set[str]) -> None:
         """Publish the calls that ranks which have ended lack, and add their keys to `published`."""
         transport = getattr(self.managers[0].transport, "current", self.managers[0].transport)
-        with self._lock:
-            if not isinstance(transport, Transport) or transport.closed or not (self._calls or self._ended_at):
+        with self._lock:  # which keeps the next step from beginning
+            collectives = self.collectives.count()
+            now = self.read_place()
+            has_news = self._calls or self._ended_at or collectives
+            if not isinstance(transport, Transport) or transport.closed or not has_news:
                 published.clear()
                 return
             store, prefix = _open_store(transport)
@@ -191,6 +287,7 @@ class CatchUp:
             return
         first = min(ends.values())
         missing = {_name_call(prefix, place, call): str(call) for place, call in calls if place >= first}
+        missing |= {_name_collective(prefix, now, number + 1): str(COLLECTIVE) for number in range(collectives)}
         if keys := [key for key in missing if key not in published]:
             store.multi_set(keys, [missing[key] for key in keys])
             published.update(keys)
@@ -204,12 +301,28 @@ def _name_call(prefix: str, place: int, call: int) -> str:
     return f"{prefix}/{'poll' if call == POLL else 'step'} {place}"
 
 
+def _name_collective(prefix: str, place: int, number: int) -> str:
+    return f"{prefix}/collective {place} {number}"
+
+
+def _name_leaver(prefix: str, rank: int) -> str:
+    return f"{prefix}/steps of {rank}"
+
+
+def _join_pairs(pairs: list[tuple[int, int]]) -> str:
+    return "".join(f"{first} {second} " for first, second in pairs)
+
+
+def _read_pairs(store: Any, key: str) -> dict[int, int]:
+    numbers = list(map(int, store.get(key).split())) if store.check([key]) else []
+    return dict(zip(numbers[::2], numbers[1::2]))
+
+
 def _share_ends(store: Any, prefix: str, rank: int, place: int | None) -> dict[int, int]:
     """Return the places at which ranks have ended their passes, by rank. Publish this rank's `place`, if it has one."""
     key = f"{prefix}/ends"
-    numbers = list(map(int, store.get(key).split())) if store.check([key]) else []
-    ends = dict(zip(numbers[::2], numbers[1::2]))
+    ends = _read_pairs(store, key)
     if place is not None and rank not in ends:
-        store.append(key, f"{rank} {place} ")
+        store.append(key, _join_pairs([(rank, place)]))
         ends[rank] = place
     return ends

@@ -81,17 +81,20 @@ def epochs(
     loop. `len(epoch)` is the number of batches that it yields, or an estimate with live workers or `steps`. `torch.save` stores
     an epoch as a tensor, and `epoch.number` is the plain integer.
 
-    In lockstep, an epoch is one new pass over `batches`, and the weights are those of an ordinary loop. A rank that has skipped
-    more batches than others takes steps without a gradient at the end. If the loaders differ in length, each worker takes the
-    mean number of batches. Live workers take that number on average, and never stop within a gradient accumulation. In those two
-    cases, a worker's pass continues in the next epoch. Call a sampler's `set_epoch(epoch)` yourself.
+    In lockstep, an epoch is one new pass over `batches`, and the weights are those of an ordinary loop. If the loaders differ in
+    length, each worker takes the mean number of batches. Live workers take that number on average, and never stop within a
+    gradient accumulation. In those two cases, a worker's pass continues in the next epoch. Call a sampler's `set_epoch(epoch)`
+    yourself.
+
+    A rank that has skipped more batches than others takes their further steps without a gradient, and without your loop's code.
+    If the inner loop makes a collective, it gets further batches instead. It also gets some if the others make a first
+    collective, or leave both loops, at a step that it has taken without one. Those batches are not trained on. A step counter of
+    your own lags behind `optimizer.steps` by the steps without a batch. So pass `steps` if such a counter triggers a collective,
+    and the first epoch may have none.
 
     A `break` in the inner loop ends the epoch, under the live clock for all workers. Unless all ranks make it at the same step,
     the next call that waits for other ranks must be `average_model()`, `gossip.save` or the end of the body. After a `break` in
     the outer loop, that epoch is not saved, and you call `finish` yourself.
-
-    Your loop's code does not run for a step without a gradient. So pass `steps` if the ranks skip different batches, and all
-    must call a collective at a certain step. If the others leave both loops at such a step, this rank's loop ends after its body.
 
     Args:
         batches: this worker's loader.

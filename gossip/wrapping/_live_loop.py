@@ -20,7 +20,7 @@ class LiveLoop(Loop):
             progress, has_given_way = manager.pause_loop(Arrival(EPOCH, optional=True))
             if has_given_way:
                 return progress
-            status = (steps, surplus, self._read_own_length(), self._is_stuck(), self._wants_spare())
+            status = (steps, surplus, self._read_own_length(), self._waits_in_vain(), self._wants_spare())
             all_steps, surpluses, lengths, stuck, wishes = zip(*manager.transport.gather(status, "count the batches"))
             self._idle = 0
             if not self._counts_steps:
@@ -39,6 +39,9 @@ class LiveLoop(Loop):
             if is_over:
                 return progress
             manager.begin_loop()
+
+    def _waits_in_vain(self) -> bool:
+        return self._counts_steps and self._is_stuck()
 
     def _take_until_meeting(self, manager: LiveManager) -> Generator[Any, None, tuple[int, int]]:
         """Yield batches until there is a reason to meet. Return this worker's steps, and its batches beyond those.
@@ -62,6 +65,6 @@ class LiveLoop(Loop):
                     surplus *= max(1, (manager.mean_steps - first_mean) * manager.schedule.n / steps)
                 has_signal = self._path is not None and manager.preemption.describe_signal().is_new
                 is_over = manager.mean_steps + surplus >= self._position.end
-                if is_over or has_signal or manager.is_meeting_due() or self._is_stuck():
+                if is_over or has_signal or manager.is_meeting_due() or self._waits_in_vain():
                     break
         return steps, self._used - steps

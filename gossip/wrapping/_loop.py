@@ -30,7 +30,7 @@ from gossip.wrapping.saving import save
 
 log = logging.getLogger("gossip")
 AFTER_EPOCH = "the start of the next epoch"
-MAX_IDLE = 1000  # batches without a step, and at least two passes, after which an epoch of `steps=` ends
+MAX_IDLE = 1000  # batches without a step, and at least two passes, after which a loop is not expected to step again
 
 
 def average_lengths(lengths: Iterable[int]) -> int:
@@ -365,8 +365,7 @@ class Loop(ABC):
         return END
 
     def _is_stuck(self) -> bool:
-        is_long = self._counts_steps and self._idle >= MAX_IDLE
-        return is_long and self._idle >= 2 * (read_length(self._passes.loader) or math.inf)
+        return self._idle >= MAX_IDLE and self._idle >= 2 * (read_length(self._passes.loader) or math.inf)
 
     def _advance(self, progress: int) -> None:
         """Record that the batches of the current epoch are over. Steps beyond its end count for the next one."""

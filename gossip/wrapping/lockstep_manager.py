@@ -4,7 +4,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor
@@ -24,6 +24,7 @@ from gossip.state._contributors import Contributors
 from gossip.state.buffers import MixedBuffers, find_mixable, reset_nonfinite_statistics
 from gossip.state.sources import is_handed_on
 from gossip.step_size.search import prepare
+from gossip.wrapping._collectives import count_separate_step
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.frozen_parameters import ModelRounds
 from gossip.wrapping.gradient import LoopGradient
@@ -36,6 +37,16 @@ from gossip.wrapping.writes import Write, apply_write
 from graphs import Incompatible, Schedule, static
 
 
+class _StepWatcher(Protocol):
+    """Is told of each step that counts towards a round."""
+
+    def begin_step(self, manager: "LockstepManager") -> bool:
+        """Return False if the step must be left out, because the worker has taken it already."""
+        ...
+
+    def end_step(self) -> None: ...
+
+
 class LockstepManager(Manager):
     """Advances the `Rounds` of one row by the steps of the user's loop. See `GossipOptimizer` for the arguments.
 
@@ -43,7 +54,7 @@ class LockstepManager(Manager):
         run: the `Rounds` object that holds the algorithm's state and runs its steps and exchanges.
         skipped: the number of local updates that were skipped because of an overflow.
         mixed_buffers: the model's buffers, if they are exchanged.
-        on_step: called before each step that counts towards a round.
+        watcher: keeps the ranks' steps equal during a loop over `epochs`.
     """
 
     clock = "lockstep"
@@ -60,7 +71,7 @@ class LockstepManager(Manager):
     ) -> None:
         super().__init__(row, transport, options["broadcast"])
         self.skipped = 0
-        self.on_step: Callable[[], None] | None = None
+        self.watcher: _StepWatcher | None = None
         self._inside_no_sync = False
         self._inside_join = False
         self.gradient_steps = 0
@@ -154,8 +165,12 @@ class LockstepManager(Manager):
         expects_exchange = ends_round and self._interval_has_passed()
         evaluated = self._begin_step(closure, is_local=run.steps > 0 and not expects_exchange)
         counts = not self._inside_no_sync and self._interval_has_passed()  # whether the step is one of `local_steps`
-        if counts and self.on_step is not None:
-            self.on_step()
+        if self.watcher is None:
+            count_separate_step()
+        watcher = self.watcher if counts else None
+        if watcher is not None and not watcher.begin_step(self):
+            self.row.weights.end_step()
+            return None if evaluated is None else evaluated.loss
         if self.member is not None:
             self.member.before_step()
         if ends_round and counts and not expects_exchange:  # the interval has ended during the closure
@@ -181,6 +196,8 @@ class LockstepManager(Manager):
             vars(self.row.optimizer)["_opt_called"] = True
         self._exchange_if_due(counts)
         self.row.weights.end_step()
+        if watcher is not None:
+            watcher.end_step()
         return None if evaluated is None else evaluated.loss
 
     def _interval_has_passed(self) -> bool:
@@ -336,6 +353,7 @@ class LockstepManager(Manager):
                     break
                 self._step_without_gradient()
 
+    @host_as_default()
     @torch.no_grad()
     def take_empty_step(self) -> None:
         """Take part in a step of the other workers, for which this one has no batch."""
@@ -378,6 +396,10 @@ class LockstepManager(Manager):
             self.run.apart = apart
 
     # -- changes of the model by the loop ----------------------------------------------------------------------------
+
+    @property
+    def sends_in_backward(self) -> bool:
+        return isinstance(self.run, BucketRounds)
 
     @property
     def _buckets_started(self) -> bool:

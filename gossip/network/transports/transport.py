@@ -148,6 +148,7 @@ class Transport:
         self._tree = Tree(self._connections)
         self.ends_with_barrier = True
         self.agreements = 0
+        self._announcements = 0  # one for each collective but an unchecked sum
         self.order = next(_TRANSPORT_NUMBERS)
         self.staged = self._nccl is None
         self.stretches = True
@@ -688,6 +689,7 @@ class Transport:
         Raises:
             OutOfStep: another rank is in a different collective, or its number of bytes is impossible.
         """
+        self._announcements += 1
         text = str(operation).encode()[:120].ljust(120, b"\0")
         announcement = torch.frombuffer(bytearray(_ANNOUNCEMENT.pack(nbytes, text)), dtype=torch.uint8)
         announcements = self._tree.all_gather(announcement).numpy().tobytes()

@@ -1,6 +1,7 @@
 """`optimizer.epochs` with a script that has changed, with launchers that end loaders and validations, and with uneven ranks."""
 
 import copy
+import itertools
 import json
 import math
 import multiprocessing
@@ -302,7 +303,7 @@ def test_epoch_survives_a_validation_that_outlasts_the_launchers_grace(tmp_path,
     assert not list(tmp_path.glob("*spare*"))
 
 
-def _loses_its_loader(rank, size, store, path, method):
+def _loses_its_loader(rank, size, store, path, method, sums):
     multiprocessing.current_process().daemon = False  # so that it may have a loader
     warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
     data._utils.MP_STATUS_CHECK_INTERVAL = 0.05
@@ -323,6 +324,8 @@ def _loses_its_loader(rank, size, store, path, method):
                         child.join()
                 seen.append(i)
                 step(optimizer)
+                if sums:
+                    optimizer.transport.sum_(torch.ones(1))
     except SystemExit as exit:
         return seen, exit.code
     result = seen, average(optimizer)
@@ -331,8 +334,14 @@ def _loses_its_loader(rank, size, store, path, method):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("method", ["fork", slow_unless(False, "spawn")])
-def test_run_saves_although_sigterm_has_ended_its_loader(tmp_path, method):
-    first, second = (values(launch(_loses_its_loader, 2, tmp_path, tmp_path / "run.pt", m)) for m in (method, None))
-    for (before, code), (after, weight) in zip(first, second):
-        assert (before + after, code, weight) == (list(range(30)), 143, pytest.approx(30))
+@pytest.mark.parametrize(("method", "sums"), [("fork", False), ("fork", True), slow_unless(False, "spawn", False)])
+def test_run_saves_although_sigterm_has_ended_its_loader(tmp_path, method, sums):
+    """To join a sum of the others, the rank without a loader gets its last batch again, but does not train on it."""
+    first, second = (
+        values(launch(_loses_its_loader, 2, tmp_path, tmp_path / "run.pt", m, sums)) for m in (method, None)
+    )
+    for (before, code), (after, _) in zip(first, second):
+        seen = [batch for batch, _ in itertools.groupby(before)] + after if sums else before + after
+        assert (seen[:30], code) == (list(range(30)), 143)
+    if not sums:
+        assert [(len(a[0] + b[0]), b[1]) for a, b in zip(first, second)] == [(30, pytest.approx(30))] * 2

@@ -1,0 +1,168 @@
+"""Ranks that skip different batches under `optimizer.epochs`, with scripts that wait for each other or stop at a step."""
+
+import functools
+import itertools
+import signal
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.utils import data
+
+import gossip
+from tests.gossip.wrapping.test_epoch_resumes import average, step, wrap
+from tests.gossip.wrapping.test_ordinary_scripts import restart_until_done
+from tests.support import NEVER, launch, values
+
+pytestmark = pytest.mark.integration
+
+
+def make_collectives(transport, optimizer):
+    """Each returns the mean of a number over the ranks."""
+    group = dist.new_group()
+    other = wrap(size=transport.size, transport=transport)
+
+    def reduce(number, group=None):
+        total = torch.tensor(float(number))
+        dist.all_reduce(total, group=group)
+        return float(total) / transport.size
+
+    def call_first(function):
+        return lambda number: (function(), number)[1]
+
+    return {
+        "all_reduce": reduce,
+        "a new group": functools.partial(reduce, group=group),
+        "sum_": lambda number: float(transport.sum_(torch.tensor(float(number)))) / transport.size,
+        "average_model": call_first(lambda: average(optimizer)),
+        "an unregistered optimizer": call_first(lambda: step(other)),
+    }
+
+
+def _makes_collectives(rank, size, store, cases):
+    transport = gossip.connect(rank, size, store, timeout=NEVER)
+    results = []
+    for name, is_before, every, has_counter in cases:
+        optimizer = wrap(size=size, transport=transport)
+        collective = make_collectives(transport, optimizer)[name]
+        counter, means = 0, []
+        for epoch in optimizer.epochs(range(6), 2):
+            for i in epoch:
+                if i < 2 * rank:
+                    continue
+                done = counter if has_counter else optimizer.steps
+                if is_before and (done + 1) % every == 0:
+                    means.append(collective(done + 1))
+                step(optimizer)
+                counter += 1
+                done = counter if has_counter else optimizer.steps
+                if not is_before and done % every == 0:
+                    means.append(collective(done))
+        results.append((optimizer.steps, means, average(optimizer)))
+    gossip.disconnect()
+    return results
+
+
+def test_inner_loop_makes_its_collectives_at_the_same_steps_of_all_ranks(tmp_path):
+    """The ranks have batches for 6, 4 and 2 steps. With `every=5`, two have ended their pass before the first collective."""
+    names = ["all_reduce", "a new group", "sum_", "average_model", "an unregistered optimizer"]
+    cases = [(name, False, 1, False) for name in names]
+    cases += itertools.product(["all_reduce"], [False, True], [1, 5], [False, True])
+    for results in values(launch(_makes_collectives, 3, tmp_path, cases)):
+        for case, (steps, means, weight) in zip(cases, results, strict=True):
+            _, is_before, every, _ = case
+            empty_steps = 0 if every == 1 else 2 if is_before else 1 + 3
+            assert (steps, means) == (12, list(range(every, 13, every))), case
+            assert weight == pytest.approx(12 - empty_steps / 3), case
+
+
+def _stops_at_a_limit(rank, size, store, cases):
+    transport = gossip.connect(rank, size, store, timeout=NEVER)
+    results = []
+    for limit, has_counter, is_raw, jumps in cases:
+        optimizer = wrap(size=size, transport=transport)
+        counter, validations, is_done = 0, 0, False
+        for epoch in optimizer.epochs(range(6), 4):
+            for i in epoch:
+                if i < rank and (epoch == 0 or not has_counter):
+                    continue
+                step(optimizer)
+                counter += 1
+                if is_done := (counter if has_counter else optimizer.steps) == limit:
+                    break
+            if is_done and jumps:
+                break
+            if is_raw:
+                dist.barrier()
+            else:
+                average(optimizer)
+            validations += 1
+            if is_done:
+                break
+        optimizer.finish()
+        results.append((transport.gather(optimizer.steps), validations))
+    gossip.disconnect()
+    return results
+
+
+def test_all_ranks_take_the_same_way_out_at_a_limit_of_steps(tmp_path):
+    """After an epoch, ranks 1 and 2 lag by one and two steps. Their own counters reach a limit that much later."""
+    cases = list(itertools.product([8, 11, 12], [False], [False, True], [False, True]))
+    cases += [(limit, True, False, jumps) for limit in (5, 8, 11, 12) for jumps in (False, True)]
+    for results in values(launch(_stops_at_a_limit, 3, tmp_path, cases)):
+        for case, result in zip(cases, results, strict=True):
+            limit, has_counter, _, jumps = case
+            last_epoch = (limit - 1) // 6
+            steps = min(limit + 2, 12) if has_counter and last_epoch else limit
+            assert result == ([steps] * 3, last_epoch + (not jumps)), case
+
+
+def _skips_quietly(rank, size, store):
+    transport = gossip.connect(rank, size, store, timeout=NEVER)
+    optimizer = wrap(gossip.AllReduce(), size, transport=transport)
+    alone = [dist.new_group([each]) for each in range(size)][rank]
+    seen = []
+    for epoch in optimizer.epochs(range(4), 2):
+        dist.barrier()
+        for i in epoch:
+            seen.append(i)
+            if i >= rank:
+                dist.barrier(alone)
+                step(optimizer)
+        dist.barrier()
+        average(optimizer)
+    gossip.disconnect()
+    return seen
+
+
+def test_collectives_of_a_step_of_the_body_or_of_other_groups_leave_an_epoch_one_pass(tmp_path):
+    assert values(launch(_skips_quietly, 2, tmp_path)) == [[0, 1, 2, 3] * 2] * 2
+
+
+def _is_preempted_in_further_batches(rank, size, store, folder):
+    def run(seen, path, signal_at):
+        torch.manual_seed(rank)
+        optimizer = wrap(size=size)
+        for epoch in optimizer.epochs(data.DataLoader(range(12), shuffle=True), 2, checkpoint=path):
+            for i, batch in enumerate(epoch, epoch.first_batch):
+                seen.append((epoch.number, i, int(batch)))
+                if rank == 0 or batch < 3:
+                    step(optimizer)
+                    dist.barrier()
+                    if optimizer.steps == signal_at:
+                        signal.raise_signal(signal.SIGTERM)
+        return average(optimizer)
+
+    results = []
+    for signals in ([], [5, 20]):
+        seen = []
+        results.append(
+            (*restart_until_done(functools.partial(run, seen), signals, folder / str(len(signals)), rank, size), seen)
+        )
+    return results
+
+
+def test_resume_continues_the_further_batches(tmp_path):
+    for (weight, _, seen), preempted in values(launch(_is_preempted_in_further_batches, 2, tmp_path, tmp_path)):
+        assert weight == pytest.approx(24)
+        assert preempted == (weight, 2, seen)
