@@ -111,7 +111,8 @@ def epochs(
             A resume builds the interrupted pass again, and reads and skips its used batches. To number the others as before,
             write `enumerate(epoch, epoch.first_batch)`. A loader with `state_dict` and `load_state_dict` continues by itself.
             Any other begins a new pass if it has no length, or if a run with `steps` was saved between two epochs. The random
-            numbers inside `persistent_workers` are not restored, nor is a batch that your own code has read ahead.
+            numbers inside `persistent_workers`, or inside the processes of a loader with `state_dict`, are not restored. Nor is a
+            batch that your own code has read ahead.
 
     Raises:
         PeerError: a worker is lost or has called `finish`, and the run is not elastic. Start it again to resume.
