@@ -3,7 +3,7 @@
     python -m tests.benchmarks.study_cost choco_cifar10 1 recipe=choco_sign               # one epoch at the true size
     python -m tests.benchmarks.study_cost choco_davis 0.1 recipe=choco_sign device=gpu    # a tenth of the data, on the emulator
 
-Each line is one phase of the run: its processor seconds, the peak memory so far and, on the emulator, its kernels and waits.
+Each line is a phase of the run: its processor seconds, the peak memory so far, and the emulated GPU's kernels, waits and memory.
 """
 
 import bz2
@@ -64,7 +64,12 @@ def measure_phases(words: list[str]) -> list[dict]:
             yield
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
         phase |= {"seconds": round(time.process_time() - began, 2), "peak GB": round(peak / 1e9, 2)}
-        phase |= {key: counts[key] for key in ("kernels", "waits") if counts}
+        if counts:
+            phase |= {
+                "kernels": counts["kernels"],
+                "waits": counts["waits"],
+                "GPU GB": round(counts["memory"] / 1e9, 2),
+            }
 
     def enter(name, announce=loop.enter_phase):
         announce(name)

@@ -56,6 +56,20 @@ def test_simulated_round_has_no_host_sync(tmp_path):
     assert values(launch_on_accelerator(waits_of_later_rounds, 1, tmp_path)) == [([*range(3, 11)], 0)]
 
 
+def peak_memory(rank, size, store, kind):
+    held = torch.zeros(1000, device=kind)
+    with emulator.counting() as counts:
+        for _ in range(3):
+            held[:500].exp().add_(1)
+    return counts["memory"]
+
+
+@pytest.mark.integration
+@emulated_only
+def test_emulator_counts_memory_that_is_held_at_once(tmp_path):
+    assert values(launch_on_accelerator(peak_memory, 1, tmp_path)) == [4 * 1500]
+
+
 class Calls(TorchDispatchMode):
     """Counts the calls of torch operators."""
 

@@ -24,9 +24,12 @@ COMPILER = shutil.which(os.environ.get("CXX", "c++"))
 
 
 class Counts(ctypes.Structure):
-    """Kernels, waits of the host for the device, and copied bytes; `pageable` are those outside pinned memory."""
+    """Kernels, waits of the host for the device, and copied bytes; `pageable` are those outside pinned memory.
 
-    _fields_ = [(name, ctypes.c_int64) for name in ("kernels", "waits", "uploaded", "downloaded", "pageable")]
+    `memory` is the peak of the bytes in the devices' tensors, without a kernel's workspace. It is 0 if no tensor was made.
+    """
+
+    _fields_ = [(name, ctypes.c_int64) for name in ("kernels", "waits", "uploaded", "downloaded", "pageable", "memory")]
 
 
 class Settings(ctypes.Structure):

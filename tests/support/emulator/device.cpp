@@ -10,6 +10,7 @@
 
 #include <atomic>
 #include <condition_variable>
+#include <map>
 #include <mutex>
 #include <set>
 
@@ -22,7 +23,7 @@ using c10::Stream;
 // Python reads and writes these through ctypes.
 extern "C" {
 struct Counts {
-  int64_t kernels, waits, uploaded, downloaded, pageable;
+  int64_t kernels, waits, uploaded, downloaded, pageable, memory;
 } counts;
 struct Settings {
   int64_t devices, float64, initialized;
@@ -39,10 +40,32 @@ bool on_gpu(const Tensor& t) { return t.defined() && t.device().type() == GPU; }
 
 // -- memory ----------------------------------------------------------------------------------------------------------
 
+// The bytes of the devices' tensors. Several storages can be aliases of one block, which counts once.
+struct Usage {
+  std::mutex mutex;
+  std::map<const void*, std::pair<int64_t, int64_t>> blocks;  // the storages and the bytes of each
+  int64_t total = 0;
+
+  void add(const void* data, int64_t bytes) {
+    std::lock_guard lock(mutex);
+    if (!blocks.try_emplace(data, 0, bytes).first->second.first++) total += bytes;
+    counts.memory = std::max(counts.memory, total);
+  }
+  void remove(const void* data) {
+    std::lock_guard lock(mutex);
+    auto& [storages, bytes] = blocks.at(data);
+    if (--storages) return;
+    total -= bytes;
+    blocks.erase(data);
+  }
+};
+auto& usage = *new Usage;  // never destroyed, as tensors may outlive this library
+
 struct DeviceMemory : c10::Allocator {
   c10::DataPtr allocate(size_t bytes) override {
     void* data = c10::alloc_cpu(bytes);
-    return {data, data, c10::free_cpu, Device(GPU, current)};
+    if (data) usage.add(data, bytes);
+    return {data, data, [](void* data) { usage.remove(data), c10::free_cpu(data); }, Device(GPU, current)};
   }
   void copy_data(void* to, const void* from, size_t bytes) const override { memcpy(to, from, bytes); }
 } device_memory;
@@ -68,13 +91,25 @@ struct PinnedMemory : DeviceMemory {
   }
 } pinned_memory;
 
+struct Owner {
+  c10::Storage storage;
+  const void* counted;
+
+  Owner(const c10::Storage& storage, bool gpu) : storage(storage), counted(gpu ? storage.data() : nullptr) {
+    if (counted) usage.add(counted, storage.nbytes());
+  }
+  ~Owner() {
+    if (counted) usage.remove(counted);
+  }
+};
+
 // The same memory as a tensor of another device.
 Tensor alias(const Tensor& t, Device device) {
   bool gpu = device.type() == GPU;
   TORCH_CHECK_TYPE(!gpu || settings.float64 || t.scalar_type() != at::kDouble, "this device has no float64");
-  auto* owner = new c10::Storage(t.storage());
-  c10::DataPtr data(owner->mutable_data(), owner, [](void* s) { delete static_cast<c10::Storage*>(s); }, device);
-  c10::Storage storage({}, owner->nbytes(), std::move(data), gpu ? &device_memory : c10::GetCPUAllocator(), true);
+  auto* owner = new Owner(t.storage(), gpu);
+  c10::DataPtr data(owner->storage.mutable_data(), owner, [](void* o) { delete static_cast<Owner*>(o); }, device);
+  c10::Storage storage({}, owner->storage.nbytes(), std::move(data), gpu ? &device_memory : c10::GetCPUAllocator(), true);
   c10::DispatchKeySet keys(gpu ? DispatchKey::PrivateUse1 : DispatchKey::CPU);
   Tensor result = at::detail::make_tensor<c10::TensorImpl>(std::move(storage), keys, t.dtype());
   result.unsafeGetTensorImpl()->set_sizes_and_strides(t.sizes(), t.strides(), t.storage_offset());
