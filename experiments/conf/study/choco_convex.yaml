@@ -2,7 +2,7 @@
 # CHOCO-SGD's logistic regression on LIBSVM's epsilon, 400,000 samples of 2,000 features (arXiv 1902.00340).
 # gossip-sgd train -m study=choco_convex task.data=epsilon_normalized.bz2
 #
-# The file is not downloaded. Its dense matrix takes 6.4 GB and is cached. Parsing it needs about three times that memory.
+# The file is not downloaded. Its dense matrix takes 6.4 GB and is cached.
 #
 # The learning rates, γ and compression ratios are those of the authors' code, epfml/ChocoSGD. It differs in these ways:
 # - Its CHOCO-SGD mixes the old public copies and then compresses, which is overlap=true here. Its D-PSGD has no overlap.

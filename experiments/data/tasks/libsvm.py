@@ -1,8 +1,10 @@
 """A file in the format of LIBSVM (a9a, rcv1, epsilon), task=libsvm: each line is `label index:value …`."""
 
+import contextlib
 import hashlib
 import io
 import zlib
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ from graphs.delimited.decoding import OPENERS, decode
 
 LARGEST = 4 * 2**30  # limit on the bytes of the dense feature matrix
 _CACHED = 2**23  # a file of this many bytes takes seconds to unpack and parse
+_BLOCK = 2**27  # bytes of text that are parsed at a time; the allocator returns blocks of this size to the system
 
 
 def libsvm(path: str, kind: str = "auto", test: float | str = 0.2, split_seed: int = 0, **run: Any) -> Supervised:
@@ -55,9 +58,18 @@ def read(*paths: str) -> Any:
 
     files = [existing(path) for path in paths]
     path = " or ".join(paths)
-    try:
+    with _explain_errors(path):
         sources: Any = [_source(file) for file in files]
         arrays: Any = load_svmlight_files(sources)
+    if not all(len(labels) for labels in arrays[1::2]):
+        raise ValueError(f"{path} has no samples. Each line must be: label index:value index:value.")
+    return arrays
+
+
+@contextlib.contextmanager
+def _explain_errors(path: str) -> Generator[None]:
+    try:
+        yield
     except OverflowError:
         raise ValueError(
             f"{path} has a feature index above {2**31 - 1}, the largest allowed. Renumber the features, or hash them to fewer."
@@ -66,9 +78,6 @@ def read(*paths: str) -> Any:
         raise ValueError(
             f"{path} is not in the LIBSVM format ({error}). Each line must be: label index:value index:value."
         ) from None
-    if not all(len(labels) for labels in arrays[1::2]):
-        raise ValueError(f"{path} has no samples. Each line must be: label index:value index:value.")
-    return arrays
 
 
 def _read_matrix(path: str) -> tuple[Any, np.ndarray]:
@@ -76,6 +85,10 @@ def _read_matrix(path: str) -> tuple[Any, np.ndarray]:
     parsed = []
 
     def parse() -> tuple[np.ndarray, ...]:
+        if file.stat().st_size > _BLOCK:
+            with _explain_errors(path):
+                if arrays := _read_dense_blocks(file):
+                    return arrays
         a, y = read(path)
         if 2 * a.nnz > a.shape[0] * a.shape[1]:
             return a.toarray(), y
@@ -90,6 +103,40 @@ def _read_matrix(path: str) -> tuple[Any, np.ndarray]:
             dense = kept(f"libsvm-{hashlib.file_digest(opened, 'sha256').hexdigest()}", parse)
     a, y = dense or parsed or read(path)
     return a, y
+
+
+def _read_dense_blocks(file: Path) -> tuple[np.ndarray, np.ndarray] | None:
+    """Return the dense features and the labels, in little more memory than they take, or None if the file is sparse.
+
+    Parsing the whole file at once takes 2.5 times as much, for the index of every entry and a second copy of its value.
+    """
+    from sklearn.datasets import load_svmlight_file
+
+    blocks: list[np.ndarray] = []
+    labels = []
+    entries = 0
+    first_index = 1
+    source = _source(file)
+    with OPENERS.get(file.suffix.lower(), open)(source, "rb") if isinstance(source, str) else source as opened:
+        while text := opened.read(_BLOCK) + opened.readline():
+            parsed: Any = load_svmlight_file(io.BytesIO(text), zero_based=True)
+            block, block_labels = parsed
+            if 2 * block.nnz < block.shape[0] * (block.shape[1] - 1):
+                return None
+            entries += block.nnz
+            first_index = block.indices.min(initial=first_index)
+            blocks.append(block.toarray())
+            labels.append(block_labels)
+    end = sum(map(len, blocks))
+    width = max((block.shape[1] for block in blocks), default=0) - first_index
+    if not entries or 2 * entries <= end * width:
+        return None
+    features = np.zeros((end, width))  # its pages take memory only once they are written
+    while blocks:
+        block = blocks.pop()[:, first_index:]
+        features[end - len(block) : end, : block.shape[1]] = block
+        end -= len(block)
+    return features, np.concatenate(labels)
 
 
 def _source(file: Path) -> str | io.BytesIO:

@@ -198,7 +198,11 @@ def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool
         return float(weight @ losses + l2 / 2 * x @ x)
 
     # Each iteration of CG reads all data twice. Where Newton's method needs several steps anyway, rough ones suffice.
-    tolerance = 1e-3 if logistic and l2 > 0 and a.size > 10**6 else 1e-10
+    is_rough = logistic and l2 > 0 and a.size > 10**6
+    tolerance = 1e-3 if is_rough else 1e-10
+    # The Gram matrix costs about as much as d / 80 iterations. It saves most of them, and gives L.
+    is_tall = isinstance(a, np.ndarray) and d <= min(4096, len(y) // 10)
+    gram = _Gram(a, weight) if is_rough and is_tall else None
     x = np.zeros(d)
     for _ in range(100):
         m = a @ x
@@ -210,7 +214,8 @@ def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool
             slope = m - y
             curvature = np.ones(len(y))
         g = a.T @ (weight * slope) + l2 * x
-        step, _ = cg(hessian(weight * curvature), -g, rtol=tolerance, maxiter=10 * d)
+        preconditioner = gram.invert(float(np.average(curvature, weights=weight)), l2) if gram else None
+        step, _ = cg(hessian(weight * curvature), -g, rtol=tolerance, maxiter=10 * d, M=preconditioner)
         length = 1.0
         change = a @ step
         while length > 1e-6 and objective(x + length * step, m + length * change) > objective(x, m) + 1e-14:
@@ -218,10 +223,36 @@ def minimum(a: Any, y: np.ndarray, weight: np.ndarray, l2: float, logistic: bool
         x = x + length * step
         if np.linalg.norm(step) <= 1e-12 * (1 + np.linalg.norm(x)):
             break
+    if gram:
+        return x, float(gram.values[-1] / 4 + l2)
     largest = hessian(weight / 4 if logistic else weight)
     if d == 1:
         return x, float(largest.matvec(np.ones(1))[0])
     return x, float(eigsh(largest, k=1, v0=np.ones(d) / d, tol=1e-8, return_eigenvectors=False)[0])
+
+
+class _Gram:
+    """The ascending eigenvalues and the eigenvectors of G = Σ w a aᵀ, for dense samples (N, d) with weights (N,)."""
+
+    def __init__(self, a: np.ndarray, weight: np.ndarray) -> None:
+        from scipy.linalg import get_blas_funcs
+
+        add_products: Any = get_blas_funcs("syrk", dtype=np.float64)
+        upper = np.zeros((a.shape[1], a.shape[1]), order="F")
+        blocks = 1 + a.size // 2**21
+        for rows, weights in zip(np.array_split(a, blocks), np.array_split(weight, blocks)):
+            upper = add_products(1.0, (rows * np.sqrt(weights)[:, None]).T, beta=1.0, c=upper, overwrite_c=True)
+        values, self.vectors = np.linalg.eigh(upper, UPLO="U")
+        self.values = values.clip(min=0)
+
+    def invert(self, curvature: float, l2: float) -> Any:
+        """Return the operator (curvature · G + λI)⁻¹, the inverse of the Hessian if all samples had this curvature."""
+        from scipy.sparse.linalg import LinearOperator
+
+        scales = 1 / (curvature * self.values + l2)
+        vectors = self.vectors
+        # pyrefly: ignore[bad-argument-count, bad-keyword-argument]
+        return LinearOperator(vectors.shape, lambda v: vectors @ (scales * (v @ vectors)), dtype=np.float64)
 
 
 def _load_sklearn(name: str) -> tuple[np.ndarray, ...]:
@@ -235,9 +266,15 @@ def _load_sklearn(name: str) -> tuple[np.ndarray, ...]:
     return kept(name, load)
 
 
-def _scale_rows(a: Any, scale: np.ndarray) -> Any:
-    """Multiply each row of the dense or sparse matrix `a` by its entry of `scale`."""
-    return a * scale[:, None] if isinstance(a, np.ndarray) else a.multiply(scale[:, None]).tocsr()
+def _normalise_rows(a: Any) -> Any:
+    """Scale each non-zero row of `a` to norm 1. A dense matrix is changed in place, as it may fill most of the memory."""
+    if not isinstance(a, np.ndarray):
+        norm = np.sqrt(np.asarray(a.multiply(a).sum(1))).reshape(-1, 1)
+        return a.multiply(1 / np.where(norm, norm, 1)).tocsr()
+    for rows in np.array_split(a, 1 + a.size // 2**17):
+        norm = np.sqrt((rows * rows).sum(1, keepdims=True))
+        rows *= 1 / np.where(norm, norm, 1)
+    return a
 
 
 def logistic(data: str = "digits", normalise: bool = True, l2: float | None = None, *, n: int, **run: Any) -> Linear:
@@ -268,10 +305,7 @@ def logistic(data: str = "digits", normalise: bool = True, l2: float | None = No
         y = 2.0 * targets.values - 1
         classes = f"; {targets.description}"
     if normalise:
-        squares = a * a if isinstance(a, np.ndarray) else a.multiply(a)
-        norm = np.sqrt(np.asarray(squares.sum(1))).ravel()
-        del squares  # as large as the data
-        a = _scale_rows(a, 1 / np.where(norm, norm, 1))
+        a = _normalise_rows(a)
     about = f"{data}: logistic regression of {a.shape[0]} samples with {a.shape[1]} features{classes}"
     return Linear(a, y, n, True, l2=l2, labels=torch.as_tensor(y > 0).long(), columns=columns, about=about, **run)
 

@@ -1,5 +1,7 @@
 """Logistic regression and least squares: what is known of digits comes out, and sparse data give what dense ones give."""
 
+import bz2
+import tracemalloc
 from functools import partial
 
 import numpy as np
@@ -11,7 +13,7 @@ from sklearn.datasets import dump_svmlight_file
 import gossip
 import graphs
 from experiments.data.tasks import libsvm
-from experiments.data.tasks.linear import Linear, least_squares, logistic
+from experiments.data.tasks.linear import Linear, least_squares, logistic, minimum
 
 
 def nine(labels, n, seed):
@@ -88,6 +90,61 @@ def test_mostly_full_libsvm_file_is_dense_and_parsed_once_per_content(density, k
     assert len(calls) == parses
 
 
+@pytest.mark.parametrize("name", ["data", "data.bz2"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "1 1:1 2:2\n-1 1:3 2:4 3:5\n# a comment\n1 2:6 3:7 # another\n\n",
+        "1 1:1 2:2\n-1 0:3 1:4 2:5\n1 1:6 2:7",  # only a later block shows that indices start at 0
+        "1 1:1 2:2\r-1 1:3 2:4\r1 1:6 2:7\r",
+        "1 1:1 2:2\n-1 1:3 2:4\n1 9:6\n",
+        "1 1:1\n-1 1:3\n1 1:2\n1 1:1 2:1 3:1 4:1\n",  # each block is dense, but not the whole
+    ],
+)
+def test_libsvm_file_read_in_blocks_equals_the_whole(text, name, tmp_path, monkeypatch):
+    (tmp_path / name).write_bytes(bz2.compress(text.encode()) if name.endswith("bz2") else text.encode())
+    expected, labels = libsvm._read_matrix(str(tmp_path / name))
+    monkeypatch.setattr(libsvm, "_BLOCK", 4)
+    a, y = libsvm._read_matrix(str(tmp_path / name))
+    assert type(a) is type(expected)
+    assert csr_matrix(a).toarray().tolist() == csr_matrix(expected).toarray().tolist()
+    assert y.tolist() == labels.tolist()
+
+
+@pytest.mark.parametrize(
+    ("text", "error"), [("1 1:1 2:2\n1 1:x\n", "is not in the LIBSVM format"), ("# no more\n", "has no samples")]
+)
+def test_libsvm_file_read_in_blocks_names_its_fault(text, error, tmp_path, monkeypatch):
+    (tmp_path / "data").write_text(text)
+    monkeypatch.setattr(libsvm, "_BLOCK", 4)
+    with pytest.raises(ValueError, match=error):
+        least_squares(str(tmp_path / "data"), n=1)
+
+
+def test_large_dense_file_is_never_parsed_at_once(tmp_path, monkeypatch):
+    a = np.random.default_rng(0).integers(1, 9, size=(40, 5))
+    dump_svmlight_file(a, np.arange(40) % 2, str(tmp_path / "data"))
+    monkeypatch.setattr(libsvm, "_BLOCK", 100)
+    monkeypatch.delattr(libsvm, "read")
+    assert logistic(str(tmp_path / "data"), normalise=False, n=2).rows.a.tolist() == a.tolist()
+
+
+def test_dense_samples_are_normalised_without_a_copy(monkeypatch):
+    a = np.random.default_rng(0).normal(size=(9_000, 100))
+    a[7] = 0
+    expected = a / np.linalg.norm(a, axis=1, keepdims=True).clip(min=1e-9)
+    monkeypatch.setattr("experiments.data.tasks.linear._read_matrix", lambda _: (a, np.arange(len(a)) % 2))
+    monkeypatch.setattr("experiments.data.tasks.linear.minimum", lambda *_: (np.zeros(100), 1.0))
+    tracemalloc.start()
+    try:
+        task = logistic("file", n=2)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < a.nbytes / 2
+    np.testing.assert_allclose(task.rows.a, expected, rtol=1e-14)
+
+
 def test_large_cache_is_announced_when_it_is_written(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
     monkeypatch.setattr("experiments.data.kept._ANNOUNCED", 80)
@@ -103,6 +160,24 @@ def test_rough_newton_steps_on_large_data_reach_the_optimum():
     task = Linear(a, np.sign(a.sum(1) + rng.normal(size=len(a))), 1, batch=None)
     assert float(task.gradient(task.optimum[None], torch.arange(1), 0)[0].norm()) < 1e-13
     assert task.smoothness == pytest.approx((np.linalg.eigvalsh(a.T @ a)[-1] / 4 + 1) / len(a), rel=1e-12)
+
+
+def test_optimum_of_large_ill_conditioned_data_takes_few_passes():
+    passes = []
+
+    class Counted(np.ndarray):
+        def __matmul__(self, other):
+            passes.append(self.shape)
+            return np.asarray(self) @ other
+
+    rng = np.random.default_rng(0)
+    a = rng.normal(size=(11_000, 100)) * np.logspace(-2, 0, 100)
+    y = np.sign(a.sum(1) + rng.normal(size=len(a)))
+    weight = rng.dirichlet(np.ones(len(a)))
+    x, smoothness = minimum(a.view(Counted), y, weight, 1e-6, logistic=True)
+    assert len(passes) < 200
+    assert np.linalg.norm(a.T @ (weight * -y / (1 + np.exp(y * (a @ x)))) + 1e-6 * x) < 1e-13
+    assert smoothness == pytest.approx(np.linalg.eigvalsh(a.T * weight @ a)[-1] / 4 + 1e-6, rel=1e-12)
 
 
 def test_linear_tasks_read_binary_libsvm_and_reject_three_classes_or_negative_l2(tmp_path):
