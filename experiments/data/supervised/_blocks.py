@@ -64,8 +64,9 @@ class Sizing:
         self.sample = sample
         # Without gradients, only a few layers' outputs exist at once. The limit on the total covers tensors within modules.
         if device.type == "cpu":
-            # A layer of 2 MB stays in the cache. A large model needs more samples to make up for reading its weights.
-            widest = min(2**24, max(2**19, parameters // 2))
+            # A layer of 8 MB makes up for the fixed cost of a convolution, and the allocator still reuses its memory.
+            # A large model needs more samples to make up for reading its weights.
+            widest = min(2**24, max(2**21, parameters // 2))
             self.pairs = min(widest // sample.widest, 2**26 // sample.total, 2048)
         else:
             self.pairs = min(2**26 // sample.widest, 2**32 // sample.total, 2**18)
