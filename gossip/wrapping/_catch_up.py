@@ -59,7 +59,7 @@ class CatchUp:
     """Keeps the steps of `managers` equal at all ranks. A place in the run is the sum of their steps.
 
     Attributes:
-        collectives: those that the script has made at this place.
+        collectives: the batches in which the script has made any, at this place.
         communicates: whether the script has made a collective in its inner loop, so that it must see every step.
         unseen: for each manager, the empty steps of which the script does not know.
         some_broke: whether some ranks, but not all, came to the last end by a `break`.
@@ -70,7 +70,7 @@ class CatchUp:
     def __init__(self, managers: list[LockstepManager]) -> None:
         self.managers = managers
         self.collectives = ScriptCollectives()
-        self.communicates = False
+        self.communicates = any(manager.sends_in_backward for manager in managers)
         self.unseen = [0] * len(managers)
         self.some_broke = False
         self.is_interrupted = False
@@ -123,7 +123,7 @@ class CatchUp:
 
     @contextlib.contextmanager
     def replaying(self, until: float) -> Iterator[None]:
-        """Within this context, the script's steps stand for unseen ones, until it has made `until` collectives."""
+        """Within this context, the script's steps stand for unseen ones, until the count of `collectives` is `until`."""
         self._replays_until = until
         try:
             yield
@@ -207,7 +207,7 @@ class CatchUp:
     def _await_others(self, transport: Transport, collective: int | None) -> None:
         """Return when all ranks have ended or left, or raise `_Behind`. Without a store, assume equal steps.
 
-        `collective` is the number of the script's next collective at this place, or None if it can make none.
+        `collective` is the next count of `collectives`, or None if the script can make no more.
         """
         store, prefix = _open_store(transport)
         place = self.read_place()

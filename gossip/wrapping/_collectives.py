@@ -20,43 +20,52 @@ def count_separate_step() -> None:
 
 
 class ScriptCollectives:
-    """Counts the calls of all transports, and those of torch's process groups that span the workers. Any thread may `count`."""
+    """Counts the batches in which the script has called a transport, or one of torch's process groups that span the workers.
+
+    Single calls would not do: a rank that receives from all others makes more than they do. Any thread may `count`.
+    """
 
     def __init__(self) -> None:
         self._groups: list[weakref.ref[Any]] = []  # A lost worker's group must be freed.
         self._thread = threading.get_ident()
-        self._before: int | None = None  # the total at the start, or None while nothing is counted
+        # The count and the total of calls at the end of the last batch, or None while nothing is counted.
+        self._mark: tuple[int, int] | None = None
 
     def start(self, ranks: Sequence[int]) -> None:
         """Begin to count, for workers with these global ranks."""
         self._thread = threading.get_ident()
         self._groups = [weakref.ref(group) for group in _find_groups(ranks)]
-        self._before = self._read_total()
+        self.restart()
 
     def stop(self) -> None:
         """Let the count be 0 until `restart`."""
-        self._before = None
+        self._mark = None
 
-    def restart(self) -> None:
-        """Count from 0 again."""
-        self._before = self._read_total()
+    def restart(self, count: int = 0) -> None:
+        self._mark = (count, self._read_total())
+
+    def end_batch(self) -> None:
+        if self._mark is not None:
+            count, before = self._mark
+            total = self._read_total()
+            self._mark = (count + (total > before), total)
 
     def count(self) -> int:
-        if self._before is None:
+        if self._mark is None:
             return 0
         total = self._read_total()
-        before = self._before  # again, as another thread may have stopped meanwhile, and then made calls
-        return 0 if before is None else max(0, total - before)
+        mark = self._mark  # again, as another thread may have stopped meanwhile, and then made calls
+        return 0 if mark is None else mark[0] + (total > mark[1])
 
     @contextlib.contextmanager
     def ignoring(self) -> Iterator[None]:
-        """Do not count the calls within this context."""
-        is_counting = self._before is not None
+        """Do not count the calls within this context, which lies between two batches."""
+        is_counting = self._mark is not None
         count = self.count()
         self.stop()
         yield
         if is_counting:
-            self._before = self._read_total() - count
+            self.restart(count)
 
     def _read_total(self) -> int:
         total = _SEPARATE_STEPS[self._thread]

@@ -87,10 +87,13 @@ def epochs(
     yourself.
 
     A rank that has skipped more batches than others takes their further steps without a gradient, and without your loop's code.
-    If the inner loop makes a collective, it gets further batches instead. It also gets some if the others make a first
-    collective, or leave both loops, at a step that it has taken without one. Those batches are not trained on. A step counter of
-    your own lags behind `optimizer.steps` by the steps without a batch. So pass `steps` if such a counter triggers a collective,
-    and the first epoch may have none.
+    If the inner loop makes a collective, as it does with `buckets`, that rank trains on further batches instead. The others may
+    also make their first collective, or leave both loops, after such a step. The rank then gets batches until its loop does the
+    same, and does not train on them. If the ranks skip different batches, pass `steps` in two cases:
+
+    - A step counter of your own decides when to stop, or when to make a collective. It misses the steps without a gradient,
+      whereas `optimizer.steps` counts them.
+    - A run with `on_loss="continue"` stops at a certain step.
 
     A `break` in the inner loop ends the epoch, under the live clock for all workers. Unless all ranks make it at the same step,
     the next call that waits for other ranks must be `average_model()`, `gossip.save` or the end of the body. After a `break` in

@@ -174,6 +174,8 @@ class LockstepLoop(Loop):
             taken = manager.steps - steps
             if taken:
                 self._idle = 0
+        if self._catch_up is not None:
+            self._catch_up.collectives.end_batch()
         if taken != 1:
             self._is_regular = False
         if taken and not self._is_regular:
@@ -255,11 +257,7 @@ class LockstepLoop(Loop):
         is_responsive = self._counts_own_batches  # With `steps`, the script has had its batches for every step.
         while True:
             catch_up.communicates |= catch_up.collectives.count() > 0
-            # The ranks' counts of collectives may differ for good, as by `send` and `recv`, so the epoch needs a limit.
-            has_room = manager.steps < self._position.start + self._length or self._count_unseen() > 0
-            ending = Ending(
-                may_be_behind, has_lost_loader=self._has_lost_loader, takes_batches=is_responsive and has_room
-            )
+            ending = Ending(may_be_behind, has_lost_loader=self._has_lost_loader, takes_batches=is_responsive)
             call = catch_up.try_to_end(ending)
             if call is None:
                 break
@@ -275,9 +273,9 @@ class LockstepLoop(Loop):
                 if call != POLL and self._counts_own_batches and not (self._has_lost_loader or is_joining):
                     manager.row.warn_once(EMPTY_STEPS)
                 self._repeat_call(catch_up, call)
-        if catch_up.is_abandoned and is_responsive:  # The script may leave too, once it has seen the last steps.
+        if catch_up.is_abandoned and is_responsive:  # The script may test its limit after a step, or before the next.
             with catch_up.replaying(until=math.inf):
-                yield from self._take_further_batches(lambda: self._count_unseen() <= 0)
+                yield from self._take_further_batches(lambda: self._count_unseen() < 0)
 
     def _has_taken_all_steps(self, catch_up: CatchUp) -> bool:
         """Return whether no rank can be ahead of this one, or have left at a step that this rank's script has not seen."""

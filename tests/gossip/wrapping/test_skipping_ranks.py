@@ -3,6 +3,7 @@
 import functools
 import itertools
 import signal
+import time
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ import torch.distributed as dist
 from torch.utils import data
 
 import gossip
+import graphs
 from tests.gossip.wrapping.test_epoch_resumes import average, step, wrap
 from tests.gossip.wrapping.test_ordinary_scripts import restart_until_done
 from tests.support import NEVER, launch, values
@@ -166,3 +168,55 @@ def test_resume_continues_the_further_batches(tmp_path):
     for (weight, _, seen), preempted in values(launch(_is_preempted_in_further_batches, 2, tmp_path, tmp_path)):
         assert weight == pytest.approx(24)
         assert preempted == (weight, 2, seen)
+
+
+def _tests_its_limit_first(rank, size, store):
+    transport = gossip.connect(rank, size, store, timeout=NEVER)
+    results = []
+    for limit, buckets in itertools.product([4, 5], [1, 2]):
+        model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
+        sgd = torch.optim.SGD(model.parameters())
+        optimizer = gossip.wrap(
+            sgd, gossip.DPSGD(), graphs.path(size), model=model, transport=transport, buckets=buckets
+        )
+        is_done = False
+        for epoch in optimizer.epochs(range(6), 2):
+            for i in epoch:
+                if is_done := optimizer.steps >= limit:
+                    break
+                if i >= 2 * rank:
+                    model(torch.ones(1)).sum().backward()
+                    optimizer.step()
+            if is_done:
+                break
+            dist.barrier()
+        optimizer.finish()
+        results.append((optimizer.steps, is_done))
+    gossip.disconnect()
+    return results
+
+
+def test_limit_may_be_tested_before_the_step_and_with_buckets(tmp_path):
+    assert values(launch(_tests_its_limit_first, 2, tmp_path)) == [[(4, True), (4, True), (5, True), (5, True)]] * 2
+
+
+def _reports_to_rank_0(rank, size, store):
+    gossip.connect(rank, size, store, timeout=NEVER)
+    optimizer, seen = wrap(size=size), []
+    for epoch in optimizer.epochs(range(5), 1):
+        for i in epoch:
+            seen.append(i)
+            if i % 2:
+                step(optimizer)
+            if rank:
+                dist.send(torch.ones(1), 0)
+                continue
+            for other in range(1, size):
+                dist.recv(torch.ones(1), other)
+            time.sleep(0.5 * (i == 4))  # so that the others look at the calls of this rank
+    gossip.disconnect()
+    return seen
+
+
+def test_rank_that_receives_from_all_others_is_not_taken_to_be_ahead(tmp_path):
+    assert values(launch(_reports_to_rank_0, 3, tmp_path)) == [list(range(5))] * 3
