@@ -17,6 +17,7 @@ from gossip.membership.member import Worker
 from gossip.network.network import Network
 from gossip.network.placement import Placement
 from gossip.network.skipping import choose_network
+from gossip.network.transports._counting import count_separate_step
 from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
@@ -24,7 +25,6 @@ from gossip.state._contributors import Contributors
 from gossip.state.buffers import MixedBuffers, find_mixable, reset_nonfinite_statistics
 from gossip.state.sources import is_handed_on
 from gossip.step_size.search import prepare
-from gossip.wrapping._collectives import count_separate_step
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.frozen_parameters import ModelRounds
 from gossip.wrapping.gradient import LoopGradient
