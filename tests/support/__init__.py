@@ -206,6 +206,9 @@ def _script(rank, size, store, code, path, script_arguments) -> None:
     output = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
+    # Under PYTHONUNBUFFERED, a thread could log between the words of a `print`.
+    for stream in (sys.stdout, sys.stderr):
+        stream.reconfigure(line_buffering=True, write_through=False)
     warnings.resetwarnings()
     sys.argv = ["-c", *script_arguments]
     status = 0
