@@ -72,6 +72,7 @@ class LockstepMember(Member):
 
     def try_exchange(self, exchange: Callable[[], object]) -> bool:
         """Exchange with the neighbours. Return False if the exchange was skipped, because a worker failed or others are ahead."""
+        self.transport._note_use()
         run = self.run
         if run.steps <= run.resumes_at and not run.in_flight:
             return False

@@ -36,6 +36,7 @@ class FaultTolerantTransport:
         self.completed = 0
         self.alone = False
         self._contributors: int | None = None
+        self._on_next_use: Callable[[], None] | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.current, name)
@@ -51,6 +52,13 @@ class FaultTolerantTransport:
         """Record that this worker has begun a step, and is therefore at the same point of the program as the others."""
         self.alone = False
         self._contributors = None
+
+    def _note_use(self) -> None:
+        """Call `_on_next_use`, once. It runs before this worker waits for the others, in a collective or an exchange."""
+        callback = self._on_next_use
+        self._on_next_use = None
+        if callback is not None:
+            callback()
 
     def sum_(self, x: Tensor, what: str = "sum", *, checked: bool = True) -> Tensor:
         """See `Transport.sum_`."""
@@ -102,6 +110,7 @@ class FaultTolerantTransport:
 
     def repeat(self, act: Callable[[Transport], T]) -> T:
         """Call `act` with the current transport until all members have completed it. It may contain several collectives."""
+        self._note_use()
         before = self.completed
         result: Any = None
         while True:

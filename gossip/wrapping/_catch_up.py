@@ -5,6 +5,7 @@ A step only appends to a list, which a thread publishes once its rank makes no p
 """
 
 import contextlib
+import functools
 import logging
 import sys
 import threading
@@ -37,6 +38,10 @@ _ENDED: "weakref.WeakKeyDictionary[Transport, int]" = weakref.WeakKeyDictionary(
 
 class _Behind(Exception):
     """Another rank has made a call that this one has not. Its argument is that call."""
+
+
+class _Abandoned(Exception):
+    """Another rank has left the loop over the epochs, so it takes no part in the collective that ends this one."""
 
 
 class Ending(NamedTuple):
@@ -146,6 +151,12 @@ class CatchUp:
         if call == POLL:
             self._polled_at = place
 
+    @property
+    def _transport(self) -> Transport:
+        """That of the current members, if workers can be lost."""
+        transport = self.managers[0].transport
+        return getattr(transport, "current", transport)
+
     def read_place(self) -> int:
         return sum([manager.steps for manager in self.managers])
 
@@ -157,8 +168,9 @@ class CatchUp:
             self._ended_at = self.read_place()
             if ending.may_be_behind and transport.size > 1:
                 self._await_others(transport, collectives + 1 if ending.takes_batches else None)
-            status = (ending.has_lost_loader, ending.has_broken)
-            losses, breaks = zip(*([status] if self.is_abandoned else transport.gather(status, END_EPOCH)))
+            if self.is_abandoned:
+                raise _Abandoned
+            losses, breaks = zip(*transport.gather((ending.has_lost_loader, ending.has_broken), END_EPOCH))
             self.is_interrupted = any(losses)
             self.some_broke = any(breaks) and not all(breaks)
             self._close_epoch(transport)
@@ -171,22 +183,29 @@ class CatchUp:
                 self.managers[0].run_collective(meet)
             except _Behind as behind:
                 return behind.args[0]
+            except _Abandoned:
+                self.is_interrupted = ending.has_lost_loader
+                self.some_broke = False
+                self._close_epoch(self._transport)
         self._is_counting = False
         self.collectives.stop()
         return None
 
     def leave(self, steps: int) -> Iterator[int]:
-        """Publish all calls of this epoch, as this rank has left both loops. Yield the others' calls for up to `steps` steps."""
-        transport = self.managers[0].transport
+        """Publish all calls of this epoch, as this rank has left both loops. Yield the others' calls for up to `steps` steps.
+
+        An error leaves the loops as a `break` does. If the others would outlive this rank, they therefore leave with it only once
+        it waits for them again.
+        """
+        transport = self._transport
         if transport.closed or sys.is_finalizing():
             return
         place = self.read_place()
         try:
             store, prefix = _open_store(transport)
             store.set(_name_leaver(prefix, transport.rank), _join_pairs([e for e in self._calls if e[1] != POLL]))
-            store.append(
-                f"{prefix}/left", _join_pairs([(transport.rank, place)])
-            )  # before the end, after which it is read
+            # Whoever reads this rank's end must also find that it has left.
+            store.append(f"{prefix}/left", _join_pairs([(transport.rank, place)]))
             _share_ends(store, prefix, transport.rank, place)
             while self.read_place() < place + steps:
                 try:
@@ -194,6 +213,8 @@ class CatchUp:
                     break
                 except _Behind as behind:
                     yield behind.args[0]
+            if (member := self.managers[0].member) is not None:
+                member.transport._on_next_use = functools.partial(_confirm_leaving, store, prefix)
         finally:
             self._close_epoch(transport)
 
@@ -241,8 +262,8 @@ class CatchUp:
         ends = _share_ends(store, prefix, transport.rank, place)
         left = _read_pairs(store, f"{prefix}/left")
         if len(ends) == transport.size and place >= max([*ends.values(), *left.values()]):
-            self.is_abandoned = bool(left)
-            return True
+            self.is_abandoned = bool(left) and (self.managers[0].member is None or store.check([f"{prefix}/alive"]))
+            return not left or self.is_abandoned or transport.rank in left
         for key in keys:
             if store.check([key]):
                 raise _Behind(int(store.get(key)))
@@ -270,7 +291,7 @@ class CatchUp:
 
     def _publish(self, published: set[str]) -> None:
         """Publish the calls that ranks which have ended lack, and add their keys to `published`."""
-        transport = getattr(self.managers[0].transport, "current", self.managers[0].transport)
+        transport = self._transport
         with self._lock:  # which keeps the next step from beginning
             collectives = self.collectives.count()
             now = self.read_place()
@@ -295,6 +316,11 @@ class CatchUp:
 
 def _open_store(transport: Transport) -> tuple[Any, str]:
     return transport.store("epochs", BRIEF_TIMEOUT), f"{transport._board.name}/{_ENDED.get(transport, 0)}"
+
+
+def _confirm_leaving(store: Any, prefix: str) -> None:
+    with contextlib.suppress(RuntimeError):  # The ranks that wait handle a failure of the store.
+        store.set(f"{prefix}/alive", "")
 
 
 def _name_call(prefix: str, place: int, call: int) -> str:

@@ -89,11 +89,8 @@ def epochs(
     A rank that has skipped more batches than others takes their further steps without a gradient, and without your loop's code.
     If the inner loop makes a collective, as it does with `buckets`, that rank trains on further batches instead. The others may
     also make their first collective, or leave both loops, after such a step. The rank then gets batches until its loop does the
-    same, and does not train on them. If the ranks skip different batches, pass `steps` in two cases:
-
-    - A step counter of your own decides when to stop, or when to make a collective. It misses the steps without a gradient,
-      whereas `optimizer.steps` counts them.
-    - A run with `on_loss="continue"` stops at a certain step.
+    same, and does not train on them. A step counter of your own misses the steps without a gradient, whereas `optimizer.steps`
+    counts them. Pass `steps` if such a counter decides when to stop, or when to make a collective.
 
     A `break` in the inner loop ends the epoch, under the live clock for all workers. Unless all ranks make it at the same step,
     the next call that waits for other ranks must be `average_model()`, `gossip.save` or the end of the body. After a `break` in

@@ -90,15 +90,14 @@ class LockstepLoop(Loop):
         if self._manager.loop is self and self._can_leave_alone and (self._is_unsettled or catch_up.some_broke):
             lead = self._most_unseen - self._count_unseen() if self._is_unsettled and not catch_up.is_abandoned else 0
             self._is_unsettled = False
-            with contextlib.suppress(
-                RuntimeError
-            ):  # This may run while an error is raised. The next call meets the failure.
+            # This may run while an error is raised. The next call meets the failure.
+            with contextlib.suppress(RuntimeError):
                 for call in catch_up.leave(lead):
                     self._repeat_call(catch_up, call)
 
     @property
     def _can_leave_alone(self) -> bool:
-        return self._counts_own_batches and self._manager.member is None
+        return self._counts_own_batches and not getattr(self._manager.transport, "alone", False)
 
     def _have_others_left(self) -> bool:
         self.settle()
@@ -106,8 +105,7 @@ class LockstepLoop(Loop):
         if catch_up is None or not self._can_leave_alone:
             return False
         if catch_up.some_broke:
-            while (call := catch_up.try_to_end(Ending())) is not None:
-                self._repeat_call(catch_up, call)
+            self._follow_without_batches(catch_up, Ending())
         return catch_up.is_abandoned
 
     # -- this rank's batches -----------------------------------------------------------------------------------------
@@ -161,6 +159,12 @@ class LockstepLoop(Loop):
                 manager.row.warn_once(f"The epoch ends early, as the loop has taken no step for {self._idle} batches.")
                 self._idle = 0
                 return
+
+    def _take_batch(self) -> Any:
+        if self._catch_up is None or self._passes.taken:
+            return super()._take_batch()
+        with self._catch_up.collectives.ignoring():  # in which the ranks' loaders may agree on an order for the pass
+            return super()._take_batch()
 
     def _hand_out(self, batch: Any) -> Generator[Any, None, bool]:
         """Yield a batch to the script, and return whether that has stepped."""
@@ -245,10 +249,13 @@ class LockstepLoop(Loop):
         if catch_up is None or not self._is_unsettled:
             return
         self._is_unsettled = False
-        while (call := catch_up.try_to_end(Ending(has_broken=True))) is not None:
-            self._repeat_call(catch_up, call)
+        self._follow_without_batches(catch_up, Ending(has_broken=True))
         if catch_up.is_interrupted:
             self._save_after_loss()
+
+    def _follow_without_batches(self, catch_up: CatchUp, ending: Ending) -> None:
+        while (call := catch_up.try_to_end(ending)) is not None:
+            self._repeat_call(catch_up, call)
 
     def _follow_others(self, catch_up: CatchUp) -> Iterator[Any]:
         """Repeat the others' calls until all have used their batches. Yield further batches where that needs the script."""

@@ -17,7 +17,7 @@ from gossip.membership.member import Worker
 from gossip.network.network import Network
 from gossip.network.placement import Placement
 from gossip.network.skipping import choose_network
-from gossip.network.transports._counting import count_separate_step
+from gossip.network.transports._counting import count_call
 from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
@@ -166,7 +166,7 @@ class LockstepManager(Manager):
         evaluated = self._begin_step(closure, is_local=run.steps > 0 and not expects_exchange)
         counts = not self._inside_no_sync and self._interval_has_passed()  # whether the step is one of `local_steps`
         if self.watcher is None:
-            count_separate_step()
+            count_call()
         watcher = self.watcher if counts else None
         if watcher is not None and not watcher.begin_step(self):
             self.row.weights.end_step()

@@ -9,14 +9,12 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gossip.network.transports.transport import OPEN_TRANSPORTS
-
-_SEPARATE_STEPS: Counter[int] = Counter()  # by thread
+_CALLS: Counter[int] = Counter()  # by thread
 
 
-def count_separate_step() -> None:
-    """Note a step of a wrapped optimizer that belongs to no loop over `epochs`. To such a loop, it is one more collective."""
-    _SEPARATE_STEPS[threading.get_ident()] += 1
+def count_call() -> None:
+    """Note a collective of a transport, or a step of a wrapped optimizer that belongs to no loop over `epochs`."""
+    _CALLS[threading.get_ident()] += 1
 
 
 class ScriptCollectives:
@@ -68,9 +66,7 @@ class ScriptCollectives:
             self.restart(count)
 
     def _read_total(self) -> int:
-        total = _SEPARATE_STEPS[self._thread]
-        for transport in OPEN_TRANSPORTS:
-            total += transport._announcements
+        total = _CALLS[self._thread]
         for reference in self._groups:
             if (group := reference()) is not None:
                 total += group._get_sequence_number_for_group()

@@ -33,6 +33,7 @@ from torch import Tensor
 from gossip.devices import CPU, accelerator, download, host_as_default, identity, local_device
 from gossip.network.progress import RunProgress
 from gossip.network.serialization import decode, encode
+from gossip.network.transports._counting import count_call
 from gossip.network.transports._timeouts import TimeoutReason
 from gossip.network.transports.bounded_store import BRIEF_TIMEOUT, BoundedStore, has_deadlines, without_prefixes
 from gossip.network.transports.channels import COLLECTIVES, EXCHANGES, Connections
@@ -148,7 +149,6 @@ class Transport:
         self._tree = Tree(self._connections)
         self.ends_with_barrier = True
         self.agreements = 0
-        self._announcements = 0  # one for each collective but an unchecked sum
         self.order = next(_TRANSPORT_NUMBERS)
         self.staged = self._nccl is None
         self.stretches = True
@@ -689,7 +689,7 @@ class Transport:
         Raises:
             OutOfStep: another rank is in a different collective, or its number of bytes is impossible.
         """
-        self._announcements += 1
+        count_call()
         text = str(operation).encode()[:120].ljust(120, b"\0")
         announcement = torch.frombuffer(bytearray(_ANNOUNCEMENT.pack(nbytes, text)), dtype=torch.uint8)
         announcements = self._tree.all_gather(announcement).numpy().tobytes()

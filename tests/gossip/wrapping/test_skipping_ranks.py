@@ -220,3 +220,80 @@ def _reports_to_rank_0(rank, size, store):
 
 def test_rank_that_receives_from_all_others_is_not_taken_to_be_ahead(tmp_path):
     assert values(launch(_reports_to_rank_0, 3, tmp_path)) == [list(range(5))] * 3
+
+
+def _stops_a_run_that_survives_losses(rank, size, store, elastic):
+    gossip.connect(rank, size, store, timeout=NEVER, elastic=elastic)
+    optimizer = wrap(size=size, on_loss="continue", local_steps=2)
+    results = []
+    for limit, is_before, closing in itertools.product([4, 5], [False, True], ["average", "finish"]):
+        limit += optimizer.steps
+        for epoch in optimizer.epochs(range(6), 99):
+            for i in epoch:
+                if is_done := is_before and optimizer.steps == limit:
+                    break
+                if i >= rank:
+                    step(optimizer)
+                if is_done := not is_before and optimizer.steps == limit:
+                    break
+            if is_done:
+                break
+        if closing == "average":
+            average(optimizer)
+        else:
+            optimizer.finish()
+        results.append(optimizer.transport.gather(optimizer.steps - limit))
+    gossip.disconnect()
+    return results
+
+
+@pytest.mark.parametrize("elastic", [False, True])
+def test_run_that_survives_losses_stops_at_a_limit_of_steps(tmp_path, elastic):
+    assert values(launch(_stops_a_run_that_survives_losses, 3, tmp_path, elastic)) == [[[0] * 3] * 8] * 3
+
+
+def _raises_while_others_wait(rank, size, store):
+    gossip.connect(rank, size, store, timeout=NEVER)
+    optimizer, seen = wrap(size=size, on_loss="continue"), []
+    try:
+        for epoch in optimizer.epochs(range(4), 2):
+            for i in epoch:
+                seen.append(i)
+                if i <= rank:
+                    step(optimizer)
+                elif rank == 2:
+                    raise OSError("no space left")
+    except OSError:
+        time.sleep(1)  # in which the others find that it has left the loops
+        raise
+    finally:
+        gossip.disconnect()
+    return optimizer.steps, seen
+
+
+def test_error_of_a_rank_does_not_end_a_run_that_survives_losses(tmp_path):
+    *others, failed = launch(_raises_while_others_wait, 3, tmp_path)
+    assert "no space left" in failed.error
+    assert values(others) == [(5, [0, 1, 2, 3] * 2)] * 2
+
+
+class _AgreeingLoader(list):
+    def __iter__(self):
+        dist.broadcast(torch.zeros(1), 0)
+        return super().__iter__()
+
+
+def _has_a_loader_that_agrees_on_its_order(rank, size, store):
+    gossip.connect(rank, size, store, timeout=NEVER)
+    optimizer, seen = wrap(size=size), []
+    for epoch in optimizer.epochs(_AgreeingLoader(range(4)), 2):
+        for i in epoch:
+            seen.append(i)
+            if i >= 2 * rank:
+                step(optimizer)
+    gossip.disconnect()
+    return optimizer.steps, seen
+
+
+def test_collective_at_the_start_of_a_pass_leaves_an_epoch_one_pass(tmp_path):
+    assert values(launch(_has_a_loader_that_agrees_on_its_order, 2, tmp_path)) == [(8, [0, 1, 2, 3] * 2)] * 2
