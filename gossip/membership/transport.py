@@ -54,7 +54,7 @@ class FaultTolerantTransport:
         self._contributors = None
 
     def _note_use(self) -> None:
-        """Call `_on_next_use`, once. It runs before this worker waits for the others, in a collective or an exchange."""
+        """Call `_on_next_use`, once. This runs before each collective of this transport, and before each exchange."""
         callback = self._on_next_use
         self._on_next_use = None
         if callback is not None:

@@ -65,7 +65,7 @@ class CatchUp:
 
     Attributes:
         collectives: the batches in which the script has made any, at this place.
-        communicates: whether the script has made a collective in its inner loop, so that it must see every step.
+        communicates: whether the script must see every step, as it does once it has made a collective in its inner loop.
         unseen: for each manager, the empty steps of which the script does not know.
         some_broke: whether some ranks, but not all, came to the last end by a `break`.
         is_interrupted: whether any rank came to it without its loader.
@@ -75,7 +75,8 @@ class CatchUp:
     def __init__(self, managers: list[LockstepManager]) -> None:
         self.managers = managers
         self.collectives = ScriptCollectives()
-        self.communicates = any(manager.sends_in_backward for manager in managers)
+        # Where workers can be lost, the others cannot tell a rank that stops from one that fails, but their scripts can.
+        self.communicates = any(manager.sends_in_backward or manager.member is not None for manager in managers)
         self.unseen = [0] * len(managers)
         self.some_broke = False
         self.is_interrupted = False
@@ -195,7 +196,7 @@ class CatchUp:
         """Publish all calls of this epoch, as this rank has left both loops. Yield the others' calls for up to `steps` steps.
 
         An error leaves the loops as a `break` does. If the others would outlive this rank, they therefore leave with it only once
-        it waits for them again.
+        it waits for them again, and handles no error.
         """
         transport = self._transport
         if transport.closed or sys.is_finalizing():
@@ -230,6 +231,8 @@ class CatchUp:
 
         `collective` is the next count of `collectives`, or None if the script can make no more.
         """
+        if self.managers[0].steps < self.managers[0].run.resumes_at:  # Steps before a loss may not be published again.
+            raise _Behind(0)
         store, prefix = _open_store(transport)
         place = self.read_place()
         keys = [] if collective is None else [_name_collective(prefix, place, collective)]
@@ -319,8 +322,9 @@ def _open_store(transport: Transport) -> tuple[Any, str]:
 
 
 def _confirm_leaving(store: Any, prefix: str) -> None:
-    with contextlib.suppress(RuntimeError):  # The ranks that wait handle a failure of the store.
-        store.set(f"{prefix}/alive", "")
+    if sys.exception() is None:
+        with contextlib.suppress(RuntimeError):  # The ranks that wait handle a failure of the store.
+            store.set(f"{prefix}/alive", "")
 
 
 def _name_call(prefix: str, place: int, call: int) -> str:

@@ -87,10 +87,11 @@ def epochs(
     yourself.
 
     A rank that has skipped more batches than others takes their further steps without a gradient, and without your loop's code.
-    If the inner loop makes a collective, as it does with `buckets`, that rank trains on further batches instead. The others may
-    also make their first collective, or leave both loops, after such a step. The rank then gets batches until its loop does the
-    same, and does not train on them. A step counter of your own misses the steps without a gradient, whereas `optimizer.steps`
-    counts them. Pass `steps` if such a counter decides when to stop, or when to make a collective.
+    It trains on further batches instead if the inner loop makes a collective, as it does with `buckets`, or if the run survives
+    lost workers. The others may also make their first collective, or leave both loops, after a step without a gradient. The rank
+    then gets batches until its loop does the same, and does not train on them. A step counter of your own misses the steps
+    without a gradient, whereas `optimizer.steps` counts them. Pass `steps` if such a counter decides when to stop, or when to
+    make a collective.
 
     A `break` in the inner loop ends the epoch, under the live clock for all workers. Unless all ranks make it at the same step,
     the next call that waits for other ranks must be `average_model()`, `gossip.save` or the end of the body. After a `break` in

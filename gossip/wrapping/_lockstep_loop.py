@@ -22,8 +22,8 @@ EMPTY_STEPS = (
     "To fill them with batches instead, pass steps=len(loader) to epochs()."
 )
 FURTHER_BATCHES = (
-    "This rank has skipped more batches than others. As the inner loop makes a collective, it gets further batches until it has "
-    "caught up, so its epoch is longer than one pass."
+    "This rank has skipped more batches than others. As the inner loop makes a collective, or the run survives lost workers, it "
+    "gets further batches until it has caught up, so its epoch is longer than one pass."
 )
 
 
@@ -163,7 +163,7 @@ class LockstepLoop(Loop):
     def _take_batch(self) -> Any:
         if self._catch_up is None or self._passes.taken:
             return super()._take_batch()
-        with self._catch_up.collectives.ignoring():  # in which the ranks' loaders may agree on an order for the pass
+        with self._catch_up.collectives.ignoring():  # The loaders may agree on an order when a pass begins.
             return super()._take_batch()
 
     def _hand_out(self, batch: Any) -> Generator[Any, None, bool]:
@@ -268,15 +268,16 @@ class LockstepLoop(Loop):
             call = catch_up.try_to_end(ending)
             if call is None:
                 break
+            is_joining = getattr(manager.transport, "alone", False)
             if call == COLLECTIVE:
                 manager.row.warn_once(FURTHER_BATCHES)
                 with catch_up.replaying(until=catch_up.collectives.count() + 1):
                     is_responsive = yield from self._take_further_batches(_has_moved(catch_up))
             elif call != POLL and catch_up.communicates and is_responsive and not self._has_lost_loader:
-                manager.row.warn_once(FURTHER_BATCHES)
+                if not is_joining:
+                    manager.row.warn_once(FURTHER_BATCHES)
                 is_responsive = yield from self._take_further_batches(_has_moved(catch_up))
             else:
-                is_joining = getattr(manager.transport, "alone", False)
                 if call != POLL and self._counts_own_batches and not (self._has_lost_loader or is_joining):
                     manager.row.warn_once(EMPTY_STEPS)
                 self._repeat_call(catch_up, call)

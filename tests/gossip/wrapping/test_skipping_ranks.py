@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import os
 import signal
 import time
 
@@ -252,29 +253,54 @@ def test_run_that_survives_losses_stops_at_a_limit_of_steps(tmp_path, elastic):
     assert values(launch(_stops_a_run_that_survives_losses, 3, tmp_path, elastic)) == [[[0] * 3] * 8] * 3
 
 
-def _raises_while_others_wait(rank, size, store):
+def _raises_while_others_wait(rank, size, store, finishes):
     gossip.connect(rank, size, store, timeout=NEVER)
-    optimizer, seen = wrap(size=size, on_loss="continue"), []
+    optimizer, ends = wrap(size=size, on_loss="continue", overlap=True), []
     try:
         for epoch in optimizer.epochs(range(4), 2):
             for i in epoch:
-                seen.append(i)
                 if i <= rank:
                     step(optimizer)
                 elif rank == 2:
                     raise OSError("no space left")
+            ends.append(optimizer.steps)
     except OSError:
+        if finishes:
+            optimizer.finish()
         time.sleep(1)  # in which the others find that it has left the loops
         raise
     finally:
         gossip.disconnect()
-    return optimizer.steps, seen
+    return ends
 
 
-def test_error_of_a_rank_does_not_end_a_run_that_survives_losses(tmp_path):
-    *others, failed = launch(_raises_while_others_wait, 3, tmp_path)
+@pytest.mark.parametrize("finishes", [False, True])
+def test_error_of_a_rank_does_not_end_a_run_that_survives_losses(tmp_path, finishes):
+    *others, failed = launch(_raises_while_others_wait, 3, tmp_path, finishes)
     assert "no space left" in failed.error
-    assert values(others) == [(5, [0, 1, 2, 3] * 2)] * 2
+    assert values(others) == [[3, 5]] * 2
+
+
+def _loses_a_rank_at_the_limit(rank, size, store):
+    gossip.connect(rank, size, store, timeout=NEVER)
+    optimizer = wrap(size=size, on_loss="continue", local_steps=8)
+    for epoch in optimizer.epochs(range(6), 2):
+        for i in epoch:
+            if rank == 2:
+                os._exit(0)
+            if i >= 3 * rank:
+                step(optimizer)
+            if is_done := optimizer.steps == 5:
+                break
+        if is_done:
+            break
+    result = average(optimizer), optimizer.steps
+    gossip.disconnect()
+    return result
+
+
+def test_survivors_stop_at_a_limit_although_a_rank_is_lost_just_before(tmp_path):
+    assert values(launch(_loses_a_rank_at_the_limit, 3, tmp_path)[:2]) == [(pytest.approx(5), 5)] * 2
 
 
 class _AgreeingLoader(list):
