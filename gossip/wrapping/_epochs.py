@@ -95,7 +95,8 @@ def epochs(
 
     A `break` in the inner loop ends the epoch, under the live clock for all workers. Unless all ranks make it at the same step,
     the next call that waits for other ranks must be `average_model()`, `gossip.save` or the end of the body. After a `break` in
-    the outer loop, that epoch is not saved, and you call `finish` yourself.
+    the outer loop, that epoch is not saved, and you call `finish` yourself. If it has left both loops at once, a later call
+    continues that epoch.
 
     Args:
         batches: this worker's loader.

@@ -142,6 +142,8 @@ class LockstepLoop(Loop):
                     if catch_up is not None:
                         yield from self._follow_others(catch_up)
             except BaseException:  # A `break` arrives as GeneratorExit.
+                if manager.loop is self and self._has_begun:
+                    self._record_batches()
                 self._is_unsettled = catch_up is not None and not catch_up.is_abandoned
                 raise
             if not (self._has_lost_loader if catch_up is None else catch_up.is_interrupted):

@@ -70,6 +70,7 @@ class Loop(ABC):
         self._idle = 0  # batches since the last step
         self._has_lost_loader = False  # whether its processes have died of SIGTERM
         self._steps_ended = 0.0  # the time at which the body began
+        self._while_running = contextlib.ExitStack()
         self._reset_epoch()
 
     def _reset_epoch(self) -> None:
@@ -89,9 +90,10 @@ class Loop(ABC):
                 stack.enter_context(manager.preemption.handled_by_epochs(manager))
             if self._spare is not None:
                 stack.callback(self._spare.close, is_replaced=False)
-            manager.loop = None
+            if isinstance(manager.loop, Loop):  # The script has left it, but holds its iterator.
+                manager.loop._while_running.close()
             self._start()
-            stack.enter_context(self._running())
+            stack.enter_context(self._while_running).enter_context(self._running())
             while self._position.number < self._count:
                 began = self._steps_ended = time.monotonic()
                 self._open_epoch()
@@ -203,7 +205,8 @@ class Loop(ABC):
         saved = manager.loaded_loop
         remark = ""
         if saved is None:
-            if manager.epoch_position is not None and self._counts_own_batches:
+            position = manager.epoch_position  # An epoch that an earlier loop has left by `break` continues.
+            if position is not None and self._counts_own_batches and position.number != manager.begun_epoch:
                 self._move(start=manager.steps, surplus=0)
         elif self._count > self._position.number or self._count == saved.get("count"):  # not a later loop's
             manager.loaded_loop = None
@@ -339,6 +342,7 @@ class Loop(ABC):
             _set_options(self._list_groups(), options)
             set_random_state(random)
         self._has_begun = True
+        manager.begun_epoch = self._position.number
         self._agree_on_epoch()
         if self._is_pass and self._used:
             self._passes.seek(self._used)

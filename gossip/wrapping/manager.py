@@ -112,6 +112,7 @@ class Manager(ABC):
         loop: the running loop over `epochs`, whose state is saved with the worker's.
         loaded_loop: what a checkpoint held of such a loop, until the next one takes it over.
         epoch_position: where that loop is; None if it must be derived from the steps.
+        begun_epoch: the number of the last epoch of which such a loop has handed out batches.
         epochs_checkpoint: the file of the latest such loop. This worker is not behind it, so a later loop need not load it.
     """
 
@@ -133,6 +134,7 @@ class Manager(ABC):
         self.joined_at: int | None = None
         self.loop: SavedLoop | None = None
         self.loaded_loop: dict[str, Any] | None = None
+        self.begun_epoch: int | None = None
         self.epochs_checkpoint: Path | None = None
         self.epoch_position: EpochPosition | None = None
         self._accumulation = Accumulation()

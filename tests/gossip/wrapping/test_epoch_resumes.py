@@ -147,6 +147,25 @@ def test_second_call_says_that_count_includes_the_first(path, caplog):
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize("accumulation", [1, 2])
+@pytest.mark.parametrize("last", [3, 5])
+def test_second_call_continues_the_epoch_in_which_the_first_was_left(path, last, accumulation):
+    optimizer, seen = wrap(), []
+
+    def train(stop):
+        for epoch in optimizer.epochs(range(6), 2):
+            for i in epoch:
+                seen.append(i)
+                if (i + 1) % accumulation == 0:
+                    step(optimizer)
+                if i == stop:
+                    return
+
+    train(last)
+    train(None)
+    assert (seen, optimizer.steps) == (list(range(6)) * 2, 12 // accumulation)
+
+
 def test_persistent_workers_resume_in_the_same_order(path):
     def read(count, path):
         torch.manual_seed(0)

@@ -228,7 +228,7 @@ def _stops_a_run_that_survives_losses(rank, size, store, elastic):
     optimizer = wrap(size=size, on_loss="continue", local_steps=2)
     results = []
     for limit, is_before, closing in itertools.product([4, 5], [False, True], ["average", "finish"]):
-        limit += optimizer.steps
+        limit, is_done = limit + optimizer.steps, False
         for epoch in optimizer.epochs(range(6), 99):
             for i in epoch:
                 if is_done := is_before and optimizer.steps == limit:
@@ -301,6 +301,28 @@ def _loses_a_rank_at_the_limit(rank, size, store):
 
 def test_survivors_stop_at_a_limit_although_a_rank_is_lost_just_before(tmp_path):
     assert values(launch(_loses_a_rank_at_the_limit, 3, tmp_path)[:2]) == [(pytest.approx(5), 5)] * 2
+
+
+def _holds_a_loop_that_it_has_left(rank, size, store, on_loss):
+    gossip.connect(rank, size, store, timeout=NEVER)
+    optimizer = wrap(size=size, on_loss=on_loss)
+    loops = [optimizer.epochs(range(6), 3) for _ in range(2)]
+    for loop, limit in zip(loops, [5, None]):
+        for epoch in loop:
+            for i in epoch:
+                if i >= rank:
+                    step(optimizer)
+                if optimizer.steps == limit:
+                    break
+            if optimizer.steps == limit:
+                break
+    gossip.disconnect()
+    return optimizer.steps
+
+
+@pytest.mark.parametrize("on_loss", ["stop", "continue"])
+def test_later_loop_replaces_one_whose_iterator_is_still_held(tmp_path, on_loss):
+    assert values(launch(_holds_a_loop_that_it_has_left, 3, tmp_path, on_loss)) == [18] * 3
 
 
 class _AgreeingLoader(list):
