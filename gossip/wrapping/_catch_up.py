@@ -49,13 +49,13 @@ class Ending(NamedTuple):
 
     Attributes:
         may_be_behind: whether others may have made more calls. If not, the store is not needed.
-        has_broken: whether the script has left the inner loop.
+        broke_at: the place at which the script has left the inner loop, if it has.
         has_lost_loader: whether SIGTERM has ended the loader's processes.
         takes_batches: whether the script can still be given a batch, so that it makes a collective.
     """
 
     may_be_behind: bool = True
-    has_broken: bool = False
+    broke_at: int | None = None
     has_lost_loader: bool = False
     takes_batches: bool = False
 
@@ -67,7 +67,9 @@ class CatchUp:
         collectives: the batches in which the script has made any, at this place.
         communicates: whether the script must see every step, as it does once it has made a collective in its inner loop.
         unseen: for each manager, the empty steps of which the script does not know.
+        is_open: whether an epoch has begun that the ranks have not ended together yet.
         some_broke: whether some ranks, but not all, came to the last end by a `break`.
+        is_cut_short: whether any of them broke after that epoch's last step.
         is_interrupted: whether any rank came to it without its loader.
         is_abandoned: whether another rank has left the loop over the epochs while this one waited for the end.
     """
@@ -78,11 +80,12 @@ class CatchUp:
         # Where workers can be lost, the others cannot tell a rank that stops from one that fails, but their scripts can.
         self.communicates = any(manager.sends_in_backward or manager.member is not None for manager in managers)
         self.unseen = [0] * len(managers)
+        self.is_open = False
         self.some_broke = False
+        self.is_cut_short = False
         self.is_interrupted = False
         self.is_abandoned = False
         self._replays_until: float = 0
-        self._is_counting = False
         self._lock = threading.RLock()  # guards the attributes below, and is not held during a request
         self._calls: deque[tuple[int, int]] = deque(maxlen=MAX_LEAD)  # as (place, call)
         self._began = time.monotonic()  # the epoch
@@ -107,7 +110,7 @@ class CatchUp:
                 thread.join(BRIEF_TIMEOUT)
 
     def begin_epoch(self) -> None:
-        self._is_counting = True
+        self.is_open = True
         self.collectives.start(getattr(self.managers[0].transport, "ranks", ()))
 
     def begin_step(self, manager: LockstepManager) -> bool:
@@ -124,7 +127,7 @@ class CatchUp:
         return True
 
     def end_step(self) -> None:
-        if self._is_counting:
+        if self.is_open:
             self.collectives.restart()
 
     @contextlib.contextmanager
@@ -171,9 +174,10 @@ class CatchUp:
                 self._await_others(transport, collectives + 1 if ending.takes_batches else None)
             if self.is_abandoned:
                 raise _Abandoned
-            losses, breaks = zip(*transport.gather((ending.has_lost_loader, ending.has_broken), END_EPOCH))
+            losses, breaks = zip(*transport.gather((ending.has_lost_loader, ending.broke_at), END_EPOCH))
             self.is_interrupted = any(losses)
-            self.some_broke = any(breaks) and not all(breaks)
+            self.some_broke = 0 < breaks.count(None) < len(breaks)
+            self.is_cut_short = self.read_place() in breaks
             self._close_epoch(transport)
 
         if getattr(self.managers[0].transport, "alone", False):  # It has joined in a step of the others.
@@ -186,9 +190,9 @@ class CatchUp:
                 return behind.args[0]
             except _Abandoned:
                 self.is_interrupted = ending.has_lost_loader
-                self.some_broke = False
+                self.some_broke = self.is_cut_short = False
                 self._close_epoch(self._transport)
-        self._is_counting = False
+        self.is_open = False
         self.collectives.stop()
         return None
 

@@ -88,7 +88,7 @@ def epochs(
 
     A rank that has skipped more batches than others takes their further steps without a gradient, and without your loop's code.
     It trains on further batches instead if the inner loop makes a collective, as it does with `buckets`, or if the run survives
-    lost workers. The others may also make their first collective, or leave both loops, after a step without a gradient. The rank
+    lost workers. The others may also make their first collective, or `break`, after a step without a gradient. The rank
     then gets batches until its loop does the same, and does not train on them. A step counter of your own misses the steps
     without a gradient, whereas `optimizer.steps` counts them. Pass `steps` if such a counter decides when to stop, or when to
     make a collective.

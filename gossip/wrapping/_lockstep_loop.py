@@ -144,7 +144,7 @@ class LockstepLoop(Loop):
             except BaseException:  # A `break` arrives as GeneratorExit.
                 if manager.loop is self and self._has_begun:
                     self._record_batches()
-                self._is_unsettled = catch_up is not None and not catch_up.is_abandoned
+                self._is_unsettled = catch_up is not None and catch_up.is_open
                 raise
             if not (self._has_lost_loader if catch_up is None else catch_up.is_interrupted):
                 return self._pause(EPOCH)
@@ -251,7 +251,7 @@ class LockstepLoop(Loop):
         if catch_up is None or not self._is_unsettled:
             return
         self._is_unsettled = False
-        self._follow_without_batches(catch_up, Ending(has_broken=True))
+        self._follow_without_batches(catch_up, Ending(broke_at=catch_up.read_place()))
         if catch_up.is_interrupted:
             self._save_after_loss()
 
@@ -264,8 +264,10 @@ class LockstepLoop(Loop):
         manager = self._manager
         may_be_behind = not self._has_taken_all_steps(catch_up)
         is_responsive = self._counts_own_batches  # With `steps`, the script has had its batches for every step.
+        has_seen_last_step = True
         while True:
-            catch_up.communicates |= catch_up.collectives.count() > 0
+            if catch_up.collectives.count():
+                catch_up.communicates = has_seen_last_step = True
             ending = Ending(may_be_behind, has_lost_loader=self._has_lost_loader, takes_batches=is_responsive)
             call = catch_up.try_to_end(ending)
             if call is None:
@@ -283,9 +285,13 @@ class LockstepLoop(Loop):
                 if call != POLL and self._counts_own_batches and not (self._has_lost_loader or is_joining):
                     manager.row.warn_once(EMPTY_STEPS)
                 self._repeat_call(catch_up, call)
+                has_seen_last_step &= call == POLL
         if catch_up.is_abandoned and is_responsive:  # The script may test its limit after a step, or before the next.
             with catch_up.replaying(until=math.inf):
                 yield from self._take_further_batches(lambda: self._count_unseen() < 0)
+        elif catch_up.is_cut_short and is_responsive and not (has_seen_last_step or catch_up.is_interrupted):
+            with catch_up.replaying(until=math.inf):  # The script may break at that step, too.
+                yield from self._take_further_batches(lambda: not self._count_unseen())
 
     def _has_taken_all_steps(self, catch_up: CatchUp) -> bool:
         """Return whether no rank can be ahead of this one, or have left at a step that this rank's script has not seen."""

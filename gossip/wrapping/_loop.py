@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import inspect
 import logging
 import math
 import time
@@ -71,6 +72,7 @@ class Loop(ABC):
         self._has_lost_loader = False  # whether its processes have died of SIGTERM
         self._steps_ended = 0.0  # the time at which the body began
         self._while_running = contextlib.ExitStack()
+        self._batches: Generator[Any, None, None] | None = None
         self._reset_epoch()
 
     def _reset_epoch(self) -> None:
@@ -94,10 +96,12 @@ class Loop(ABC):
                 manager.loop._while_running.close()
             self._start()
             stack.enter_context(self._while_running).enter_context(self._running())
+            self._while_running.callback(self._close_batches)
             while self._position.number < self._count:
                 began = self._steps_ended = time.monotonic()
                 self._open_epoch()
                 yield self._position.number
+                self._close_batches()
                 if self._have_others_left():
                     log.warning("Rank %d ends its epochs, as another rank has left the loop.", manager.transport.rank)
                     return
@@ -170,12 +174,17 @@ class Loop(ABC):
                 each.continue_after_finish()
                 BEFORE_DISCONNECT[id(optimizer)] = optimizer.finish
         manager.meet("epochs()")
-        plan = (self._count, self._length, manager.followers.list_final_steps())
-        counts, lengths, final_steps = zip(*manager.transport.gather(plan, "epochs: compare the lengths"))
+        position = manager.epoch_position if self._counts_own_batches else None
+        plan = (self._count, self._length, manager.followers.list_final_steps(), position and position.number)
+        counts, lengths, final_steps, numbers = zip(*manager.transport.gather(plan, "epochs: compare the lengths"))
         if len(set(counts)) > 1:
             raise ValueError(f"epochs() needs the same count at all ranks, got {list(counts)}.")
         self._agree_on_length(lengths)
         self._planned_length = self._length
+        if position is not None and None not in numbers and position.number > min(numbers):
+            # The others have left an earlier loop inside an epoch, of which this rank had used all its batches.
+            manager.begun_epoch = min(numbers)
+            self._move(number=min(numbers), start=manager.steps, surplus=position.steps)
         if any(each != final_steps[0] for each in final_steps):
             self._note("The ranks' schedules differ in length. Build them with optimizer.epoch_length(loader).")
         settings = read_settings(optimizers)
@@ -317,7 +326,16 @@ class Loop(ABC):
         return self._used * length // max(1, position.steps), length
 
     def take_batches(self) -> Iterator[Any]:
-        """Yield the batches of the current epoch."""
+        """Return the batches of the current epoch."""
+        self._batches = self._yield_batches()
+        return self._batches
+
+    def _close_batches(self) -> None:
+        """Notice a `break` also if the script still holds the iterator, as in `bar = tqdm(enumerate(epoch))`."""
+        if self._batches is not None and inspect.getgeneratorstate(self._batches) == inspect.GEN_SUSPENDED:
+            self._batches.close()
+
+    def _yield_batches(self) -> Generator[Any, None, None]:
         manager = self._manager
         if manager.loop is not self:
             raise RuntimeError("This epoch's loop has ended. Iterate over each epoch inside the loop over epochs().")

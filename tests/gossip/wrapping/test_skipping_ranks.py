@@ -303,26 +303,44 @@ def test_survivors_stop_at_a_limit_although_a_rank_is_lost_just_before(tmp_path)
     assert values(launch(_loses_a_rank_at_the_limit, 3, tmp_path)[:2]) == [(pytest.approx(5), 5)] * 2
 
 
-def _holds_a_loop_that_it_has_left(rank, size, store, on_loss):
+def _continues_in_a_later_loop(rank, size, store, on_loss):
     gossip.connect(rank, size, store, timeout=NEVER)
-    optimizer = wrap(size=size, on_loss=on_loss)
-    loops = [optimizer.epochs(range(6), 3) for _ in range(2)]
-    for loop, limit in zip(loops, [5, None]):
-        for epoch in loop:
-            for i in epoch:
+    results, held = [], []
+
+    def train(optimizer, limit, holds, averages, is_before):
+        epochs = optimizer.epochs(range(6), 2)
+        held.append(epochs if "outer" in holds else None)
+        for epoch in epochs:
+            for i in (held.append(iter(epoch)) or held[-1]) if "inner" in holds else epoch:
+                if is_before and optimizer.steps == limit:
+                    break
                 if i >= rank:
                     step(optimizer)
-                if optimizer.steps == limit:
+                if not is_before and optimizer.steps == limit:
                     break
+            if averages == "in the body":
+                average(optimizer)
             if optimizer.steps == limit:
                 break
+
+    places = ["in the body", "after the loop", "never"]
+    cases = itertools.product(["", "outer", "inner", "outer and inner"], places, [False])
+    for holds, averages, is_before in [*cases, ("", "in the body", True)]:
+        optimizer = wrap(size=size, on_loss=on_loss)
+        train(optimizer, 5, holds, averages, is_before)
+        steps = optimizer.steps
+        if averages == "after the loop":
+            average(optimizer)
+        train(optimizer, None, holds, averages, is_before)
+        results.append((steps, optimizer.steps))
     gossip.disconnect()
-    return optimizer.steps
+    return results
 
 
 @pytest.mark.parametrize("on_loss", ["stop", "continue"])
-def test_later_loop_replaces_one_whose_iterator_is_still_held(tmp_path, on_loss):
-    assert values(launch(_holds_a_loop_that_it_has_left, 3, tmp_path, on_loss)) == [18] * 3
+def test_later_loop_continues_after_a_limit_also_if_the_iterators_are_still_held(tmp_path, on_loss):
+    expected = [(5, 12)] * 12 + [(5, 11)]  # A `break` before the step has used its batch.
+    assert values(launch(_continues_in_a_later_loop, 3, tmp_path, on_loss)) == [expected] * 3
 
 
 class _AgreeingLoader(list):
