@@ -54,6 +54,8 @@ Format 9 added these fields:
   The caveats of that search are notes of the kind "search".
 - `caveat` in a note that bears on the result, see `experiments.record.notes`.
 
+Format 10 added these fields:
+
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """
 
@@ -88,7 +90,7 @@ from experiments.record.upgrade import upgrade_config
 METRICS = "metrics.jsonl"
 RUN = "run.json"
 SWEEP = "sweep.json"
-FORMAT = 9
+FORMAT = 10
 SAME_FILES = "same_files"  # a header key added for comparisons: the paths under which other runs read the same data
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
 RESULTS = ("done", "incompatible", "diverged")  # the statuses that running the same config again would reproduce
