@@ -101,6 +101,10 @@ class RunConfig(TypedDict):
     init: str
     measure_gap: bool
     deterministic_algorithms: bool
+    evaluate_train: bool | int
+    evaluate_with: str | None
+    higher_is_better: Any  # None, a name or a list of names; OmegaConf has no unions with lists
+    lower_is_better: Any
 
 
 def get_resume_folder(config: RunConfig) -> Path:

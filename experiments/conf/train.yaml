@@ -63,6 +63,10 @@ evaluate_every: 25    # rounds
 evaluate_every_epochs: null  # sets evaluate_every
 evaluate_every_tokens: null  # sets evaluate_every
 evaluate_workers: true  # false: only the averaged model is tested, except at the end
+evaluate_train: false # true: also evaluate on all training samples, for the metrics train_…; a number: on this many
+evaluate_with: null   # FILE.py:NAME, a function of (model, task) that returns further metrics
+higher_is_better: null  # the name of a metric of your own, or a list of names
+lower_is_better: null
 validation: 0.0       # the fraction of the training samples that is held out, for the metrics val_…
 worker_tests: 0.0     # the fraction of each worker's samples held out as its local test set, for the metrics local_…
 final_average: false  # true: after the last round every worker takes the averaged model; timed: its cost counts too
@@ -139,6 +143,11 @@ hydra:
                         left out of the exchange, and continues from its neighbours' average
       evaluate_every    rounds between evaluations
       evaluate_workers  false: only the averaged model is evaluated during the run. The workers' models are evaluated at the end
+      evaluate_train    true: also evaluate the models on all training samples, which gives train_loss and the other metrics
+                        train_…. A number: on a fixed random sample of this size
+      evaluate_with     FILE.py:NAME, a function of (model, task) that returns further metrics by name, such as a gradient norm
+      higher_is_better  metrics of your own that should be high, as in higher_is_better=[fit,reward]. lower_is_better names those
+                        that should be low. Without either, words such as accuracy or loss in the name decide
       validation        the fraction of the training samples that is held out for the metrics val_…, which tune then optimises
       worker_tests      the fraction of each worker's samples that is held out as its own test set, for the metrics local_…
       final_average     true: after the last round, every worker's model is replaced by the averaged model

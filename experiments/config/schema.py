@@ -16,6 +16,7 @@ from omegaconf.errors import ValidationError
 from experiments.config import _annotations, epochs, own_files, undeclared
 from experiments.config.resolvers import register_resolvers
 from experiments.record import keys
+from experiments.record._directions import Directions
 from experiments.run_config import GROUPS, SYNONYMS, RunConfig, resolve_target
 
 CONF = Path(__file__).parent.parent / "conf"
@@ -45,6 +46,7 @@ MINIMUM = {
     "local_steps": 1,
     "accumulate": 1,
     "evaluate_every": 1,
+    "evaluate_train": 0,
     "checkpoint_every": 0,
 }
 
@@ -60,6 +62,7 @@ def check_config(config: Mapping[str, Any]) -> None:
         if config[name] < least:
             raise ValueError(f"{name} must be >= {least}, got {config[name]}")
     epochs.check_lengths(config)
+    Directions.parse(config)
     if not 0 <= config["cosine_floor"] <= 1:
         raise ValueError(
             f"cosine_floor must be between 0 and 1, got {config['cosine_floor']:g}. It is the final learning rate as a "

@@ -169,12 +169,14 @@ def _evaluate(run: Any, metric: str) -> dict[str, float]:
     """Evaluate a run at its current round. If the metric allows it, only the averaged model is evaluated instead of all n."""
     x = run.models
     task = run.setup.task
-    if metric.startswith(AVERAGE) and getattr(task, "held_out", None) is None:
+    options = run.setup.metric_options
+    has_more = options.train is not None or options.function is not None
+    if metric.startswith(AVERAGE) and not has_more and getattr(task, "held_out", None) is None:
         values = task.evaluate(as_double(x).mean(0, keepdim=True).to(x))
         row = {AVERAGE + name: float(value) for name, value in values.items()}
     else:
         row = metrics.measure_models(
-            task, run.net, x, run.losses, run.alive, individually=not metric.startswith(AVERAGE)
+            task, run.net, x, run.losses, run.alive, individually=not metric.startswith(AVERAGE), options=options
         )
     get_metric(row, metric)  # raises if the task does not measure it
     return row | {"round": run.round, "megabytes": float(run.bits.double().mean()) / 8e6}

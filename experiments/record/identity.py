@@ -39,6 +39,8 @@ NEWER_KEYS: dict[str, Any] = {
     "fitted": None,
     "init": "common",
     "average_attackers": False,
+    "evaluate_train": False,
+    "evaluate_with": None,
     "task.lora": None,
     "clock.eager_bytes": FORMER_EAGER_BYTES,
 }

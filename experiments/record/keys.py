@@ -4,13 +4,10 @@ import importlib.util
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-# The endings of metric names for which higher is better.
-GROWING = ("accuracy", "acc", "auc", "auroc", "auprc", "f1", "precision", "recall", "r2", "top1", "top5", "iou", "dice")
-GROWING += ("acc1", "acc5", "hits", "hit_rate", "bleu", "rouge", "map")
-GROWING += ("ndcg", "mrr", "psnr", "ssim", "jaccard", "kappa", "mcc")
-GROWING += ("specificity", "sensitivity", "explained_variance")
-# Suffixes to ignore, as in f1_score, auroc_macro, recall@10 and recall_at_10
-_ENDINGS = re.compile(r"(?<=\w\w)([ _-]?(score|macro|micro|weighted|ovr|ovo)|[ _]?(@|at_?)\d+)+$")
+from experiments.record import _metric_names
+from experiments.record._metric_names import is_accuracy_like, read_direction
+
+GROWING = _metric_names.GROWING
 AXES = ("round", "epoch", "samples", "tokens", "bits", "megabytes", "seconds", "simulated")
 AVERAGED = "eval/average/"  # the metrics of the averaged model
 OWN_TEST = "local_"  # the prefix of metrics on each worker's local test set
@@ -21,12 +18,15 @@ TRACKERS = ("off", "offline", "online", "tensorboard")  # the choices of track=
 def higher_is_better(name: str) -> bool:
     """Return True for accuracies and similar metrics, and False for all others, such as losses, errors and distances.
 
+    Known words count anywhere in the name, and one such as "loss" or "error" wins. A run's options `higher_is_better` and
+    `lower_is_better` override this rule.
+
     >>> [higher_is_better(name) for name in ("eval/worst/accuracy", "test_AUROC", "f1_macro", "recall@10", "loss", "rmse")]
     [True, True, True, True, False, False]
     """
     if name.startswith("eval/std/"):  # a smaller spread is better for every metric
         return False
-    return _ENDINGS.sub("", name.rsplit("/", 1)[-1].lower()).endswith(GROWING)
+    return read_direction(name)[0]
 
 
 def default_metric(names: Iterable[str]) -> str:
@@ -36,7 +36,7 @@ def default_metric(names: Iterable[str]) -> str:
     'eval/average/accuracy'
     """
     average = [name for name in names if name.startswith("eval/average/")]
-    return next(filter(higher_is_better, average), average[0] if average else "")
+    return next(filter(is_accuracy_like, average), average[0] if average else "")
 
 
 def personal_metric(names: Collection[str], kinds: Sequence[str] = (OWN_TEST, "")) -> str:
@@ -50,7 +50,7 @@ def personal_metric(names: Collection[str], kinds: Sequence[str] = (OWN_TEST, ""
     """
     for kind in kinds:
         if matches := [name for name in names if name.startswith(f"eval/mean/{kind}")]:
-            return next(filter(higher_is_better, matches), matches[0])
+            return next(filter(is_accuracy_like, matches), matches[0])
     return ""
 
 

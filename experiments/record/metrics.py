@@ -7,10 +7,11 @@ and every x-axis. The functions do not depend on which process hosts which worke
 |---|---|
 | `eval/average/<name>` | the metric of the averaged model x̄ = (1/n) Σ xᵢ, over the rows that the algorithm selects |
 | `eval/mean/<name>` | the mean over workers of their own models' metric |
-| `eval/worst/<name>` | the worst worker's: the lowest accuracy (and other `keys.GROWING`), the highest of any other metric |
+| `eval/worst/<name>` | the worst worker's: the lowest value if higher is better, else the highest |
 | `eval/best/<name>` | the best worker's |
 | `eval/std/<name>` | the standard deviation over workers, √((1/n) Σ (vᵢ − v̄)²) |
 | `eval/…/val_<name>`, `eval/…/local_<name>` | on the validation set, and on each worker's own test set |
+| `eval/…/train_<name>` | on training samples, with `evaluate_train` |
 | `eval/…/val_local_<name>` | of each worker's model on its own part of the validation set, if it has one |
 | `consensus/distance`, `consensus/norm` | (1/n) Σ ‖xᵢ − x̄‖², and ‖x̄‖², to compare it with |
 | `train/loss`, `train/lr` | mean over active workers of the last batch loss; the learning rate of the next step |
@@ -33,6 +34,7 @@ import torch
 from torch import Tensor
 
 from experiments.data.protocols import HoldsOut, Task, batch_and_size, supports, tokens_per_step
+from experiments.record._metric_options import NO_OPTIONS, MetricOptions
 from experiments.record.keys import OWN_TEST, OWN_VALIDATION, higher_is_better
 from experiments.record.workers import MAX_WORKERS, Evaluation
 from gossip import devices
@@ -76,10 +78,13 @@ def measure_consensus(net: Any, x: Tensor, counted: Tensor | None = None) -> tup
     return average, torch.stack(distances).sum(0), float(torch.stack(norms).sum())
 
 
-def summarize_workers(workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor]) -> dict[str, float]:
+def summarize_workers(
+    workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor], *, grows: Callable[[str], bool] = higher_is_better
+) -> dict[str, float]:
     """Return the `eval/…` metrics: those of the averaged model, and the mean, worst, best and std over the workers.
 
     `workers` maps each metric to a tensor (n,), and `averaged` to a tensor (1,). NaN counts as the worst value.
+    `grows` tells from the name of a metric whether higher is better.
 
     >>> accuracy, loss = torch.tensor([0.5, 0.75]), torch.tensor([1.0, 2.0])
     >>> metrics = summarize_workers({"accuracy": accuracy, "loss": loss}, {"accuracy": torch.tensor([0.875])})
@@ -89,7 +94,7 @@ def summarize_workers(workers: Mapping[str, Tensor], averaged: Mapping[str, Tens
     metrics = {f"eval/average/{name}": float(value.reshape(())) for name, value in averaged.items()}
     for name, values in workers.items():
         values = values.cpu().double()
-        sign = 1.0 if higher_is_better(name) else -1.0
+        sign = 1.0 if grows(name) else -1.0
         score = (sign * values).nan_to_num(nan=float("-inf"), posinf=float("inf"), neginf=float("-inf"))
         metrics[f"eval/mean/{name}"] = float(values.mean())
         metrics[f"eval/worst/{name}"] = float(values[score.argmin()]) if not values.isnan().any() else float("nan")
@@ -166,13 +171,20 @@ def summarize_staleness(counts: Mapping[int, int]) -> dict[str, float]:
 
 
 def summarize_models(
-    workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor], squared: Tensor, losses: Tensor | None = None
+    workers: Mapping[str, Tensor],
+    averaged: Mapping[str, Tensor],
+    squared: Tensor,
+    losses: Tensor | None = None,
+    *,
+    grows: Callable[[str], bool] = higher_is_better,
 ) -> dict[str, float]:
     """Return the metrics of `summarize_workers`, plus the consensus distance and the mean training loss.
 
     `squared` holds each worker's ‖xᵢ − x̄‖², and `losses` the loss of its last batch.
     """
-    metrics = summarize_workers(workers, averaged) | {"consensus/distance": float(squared.cpu().double().mean())}
+    metrics = summarize_workers(workers, averaged, grows=grows) | {
+        "consensus/distance": float(squared.cpu().double().mean())
+    }
     if losses is not None:
         metrics["train/loss"] = float(losses.cpu().double().mean())
     return metrics
@@ -263,6 +275,7 @@ def measure_models(
     individually: bool = True,
     merged: bool = False,
     counted: Tensor | None = None,
+    options: MetricOptions = NO_OPTIONS,
 ) -> Evaluation:
     """Evaluate the averaged model and the workers' models, given the local models x (m, d). Every process must call this.
 
@@ -272,6 +285,7 @@ def measure_models(
         merged: whether the workers have made a final average, so that each has the buffers of the averaged model.
         counted: a mask (m,) of the workers that make up the averaged model, if not all do. Statistics over workers cover only
             these. Metrics on local samples are the exception: for them, the other workers use the averaged model.
+        options: what to measure besides the task's metrics, and which directions were declared.
     """
     if (attacked := _find_attacked_model(net, counted)) is not None:
         workers = attacked.evaluated
@@ -301,13 +315,22 @@ def measure_models(
     buffers.of_average = averaged_buffers
     if merged:
         worker_buffers = [averaged_buffers] * len(x)
-    results = _test_workers(task, x, worker_buffers, local_workers) if individually else {}
+    results = _test_workers(task, x, worker_buffers, local_workers, options) if individually else {}
     per_worker = {name: net.gather(values) for name, values in results.items()}
     on_local_data = _test_on_local_data(task, average.expand_as(x), [averaged_buffers] * len(x), local_workers)
-    of_average = _test_on_common_data(task, average, [averaged_buffers])
+    of_average = _test_on_common_data(task, average, [averaged_buffers], options)
     of_average |= {name: net.gather(values).mean() for name, values in on_local_data.items()}
     metrics = _build_evaluation(
-        task, per_worker, of_average, net.gather(squared), net.gather(losses), norm, workers, individually, selected
+        task,
+        per_worker,
+        of_average,
+        net.gather(squared),
+        net.gather(losses),
+        norm,
+        workers,
+        individually,
+        options,
+        selected,
     )
     if not math.isfinite(metrics["consensus/distance"]):
         is_finite = x.isfinite().all(1) if counted is None else x.isfinite().all(1).cpu() | ~counted
@@ -323,6 +346,7 @@ def measure_in_turn(
     *,
     individually: bool = True,
     merged: bool = False,
+    options: MetricOptions = NO_OPTIONS,
 ) -> Evaluation:
     """Evaluate like `measure_models`, but load the models one at a time, so that only a few are in memory. Each is read twice.
 
@@ -359,13 +383,13 @@ def measure_in_turn(
             worker_buffers = buffers[worker]
         distances.append(squared_distances(x, center[0]))
         if individually:
-            tests.append(_test_workers(task, x, [worker_buffers], [worker]))
+            tests.append(_test_workers(task, x, [worker_buffers], [worker], options))
         on_local_data.append(_test_on_local_data(task, average, [averaged_buffers], [worker]))
-    of_average = _test_on_common_data(task, average, [averaged_buffers])
+    of_average = _test_on_common_data(task, average, [averaged_buffers], options)
     of_average |= {name: values.mean() for name, values in _concatenate(on_local_data).items()}
     norm = sum(float(part.square().sum()) for part in center[0].split(COLUMNS))
     metrics = _build_evaluation(
-        task, _concatenate(tests), of_average, torch.cat(distances), losses, norm, workers, individually
+        task, _concatenate(tests), of_average, torch.cat(distances), losses, norm, workers, individually, options
     )
     metrics |= _report_nonfinite(torch.tensor(finite), workers)
     return metrics
@@ -385,6 +409,7 @@ def _build_evaluation(
     norm: float,
     workers: Sequence[int] | None,
     individually: bool,
+    options: MetricOptions,
     selected: Tensor | None = None,
 ) -> Evaluation:
     """Build the `Evaluation` from the gathered metrics. `selected` masks the workers that make up the averaged model."""
@@ -398,7 +423,13 @@ def _build_evaluation(
             if name.startswith(OWN_VALIDATION) and has_part.any():
                 counted[name] = values.cpu()[has_part]
     metrics = Evaluation(
-        summarize_models(counted, of_average, squared if selected is None else squared[selected], losses)
+        summarize_models(
+            counted,
+            of_average,
+            squared if selected is None else squared[selected],
+            losses,
+            grows=options.directions.grows,
+        )
     )
     if individually and len(squared) <= MAX_WORKERS:
         each: dict[str, Sequence[float]] = {"workers": list(workers or range(len(squared)))}
@@ -417,9 +448,11 @@ def _report_nonfinite(finite: Tensor, workers: Sequence[int] | None) -> dict[str
     return {"nonfinite/workers": len(bad), "nonfinite/first": workers[bad[0]] if workers else bad[0]}
 
 
-def _test_workers(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
+def _test_workers(
+    task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int], options: MetricOptions
+) -> dict[str, Tensor]:
     """Evaluate each worker's model on the shared test and validation sets, and on its local ones."""
-    results = _test_on_common_data(task, x, buffers) | _test_on_local_data(task, x, buffers, workers)
+    results = _test_on_common_data(task, x, buffers, options) | _test_on_local_data(task, x, buffers, workers)
     if not (parts := _get_local_validation_sets(task)):
         return results
     # All processes must gather the same metrics. So a worker without a validation set evaluates another's, and reports NaN.
@@ -435,13 +468,15 @@ def _get_local_validation_sets(task: Task) -> Sequence[Any]:
     return task.held_out.validations if supports(task, HoldsOut) and task.held_out else ()
 
 
-def _test_on_common_data(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:
-    """Evaluate the models x, each with its buffers, on the test set and on the validation set if there is one."""
+def _test_on_common_data(task: Task, x: Tensor, buffers: Sequence[Any], options: MetricOptions) -> dict[str, Tensor]:
+    """Evaluate the models x, each with its buffers, on the test set, on any validation set, and as `options` ask."""
     validated: dict[str, Tensor] = {}
     with buffers_of(task).by_row(buffers):
         if supports(task, HoldsOut) and task.held_out and task.held_out.validation is not None:
             validated = task.evaluate(x, task.held_out.validation)
-        return {**task.evaluate(x), **{f"val_{name}": values for name, values in validated.items()}}
+        metrics = {**task.evaluate(x), **{f"val_{name}": values for name, values in validated.items()}}
+    options.add_metrics(metrics, task, x, buffers)
+    return metrics
 
 
 def _test_on_local_data(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:

@@ -27,6 +27,8 @@ FREE_ON_RESUME = {
     "evaluate_every",
     "evaluate_every_epochs",
     "evaluate_every_tokens",
+    "evaluate_train",
+    "evaluate_with",
     "launch",
     "backend",
     "device",
@@ -102,6 +104,8 @@ def extract_setting(config: Any, seeds: bool = False) -> Any:
             left_out = left_out | {"code"}
         if "count_idle" in config and not is_walk(config.get("algorithm")):
             left_out = left_out | {"count_idle"}
+        if "evaluate_with" in config:  # only at the top of our own configs: a user's class may have such options
+            left_out = left_out | {"higher_is_better", "lower_is_better"}
         return {k: extract_setting(v, seeds) for k, v in config.items() if k not in left_out}
     return [extract_setting(v, seeds) for v in config] if isinstance(config, (list, tuple)) else config
 

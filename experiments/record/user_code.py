@@ -11,7 +11,7 @@ from experiments.deprecated import ROOT
 
 LIBRARIES = ("graphs", "gossip", "experiments", "torch")
 PYTHON_FILE = re.compile(r"(.+\.py)(:\w+)?")
-_TRANSFORMS = ("transform", "test_transform")  # options of image tasks that name code
+_CODE_KEYS = ("_target_", "kind", "model", "transform", "test_transform", "evaluate_with")
 _NO_CODE = re.compile(r"\w*|(torchvision|timm|transformers):.+")  # such as kind=auto and task.model=timm:resnet18
 _FILE_TASK = "experiments.data.tasks.own.python"  # this task runs a file, even one without .py
 
@@ -47,14 +47,14 @@ def find_user_code(config: Mapping[str, Any]) -> str | None:
 
 
 def list_code_names(node: Any, key: str = "") -> Iterator[str]:
-    """Yield the strings in a config that may refer to code: Python files, `_target_`, `kind`, `model` and transforms."""
+    """Yield the strings in a config that may refer to code: Python files, and the values of keys such as `_target_`."""
     if isinstance(node, Mapping):
         for inner, value in node.items():
             yield from list_code_names(value, str(inner))
     elif isinstance(node, list):
         for value in node:
             yield from list_code_names(value, key)
-    elif isinstance(node, str) and (PYTHON_FILE.fullmatch(node) or key in ("_target_", "kind", "model", *_TRANSFORMS)):
+    elif isinstance(node, str) and (PYTHON_FILE.fullmatch(node) or key in _CODE_KEYS):
         yield node
 
 

@@ -59,7 +59,13 @@ class SimulatedLiveRun(EventRun):
 
     def _evaluate_before_final_rounds(self) -> None:
         before = metrics.measure_models(
-            self.setup.task, self.net, self.models, self.losses, self.alive, individually=self.setup.tests_workers
+            self.setup.task,
+            self.net,
+            self.models,
+            self.losses,
+            self.alive,
+            individually=self.setup.tests_workers,
+            options=self.setup.metric_options,
         )
         before |= metrics.make_axes(self.round, float(self.bits.double().mean()), math.nan, self.simulated)
         for key, value in before.items():

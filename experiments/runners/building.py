@@ -30,6 +30,7 @@ from experiments.data.protocols import (
 )
 from experiments.data.saved_adapters import fit_to_checkpoint
 from experiments.data.supervised.held_out import hold_out
+from experiments.record._metric_options import build_metric_options
 from experiments.record.data_files import watch_data_folders
 from experiments.record.effective import is_simulated_live
 from experiments.record.files import resolve_latest
@@ -130,7 +131,7 @@ def _get_or_instantiate(config: RunConfig, objects: Mapping[str, Any], name: str
 def build(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
     """Instantiate and validate all components of a config, before any worker process starts.
 
-    `objects` maps any of "topology", "schedule", "algorithm" and "task" to a component that is already built.
+    `objects` maps any of "topology", "schedule", "algorithm", "task" and "evaluate_with" to a component that is already built.
     """
     select_device(config)
     with delimited.reports() as file_reports, watch_data_folders(config):
@@ -274,6 +275,8 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     schedule = setup.schedule
     clock = setup.clock
     task = load_task()
+    # This precedes `prepare_run`, so that the training samples keep their true labels under an attack.
+    metric_options = build_metric_options(config, task, (objects or {}).get("evaluate_with"))
     algorithm = with_protocol(setup.algorithm, config, task)
     start = task.initial()
     if not (clock == "live" and under_torchrun()):  # in a live run under torchrun, no host holds all workers
@@ -297,7 +300,7 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     if config["cost"] and clock != "live":  # real workers take real time
         cost = _build_cost(_make_node(config, "cost"), setup.topology).with_batches(batches_per_step(task))
         gossip.Timeline(cost, config["n"])  # raises if a cost table has too few workers
-    setup = setup._replace(task=task, algorithm=algorithm, cost=cost)
+    setup = setup._replace(task=task, algorithm=algorithm, cost=cost, metric_options=metric_options)
     if clock == "live":
         live.check_config(config, setup)
     return setup

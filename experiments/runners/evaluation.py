@@ -66,7 +66,15 @@ def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: Evaluation
         bits += sent
     individually = setup.tests_workers and (point.last or config["evaluate_workers"])
     evaluation = metrics.measure_models(
-        task, net, x, point.losses, point.workers, individually=individually, merged=merged, counted=point.counted
+        task,
+        net,
+        x,
+        point.losses,
+        point.workers,
+        individually=individually,
+        merged=merged,
+        counted=point.counted,
+        options=setup.metric_options,
     )
     if point.stepped is not None:
         losses = net.gather(point.losses)
@@ -86,7 +94,13 @@ def evaluate_models_in_turn(
     merged = point.last and bool(config["final_average"])
     individually = setup.tests_workers and (point.last or config["evaluate_workers"])
     evaluation = metrics.measure_in_turn(
-        setup.task, load, point.losses, point.workers, individually=individually, merged=merged
+        setup.task,
+        load,
+        point.losses,
+        point.workers,
+        individually=individually,
+        merged=merged,
+        options=setup.metric_options,
     )
     sent = metrics.all_reduce_bits(point.x, len(point.workers)) if merged else 0
     return _add_axes(evaluation, setup, point, point.bits + sent)

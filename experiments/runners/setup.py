@@ -4,6 +4,7 @@ from typing import Literal, NamedTuple
 
 import gossip
 from experiments.data.protocols import Task
+from experiments.record._metric_options import NO_OPTIONS, MetricOptions
 from experiments.run_config import RunConfig
 from gossip.byzantine.attacks import Attack
 from gossip.run.options import RunOptions
@@ -24,6 +25,7 @@ class Setup(NamedTuple):
     read: tuple[str, ...] = ()  # notes on how the user's files were parsed
     lossless: Schedule | None = None  # the schedule before message drops are applied; None if no messages are dropped
     tests_workers: bool = True  # if False, only the averaged model is evaluated, even at the end, as in a trial run
+    metric_options: MetricOptions = NO_OPTIONS
 
 
 def make_options(

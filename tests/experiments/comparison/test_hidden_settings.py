@@ -34,6 +34,8 @@ NO_SETTINGS |= {
     "fitted",
     "count_idle",
     "deterministic_algorithms",
+    "higher_is_better",
+    "lower_is_better",
 }
 
 

@@ -1,0 +1,57 @@
+"""What the words in a metric's name say about its direction."""
+
+import re
+
+GROWING = ("accuracy", "acc", "auc", "auroc", "auprc", "f1", "precision", "recall", "r2", "top1", "top5", "iou", "dice")
+GROWING += ("acc1", "acc5", "hits", "hit_rate", "bleu", "rouge", "map")
+GROWING += ("ndcg", "mrr", "psnr", "ssim", "jaccard", "kappa", "mcc")
+GROWING += ("specificity", "sensitivity", "explained_variance")
+# Suffixes to ignore, as in f1_score, auroc_macro, recall@10 and recall_at_10
+_ENDINGS = re.compile(r"(?<=\w\w)([ _-]?(score|macro|micro|weighted|ovr|ovo)|[ _]?(@|at_?)\d+)+$")
+
+
+def _match_words(patterns: str) -> re.Pattern[str]:
+    return re.compile(rf"(?<![a-z])({'|'.join(patterns.split())})(?![a-z])")
+
+
+_HIGHER = _match_words(
+    " ".join(GROWING) + r" top_?(\d+|k) miou aupr fbeta rougel(sum)? meteor exact_match "
+    "pearsonr? spearmanr? kendall(tau)? matthews corrcoef correlation"
+)
+_LOWER = _match_words(
+    "[a-z]*loss(es)? errors? err r?msl?e mae s?mape nll cross_?entropy perplexity ppl bits_per_[a-z]+ bpc "
+    "distance suboptimality deviance brier ece wer cer fid"
+)
+# These may reverse another word, as in accuracy_drop and neg_log_loss.
+_DOUBTFUL = _match_words(
+    "neg negative minus inverse gap drop diff difference delta reduction improvement std stderr var variance "
+    "miss time latency entropy p_?value"
+)
+
+
+def strip_statistic(key: str) -> str:
+    """Return a key without a prefix such as eval/average/ or eval/worst/."""
+    return re.sub(r"^(.*/)?eval/(average|mean|worst|best|std)/", "", key)
+
+
+def is_accuracy_like(key: str) -> bool:
+    """Return whether a name ends in one of `GROWING`. The first such metric is the default of `compare` and `tune`."""
+    return not key.startswith("eval/std/") and _ENDINGS.sub("", key.rsplit("/", 1)[-1].lower()).endswith(GROWING)
+
+
+def read_direction(key: str) -> tuple[bool, bool]:
+    """Return whether a name suggests that higher is better, and whether it is clear about that.
+
+    >>> [read_direction(name) for name in ("mAP50", "top5Error", "accuracy_drop", "sharpness")]
+    [(True, True), (False, True), (False, False), (False, False)]
+    """
+    name = strip_statistic(key)
+    for part in (name.rsplit("/", 1)[-1], name):
+        words = re.sub(r"(?<=[a-z]{2})(?=[A-Z])|[ -]", "_", part).lower()
+        if _LOWER.search(words):  # error_detection_f1 has the form of loss_dice, so neither is clear
+            return False, not (is_accuracy_like(part) or _DOUBTFUL.search(_LOWER.sub("", words)))
+        if _DOUBTFUL.search(_HIGHER.sub("", words)):
+            break
+        if _HIGHER.search(words):
+            return True, True
+    return is_accuracy_like(name), False
