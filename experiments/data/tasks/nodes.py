@@ -4,6 +4,7 @@ import copy
 import hashlib
 import inspect
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +14,7 @@ from torch.nn import functional
 
 import gossip
 import graphs
+from experiments.data._node_models import without_cached_graph
 from experiments.data.cut import cut, quotient, subgraph
 from experiments.data.graph_models import gcn
 from experiments.data.models import seeded
@@ -87,7 +89,7 @@ class Nodes:
         self.dtype = getattr(torch, dtype)
         self.device = torch.device(device)
         make_model = maker(model, (data.x.shape[1],), int(data.y.max()) + 1)
-        module = seeded(seed, make_model).to(self.device, self.dtype)
+        module = without_cached_graph(seeded(seed, make_model)).to(self.device, self.dtype)
         self._factory = ModelFactory(make_model)
         if len(inspect.signature(module.forward).parameters) < 2:
             raise ValueError(
@@ -122,6 +124,12 @@ class Nodes:
         edges = subgraph(graph, nodes).edge_index
         y = data.y[nodes[counted]]
         return View(*(t.to(self.device) for t in (x, edges, counted, y)))
+
+    @cached_property
+    def _replicas(self) -> list[Replica]:
+        """A copy of the model for each worker, because a layer may cache the first graph that it sees."""
+        module = without_cached_graph(self._training.module)  # filled in a task that was pickled before 0.11.0
+        return [Replica(module) for _ in range(self.n)]
 
     @property
     def digest(self) -> str:
@@ -159,7 +167,7 @@ class Nodes:
                 gossip.rng.seed_torch(key, self.device)
                 params = self.layout.views(x[i].detach().requires_grad_())
                 view = self.views[worker]
-                outputs, written = _outputs(self._training, params, view, self.buffers[worker])
+                outputs, written = _outputs(self._replicas[worker], params, view, self.buffers[worker])
                 self.buffers.update([worker], [written])
                 loss = functional.cross_entropy(outputs, view.y, reduction="sum") * (self.n / self.size)
                 grads = torch.autograd.grad(loss, list(params.values()), allow_unused=True)
@@ -169,9 +177,9 @@ class Nodes:
 
     def estimate_statistics(self, x: Tensor, worker: int, batches: int, buffers: Buffers) -> Buffers:
         """Return `buffers` with BatchNorm statistics estimated for `x` (d,) on a worker's subgraph, its only batch."""
-        module = self._training.module
+        module = self._replicas[worker].module
         pieces = self.layout.pieces(x.detach().clone())
-        return self._training.statistics(
+        return self._replicas[worker].statistics(
             pieces, buffers, [self.views[worker]], lambda view: module(view.x, view.edge_index)
         )
 
