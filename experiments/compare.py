@@ -67,6 +67,9 @@ Choose what to measure
   interval=t               se is the standard error (the default), std the standard deviation, t and bootstrap are 95 %
                            confidence intervals, and median is the median with its 95 % confidence interval.
   last=5                   Takes the mean of each run's last 5 evaluations as its final value.
+  tuned=optimizer.lr       Keeps only the best values of these config keys for each method and setting, and shows them.
+                           The best has the best mean of the first metric over the seeds, on the validation set if there is one.
+                           With target=, it has the lowest cost in the first axis of x. Values with a diverged run lose.
   best=true                Adds the best value of the first metric during each run. On test data, this value is optimistic.
 
 Choose the output
@@ -138,6 +141,7 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
         "percent",
         "last",
         "keep_graph",
+        "tuned",
     ):  # a custom training loop may record these as config keys
         if key in options and _is_selection(key, options[key], runs):
             where[key] = options.pop(key)

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 
 from experiments.comparison import labels
+from experiments.comparison._tuned import TunedRun
 from experiments.comparison.marks import join_labels
 from experiments.comparison.notes import Groups
 from experiments.comparison.options import Measures
@@ -43,6 +44,7 @@ def describe_caveats(caveats: Mapping[str, Sequence[str]], everyone: str = "all 
 
 def _list_recorded(runs: Sequence[Run]) -> list[str]:
     counts = Counter(caveat for run in runs for caveat in dict.fromkeys(note._caveat for note in run.notes) if caveat)
+    counts.update(caveat for run in runs if isinstance(run, TunedRun) for caveat in run.caveats)
     return [
         printable(caveat, _LONGEST) + (f" ({count} of {len(runs)} runs)" if count < len(runs) else "")
         for caveat, count in counts.items()
@@ -71,12 +73,14 @@ def _find_unequal_gradients(groups: Groups, measures: Measures) -> dict[str, str
     return found
 
 
+def _count_configurations(run: Run) -> int:
+    searched = (run.header.get("search") or {}).get("configurations", 0)
+    return max(searched, run.points) if isinstance(run, TunedRun) else searched
+
+
 def _find_unequal_searches(groups: Groups) -> dict[str, str]:
     """Describe the rows whose recipes were chosen among fewer configurations than another row's."""
-    counts = {
-        label: max(((run.header.get("search") or {}).get("configurations", 0) for run in runs), default=0)
-        for label, runs in groups.items()
-    }
+    counts = {label: max(map(_count_configurations, runs), default=0) for label, runs in groups.items()}
     most = max(counts.values(), default=0)
     found = {}
     for label, count in counts.items():

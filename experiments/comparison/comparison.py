@@ -14,6 +14,7 @@ from experiments.comparison import against, gaps, labels, notes, percent, sheet,
 from experiments.comparison import runs as selection
 from experiments.comparison._caveats import describe_caveats
 from experiments.comparison._hidden import HiddenSettings
+from experiments.comparison._tuned import Criterion, keep_best, unmask
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
 from experiments.comparison.frame import encode_parquet
@@ -167,6 +168,7 @@ def compare(
     percent: bool = False,
     last: int = 1,
     keep_graph: bool = False,
+    tuned: str | Sequence[str] | None = None,
 ) -> Comparison:
     """Compare all runs under some folders, and return a table and a figure.
 
@@ -201,6 +203,8 @@ def compare(
         percent: whether the result has accuracies in percent. `target` remains a fraction.
         last: the final value of a metric is its mean over this many evaluations at the end of each run.
         keep_graph: whether FedAvg has a row for each graph that it was given, although it uses none.
+        tuned: config keys such as "optimizer.lr". Of the runs that differ only in these keys and their seeds, those with the best
+            values are kept, and the table shows these values.
 
     A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
     A row in which a run diverged or failed is not judged. One note names every setting in which the rows differ and which their
@@ -215,6 +219,11 @@ def compare(
     The notes repeat each warning of a row's runs or of its search that bears on the result. They also name rows that were tuned
     with fewer configurations than others and, in a table of times, rows whose steps compute more gradients. A batch size or a
     graph that `tune` has chosen belongs to the method, not to the problem.
+
+    `tuned` chooses by the mean of the first metric over the seeds, in its `val_` form if that is recorded. It respects `at`,
+    `last` and `interval="median"`. With `target`, it chooses by the first metric's own cost in the first axis, where a miss
+    costs infinity, and the final value breaks ties. A point with a diverged or failed run loses to every finished point
+    without one. Points with different seeds are compared on those that they share, and the table has all of the winner's.
 
     With `columns`, a method that does not use the key appears in every column, and one that was tuned for each column keeps one
     row. CSV and Parquet have one line for each method, with fields such as `alpha = 0.1: eval/average/accuracy`. A cell without
@@ -250,6 +259,7 @@ def compare(
         percent=percent,
         last=last,
         keep_graph=keep_graph,
+        tuned=tuned,
     )
     return compare_runs(*find(runs), options)
 
@@ -286,6 +296,12 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
         keys.append(x_key)
     for key in [*(by or []), *keys]:
         selection.check_config_key(key, all_runs)
+    if options.tuned is not None:
+        criterion = _choose_criterion(options, choose_measures(options, xs, complete(unique), unique, percent_metrics))
+        shown = [*(by or []), *keys]
+        unique, tuning_notes = keep_best(unique, keys_of(options.tuned), shown, criterion, Names(user_names))
+        first_notes += tuning_notes
+        chosen |= labels.choices(unique)
     layout = arrange(unique, by, keys, chosen, Names(user_names))
     if mixed := versions.find_mixed_keys(layout.list_groups()):
         layout = arrange(unique, [*layout.by, *mixed], keys, chosen, Names(user_names))
@@ -335,6 +351,7 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
         result = _build_grid_comparison(grid, layout, look, title, measures, options)
     else:
         result = _build_plain_comparison(parts[()], layout, look, title, measures, options)
+    result.members = {label: list(map(unmask, runs)) for label, runs in result.members.items()}
     table_order = list(methods.values())
     result.notes = notes._number_long_labels([*first_notes, *result.notes], table_order)
     if user_names:
@@ -344,6 +361,11 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
             list(dict.fromkeys([*layout.by, *keys, *measures.ys, *measures.config_keys, *words]))
         )
     return result
+
+
+def _choose_criterion(options: Options, measures: Measures) -> Criterion:
+    metric = measures.ys[0] if measures.ys else measures.local or measures.hidden[0]
+    return Criterion(metric, measures.xs[0], measures.target, measures.at, measures.last, options.interval)
 
 
 def _list_measured_keys(measures: Measures) -> list[str]:
@@ -416,7 +438,7 @@ def _build_grid_comparison(
             ys = list(costs)
             title = f"target: {look.names.title(measures.ys[0])} = {measures.target:g}; {title}"
         elif options.plot is None:
-            ys = [*ys, *measures.config_keys]
+            ys = [*ys, *(key for key in measures.config_keys if key in keys_of(options.y or []))]
         if measures.last > 1 and not costs:
             title += f"; mean of the last {measures.last} evaluations"
     if options.figure and ys:

@@ -7,6 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from experiments.comparison import labels
+from experiments.comparison._tuned import unmask
 from experiments.comparison.layout import is_number
 from experiments.comparison.marks import join_labels
 from experiments.comparison.statistics import Stat
@@ -41,7 +42,7 @@ def is_config_key(key: str, runs: Sequence[Run]) -> bool:
 
 def read_value(runs: Sequence[Run], key: str, chosen: labels.Choices) -> ConfigValue:
     """Return the value of a config key in these runs as a table cell. If the runs differ in it, the text lists the values."""
-    values = [value for value in (_get_value(run, key) for run in runs) if value is not None]
+    values = [value for value in (_get_value(unmask(run), key) for run in runs) if value is not None]
     if not values:
         return ConfigValue(math.nan, math.nan, 0, len(runs), text="–")
     texts = dict.fromkeys(_format_value(key, value, chosen) for value in values)

@@ -37,11 +37,12 @@ class Options:
     percent: bool = False
     last: int = 1
     keep_graph: bool = field(default=False, kw_only=True)
+    tuned: Keys | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if isinstance(self.last, bool) or not isinstance(self.last, Integral) or self.last < 1:
             raise ValueError(f"last must be an integer >= 1, got {self.last!r}")
-        for name in ("x", "y", "by", "plot", "columns"):
+        for name in ("x", "y", "by", "plot", "columns", "tuned"):
             keys = getattr(self, name)
             if keys is not None and not keys_of(keys):
                 raise ValueError(f"{name} must name at least one key, got {keys!r}. Omit it to use the default.")
@@ -57,7 +58,7 @@ class Measures(NamedTuple):
         target, at: as in `Options`, but in percent if their metrics are.
         personalized: whether the workers of any run keep their own models.
         local: the metric of these models, see `personal.choose_metric`.
-        config_keys: the config keys in `y`, whose values the table shows.
+        config_keys: the config keys in `y` and `tuned`, whose values the table shows.
         last: the number of evaluations whose mean is the final value of a metric.
     """
 
@@ -118,6 +119,7 @@ def choose_measures(
         if axis in shares:
             amount = percent.convert_threshold(f"at={at[0]}:", amount)
         at = axis, amount
+    config_keys = list(dict.fromkeys([*config_keys, *keys_of(options.tuned or [])]))
     personalized = any(run.personalized for run in runs)
     return Measures(xs, ys, plotted, hidden, target, at, personalized, local, config_keys, options.last)
 

@@ -30,6 +30,7 @@ def accept_hydra_keys(runs: list[Run], options: Options) -> tuple[list[Run], Opt
 
     where = {rename(key): value for key, value in (options.where or {}).items()}
     options = replace(options, by=rename_all(options.by), columns=rename_all(options.columns), where=where)
+    options = replace(options, tuned=rename_all(options.tuned))
     named = {key for keys in (options.x, options.y, options.by, options.columns) for key in keys_of(keys or [])}
     named |= where.keys()
     for group in sorted(groups - {"recipe"}):

@@ -38,6 +38,7 @@ OPTIONS = (
     "best",
     "last",
     "keep_graph",
+    "tuned",
     "plot",
     "out",
     "width",
