@@ -1,6 +1,5 @@
 """Resolves `task.model=` to a model factory, for custom models and for those of `experiments.data.models`."""
 
-import copy
 import hashlib
 import importlib.util
 import inspect
@@ -18,6 +17,7 @@ from torch import nn
 
 from experiments.data import libraries, models
 from experiments.data.paths import existing
+from gossip.oracle._closures import deep_copy
 from graphs.pyg import explain_failed_import
 
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     """
     make = _resolve(model) if isinstance(model, str) else model
     if isinstance(make, nn.Module):
-        return partial(copy.deepcopy, make)  # leaves the user's module unchanged, including its dtype
+        return partial(deep_copy, make)  # leaves the user's module unchanged, including its dtype
     arguments: dict[str, Any] = dict.fromkeys(("inputs", "in_features"), math.prod(shape)) | {"shape": tuple(shape)}
     arguments |= dict.fromkeys(OUTPUTS, classes) | more
     parameters = inspect.signature(make).parameters

@@ -1,6 +1,7 @@
 """Helpers for calling a model on nested inputs (tensors, tuples, dicts) and for reading the logits or loss from its output."""
 
 import contextlib
+import copy
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
@@ -14,10 +15,12 @@ Batch = tuple[Any, Any]  # inputs and targets
 Loss = Callable[[Any, Any], Tensor]
 
 
-def mapped(change: Callable[..., Any], first: Any, *others: Any) -> Any:
+def mapped(change: Callable[..., Any], first: Any, *others: Any, objects: bool = False) -> Any:
     """Apply `change` to every tensor in nested dicts, tuples and lists, and return the results in the same structure.
 
     `others` have the same structure as `first`. Their corresponding tensors are passed to `change` as further arguments.
+    With `objects` and no `others`, graphs of PyG and other objects with tensors as attributes are copied and entered too.
+    Their tensors have no common batch axis, so code that slices or stacks batches treats them as constants.
 
     >>> mapped(len, {"ids": torch.zeros(3, 5), "use_cache": False})
     {'ids': 3, 'use_cache': False}
@@ -25,17 +28,30 @@ def mapped(change: Callable[..., Any], first: Any, *others: Any) -> Any:
     if isinstance(first, Tensor):
         return change(first, *others)
     if isinstance(first, Mapping):
-        return {key: mapped(change, value, *(other[key] for other in others)) for key, value in first.items()}
+        return {
+            key: mapped(change, value, *(other[key] for other in others), objects=objects)
+            for key, value in first.items()
+        }
     if isinstance(first, tuple | list):
-        parts = [mapped(change, *each) for each in zip(first, *others, strict=True)]
+        parts = [mapped(change, *each, objects=objects) for each in zip(first, *others, strict=True)]
         return getattr(first, "_make", type(first))(parts)
+    if objects and hasattr(first, "stores") and hasattr(first, "apply"):
+        return copy.copy(first).apply(lambda item: mapped(change, item))
+    if objects and not callable(first) and tensors(getattr(first, "__dict__", None)):
+        first = copy.copy(first)
+        vars(first).update({key: mapped(change, value) for key, value in vars(first).items() if tensors(value)})
     return first
 
 
-def tensors(nested: Any) -> list[Tensor]:
-    """Return a flat list of the tensors in nested dicts, tuples and lists."""
+def cloned(nested: Any) -> Any:
+    """Return a copy of a batch, to which a forward pass may write or assign."""
+    return mapped(torch.clone, nested, objects=True)
+
+
+def tensors(nested: Any, *, objects: bool = False) -> list[Tensor]:
+    """Return a flat list of the tensors in nested dicts, tuples and lists. For `objects`, see `mapped`."""
     found: list[Tensor] = []
-    mapped(found.append, nested)
+    mapped(lambda tensor: found.append(tensor) or tensor, nested, objects=objects)
     return found
 
 

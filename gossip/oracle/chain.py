@@ -1,6 +1,5 @@
 """Detects models whose forward pass only applies layers in sequence, as most MLPs that are written as a class do."""
 
-import copy
 import operator
 import threading
 from collections.abc import Callable
@@ -9,6 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
+
+from gossip.oracle._closures import deep_copy
 
 # The functions that a forward pass may call, and their equivalent modules. Strings are names of tensor methods.
 FUNCTIONS: dict[Any, Callable[[], nn.Module]] = {
@@ -43,7 +44,7 @@ def chain(model: nn.Module, kinds: set[type[nn.Module]]) -> Layers | None:
         return list(model._modules.items())  # unlike `named_children`, this keeps a layer that occurs twice
     if not all(type(module) in kinds or any(module.children()) for module in model.modules()):
         return None
-    model = copy.deepcopy(model)  # the forward pass may modify the model
+    model = deep_copy(model)  # the forward pass may modify the model
     state = torch.get_rng_state()
     try:
         layers = _trace_layers(model)

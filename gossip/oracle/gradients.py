@@ -18,7 +18,7 @@ from gossip import rng
 from gossip._once import is_first_mention
 from gossip.oracle import modules, paths
 from gossip.oracle.buffers import WorkerBuffers
-from gossip.oracle.calls import Batch, Loss, default_loss, logits, mapped, signature, take, tensors
+from gossip.oracle.calls import Batch, Loss, cloned, default_loss, logits, mapped, signature, take, tensors
 from gossip.oracle.compiled import Compile, Compiled, fastest
 from gossip.oracle.criteria import refuse_unless_mean
 from gossip.oracle.dense import BLANK, SQUARED, Dense
@@ -131,6 +131,8 @@ class Oracle:
         self.buffers = WorkerBuffers(self.model)
         self._dense = Dense.of(self.model, self.loss, self.layout)
         self._looped = Looped(self.model, self.layout)
+        if any(module._backward_hooks or module._backward_pre_hooks for module in self.model.modules()):
+            self._fallback = GradientPath("loop", "vmap skips the backward hooks of modules")
         self._predicts_together = True
         self._profile: Profile | None = None  # known after the first batch
         self._separable = False  # whether the model and the loss are known to treat examples independently
@@ -222,7 +224,7 @@ class Oracle:
         def add_parts(mean: WeightedMean) -> None:
             for k, part in enumerate(parts):
                 # The clone is contiguous, as a batch of this size would be.
-                microbatch = mapped(torch.clone, take(batch, (slice(None), part)))
+                microbatch = cloned(take(batch, (slice(None), part)))
                 sizes = [part.stop - part.start] * m
                 mean.add(*self._batched_gradients(x, microbatch, keys_of_part(keys, k), workers), sizes)
 
@@ -360,7 +362,7 @@ class Oracle:
                 remaining = [i for i, row_parts in enumerate(parts) if k < len(row_parts)]
                 rows = slice(None) if len(remaining) == len(x) else remaining
                 # The batches are cloned because a pass may modify them in place, and may be repeated.
-                batches = [mapped(torch.clone, parts[i][k]) for i in remaining]
+                batches = [cloned(parts[i][k]) for i in remaining]
                 g, losses = self._listed_gradients(x[rows], batches, keys_of_part(take(keys, rows), k), ids[rows])
                 mean.add(g, losses, [count_samples(*batch) for batch in batches], rows)
 

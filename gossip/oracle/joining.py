@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip.oracle.calls import mapped, tensors
+from gossip.oracle.calls import cloned, mapped, tensors
 from gossip.oracle.looped import Job, Looped, Profile
 from gossip.oracle.objective import Objective, Traced
 from gossip.oracle.replica import Buffers
@@ -41,7 +41,7 @@ class Scored(NamedTuple):
         leaves = [t.detach().requires_grad_(t.is_floating_point()) for t in tensors(self.outputs)]
         with torch.enable_grad():
             outputs = _replace_tensors(self.outputs, [t.clone() for t in leaves])  # a loss may work in place
-            traced = objective.trace(lambda _: outputs, None, mapped(torch.clone, self.targets))
+            traced = objective.trace(lambda _: outputs, None, cloned(self.targets))
             if traced.value.requires_grad:
                 traced.value.backward()
         return traced._replace(value=traced.value.detach()), [t.grad for t in leaves]
@@ -102,9 +102,7 @@ def joined_gradient(
     total = jobs[0].g.zero_()
     part_gradient = torch.empty_like(jobs[0].g)
     for job, before, cotangents in zip(jobs, buffers, zip(*split_gradients)):
-        second_pass = job._replace(
-            g=part_gradient, batch=(mapped(torch.clone, job.batch[0]), cotangents), buffers=before
-        )
+        second_pass = job._replace(g=part_gradient, batch=(cloned(job.batch[0]), cotangents), buffers=before)
         looped.gradients(Objective(_inner_product), [second_pass], profile)
         total += part_gradient
     return traced.value, buffers[-1]

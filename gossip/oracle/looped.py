@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gossip import rng
 from gossip.devices import copy_all
 from gossip.oracle._folding import folded
-from gossip.oracle.calls import Batch, arguments, mapped, widened
+from gossip.oracle.calls import Batch, arguments, cloned, widened
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.objective import Objective, Traced
 from gossip.oracle.replica import Buffers, Replica, stamp
@@ -88,7 +88,7 @@ class Looped:
 
         replica = self._replica(0)
         host_state = rng.host_generators()
-        inputs, targets = mapped(torch.clone, batch)
+        inputs, targets = cloned(batch)
         named = {name: p for name, p in replica.module.named_parameters() if p.layout == torch.strided}
         with (
             self._fork_rng(),
@@ -147,7 +147,7 @@ class Looped:
         def forward() -> Any:
             replica = self._replica(0, training)
             with torch.no_grad(), replica.holding(buffers), self._at_copy(replica, x):
-                return self._forward(replica, mapped(torch.clone, inputs))
+                return self._forward(replica, cloned(inputs))
 
         with self._fork_rng(training):
             return self._with_format_fallback(forward)
@@ -174,7 +174,7 @@ class Looped:
                 saved = [buffer.clone() for buffer in custom]
             else:
                 copy_all(custom, saved)
-            return self._forward(replica, mapped(torch.clone, inputs))
+            return self._forward(replica, cloned(inputs))
 
         with torch.no_grad(), loading:
             yield lambda inputs: self._with_format_fallback(partial(forward, inputs))
@@ -187,7 +187,7 @@ class Looped:
             if job.key is not None:
                 rng.seed_torch(job.key, job.x.device)
             with torch.no_grad(), replica.holding(job.buffers) as written, replica.at(self.layout.pieces(job.x)):
-                outputs = self._forward(replica, mapped(torch.clone, job.batch[0]))
+                outputs = self._forward(replica, cloned(job.batch[0]))
             return outputs, written
 
         with self._fork_rng():
@@ -200,7 +200,7 @@ class Looped:
             replica = self._replica(0, training=False)
             rng.seed_torch(seed, x.device)
             with torch.enable_grad(), replica.holding(buffers), self._at_copy(replica, x):
-                traced = loss.trace(partial(_call, replica.module), *mapped(torch.clone, batch))
+                traced = loss.trace(partial(_call, replica.module), *cloned(batch))
                 pairs = zip(_backward(traced.value, replica.parameters), replica.parameters)
                 grads = [(torch.zeros_like(p) if g is None else g.to_dense()).flatten() for g, p in pairs]
             return traced._replace(value=traced.value.detach()), torch.cat(grads).detach()
@@ -216,7 +216,7 @@ class Looped:
             pieces = self.layout.pieces(x.detach().clone())
             with replica.restoring():
                 return replica.statistics(
-                    pieces, buffers, batches, lambda inputs: self._forward(replica, mapped(torch.clone, inputs))
+                    pieces, buffers, batches, lambda inputs: self._forward(replica, cloned(inputs))
                 )
 
         return self._with_format_fallback(estimate)

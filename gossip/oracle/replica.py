@@ -1,7 +1,6 @@
 """A working copy of a model, into which the parameters and buffers of one worker at a time are loaded."""
 
 import contextlib
-import copy
 import itertools
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from functools import partial
@@ -12,6 +11,7 @@ from torch import Tensor, nn
 
 from gossip import rng
 from gossip.devices import fork_rng
+from gossip.oracle._closures import deep_copy
 from gossip.state.batchnorm import estimate_statistics, training_norms
 from gossip.state.buffers import get_dense_buffers
 
@@ -43,7 +43,7 @@ def copied(model: nn.Module, shared: Iterable[Tensor] | None = None) -> nn.Modul
     for module in model.modules():  # `weight_norm` stores a non-leaf weight, which deepcopy cannot copy
         memo |= {id(t): t.detach() for t in vars(module).values() if isinstance(t, Tensor) and not t.is_leaf}
     with torch.enable_grad():
-        model = copy.deepcopy(model, memo)
+        model = deep_copy(model, memo)
     for p in model.parameters():
         if not p.is_leaf:  # TorchScript copies by a differentiable clone
             p.detach_().requires_grad_()

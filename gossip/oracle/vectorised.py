@@ -14,7 +14,7 @@ from gossip import rng
 from gossip.devices import copy_all
 from gossip.oracle import modules
 from gossip.oracle.attention import restrict_attention
-from gossip.oracle.calls import Batch, arguments, logits, mapped, signature, take, tensors, widened
+from gossip.oracle.calls import Batch, arguments, cloned, logits, mapped, signature, take, tensors, widened
 from gossip.oracle.masks import Draw, Masks, UseMasks
 from gossip.oracle.objective import Objective
 from gossip.oracle.precision import Casts
@@ -61,7 +61,7 @@ class Vectorised:
         if self._casts is None or (key := (replica, signature(inputs))) in self._learnt:
             return
         row = self.layout.views(x[0].detach().clone()) | {name: b[0].clone() for name, b in stacks.items()}
-        self._casts.learn(partial(functional_call, replica.module, row, *arguments(mapped(torch.clone, inputs))))
+        self._casts.learn(partial(functional_call, replica.module, row, *arguments(cloned(inputs))))
         self._learnt.add(key)
 
     def gradients(
@@ -123,8 +123,11 @@ class Vectorised:
             leaves = {k: v.detach().requires_grad_() for k, v in self.layout.views(x).items()}
             with restrict_attention(x.device):
                 losses = vmap(compute_loss, (0, 0, None if batch[1] is None else 0, 0))(leaves | stacks, *batch, masks)
-                grads = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
-        grads = self.layout.filled(grads, leaves.values())
+                templates = [] if self._training in self._tried else self._training.parameters
+                grads = torch.autograd.grad(losses.sum(), [*leaves.values(), *templates], allow_unused=True)
+            if any(grad is not None for grad in grads[len(leaves) :]):
+                raise RuntimeError("the model reads a parameter from a closure or a list, where vmap cannot replace it")
+        grads = self.layout.filled(grads[: len(leaves)], leaves.values())
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
             copy_all(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
         return losses.detach().to(x.dtype), [dict(zip(stacks, values)) for values in zip(*stacks.values())]
@@ -132,7 +135,7 @@ class Vectorised:
     def _run_first_worker(self, loss: Objective, x: Tensor, stacks: dict[str, Tensor], batch: Batch) -> None:
         """Run a forward pass without vmap, on copies of the first worker's buffers and batch."""
         row = self.layout.views(x[0]) | {name: stack[0].clone() for name, stack in stacks.items()}
-        self.loss_of_row(loss, row, *mapped(torch.clone, take(batch, 0)))
+        self.loss_of_row(loss, row, *cloned(take(batch, 0)))
 
     def predict(self, x: Tensor, inputs: Any, buffers: Sequence[Buffers]) -> Any:
         """Return the outputs (k, b, …) of the k models x on the same inputs, in evaluation mode."""
@@ -140,7 +143,7 @@ class Vectorised:
         stacks = _stack_buffers(buffers)
         with self._guarded(replica), restrict_attention(x.device), torch.no_grad():
             self._learn_casts(replica, x, stacks, inputs)
-            inputs = mapped(_copy_contiguous, inputs)  # a first layer may work in place
+            inputs = mapped(_copy_contiguous, inputs, objects=True)  # a first layer may work in place
             return vmap(lambda state: logits(self._forward(replica, state, inputs)))(self.layout.views(x) | stacks)
 
     @contextlib.contextmanager

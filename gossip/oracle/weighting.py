@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from gossip._caveat import Caveat
-from gossip.oracle.calls import Batch, mapped, take, tensors
+from gossip.oracle.calls import Batch, cloned, mapped, take, tensors
 from gossip.oracle.joining import Scored, find_sample_axes, join
 from gossip.oracle.looped import Looped
 from gossip.oracle.objective import Objective, Traced
@@ -90,7 +90,7 @@ class Weighting:
             outputs.append(forward(inputs))
             return outputs[0]
 
-        first = objective.trace(forward_and_keep, *mapped(torch.clone, parts[0]))
+        first = objective.trace(forward_and_keep, *cloned(parts[0]))
         try:
             axes = self._find_axes(x, parts[0], outputs.pop(), buffers, can_cut)
             if axes is not None:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import nn
 
-from gossip.oracle.calls import Batch, arguments, mapped, signature, tensors
+from gossip.oracle.calls import Batch, arguments, cloned, mapped, signature, tensors
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.replica import copied
 
@@ -47,7 +47,7 @@ def measure_footprint(model: nn.Module, inputs: Any, samples: int = 1) -> Footpr
         model = copied(model).eval()
         for module in model.modules():
             module.register_forward_hook(lambda _, __, y: sizes.append(sum(t.numel() for t in tensors(y))))
-        args, kwargs = arguments(mapped(torch.clone, inputs))
+        args, kwargs = arguments(cloned(inputs))
         model(*args, **kwargs)
     return Footprint(max(1, sum(sizes) // samples), max(1, max(given, *sizes) // samples))
 

@@ -18,6 +18,7 @@ from gossip.oracle.calls import (
     applied,
     arguments,
     class_axes,
+    cloned,
     default_loss,
     field,
     logits,
@@ -37,7 +38,7 @@ class Trial:
     """
 
     def __init__(self, model: nn.Module, batch: Batch, kind: str = "") -> None:
-        inputs, self.targets = mapped(torch.clone, batch)
+        inputs, self.targets = cloned(batch)
         self.model = model
         self.kind = kind
         args, kwargs = arguments(inputs)

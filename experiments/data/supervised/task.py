@@ -32,7 +32,7 @@ from experiments.data.supervised.feeding import Feeder
 from experiments.data.supervised.sources import BLOCK, LONGEST, TARGETS, Collate, Loaded, Source, Stream, Tensors
 from gossip import devices
 from gossip.oracle.average_model import buffers_for_rows
-from gossip.oracle.calls import Batch, mapped, scalar_loss, take, tensors
+from gossip.oracle.calls import Batch, cloned, mapped, scalar_loss, take, tensors
 from gossip.oracle.objective import Smoothing
 from gossip.oracle.parts import can_be_cut, slices
 from gossip.oracle.replica import Buffers, copied
@@ -159,7 +159,7 @@ class Supervised:
         self._flipped: dict[int, int] = {}  # {worker: highest class}, for labels that are flipped as they are read
         self._partition_samples(train, partition, batch, labels, columns)
 
-        first_batch = self.prepared(mapped(torch.clone, self.train.first()), 0, 0)
+        first_batch = self.prepared(cloned(self.train.first()), 0, 0)
         self._input_shapes = [tuple(inputs.shape[1:]) for inputs in tensors(first_batch[0])]
         trial = Trial(module, first_batch)
         if isinstance(loss, nn.Module):  # its class weights need the model's device and dtype
@@ -360,7 +360,7 @@ class Supervised:
 
     def with_label_smoothing(self, smoothing: float) -> "Supervised":
         """Return a copy of the task with label smoothing. Raises ValueError if the loss does not use cross-entropy."""
-        inputs, targets = self.prepared(mapped(torch.clone, self.train.first(2)), 0, 0)
+        inputs, targets = self.prepared(cloned(self.train.first(2)), 0, 0)
         with Smoothing(smoothing) as observer:
             scalar_loss(self.loss, self.oracle.outputs(self._initial, inputs, training=True), targets)
         observer.refuse_unused()

@@ -20,7 +20,7 @@ from experiments.data.supervised.sources import TARGETS, Source, Stream
 from experiments.data.supervised.task import Supervised
 from gossip._caveat import Caveat
 from gossip.oracle import calls
-from gossip.oracle.calls import mapped, tensors
+from gossip.oracle.calls import cloned, tensors
 
 # What the file may define besides model, train and test.
 OPTIONAL_NAMES = ("loss", "metrics", "columns", "augment", "collate_fn", "test_collate_fn", "num_workers")
@@ -100,7 +100,7 @@ def of(
     if not isinstance(model, nn.Module):
         model = maker(model, shape, outputs)
     task = Supervised(model, train, test, partition, n, **run)
-    first = task.prepared(mapped(torch.clone, task.train.first()), 0, 0)
+    first = task.prepared(cloned(task.train.first()), 0, 0)
     for batch, kind in ((first, ""), (next(task.blocks(task.test, 8)), "test ")):
         trial = Trial(task.oracle.model, batch, kind)
         trial.refuse_too_few_outputs(task.loss, outputs if classes else 0)
