@@ -281,6 +281,8 @@ def table(
         separator, decimal, header, encoding: see `graphs.delimited.read`; found from the file by default.
         columns: the names of the columns, such as ["source", "target", "latency_ms", "bandwidth_Mbps"], instead of the header's.
         names: `topology.names`, if the file names its hosts. Otherwise they are numbered in the order of their appearance.
+            Letter case and punctuation may differ. If the file has all names, its other hosts are left out, unless it is
+            `physical`. If it has none of them, the hosts are matched by position, with a logged warning.
         bandwidth: bytes per second of every link, for a file that has only latencies.
         latency: the latency of every link in seconds, for a file that has none. With a column such as length_km, the latencies
             are the travel times of light in glass.
@@ -318,7 +320,7 @@ def table(
         within("latency", latency, 0, math.inf)
 
     def read_matrix(square: Square | None) -> Links:
-        seconds = read_latencies(path, square, unit, n, names, key, encoding)
+        seconds = read_latencies(path, square, unit, n, names, key, encoding, physical)
         if bandwidth is None or latency is not None:
             raise ValueError(
                 f"{path} holds only latencies. Set the option bandwidth for all links, in bytes per second, and omit latency."

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
-from graphs.delimited import layout, notation, ragged
+from graphs.delimited import _grid, layout, notation, ragged
 from graphs.delimited.decoding import decode
 from graphs.delimited.layout import Row, filled
 from graphs.delimited.records import QUOTE_AS_TEXT, Remarks, split_rows
@@ -79,14 +79,16 @@ def read(
         for number, (content, raw_line) in enumerate(zip(lines, raw), 1):
             if content != raw_line:
                 sheet.cut[number] = (content, raw_line[len(content) :])
+        _grid.complete_triangle(lines, separator)
+    is_grid = not table and _grid.is_grid(lines, separator)
     if not table and sheet.decimal != ",":
-        lines = [layout.respaced(line, separator) for line in lines]
+        lines = [line if is_grid and 2 * separator in line else layout.respaced(line, separator) for line in lines]
     if not table and is_header and header is not False:
         _restore_header(raw, lines, separator, is_header)
     remarks: Remarks = defaultdict(list)
     try:
         rows = split_rows(lines, separator, remarks, table)
-        _fill_sheet(sheet, rows, is_header, header, table, remarks, _is_numbered_by_r(lines))
+        _fill_sheet(sheet, rows, is_header, header, table, remarks, _is_numbered_by_r(lines), is_grid)
     except csv.Error as error:
         raise ValueError(f'{path}, {error}. Close it, and write "" for a quote inside quoted text.') from None
     sheet.stray_quotes = tuple(remarks.get(QUOTE_AS_TEXT, ()))
@@ -130,6 +132,7 @@ def _fill_sheet(
     table: bool,
     remarks: Remarks,
     numbered_by_r: bool,
+    is_grid: bool,
 ) -> None:
     """Find the header in the first rows, and store the data below it in `sheet`."""
     head: list[tuple[int, Row]] = []
@@ -142,7 +145,7 @@ def _fill_sheet(
         return
     cells = [row for _, row in head]
     start, has_header = layout.find_start(cells, None if header is False else is_header, table)
-    if sheet.separator == "\t" and ragged.is_aligned_by_tabs(cells[start:]):
+    if sheet.separator == "\t" and not is_grid and ragged.is_aligned_by_tabs(cells[start:]):
         sheet.notes.append("repeated tabs read as one")
         head = [(number, ragged.without_gaps(row)) for number, row in head]
         cells = [ragged.without_gaps(row) for row in cells]

@@ -10,8 +10,9 @@ import torch
 from graphs.delimited import Sheet, notation
 from graphs.delimited.sheet import add_report
 from graphs.delimited.units import TIME
+from graphs.io._hosts import match_hosts, warn_of_positions
 from graphs.io.edge_ends import names_ends, parse_id
-from graphs.io.matrix_files import Square, _has_list_header, _read_square, _read_stored, find_square
+from graphs.io.matrix_files import Square, _are_consecutive, _has_list_header, _read_square, _read_stored, find_square
 from graphs.limits import check_memory
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,7 @@ def find_matrix(sheet: Sheet, unit: str | None, header: bool | None) -> Square |
 def _review_empty_corner(sheet: Sheet, square: Square) -> Square:
     """Decide whether an empty first cell among numbers is the corner above labels, or begins an empty diagonal."""
     is_diagonal_empty = all(notation.is_missing(sheet.cell(k, k)) for k in range(sheet.width))
-    if not square.row_labels and not is_diagonal_empty:
+    if not square.row_labels and (not is_diagonal_empty or _are_consecutive(sheet.column(0)[1:])):
         log.warning(
             "%s: the first row and column are read as latencies. If they are labels, set header=True.", sheet.path
         )
@@ -92,6 +93,7 @@ def read_latencies(
     names: Sequence[str] | None,
     key: str | None,
     encoding: str | None,
+    physical: bool,
 ) -> np.ndarray:
     """Return the (n, n) seconds one way, with NaN for a missing value. `square` is None if the file is not text."""
     if square is None:
@@ -109,16 +111,24 @@ def read_latencies(
             f"{square.body.where(row) if square else path}: the latency from {hosts[row] if hosts else row} to "
             f"{hosts[column] if hosts else column} is negative. For a missing value, leave the cell empty or write nan."
         )
+    if (np.triu(seconds) != 0).any() != (np.tril(seconds) != 0).any():
+        log.warning(
+            "%s: all latencies on one side of the diagonal are 0. To use those of the other side, leave these cells empty "
+            "or write nan.",
+            path,
+        )
     notes = [f"a matrix of {len(seconds)} hosts, in {base_unit}"]
     if missing := int(np.isnan(seconds).sum()):
         notes.append(f"{missing} entries have no value")
     if unit != base_unit:
         notes.append("the latency is half of the round trip")
         seconds /= 2
+    names = [] if names is None else list(map(str, names))
     if not hosts or len(set(hosts)) < len(hosts):
+        warn_of_positions(path, names, "a label is repeated" if hosts else "no labels were read")
         hosts = list(map(str, range(len(seconds))))
-        names = None
-    workers = _order_hosts(path, hosts, names)
+        names = []
+    workers = _order_hosts(path, hosts, names, physical)
     if n is not None and (n < len(workers) or (n > len(workers) and any(map(notation.is_word, hosts)))):
         raise ValueError(f"n is {n}, but {path} names {len(workers)} hosts. Set n={len(workers)}.")
     notes.append(f"workers 0, 1, … are {', '.join(workers[:8])}{', …' * (len(workers) > 8)}")
@@ -128,9 +138,10 @@ def read_latencies(
         square.body.notes += notes
         square.body.report()
     number = {host: k for k, host in enumerate(workers)}
-    indices = [number[host] for host in hosts]
+    selected = [k for k, host in enumerate(hosts) if host in number]
+    indices = [number[hosts[k]] for k in selected]
     table = np.full((n or len(workers),) * 2, np.nan)
-    table[np.ix_(indices, indices)] = seconds
+    table[np.ix_(indices, indices)] = seconds[np.ix_(selected, selected)]
     return table
 
 
@@ -164,20 +175,11 @@ def _to_array(A: torch.Tensor) -> np.ndarray:
     return values
 
 
-def _order_hosts(path: Path, hosts: list[str], names: Sequence[str] | None) -> list[str]:
+def _order_hosts(path: Path, hosts: list[str], names: list[str], physical: bool) -> list[str]:
     """Return the workers' labels in the order of the topology's `names`, of labels that count the workers, or of the rows."""
-    names = list(map(str, names or ()))
-    if set(names) == set(hosts):
-        return names
-    if not any(map(notation.is_word, hosts)):
-        by_number = {parse_id(host): host for host in hosts}
-        numbers = range(len(hosts)) if 0 in by_number else range(1, len(hosts) + 1)
-        return [by_number[k] for k in numbers] if by_number.keys() == set(numbers) else hosts
-    if set(names).isdisjoint(hosts):
-        return hosts
-    if absent := sorted(set(hosts) - set(names)):
-        raise ValueError(
-            f"{path}: the topology has no worker {absent[0]!r:.40}. Its names are {', '.join(names):.200}. Use the same "
-            "names in both files."
-        )
-    return names
+    if set(names) == set(hosts) or any(map(notation.is_word, hosts)):
+        return match_hosts(path, hosts, names, physical)
+    warn_of_positions(path, names, "its labels are numbers")
+    by_number = {parse_id(host): host for host in hosts}
+    numbers = range(len(hosts)) if 0 in by_number else range(1, len(hosts) + 1)
+    return [by_number[k] for k in numbers] if by_number.keys() == set(numbers) else hosts

@@ -13,6 +13,7 @@ import torch
 from graphs import delimited
 from graphs.delimited.decoding import OPENERS
 from graphs.io import gml, maps
+from graphs.io._hosts import match_hosts
 from graphs.io.convert import describe_missing_weight, from_networkx, order_nodes
 from graphs.mixing.given_weights import note_unread_weights
 from graphs.topology import Topology
@@ -59,16 +60,12 @@ def read_network(
     if n not in (None, len(sites)):
         raise ValueError(f"n is {n}, but {path} has {len(sites)} sites. Each site has one worker. Set n={len(sites)}.")
     site_names = None if topology.names is None else [topology.names[site] for site in sites]
-    if site_names is not None and names is not None and list(names) != site_names and set(names) & set(site_names):
-        if absent := [name for name in site_names if name not in names]:
-            raise ValueError(
-                f"{path} has the site {absent[0]!r:.40}, but the topology has no worker of that name. Its names are "
-                f"{', '.join(names):.200}. Use the same names in both files."
-            )
-        worker_names = list(names)
-        worker_of_site = {site: worker_names.index(name) for site, name in zip(sites, site_names)}
-        sites.sort(key=lambda site: worker_of_site[site])
-        site_names.sort(key=worker_names.index)
+    if site_names is not None and names is not None and list(names) != site_names:
+        worker_names = match_hosts(path, site_names, names, physical=True)
+        if worker_names != site_names:  # sorting would move sites that share a name
+            worker_of_site = {site: worker_names.index(name) for site, name in zip(sites, site_names)}
+            sites.sort(key=lambda site: worker_of_site[site])
+            site_names.sort(key=worker_names.index)
     rank = {site: k for k, site in enumerate(sites)}
     lines = {(rank[a], rank[b]): line for (a, b), line in network_map.lines.items()}
     edges = torch.tensor(list(lines), dtype=torch.int64).reshape(-1, 2).T

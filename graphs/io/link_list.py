@@ -1,6 +1,7 @@
 """Link tables: each line has two hosts, the latency and the bandwidth."""
 
 import dataclasses
+import logging
 import re
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -9,8 +10,10 @@ import numpy as np
 
 from graphs.delimited import Sheet, fold, notation
 from graphs.delimited.units import LENGTH, RATE, TIME, Dimension, parse_name
+from graphs.io._hosts import match_hosts
 from graphs.io.edge_ends import ENDS, locate_ends, names_other_thing, read_labels, worker_numbers
 
+log = logging.getLogger(__name__)
 FIBRE = 2.0e5  # km/s: light in glass, two thirds of its speed in vacuum
 
 
@@ -93,7 +96,7 @@ def read_links(
     if "latency" in columns and _ROUND_TRIP.search(sheet.name(columns["latency"])):
         sheet.notes.append("the latency is half of the round trip")
         seconds = seconds / 2
-    ends = _read_ends(sheet, columns, n, names)
+    ends, selected = _read_ends(sheet, columns, n, names, physical)
     wrong = ((ends < 0) | (ends != ends.round()) | np.isinf(ends)).any(1)
     wrong |= ((seconds < 0) | (rates <= 0)) & (ends[:, 0] != ends[:, 1])
     if wrong.any():
@@ -102,9 +105,11 @@ def read_links(
             "0, and the bandwidth must be positive."
         )
     sheet.notes += [f"{role} from column {sheet.name(columns[role])}" for role in (*ENDS, *_ROLES) if role in columns]
-    ids, n, _ = worker_numbers(sheet, [int(end) for end in ends.flat], n, renumber)
+    ids, n, _ = worker_numbers(sheet, [int(end) for end in ends.flat], None if selected else n, renumber)
     links = list(zip(ids[::2], ids[1::2], seconds.tolist(), rates.tolist()))
     _warn_of_repeats(sheet, links, physical)
+    if selected:
+        return [link for link in links if max(link[:2]) < selected], selected
     return links, n
 
 
@@ -225,22 +230,26 @@ def _read_quantity(sheet: Sheet, role: str, k: int, guessed: bool) -> np.ndarray
     return values
 
 
-def _read_ends(sheet: Sheet, columns: dict[str, int], n: int | None, names: Sequence[str] | None) -> np.ndarray:
-    """Return the (rows, 2) source and target ids. Named hosts are numbered as in `names`, or else in order of appearance."""
+def _read_ends(
+    sheet: Sheet, columns: dict[str, int], n: int | None, names: Sequence[str] | None, physical: bool
+) -> tuple[np.ndarray, int | None]:
+    """Return the (rows, 2) source and target ids. Named hosts are numbered as in `names`, or else in order of appearance.
+
+    If `names` selects only some hosts, also return their number. The others get the ids after them.
+    """
     distinct = {cell for end in ENDS for cell in sheet.column(columns[end])}
     if 2 * sum(map(notation.is_word, distinct)) <= len(distinct):
-        return np.stack([sheet.quantity(columns[end], end) for end in ENDS], 1)
+        return np.stack([sheet.quantity(columns[end], end) for end in ENDS], 1), None
     labels, _ = read_labels(sheet, columns)
     hosts = list(dict.fromkeys(labels))
-    if names is not None and not set(names).isdisjoint(hosts):
-        if absent := sorted(set(hosts) - set(names), key=hosts.index):
-            raise ValueError(
-                f"{sheet.where(labels.index(absent[0]) // 2)}: the topology has no worker {absent[0]!r:.40}. Its names are "
-                f"{', '.join(names):.200}. Use the same names in both files."
-            )
-        hosts = list(names)
+    if names is not None:
+        hosts = match_hosts(sheet.path, hosts, names, physical, lambda host: sheet.where(labels.index(host) // 2))
+    others = sorted(set(labels) - set(hosts))
+    if others:  # one of them may be a misspelt worker
+        log.warning("%s: hosts that the topology lacks are left out: %.200s.", sheet.path, ", ".join(map(repr, others)))
     if n is not None and n != len(hosts):
         raise ValueError(f"n is {n}, but {sheet.path} names {len(hosts)} hosts. Set n={len(hosts)}.")
     sheet.notes.append(f"workers 0, 1, … are {', '.join(hosts[:8])}{', …' * (len(hosts) > 8)}")
-    numbers = {host: number for number, host in enumerate(hosts)}
-    return np.array([numbers[label] for label in labels], dtype=np.float64).reshape(-1, 2)
+    numbers = {host: number for number, host in enumerate([*hosts, *others])}
+    ends = np.array([numbers[label] for label in labels], dtype=np.float64).reshape(-1, 2)
+    return ends, len(hosts) if others else None

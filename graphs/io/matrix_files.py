@@ -14,8 +14,9 @@ from zipfile import BadZipFile
 import numpy as np
 import torch
 
-from graphs.delimited import Sheet, decode, fold, notation
+from graphs.delimited import Sheet, decode, notation
 from graphs.delimited.units import TIME
+from graphs.io._hosts import normalize_label
 from graphs.io.convert import convert_matrices
 from graphs.io.edge_ends import names_ends, parse_id
 from graphs.io.graph_formats import find_suffix
@@ -48,8 +49,8 @@ class Square(NamedTuple):
             position = {label: k for k, label in enumerate(self.column_labels, 1)}
             return [position[label] for label in self.row_labels]
         if self.has_similar_labels:
-            position = {_normalize_label(label): k for k, label in enumerate(self.column_labels, 1)}
-            return [position[_normalize_label(label)] for label in self.row_labels]
+            position = {normalize_label(label): k for k, label in enumerate(self.column_labels, 1)}
+            return [position[normalize_label(label)] for label in self.row_labels]
         return list(range(bool(self.row_labels), self.body.width))
 
     @property
@@ -60,8 +61,8 @@ class Square(NamedTuple):
     @property
     def has_similar_labels(self) -> bool:
         """Whether row and column labels match up to the renaming of R and pandas, such as X1, V1 or 1.0 for 1, or New.York."""
-        rows = set(map(_normalize_label, self.row_labels))
-        return len(rows) == len(self.body.lines) and rows == set(map(_normalize_label, self.column_labels))
+        rows = set(map(normalize_label, self.row_labels))
+        return len(rows) == len(self.body.lines) and rows == set(map(normalize_label, self.column_labels))
 
 
 def find_square(sheet: Sheet, header: bool | None = None) -> Square | None:
@@ -91,15 +92,10 @@ def _find_numeric_header(sheet: Sheet) -> list[str] | None:
     if not first[-1] and sorted(first[:-1]) == labels:  # without a cell above the labels of the rows
         return ["", *first[:-1]]
     has_corner = not first[0] or (rows > 2 and notation.is_word(first[0]))
-    have_same_ids = sorted(map(_normalize_label, first[1:])) == sorted(map(_normalize_label, labels))
+    have_same_ids = sorted(map(normalize_label, first[1:])) == sorted(map(normalize_label, labels))
     if has_corner and (have_same_ids or _are_consecutive(first[1:])):
         return first
     return None
-
-
-def _normalize_label(label: str) -> str:
-    number = parse_id(re.sub(r"^[XV](?=\d)", "", notation.clean(label)))
-    return fold(label) if number is None else str(number)
 
 
 def _are_consecutive(labels: list[str]) -> bool:
@@ -115,12 +111,12 @@ def _read_square(square: Square, unit: str) -> tuple[np.ndarray, list[str]]:
     values = _read_entries(square, unit)
     if not _is_misaligned(square):
         return values, list(map(notation.clean, _label_by_rows(square)))
-    hosts = {_normalize_label(label): label for label in square.row_labels}
+    hosts = {normalize_label(label): label for label in square.row_labels}
     for label in square.column_labels:
-        hosts.setdefault(_normalize_label(label), label)
+        hosts.setdefault(normalize_label(label), label)
     position = {key: k for k, key in enumerate(hosts)}
     table = np.full((len(hosts), len(hosts)), np.nan)
-    table[: len(values), [position[_normalize_label(label)] for label in square.column_labels]] = values
+    table[: len(values), [position[normalize_label(label)] for label in square.column_labels]] = values
     log.warning(
         "%s: %s. Cells are matched by their labels, which name %d hosts.",
         square.body.path,
@@ -134,8 +130,8 @@ def _is_misaligned(square: Square) -> bool:
     """Return whether only some labels name both a row and a column, and matching by position would contradict them."""
     if square.has_equal_labels or square.has_similar_labels or _are_both_counted(square):
         return False
-    rows = {_normalize_label(label): k for k, label in enumerate(square.row_labels)}
-    columns = {_normalize_label(label): k for k, label in enumerate(square.column_labels)}
+    rows = {normalize_label(label): k for k, label in enumerate(square.row_labels)}
+    columns = {normalize_label(label): k for k, label in enumerate(square.column_labels)}
     if all(rows[label] == columns[label] for label in rows.keys() & columns.keys()):
         return False
     if min(len(rows), len(columns)) < len(square.row_labels):
@@ -156,8 +152,8 @@ def _describe_unmatched(square: Square) -> str:
         ("row", square.row_labels, "column", square.column_labels),
         ("column", square.column_labels, "row", square.row_labels),
     ):
-        known = set(map(_normalize_label, others))
-        if unmatched := [label for label in labels if _normalize_label(label) not in known]:
+        known = set(map(normalize_label, others))
+        if unmatched := [label for label in labels if normalize_label(label) not in known]:
             parts.append(f"the {kind} label {unmatched[0]!r:.40} does not match a {other_kind} label")
     return ", and ".join(parts)
 
@@ -191,8 +187,8 @@ def _read_entries(square: Square, unit: str | None = None) -> np.ndarray:
     check_memory(f"The {n} × {n} matrix of {body.path}", 256 * n * n, "Write plain numbers, or save it with numpy.save")
     diagonal = list(range(n))
     if _is_misaligned(square):
-        row_of = {_normalize_label(label): row for row, label in enumerate(square.row_labels)}
-        diagonal = [row_of.get(_normalize_label(label), -1) for label in square.column_labels]
+        row_of = {normalize_label(label): row for row, label in enumerate(square.row_labels)}
+        diagonal = [row_of.get(normalize_label(label), -1) for label in square.column_labels]
     cells = [
         "" if row == own_row else cell
         for k, own_row in zip(columns, diagonal)
@@ -330,13 +326,16 @@ def _read_stored(
 def _select_matrix(content: Mapping[Any, Any], key: str | None) -> Any:
     """Return the value under `key`, or else the only one that is a square matrix or a stack of them."""
     by_name = {str(name): value for name, value in content.items()}
-    if str(key) in by_name:
+    if str(key) in by_name and not isinstance(by_name[str(key)], Mapping):
         return by_name[str(key)]
     names = [name for name, value in by_name.items() if _is_square(value)]
     if key is None and len(names) == 1:
         return by_name[names[0]]
     if not names:
-        raise ValueError(f"None of its entries ({', '.join(by_name):.200}) is a square matrix.")
+        raise ValueError(
+            f"None of its entries ({', '.join(by_name):.200}) is a square matrix. If it nests the values by name, save the "
+            "table as CSV, with the names in the first row and column."
+        )
     raise ValueError(
         f"It holds the matrices {', '.join(names):.200}. Choose one with the option key, as in key={names[0]}."
     )

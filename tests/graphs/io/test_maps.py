@@ -105,7 +105,7 @@ def test_map_sites_are_reordered_to_match_worker_names(tmp_path):
     links = graphs.routed(path, names=["C", "A", "B"])
     assert links.underlay.names == ("C", "A", "B")
     assert by_line(links) == {"AB": [DEGREE, GIGABIT], "BC": [2 * DEGREE, 2 * GIGABIT]}
-    with pytest.raises(ValueError, match="has the site 'C'"):
+    with pytest.raises(ValueError, match="has no worker 'C'"):
         graphs.routed(path, names=["A", "B", "Z"])
     with pytest.raises(ValueError, match="is a map of a physical network.*cost=routed"):
         graphs.links.table(path)
