@@ -1,4 +1,4 @@
-"""Compressed push-sum: SGP with compressed differences (Taheri et al. 2020, arXiv 2002.12685; γ as in CHOCO, 1902.00340)."""
+"""Compressed push-sum: SGP with compressed differences (Taheri et al. 2020, arXiv 2002.09964; γ as in CHOCO, 1902.00340)."""
 
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple

@@ -48,7 +48,7 @@ class ExactDiffusion(Algorithm):
     −1. D² is stable for λ_n > −1/(3 − 2 η h), so it needs λ_n > −1/3. The method does not support overlap, but `EXTRA` does. A
     message is one model.
 
-    Sources: D²: Tang et al. 2018, arXiv 1803.07068; NIDS: Li et al. 2019, 1704.07598; LED: Alghunaim 2023, 2302.00620.
+    Sources: D²: Tang et al. 2018, arXiv 1803.07068; NIDS: Li et al. 2019, 1704.07807; LED: Alghunaim 2023, 2302.00620.
 
     Args:
         optimizer: a factory of the local optimizer.

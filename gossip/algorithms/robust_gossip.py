@@ -30,7 +30,7 @@ class RobustGossip(Algorithm):
 
     The mean of the models is not conserved. Every worker needs more honest neighbours than attackers. A message is one model. The
     method does not support overlap. For the rules and their sources, see He et al. 2022 (arXiv 2202.01545) and Gaucher et al.
-    2025 (arXiv 2405.03449).
+    2025 (arXiv 2410.10418).
 
     Args:
         optimizer: a factory of the local optimizer.

@@ -88,7 +88,7 @@ def clip_he(heard: Heard) -> Tensor:
 
     The radius t has t² = Σ a_j ‖x_j − x_i‖² / b. The sum leaves out the farthest inputs, of total weight b.
 
-    He et al. 2022, arXiv 2202.01545, in the form without an oracle of Gaucher et al. 2025 (arXiv 2405.03449).
+    He et al. 2022, arXiv 2202.01545, in the form without an oracle of Gaucher et al. 2025 (arXiv 2410.10418).
     """
     distance, weight, total = _sort_by_distance(heard)
     is_near = total < 1 - heard.b[:, None] - _TOLERANCE
@@ -100,7 +100,7 @@ def clip_he(heard: Heard) -> Tensor:
 def clip_plus(heard: Heard) -> Tensor:
     """Aggregate by self-centred clipping, at the radius that contains inputs of total weight 1 − 2b.
 
-    This is CS+ of Gaucher et al. 2025 (arXiv 2405.03449).
+    This is CS+ of Gaucher et al. 2025 (arXiv 2410.10418).
     """
     distance, _, total = _sort_by_distance(heard)
     within = (total <= 1 - 2 * heard.b[:, None] + _TOLERANCE) & distance.isfinite()

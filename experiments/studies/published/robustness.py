@@ -61,7 +61,7 @@ def after_a_round(algorithm: gossip.Algorithm) -> float:
 
 CLAIMS: list[Claim] = [
     *each(
-        "Gaucher et al. 2025, arXiv 2405.03449",
+        "Gaucher et al. 2025, arXiv 2410.10418",
         "x₂ of worker 0 after a round",
         {f"{rule}, one attacker among 5": value for rule, value in RULES.items()},
         lambda setting: after_a_round(gossip.RobustGossip(rule=setting.split(",")[0])),
@@ -85,7 +85,7 @@ CLAIMS: list[Claim] = [
     ),
     *(
         Claim(
-            "Gaucher et al. 2025, arXiv 2405.03449",
+            "Gaucher et al. 2025, arXiv 2410.10418",
             f"bridge of {bridge:g} between two pairs, attackers {weight:g}, ε = {epsilon:g}, {rule}",
             "mean square distance after 100 rounds",
             value,
