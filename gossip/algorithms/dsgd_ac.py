@@ -1,4 +1,4 @@
-"""DSGD-AC: adaptive consensus, whose consensus step size decays with the learning rate (Wang and Johansson 2026, arXiv 2602.02899)."""
+"""DSGD-AC: adaptive consensus, whose step size γ decays with the learning rate (Wang and Johansson 2026, arXiv 2602.02899)."""
 
 import math
 from dataclasses import dataclass
