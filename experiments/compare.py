@@ -60,6 +60,8 @@ Choose what to compare
   --list                   Lists the metrics, axes and config keys of the runs.
 
 Choose what to measure
+  higher_is_better=fit     Metrics of your own that should be high. lower_is_better= names those that should be low.
+                           By default, the runs' own options decide, or else words such as accuracy or loss in the name.
   target=0.9               Adds the cost to reach this value of the first metric. (2/3) means that two of three runs reached it.
   at=megabytes:10          Reads every run as if it had ended at this budget. Training with budget=… is fairer,
                            because it also fits the learning rate schedule to the budget.

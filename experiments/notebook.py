@@ -32,6 +32,7 @@ from experiments.jobs.notes import TuneAdvice, find_option_notes
 from experiments.record import _agent, records, tracking
 from experiments.record._catching import listen
 from experiments.record._phases import time_job
+from experiments.record.data_files import watch_data_folders
 from experiments.record.described import describe_object, hash_tensors
 from experiments.record.notes import NoteLog
 from experiments.record.settings import flatten_config, format_override
@@ -59,7 +60,7 @@ class _DefaultRounds(int):
 @listen()  # the record also keeps the warnings that precede the job, such as those on the data
 @time_job()
 def run(
-    model: Any,
+    model: Any = None,
     train: Any = None,
     test: Any = None,
     *,
@@ -80,13 +81,14 @@ def run(
     Args:
         model: a `torch.nn.Module`, a function that returns one, or a name (see `experiments.data.own_model.maker`). It may also
             be a complete task, such as ``quadratic(8)`` from `experiments.data.tasks.quadratic`; then omit train and test.
+            With a named task, as in ``task="digits"``, omit them too. The model is then optional.
         train, test: (inputs, targets) as arrays or tensors, a Dataset, a list of samples or a stream. Inputs may be a tuple or
             a dict. Integer targets are class labels, and floating-point targets are regression values.
         algorithm: a name as on the command line, such as "choco", or an object such as
             ``gossip.Choco(compressor=gossip.TopK(0.1))``. Defaults to the algorithm of the option `recipe`, or "dpsgd".
         graph: a name, or a topology, a mixing matrix or a schedule: ``graphs.torus(4, 4)``. By default the recipe's, or "ring".
         n: the number of workers. Defaults to that of the graph or the task, or else 16.
-        partition: "iid", "dirichlet", …, or a function of (labels, n, seed).
+        partition: "iid", "dirichlet", …, or a function of (labels, n, seed). The command's default is "dirichlet".
         optimizer: a name ("momentum", "adam") or a factory, ``partial(torch.optim.SGD, lr=0.1)``.
         lr: the learning rate. Without `optimizer`, it replaces the learning rate of the algorithm's optimizer.
         folder: the run is recorded in a new subfolder DATE/TIME of this folder. With None, the record is deleted with the result.
@@ -97,6 +99,7 @@ def run(
         options: further options of `gossip-sgd train`: ``seed=1, epochs=5, compressor="nearest", **{"compressor.bits": 4}``.
             A dict sets options of a group, as in ``optimizer={"lr": 0.1}``. In a function that `wandb.agent` calls, options
             that only other choices have are left out with a note, and `track` logs to the run that the function has opened.
+            `evaluate_with` may be the function itself.
 
     Raises ValueError if an argument is invalid.
 
@@ -114,6 +117,17 @@ def run(
     algorithm, optimizer = (None if isinstance(part, Mapping) else part for part in (algorithm, optimizer))
     if isinstance(partition, Mapping):
         partition = "iid"
+    is_named = isinstance(options.get("task"), str)
+    if is_named and (train is not None or test is not None or data):
+        raise ValueError(f"task={options['task']!r} has its own data. Leave out task, or train, test and data.")
+    if model is None and not is_named:
+        raise TypeError('experiments.run needs a model with its data, a task object, or a name such as task="digits".')
+    if is_named and isinstance(model, str):
+        options = {"task": options["task"], "task.model": model, **options}
+        model = None
+    if is_named and model is not None and any(key.startswith(("task.model", "task/model")) for key in options):
+        raise ValueError("The options of task.model would have no effect, because the model was passed as an object.")
+    function = options.pop("evaluate_with") if callable(options.get("evaluate_with")) else None
     is_task = hasattr(model, "gradient") and hasattr(model, "evaluate")
     given = [key for key in options if is_task or not key.startswith("partition")]  # see `_build_task`
     arguments = {"topology": graph, "optimizer": optimizer, "optimizer.lr": optimizer if callable(optimizer) else lr}
@@ -184,12 +198,18 @@ def run(
     if is_task:
         objects["task"] = model
         config["task"] = describe_object(model)
+    elif is_named:
+        if model is not None or callable(partition):  # otherwise it is built as the command does
+            objects["task"] = _build_named_task(config, model, partition)
     else:
         objects["task"] = _build_task(config, model, train, test, partition, data or {})
     if options.keys() & needs_task:
         converted: Mapping[str, Any] = _compose_run_config(all_options, objects)
         derived = (*epochs.REPLACES.values(), "warmup_steps", "warmup_tokens", "scheduler", "faults", "fitted")
         config.update(cast("RunConfig", {key: converted[key] for key in (*needs_task, *derived)}))
+    if function is not None:
+        objects["evaluate_with"] = function
+        config["evaluate_with"] = describe_object(function)
     # The version is computed again, because the config now describes the user's objects.
     config["code"] = options.get("code") or own_code.compute_version(config)
     explicit_keys = list(options)
@@ -197,6 +217,7 @@ def run(
         explicit_keys.append("compressor")
     config = resuming.keep_former_defaults(config, explicit_keys)
     has_objects = is_task or any(not isinstance(part, str | None) for part in components.values())
+    has_objects = has_objects or (is_named and model is not None)
     advice = _advise_on_tuning(model, data or {}, all_options, has_objects)
     return _train_and_record(config, objects, folder, choices, given, advice, foreign, str(options.get("recipe", "")))
 
@@ -220,6 +241,8 @@ def _advise_on_tuning(model: Any, data: Mapping[str, Any], options: Mapping[str,
     """Describe the run for `gossip-sgd tune`, which reads the model and the data from a file but takes no other objects."""
     if has_objects or data.keys() - set(own.OPTIONAL_NAMES):
         return TuneAdvice("gossip-sgd tune cannot take this run's objects, so compare runs with several values")
+    if "task" in options:
+        return TuneAdvice("", [_format_option(key, value) for key, value in options.items()])
     task = {"task": "python", "task.path": "my_task.py"}
     names = ["train", "test", *data]
     if isinstance(model, str):
@@ -228,6 +251,21 @@ def _advise_on_tuning(model: Any, data: Mapping[str, Any], options: Mapping[str,
         names.insert(0, "model")
     overrides = [_format_option(key, value) for key, value in {**options, **task}.items()]
     return TuneAdvice(f"For the command below, define {', '.join(names[:-1])} and {names[-1]} in my_task.py", overrides)
+
+
+def _build_named_task(config: RunConfig, model: Any, partition: Any) -> Any:
+    """Build the config's task with the user's model and partition, if these are objects, and describe them in `config`."""
+    parts = {
+        key: part for key, part in (("model", model), ("partition", partition)) if not isinstance(part, str | None)
+    }
+    if unknown := sorted(parts.keys() - config["task"].keys()):
+        raise ValueError(f"This task takes no {unknown[0]}. Leave out that argument, or choose another task.")
+    with watch_data_folders(config):
+        task = instantiate(config["task"], _partial_=True)(**parts)
+    config["task"] |= describe_object(parts)
+    if "partition" in parts:
+        config["partition"] = config["task"]["partition"]
+    return task
 
 
 def _build_task(config: RunConfig, model: Any, train: Any, test: Any, partition: Any, data: Mapping[str, Any]) -> Any:
@@ -268,6 +306,8 @@ def _check_unused_options(
 ) -> None:
     """Raise ValueError for an option that has no effect because its component was passed as an object."""
     remedies = {"task": "the model, such as partial(experiments.data.models.mlp, hidden=[64, 32])"}
+    if isinstance(options.get("task"), str):
+        remedies = {}
     if is_task:
         remedies = dict.fromkeys(("task", "train", "test", "data", "batch", "dtype", "device"), "the task")
     if not isinstance(graph, str):

@@ -11,6 +11,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from experiments.data.protocols import CanHoldOut, Task, supports
 from experiments.jobs.notes import find_notes
 from experiments.record import metrics
 from experiments.record._catching import Caught, listen
+from experiments.record._metric_options import NO_OPTIONS, MetricOptions
 from experiments.record._search import Search
 from experiments.record.effective import uses_graph
 from experiments.record.files import say
@@ -42,7 +44,6 @@ from experiments.record.keys import (
     OWN_TEST,
     OWN_VALIDATION,
     get_metric,
-    higher_is_better,
     personal_metric,
     tuning_metric,
 )
@@ -53,12 +54,13 @@ from experiments.runners.pool import parallel_map
 from experiments.runners.setup import Setup
 from experiments.runners.trainer import start_run
 from experiments.tuning import ranges, sampling
+from experiments.tuning._direction import choose_direction
 from experiments.tuning._methods import ONLY_METHOD as _ONLY_METHOD
-from experiments.tuning._methods import list_methods
+from experiments.tuning._methods import find_repeats, list_methods
 from experiments.tuning._plan import find_weaknesses, format_plans
 from experiments.tuning._recipes import FIGURE, Recipes
 from experiments.tuning._warnings import attach_caveats, list_caveats, run_quietly
-from experiments.tuning.halving import Trial, Tuner, words
+from experiments.tuning.halving import Point, Trial, Tuner, words
 from experiments.tuning.report import advise, figure, table
 from experiments.tuning.search import (
     BAD_OPTIONS,
@@ -70,7 +72,7 @@ from experiments.tuning.search import (
     search,
 )
 from experiments.tuning.stress import FACTOR, _began_without_confirming, _list_stress_caveats, stress_rates
-from experiments.tuning.trials import Trials
+from experiments.tuning.trials import Trials, read_trials
 from gossip._caveat import Caveat
 
 USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of gossip-sgd train]
@@ -91,13 +93,14 @@ halving=true   Successive halving: all configurations train briefly, then the be
 metric=…       The objective. The default is the accuracy of the averaged model, or its first metric if it has no accuracy.
                On a convex task with a known optimum, it is the suboptimality f(x) − f*.
                If any method is personalized, the default is that metric of each worker's model on the worker's own samples.
-               A search that began before 0.9.0 keeps the objective of its stored trials.
-validation=0.1 Holds out this fraction of the training samples, and tunes on it instead of the test set.
+higher_is_better=…, lower_is_better=…   The direction of a metric of your own. Without either, a resumed search keeps its
+               direction, and a new one follows words such as accuracy or loss in the name.
+validation=0   By default, the search chooses on the test set. validation=0.1 holds out a tenth of the training samples,
+               and chooses on these.
 seeds=1        The number of runs that each trial averages. Their seeds start at 1000, so they differ from your final runs.
 stress=1.3     Tests this multiple of the tuned learning rate in short runs on other seeds, and lowers the rate until these
                runs are stable. stress=false skips the test.
-stress_confirm=true   A lower rate that costs several points is taken only if a full run breaks down too. The default is false
-               for a search that began before 0.10.0.
+stress_confirm=true   A lower rate that costs several points is taken only if a full run breaks down too.
 budget=…       The cost of a full trial, such as simulated:7.5 or megabytes:10. You can give epochs, tokens or rounds instead.
 jobs=0         The number of processes. 0 starts one per core.
 out=FOLDER     The folder for the trials, the figure and the tuned options (default: runs/tuned/DATE). To resume a search,
@@ -148,24 +151,31 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     with listen(startup_warnings.append):
         started = [_start_first_trial(options, spaces[name], trials) for name, options in method_options.items()]
     first_configs = {name: config for name, (config, _) in zip(method_options, started)}
+    setups = {name: setup for name, (_, setup) in zip(method_options, started)}
+    all_methods = method_options
+    repeats = find_repeats(first_configs, spaces)
+    method_options = {name: options for name, options in all_methods.items() if name not in repeats}
     personalized = any(
         _personalizes(options, spaces[name], first_configs[name]) for name, options in method_options.items()
     )
     first_config, first_setup = started[0]
     task = first_setup.task
-    measured = _list_metrics(task, personalized)
+    measured = _list_metrics(task, personalized, first_setup.metric_options)
     metric = _metric(tune_options["metric"], measured, personalized)
     folder = Path(tune_options["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
     memory = folder / "trials.jsonl"
     if not tune_options["metric"]:
         is_usable = partial(_is_usable, measured=measured, personalized=personalized)
-        metric = _choose_continued_metric(Trials(memory), method_options.values(), metric, is_usable, say)
-    warnings = list(_find_use_of_test_set(metric, measured, first_config, task))
+        metric = _choose_continued_metric(Trials(memory), all_methods.values(), metric, is_usable, say)
+    direction = choose_direction(metric, first_configs.values(), all_methods.values(), read_trials(memory))
+    warnings = list(direction.warnings)
+    if not _is_added_metric(metric, first_setup):
+        warnings += _find_use_of_test_set(metric, measured, first_config, task)
     warnings += _find_unequal_work(over, list(first_configs.values()))
     if personalized:
         warnings += _find_unfairness_to_personalized(metric, measured, task)
     method_notes = []
-    for (name, options), (config, setup) in zip(method_options.items(), started):
+    for (name, options), (config, setup) in zip(all_methods.items(), started):
         found = list(find_notes(config, setup, [*options, *spaces[name]]))
         method_notes.append(JobNotes(name.split(), found, uses_graph(config)))
         if grid := grids.describe_unused_grid(compose_cached(tuple(options), hydra=True), ignored=["seed", *over]):
@@ -183,23 +193,29 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
             return attach_caveats(itertools.starmap(run_quietly, todo), printed)
         return attach_caveats(parallel_map(run_quietly, *zip(*todo), unit="trial", processes=jobs), printed)
 
-    tuner = Tuner(memory, metric, range(1000, 1000 + seeds), run, plan_trial)
+    def plan(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:
+        options, length = plan_trial(method, point, rounds)
+        return (*options, *direction.overrides), length
+
+    tuner = Tuner(memory, metric, range(1000, 1000 + seeds), run, plan, maximize=direction.maximize)
     sampler = tune_options["sampler"]
     halving = tune_options["halving"] == "true"
     plans = {
         name: _plan_search(tuner, options, spaces[name], trials, sampler, halving)
         for name, options in method_options.items()
     }
-    say(format_plans(plans, metric, seeds))
+    say(format_plans(plans, metric, seeds, direction.maximize))
+    for repeat, name in repeats.items():
+        say(f"  {repeat}: the same method as {name}, whose search it shares")
     for warning in dict.fromkeys(find_weaknesses(plans)):
         say(f"warning: {warning}")
-    recipes = Recipes(folder, method_options.keys(), over.keys())
+    recipes = Recipes(folder, all_methods.keys(), over.keys())
     results: dict[str, list[Trial]] = {}
     commands = []
     notes = []
     run_caveats: dict[str, list[str]] = {name: [] for name in method_options}
     confirm = {"true": True, "false": False, "": None}[tune_options["stress_confirm"]]
-    for (name, options), (_, setup) in zip(method_options.items(), started):
+    for name, options in method_options.items():
         for_method = "" if name == _ONLY_METHOD else f" for {name}"
         if release := _keeps_stored_points(tuner, options, spaces[name], trials, sampler):
             say(
@@ -222,7 +238,7 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
                 stress_notes.append(
                     "the search began before 0.10.0, so only stress_confirm=true checks this by full runs"
                 )
-        if failure := _describe_failure_to_learn(results[name][0].value, metric, setup.task):
+        if failure := _describe_failure_to_learn(results[name][0].value, metric, setups[name], direction.maximize):
             notes.append(f"warning: the best trial{for_method} {failure}. Search among other values, or train longer")
             search_caveats.append("even the best trial of the search hardly learned")
         elif stress_notes:
@@ -231,7 +247,11 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         if not math.isnan(results[name][0].value):
             run_caveats[name] = list_caveats(tuner, results[name][0])
             search_caveats += filter(None, map(_find_caveat, [*warnings, *advise(results[name], over)]))
-            commands.append(recipes.write(name, results[name][0], Search(list(spaces[name]), count, search_caveats)))
+            summary = Search(list(spaces[name]), count, search_caveats)
+            commands.append(recipes.write(name, results[name][0], summary))
+            for repeat, original in repeats.items():
+                if original == name:  # scripts look for a file for each combination
+                    recipes.write(repeat, replace(results[name][0], method=tuple(all_methods[repeat])), summary)
     winners = {"the best trial" if name == _ONLY_METHOD else name: found for name, found in run_caveats.items()}
     notes += [f"warning: {text}" for text in describe_caveats(winners, "all methods")]
     notes += [f"note: {note}" for note in recipes.notes]
@@ -298,6 +318,13 @@ def _start_first_trial(
     raise errors[0]
 
 
+def _is_added_metric(metric: str, setup: Setup) -> bool:
+    """Return whether a metric comes from `evaluate_train` or `evaluate_with`, and so not from the task's test set."""
+    if not setup.metric_options.adds_metrics:
+        return False
+    return metric not in _list_metrics(setup.task, of_workers=not metric.startswith(AVERAGED))
+
+
 def _find_use_of_test_set(metric: str, measured: Collection[str], config: RunConfig, task: Task) -> Iterator[str]:
     """Yield a warning if the search selects on the test set, with a remedy that suits the task."""
     name = metric.rpartition("/")[2]
@@ -346,17 +373,19 @@ def _test_metric(metric: str, measured: Collection[str]) -> str:
     return tested
 
 
-def _describe_failure_to_learn(value: float, metric: str, task: Task) -> str:
+def _describe_failure_to_learn(value: float, metric: str, setup: Setup, maximize: bool) -> str:
     """Say why the best trial's value of the metric shows no learning, or return "" if it does."""
     name = metric.rpartition("/")[2]
     if not metric.startswith("eval/") or math.isnan(value):
         return ""
-    untrained = _list_metrics(task, of_workers=False).get(f"{AVERAGED}{name}")  # this also counts the classes
+    task = setup.task
+    options = replace(setup.metric_options, function=None)  # a sharpness, say, need not improve with training
+    untrained = _list_metrics(task, False, options).get(f"{AVERAGED}{name}")  # this also counts the classes
     if name.endswith("accuracy") and (chance := find_chance(task, name.startswith("val_"))) is not None:
         if is_at_chance(value, chance):
             return f"is at chance: always predicting the most frequent class gives an accuracy of {chance:.2f}"
     elif untrained is not None:
-        gain = value - untrained if higher_is_better(metric) else untrained - value
+        gain = value - untrained if maximize else untrained - value
         if gain < _LEAST_GAIN * abs(untrained):
             return f"is hardly better than the untrained model, which scores {untrained:.4g}"
     return ""
@@ -384,10 +413,12 @@ def _personalizes(options: Sequence[str], space: Mapping[str, ranges.Values], fi
     return any(flags)
 
 
-def _list_metrics(task: Task, of_workers: bool) -> dict[str, float]:
+def _list_metrics(task: Task, of_workers: bool, options: MetricOptions = NO_OPTIONS) -> dict[str, float]:
     """Evaluate the task's initial model to find out which metrics exist. `of_workers` includes the per-worker metrics."""
     x = task.initial()[None]
-    evaluation = metrics.measure_models(task, metrics.LocalNetwork(), x, torch.zeros(1), individually=of_workers)
+    evaluation = metrics.measure_models(
+        task, metrics.LocalNetwork(), x, torch.zeros(1), individually=of_workers, options=options
+    )
     return dict(evaluation)
 
 

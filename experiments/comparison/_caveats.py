@@ -9,6 +9,7 @@ from experiments.comparison._tuned import TunedRun
 from experiments.comparison.marks import join_labels
 from experiments.comparison.notes import Groups
 from experiments.comparison.options import Measures
+from experiments.record._directions import Directions
 from experiments.record._search import UNEQUAL
 from experiments.record.files import printable
 from experiments.record.records import Run
@@ -20,6 +21,8 @@ _LONGEST = 300  # characters of a caveat
 def find_caveats(groups: Groups, measures: Measures) -> dict[str, list[str]]:
     """Return the caveats of each row."""
     caveats = {label: _list_recorded(runs) for label, runs in groups.items()}
+    for label, runs in groups.items():
+        caveats[label] += dict.fromkeys(filter(None, map(Directions.read(runs[0].config).describe_guess, measures.ys)))
     for found in (_find_unequal_gradients(groups, measures), _find_unequal_searches(groups)):
         for label, caveat in found.items():
             caveats[label].append(caveat)

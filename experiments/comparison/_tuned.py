@@ -17,7 +17,6 @@ from experiments.comparison._settings import _FOLLOWS_FROM
 from experiments.comparison.layout import is_number
 from experiments.comparison.names import Names
 from experiments.comparison.runs import check_config_key, complete
-from experiments.record.keys import higher_is_better
 from experiments.record.records import Run
 from experiments.record.settings import dump, extract_setting, find_seeds, flatten_config
 
@@ -34,6 +33,7 @@ class Criterion(NamedTuple):
     at: tuple[str, float] | None
     last: int
     interval: str
+    grows: bool
 
     def read_loss(self, run: Run, key: str) -> float:
         """Return the final value of `key`, a form of the metric, with the sign that makes lower values better."""
@@ -49,7 +49,7 @@ class Criterion(NamedTuple):
 
     @property
     def sign(self) -> int:
-        return -1 if higher_is_better(self.metric) else 1
+        return -1 if self.grows else 1
 
 
 @dataclass(frozen=True, kw_only=True)

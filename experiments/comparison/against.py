@@ -9,7 +9,7 @@ from typing import Any
 
 from experiments.comparison import marks
 from experiments.comparison.statistics import Stat, divide, is_paired, subtract
-from experiments.record.keys import higher_is_better
+from experiments.record._directions import Directions
 
 _VERDICTS = {
     "better": "better",
@@ -48,13 +48,14 @@ def add_columns(
     empty = Stat(math.nan, math.nan, 0, 0)
     verdicts: dict[str, list[str]] = defaultdict(list)
     unpaired = []
+    grows = getattr(base, "_directions", Directions()).grows(metric)
     for label, row in by_label.items():
         row["difference"] = empty if row is base else subtract(row[column], base[column])
         for axis, cost in costs.items():
             row[f"speed-up in {axis}"] = empty if row is base else divide(base[cost], row[cost])
         if row is base:
             continue
-        verdicts[marks.judge(row[column], base[column], higher_is_better(metric))].append(label)
+        verdicts[marks.judge(row[column], base[column], grows)].append(label)
         if row["difference"].n and not is_paired(row[column].sample.by_seed, base[column].sample.by_seed):
             unpaired.append(label)
     summary = "; ".join(f"{words}: {', '.join(verdicts[key])}" for key, words in _VERDICTS.items() if verdicts[key])

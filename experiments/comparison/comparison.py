@@ -14,6 +14,7 @@ from experiments.comparison import against, gaps, labels, notes, percent, sheet,
 from experiments.comparison import runs as selection
 from experiments.comparison._caveats import describe_caveats
 from experiments.comparison._hidden import HiddenSettings
+from experiments.comparison._orienting import merge_directions, orient
 from experiments.comparison._tuned import Criterion, keep_best, unmask
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
@@ -29,6 +30,7 @@ from experiments.comparison.rows import Rows, add_baseline, summarize
 from experiments.comparison.runs import complete, find
 from experiments.comparison.table import best as best_rows
 from experiments.comparison.table import cells, check_format, format_csv, legend, markdown, name_header, plain, table
+from experiments.record._directions import Directions
 from experiments.record.files import printable
 from experiments.record.records import Run
 
@@ -169,6 +171,8 @@ def compare(
     last: int = 1,
     keep_graph: bool = False,
     tuned: str | Sequence[str] | None = None,
+    higher_is_better: str | Sequence[str] | None = None,
+    lower_is_better: str | Sequence[str] | None = None,
 ) -> Comparison:
     """Compare all runs under some folders, and return a table and a figure.
 
@@ -205,6 +209,7 @@ def compare(
         keep_graph: whether FedAvg has a row for each graph that it was given, although it uses none.
         tuned: config keys such as "optimizer.lr". Of the runs that differ only in these keys and their seeds, those with the best
             values are kept, and the table shows these values.
+        higher_is_better, lower_is_better: names of metrics. They override what the runs declare and what the names suggest.
 
     A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
     A row in which a run diverged or failed is not judged. One note names every setting in which the rows differ and which their
@@ -260,6 +265,8 @@ def compare(
         last=last,
         keep_graph=keep_graph,
         tuned=tuned,
+        higher_is_better=higher_is_better,
+        lower_is_better=lower_is_better,
     )
     return compare_runs(*find(runs), options)
 
@@ -277,6 +284,11 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     first_notes = [*merge_unusable(unusable), *graph_notes, *selection_notes, *duplicate_notes]
     first_notes += selection.describe_merged_graphs(selected)
     first_notes += versions.describe_versions(unique)
+    declared = Directions.parse(vars(options))
+    directions = merge_directions(unique, declared)
+    unique = [orient(run, directions) for run in unique]
+    if unused := declared.describe_unused(selection.available(unique)):
+        first_notes.append(unused)
     percent_metrics = percent.find_shares(unique) if options.percent else []
     if percent_metrics:
         unique = [percent.convert(run, percent_metrics) for run in unique]
@@ -297,7 +309,9 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     for key in [*(by or []), *keys]:
         selection.check_config_key(key, all_runs)
     if options.tuned is not None:
-        criterion = _choose_criterion(options, choose_measures(options, xs, complete(unique), unique, percent_metrics))
+        criterion = _choose_criterion(
+            options, choose_measures(options, xs, complete(unique), unique, percent_metrics), directions
+        )
         shown = [*(by or []), *keys]
         unique, tuning_notes = keep_best(unique, keys_of(options.tuned), shown, criterion, Names(user_names))
         first_notes += tuning_notes
@@ -343,6 +357,7 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     look = Look(
         target, options.xscale, options.yscale, style_keys, options.width, options.plot == "pareto", names=names
     )
+    look = look._replace(directions=directions)
     title = _make_title(parts, unique, options.interval)
     if keys:
         grid = make_grid(
@@ -363,9 +378,11 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     return result
 
 
-def _choose_criterion(options: Options, measures: Measures) -> Criterion:
+def _choose_criterion(options: Options, measures: Measures, directions: Directions) -> Criterion:
     metric = measures.ys[0] if measures.ys else measures.local or measures.hidden[0]
-    return Criterion(metric, measures.xs[0], measures.target, measures.at, measures.last, options.interval)
+    return Criterion(
+        metric, measures.xs[0], measures.target, measures.at, measures.last, options.interval, directions.grows(metric)
+    )
 
 
 def _list_measured_keys(measures: Measures) -> list[str]:

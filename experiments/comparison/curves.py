@@ -13,7 +13,7 @@ from experiments.comparison import labels
 from experiments.comparison.marks import join_labels, least_gain
 from experiments.comparison.pareto import undominated
 from experiments.comparison.statistics import Stat, spread
-from experiments.record.keys import higher_is_better
+from experiments.record._directions import is_maximized
 from experiments.record.records import Run
 
 _MAX_FRONT_POINTS = 500  # a longer curve is downsampled before the Pareto front is computed
@@ -152,13 +152,13 @@ def best(run: Run, key: str, until: int | None) -> float | None:
     values = values[~np.isnan(values)]
     if not len(values):
         return None
-    return (values.max() if higher_is_better(key) else values.min()).item()
+    return (values.max() if is_maximized(key, [run]) else values.min()).item()
 
 
 def reached(run: Run, key: str, target: float, budget: tuple[str, float] | None = None) -> int | None:
     """Return the index of the first evaluation at which the metric reaches the target, or None if none does within the budget."""
     values = _column_or_zeros(run, key)
-    good = values >= target if higher_is_better(key) else values <= target
+    good = values >= target if is_maximized(key, [run]) else values <= target
     hits = np.flatnonzero(run.columns.present(key) & good)
     last = end(run, budget)
     if len(hits) and last is not None and hits[0] <= last:
@@ -262,7 +262,7 @@ def trace_front(
 
     Each point is tested against the best point of every other group that costs no more.
     """
-    grows = higher_is_better(y)
+    grows = is_maximized(y, (run for runs in members.values() for run in runs))
     means = {}
     values = {}
     group_fronts = {}

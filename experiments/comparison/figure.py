@@ -3,7 +3,7 @@
 import math
 import textwrap
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -14,6 +14,7 @@ from experiments.comparison import fitting, sensitivity
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
 from experiments.comparison.styles import MARKER_STYLE, assign_markers, assign_styles
+from experiments.record._directions import Directions
 from experiments.record.files import printable
 from experiments.record.keys import higher_is_better
 
@@ -43,6 +44,7 @@ class Look(NamedTuple):
         fronts: (x, y) → the Pareto front to draw.
         failures: label → the suffix of its legend entry, if some of its runs diverged or failed.
         names: the user's names for metrics and keys.
+        directions: the metrics that were declared better when higher or lower.
     """
 
     target: float | None = None
@@ -55,6 +57,7 @@ class Look(NamedTuple):
     fronts: Mapping[tuple[str, str], Sequence[FrontPoint]] = {}
     failures: Mapping[str, str] = {}
     names: Names = Names()
+    directions: Directions = Directions()
 
 
 def draw(
@@ -103,7 +106,7 @@ def _draw_figure(
     named: list[str] = []
     notes: list[str] = []
     if look.scale is None:
-        named, notes = few(curves, xs[0], ys[0])
+        named, notes = few(curves, xs[0], ys[0], grows=look.directions.grows)
     styles = styles_of(named, look)
     width = len(xs) + (look.scale is not None)
     figure = make_figure(look.width or min(1.2 + 5.2 * width, 100.0), 0.8 + 3.2 * len(ys) + 0.2 * len(named))
@@ -189,12 +192,18 @@ def finish_panel(panel: "Axes", title: str, remarks: Sequence[str]) -> None:
     panel.spines[["top", "right"]].set_visible(False)
 
 
-def few(curves: Mapping[str, Mapping[tuple[str, str], Curve]], x: str, y: str) -> tuple[list[str], list[str]]:
+def few(
+    curves: Mapping[str, Mapping[tuple[str, str], Curve]],
+    x: str,
+    y: str,
+    *,
+    grows: Callable[[str], bool] = higher_is_better,
+) -> tuple[list[str], list[str]]:
     """Choose the curves to colour: all, or the best and worst few if there are more than `MANY`. Returns labels and notes."""
     if len(curves) <= MANY:
         return list(curves), []
     last = {label: c[x, y].y[-1] for label, c in curves.items() if c[x, y].y and math.isfinite(c[x, y].y[-1])}
-    order = sorted(last, key=lambda label: last[label], reverse=higher_is_better(y))
+    order = sorted(last, key=lambda label: last[label], reverse=grows(y))
     worst = order[-_WORST:] if len(order) > _BEST + _WORST else []
     note = f"the figure labels only the best {_BEST} and the worst {_WORST} of {len(curves)} curves by {y}, the others are grey"
     return [*order[:_BEST], *worst], [note]

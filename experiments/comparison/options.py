@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from experiments.comparison import hyperparameters, labels, percent, personal
 from experiments.comparison.runs import available, expand_name, metric
-from experiments.record.keys import AXES, higher_is_better
+from experiments.record._metric_names import is_accuracy_like
+from experiments.record.keys import AXES
 from experiments.record.records import Run
 from experiments.record.settings import dump, extract_setting
 
@@ -38,6 +39,8 @@ class Options:
     last: int = 1
     keep_graph: bool = field(default=False, kw_only=True)
     tuned: Keys | None = field(default=None, kw_only=True)
+    higher_is_better: Keys | None = field(default=None, kw_only=True)
+    lower_is_better: Keys | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if isinstance(self.last, bool) or not isinstance(self.last, Integral) or self.last < 1:
@@ -190,7 +193,7 @@ def _choose_default_metric(runs: list[Run]) -> str:
     """Return the default y: the first accuracy of the averaged model, else its first metric, else any metric."""
     keys = available(runs)
     averaged = [key for key in keys if key.startswith("eval/average/")]
-    accuracies = [key for key in averaged if higher_is_better(key)]
+    accuracies = [key for key in averaged if is_accuracy_like(key)]
     prefixed = [key for key in keys if "/" in key]
     metrics = [key for key in keys if key not in AXES]
     return (accuracies or averaged or prefixed or metrics or ["round"])[0]

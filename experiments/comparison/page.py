@@ -146,7 +146,7 @@ def _dash_lengths(dash: Any) -> list[int]:
 def _initial_labels(result: Comparison) -> list[str]:
     """Return the labels whose curves are visible when the page opens."""
     (axes, *_) = next(iter(result.curves.values()))
-    return few(result.curves, *axes)[0]
+    return few(result.curves, *axes, grows=result.look.directions.grows)[0]
 
 
 def _render_curves() -> str:

@@ -69,7 +69,7 @@ def draw_panels(
         {method: [panel.curves.get(method, {}).get(pair) for panel in panels for pair in pairs] for method in methods}
     )
     first_curves = {method: next(p.curves[method] for p in panels if method in p.curves) for method in texts}
-    named, notes = drawing.few(first_curves, xs[0], ys[0])
+    named, notes = drawing.few(first_curves, xs[0], ys[0], grows=look.directions.grows)
     styles = drawing.styles_of(named, look)
     markers = assign_markers(named) if axis or (len(named) > 1 and not look.pareto) else {}
     across = _count_panels_per_row(panels, look.width)

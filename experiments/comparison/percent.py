@@ -7,8 +7,8 @@ from dataclasses import replace
 import numpy as np
 
 from experiments.comparison.runs import available
+from experiments.record._metric_names import is_accuracy_like
 from experiments.record.columns import Columns
-from experiments.record.keys import higher_is_better
 from experiments.record.records import Run
 
 _NOT_FRACTIONS = re.compile(r"(?<![a-z])(r2|psnr|ssim|kappa|mcc|explained_variance)(?![a-z])")
@@ -22,7 +22,7 @@ def find_shares(runs: Sequence[Run]) -> list[str]:
     shares = []
     for key in available(runs):
         name = key.rpartition("/")[2].lower()
-        if not higher_is_better(name) or _NOT_FRACTIONS.search(name):
+        if not is_accuracy_like(name) or _NOT_FRACTIONS.search(name):
             continue
         values = np.concatenate([run.columns[key] for run in runs if key in run.columns])
         if not ((values < 0) | (values > 1 + 1e-6)).any():  # a mean in single precision can exceed 1

@@ -11,7 +11,8 @@ from experiments.comparison.names import Names
 from experiments.comparison.options import Measures, Options
 from experiments.comparison.runs import complete, name_seeds
 from experiments.comparison.statistics import Stat
-from experiments.record.keys import AXES, higher_is_better
+from experiments.record._directions import Directions, is_maximized
+from experiments.record.keys import AXES
 from experiments.record.records import Run
 
 # Unlike an interruption, these outcomes may be the setting's fault. W&B reports both as "failed".
@@ -23,6 +24,7 @@ class Row(dict[str, Any]):
 
     _caveats: Sequence[str] = ()  # the reasons to doubt it
     _is_confounded = False  # see `Rows`
+    _directions = Directions()
 
     def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
         super().__init__(columns)
@@ -107,7 +109,9 @@ def summarize(
         result.notes += curves.describe_resolution(result.members, ys[0], target, at)
     if not is_confounded and (len(result.rows) > 1 or result.rows[0]["runs"] > 1):  # a single run compares nothing
         result.notes += marks.describe_seeds(qualities)
-    result.notes += marks.describe_leading(qualities, names.heading(column) or column, higher_is_better(ranked))
+    result.notes += marks.describe_leading(
+        qualities, names.heading(column) or column, result.rows[0]._directions.grows(ranked)
+    )
     if options.best:
         result.notes.append(
             f"best {ys[0]} is optimistic: each run's best evaluation is selected and scored on the same data"
@@ -179,6 +183,7 @@ def _add_row(
         row.hide(
             _compute_cells(used, seeds, 0, measures._replace(xs=[], ys=measures.hidden, target=None), options.interval)
         )
+    row._directions = Directions.read(members[0].config)
     row.failed = len(failures)
     row.progress = progress
     result.by_group[label] = row
@@ -209,8 +214,8 @@ def _mark_pareto(result: Rows, costs: Sequence[str], metric: str) -> None:
             continue
         spent = {row["label"]: row[axis] for row in rows}
         if len({f"{stat.mean:.9g}" for stat in spent.values() if stat.n}) > 1:
-            result.pareto[axis] = marks.find_undominated(spent, qualities, higher_is_better(metric))
-            trade_offs = marks.find_trade_offs(spent, qualities, higher_is_better(metric))
+            result.pareto[axis] = marks.find_undominated(spent, qualities, is_maximized(metric, runs))
+            trade_offs = marks.find_trade_offs(spent, qualities, is_maximized(metric, runs))
             for row in rows:
                 if row["label"] in trade_offs:
                     row.marked.append(axis)

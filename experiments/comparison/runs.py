@@ -38,6 +38,8 @@ OPTIONS = (
     "best",
     "last",
     "keep_graph",
+    "higher_is_better",
+    "lower_is_better",
     "tuned",
     "plot",
     "out",

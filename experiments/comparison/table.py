@@ -14,8 +14,9 @@ from experiments.comparison.marks import find_leading, is_testable
 from experiments.comparison.names import Names
 from experiments.comparison.statistics import Stat
 from experiments.comparison.tex import format_number, format_tabular, join_cells, latex, stack
+from experiments.record._directions import Directions
 from experiments.record.files import printable
-from experiments.record.keys import format_title, higher_is_better
+from experiments.record.keys import format_title
 
 FORMATS = ("text", "markdown", "latex", "csv", "parquet")
 # interval → what a cell shows, and what the columns of CSV hold
@@ -185,7 +186,8 @@ def best(rows: Sequence[dict[str, Any]], column: str) -> set[int]:
     significantly worse. Columns against the baseline have intervals, and need no mark.
     """
     stats = {k: row[column] for k, row in enumerate(rows) if is_testable(row[column])}
-    leading = find_leading(stats, higher_is_better(re.sub(" (at|to) .*", "", column)))
+    directions = getattr(rows[0], "_directions", Directions()) if rows else Directions()
+    leading = find_leading(stats, directions.grows(re.sub("^best | (at|to) .*", "", column)))
     return set(leading) if len(leading) < len(stats) else set()
 
 

@@ -14,7 +14,7 @@ from experiments.config.options import compose_config, raise_as_value_error
 from experiments.config.schema import CONF
 from experiments.record.effective import class_of
 from experiments.record.settings import flatten_config, format_override
-from experiments.record.user_code import _TRANSFORMS
+from experiments.record.user_code import _FUNCTION_KEYS
 from experiments.run_config import GROUPS
 
 LINKED = ("n", "partition", "batch", "seed", "dtype")  # a task has copies of these
@@ -142,7 +142,7 @@ def _find_code(config: Mapping[str, Any], trusted: Mapping[str, Any]) -> Iterato
         elif name == "trust_remote_code" or name.endswith("_implementation"):  # the latter may name a kernel on the Hub
             is_code = value not in (False, "eager", "sdpa")
         else:
-            is_code = name in ("_args_", "_file_", *_TRANSFORMS) or (runs_file and key == "task.path")
+            is_code = name in ("_args_", "_file_", *_FUNCTION_KEYS) or (runs_file and key == "task.path")
         if is_code or "${" in text or (isinstance(value, list | tuple) and "_target_" in text):
             yield format_override(key, value)
 

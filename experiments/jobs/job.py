@@ -44,10 +44,11 @@ from experiments.jobs.notes import TuneAdvice, find_notes, find_option_notes
 from experiments.jobs.recording import run_with_record
 from experiments.record import _agent, lock, records, tracking, writing
 from experiments.record._catching import Caught, forget_shown_warnings, keep_warnings, print_unless_logging_does
+from experiments.record._directions import is_maximized
 from experiments.record._phases import get_stopwatch, time_job
 from experiments.record.data_files import watch_data_folders
 from experiments.record.description import format_shared, list_facts
-from experiments.record.keys import higher_is_better, tuning_metric
+from experiments.record.keys import tuning_metric
 from experiments.record.latest import link_latest
 from experiments.record.notes import REPORTED, Note, NoteLog
 from experiments.run_config import RunConfig
@@ -437,7 +438,7 @@ def objective(folder: Path) -> float | None:
         return None
     if run.complete and not math.isnan(last[metric]):
         return float(last[metric])
-    return -math.inf if higher_is_better(metric) else math.inf
+    return -math.inf if is_maximized(metric, [run]) else math.inf
 
 
 def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: int, notes: NoteLog) -> int:

@@ -16,6 +16,7 @@ from experiments.data._chance import find_chance, is_at_chance
 from experiments.data.lengths import count_warmup_steps
 from experiments.data.protocols import CanHoldOut, model_of, supports
 from experiments.record import tuned
+from experiments.record._directions import Directions
 from experiments.record.description import name_task
 from experiments.record.effective import class_of, is_simulated_live
 from experiments.record.notes import NO_GRAPH, NO_OPTION, Note
@@ -122,10 +123,14 @@ def find_result_notes(
     """Yield a warning if the `last` evaluation shows no exchange, or a full-length run hardly beats a constant prediction.
 
     `chance` is the accuracy of that prediction, if the evaluation has found it. Personalized models are not checked.
+    Notes also name the metrics whose direction was assumed.
     """
     if (config["clock"] or {}).get("interval") and config["n"] > 1 and last.get("round") and not last.get("bits"):
         fact = "the run ended before its first exchange"
         yield Note(Caveat(f"{fact}. Lower clock.interval, or train longer", fact), level="warning")
+    directions = Directions.read(config)
+    guesses = [directions.describe_guess(key) for key in last if key.startswith("eval/average/")]
+    yield from map(Note, filter(None, dict.fromkeys([*guesses, directions.describe_unused(last)])))
     accuracy = last.get("eval/average/accuracy")
     if accuracy is None or setup.algorithm.personalizes or count_steps(config) < FEWEST_STEPS:
         return

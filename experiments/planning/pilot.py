@@ -41,6 +41,13 @@ class Target(NamedTuple):
         return gap if higher_is_better(self.metric) else -gap
 
 
+class _ReversedTarget(Target):
+    """A target of a metric whose declared direction is not the one that its name suggests."""
+
+    def missing(self, row: Mapping[str, float]) -> float:
+        return -super().missing(row)
+
+
 class Reached(NamedTuple):
     """The cost of a run until it reached its target. Both values are infinite if it never did.
 
@@ -118,6 +125,8 @@ def pilot(config: RunConfig, target: Target, cost: gossip.Cost | None = None) ->
         gossip.Incompatible: this algorithm does not work on this graph.
     """
     setup = built(config)
+    if setup.metric_options.directions.grows(target.metric) != higher_is_better(target.metric):
+        target = _ReversedTarget(*target)
     rows: list[dict[str, float]] = []
     with torch.no_grad(), _silence_lag_warnings(), suppress(gossip.NotFinite):  # divergence counts as a missed target
         run = start_run(config, setup._replace(cost=cost if setup.clock else None))
@@ -170,8 +179,7 @@ def _evaluate(run: Any, metric: str) -> dict[str, float]:
     x = run.models
     task = run.setup.task
     options = run.setup.metric_options
-    has_more = options.train is not None or options.function is not None
-    if metric.startswith(AVERAGE) and not has_more and getattr(task, "held_out", None) is None:
+    if metric.startswith(AVERAGE) and not options.adds_metrics and getattr(task, "held_out", None) is None:
         values = task.evaluate(as_double(x).mean(0, keepdim=True).to(x))
         row = {AVERAGE + name: float(value) for name, value in values.items()}
     else:

@@ -11,6 +11,7 @@ from experiments.planning.found import Found, without_needless_compression
 from experiments.planning.pilot import Target, built, forget_tasks
 from experiments.planning.report import Plan
 from experiments.planning.search import Search
+from experiments.record._directions import Directions
 from gossip.accumulation import batches_per_step
 from gossip.planning.ranking import get_family
 from graphs.design.hosts import message_delays
@@ -51,6 +52,8 @@ def plan(
     message_delays(cost.links, n, 0.0)  # raises if the links do not connect all hosts
     if config["accumulate"] > 1:
         cost = cost.with_batches(batches_per_step(built(config).task))
+    if guess := Directions.read(config).describe_guess(target.metric):
+        say(f"warning: {guess}")
     search = Search(cost, target, config["rounds"], config["seed"], local_steps, exchange=exchange, say=say)
     say("running pilots (short simulated runs) with exact averaging")
     search.exact(base)

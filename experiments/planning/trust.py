@@ -14,7 +14,7 @@ from hydra.errors import HydraException
 
 from experiments.config import own_files, schema
 from experiments.planning.sources import NETWORKS
-from experiments.record.user_code import _TRANSFORMS
+from experiments.record.user_code import _FUNCTION_KEYS
 from experiments.train import CONF
 from gossip.cache_folder import cache_folder, keep
 
@@ -63,7 +63,7 @@ def _classify(override: str) -> str:
         return "code"
     if _is_numeric(value):
         return "text" if added else "plain"
-    if match[2].rpartition(".")[2] in _TRANSFORMS:
+    if match[2].rpartition(".")[2] in _FUNCTION_KEYS:
         return "code"
     return "text" if isinstance(value, str) and not added and ".py" not in value else "code"
 

@@ -83,6 +83,11 @@ def is_maximized(key: str, runs: Iterable[Any]) -> bool:
     return keys.higher_is_better(key)
 
 
+def is_of_extreme_worker(key: str) -> bool:
+    """Return whether a key is that of the best or the worst worker, whose value depends on the direction."""
+    return key.startswith(("eval/best/", "eval/worst/"))
+
+
 def get_base_name(key: str) -> str:
     """Return a metric's name without the models and the samples on which it was measured.
 

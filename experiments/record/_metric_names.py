@@ -1,6 +1,7 @@
 """What the words in a metric's name say about its direction."""
 
 import re
+from functools import lru_cache
 
 GROWING = ("accuracy", "acc", "auc", "auroc", "auprc", "f1", "precision", "recall", "r2", "top1", "top5", "iou", "dice")
 GROWING += ("acc1", "acc5", "hits", "hit_rate", "bleu", "rouge", "map")
@@ -39,6 +40,7 @@ def is_accuracy_like(key: str) -> bool:
     return not key.startswith("eval/std/") and _ENDINGS.sub("", key.rsplit("/", 1)[-1].lower()).endswith(GROWING)
 
 
+@lru_cache(1024)
 def read_direction(key: str) -> tuple[bool, bool]:
     """Return whether a name suggests that higher is better, and whether it is clear about that.
 

@@ -33,6 +33,10 @@ class MetricOptions:
     function: MetricFunction | None = None
     directions: Directions = field(default_factory=Directions)
 
+    @property
+    def adds_metrics(self) -> bool:
+        return self.train is not None or self.function is not None
+
     def add_metrics(self, metrics: dict[str, Tensor], task: Any, x: Tensor, buffers: Sequence[Buffers]) -> None:
         """Add a tensor (k,) to `metrics` for each further metric of the models x (k, d), which have these buffers."""
         if self.train is not None:

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from experiments.record import lock, records
+from experiments.record._directions import Directions
 from experiments.record.files import parse_json_object, read_regular_file
-from experiments.record.keys import higher_is_better, tuning_metric
+from experiments.record.keys import tuning_metric
 from experiments.record.personal import is_personalized
 from experiments.record.settings import decode
 
@@ -37,6 +38,7 @@ class Progress:
     ended: float  # for an unfinished run, the time of its last evaluation
     reason: str = ""
     personalized: bool = field(default=False, kw_only=True)
+    _directions: Directions = field(default_factory=Directions, kw_only=True, repr=False)
 
     @property
     def running(self) -> bool:
@@ -100,14 +102,27 @@ def read(folder: Path) -> Progress:
     overrides = tuple(values.get("overrides", ()))
     reason = records.last_line(values.get("reason"))
     planned = values.get("planned")
-    personalized = _is_personalized(folder)
-    return Progress(folder, status, planned, metrics, overrides, begun, ended, reason, personalized=personalized)
+    personalized, directions = _read_header(folder)
+    return Progress(
+        folder,
+        status,
+        planned,
+        metrics,
+        overrides,
+        begun,
+        ended,
+        reason,
+        personalized=personalized,
+        _directions=directions,
+    )
 
 
-def _is_personalized(folder: Path) -> bool:
+def _read_header(folder: Path) -> tuple[bool, Directions]:
+    """Return whether a run is personalized, and the directions that it declares."""
     with contextlib.suppress(OSError, ValueError):
-        return is_personalized(records.read_header(folder))
-    return False
+        header = records.read_header(folder)
+        return is_personalized(header), Directions.read(header.get("config", {}))
+    return False, Directions()
 
 
 def _read_last_evaluation(folder: Path) -> dict[str, float]:
@@ -169,7 +184,9 @@ def rank_runs(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Pro
     names = dict.fromkeys(key for run in runs for key in run.metrics)
     metric = metric or tuning_metric(names, personalized=any(run.personalized for run in runs))
     measured = [run for run in runs if not math.isnan(run.metrics.get(metric, math.nan))]
-    return metric, sorted(measured, key=lambda run: run.metrics[metric], reverse=higher_is_better(metric))
+    declared = (run._directions for run in runs if run._directions.get_declared(metric) is not None)
+    grows = next(declared, Directions()).grows(metric)
+    return metric, sorted(measured, key=lambda run: run.metrics[metric], reverse=grows)
 
 
 def summarize_progress(runs: Sequence[Progress]) -> str:

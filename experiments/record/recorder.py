@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from experiments.record import metrics, records, tracking, writing
+from experiments.record._directions import Directions
 from experiments.record.described import describe_object
 from experiments.record.graph import describe_mixing
 from experiments.record.latest import link_latest
@@ -44,7 +45,8 @@ class Recorder:
         track: "off", "offline", "online" or "tensorboard". In a function that `wandb.agent` calls, the metrics go to the
             run that the function has opened.
         config: the options that distinguish this run from others, such as `seed=1, topology="ring"`. The algorithm, the
-            optimizer, the number of workers and a digest of the graph are always recorded.
+            optimizer, the number of workers and a digest of the graph are always recorded. `higher_is_better` and
+            `lower_is_better` name metrics, as for `gossip-sgd train`.
 
     >>> import experiments, gossip, graphs, tempfile
     >>> folder, model = tempfile.mkdtemp(), torch.nn.Linear(2, 1)
@@ -62,6 +64,7 @@ class Recorder:
             raise TypeError(f"Recorder needs the optimizer that gossip.wrap returned, got {type(optimizer).__name__}.")
         self.optimizer = optimizer
         self.folder = Path(folder)
+        self._directions = Directions.read(config)
         self._open = contextlib.ExitStack()
         self._sinks: list[writing.Writer | tracking.NullTracker] = []
         self._mixing_header: MixingHeader | None = None  # only at the rank that writes
@@ -119,7 +122,8 @@ class Recorder:
             )
         self._written = any(writers) or alone
         evaluation = metrics.make_axes(self._round, self._count_bits(), self._seconds)
-        evaluation |= metrics.summarize_workers(per_worker, {name: values.mean() for name, values in averages.items()})
+        averaged = {name: values.mean() for name, values in averages.items()}
+        evaluation |= metrics.summarize_workers(per_worker, averaged, grows=self._directions.grows)
         evaluation |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
         evaluation["consensus/distance"] = measured["gossip/consensus_distance"]
         evaluation |= {key: value for key, value in measured.items() if key.startswith(PREFIX)}

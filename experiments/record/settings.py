@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from experiments.record._directions import HIGHER, LOWER
 from experiments.record.effective import without_refused_compressor
 from experiments.record.upgrade import is_walk, upgrade_config
 
@@ -104,8 +105,8 @@ def extract_setting(config: Any, seeds: bool = False) -> Any:
             left_out = left_out | {"code"}
         if "count_idle" in config and not is_walk(config.get("algorithm")):
             left_out = left_out | {"count_idle"}
-        if "evaluate_with" in config:  # only at the top of our own configs: a user's class may have such options
-            left_out = left_out | {"higher_is_better", "lower_is_better"}
+        if "algorithm" in config:  # only at the top of a config, as a user's class may have such options
+            left_out = left_out | {key for key in (HIGHER, LOWER) if not isinstance(config.get(key), bool)}
         return {k: extract_setting(v, seeds) for k, v in config.items() if k not in left_out}
     return [extract_setting(v, seeds) for v in config] if isinstance(config, (list, tuple)) else config
 

@@ -11,7 +11,7 @@ from experiments.deprecated import ROOT
 
 LIBRARIES = ("graphs", "gossip", "experiments", "torch")
 PYTHON_FILE = re.compile(r"(.+\.py)(:\w+)?")
-_CODE_KEYS = ("_target_", "kind", "model", "transform", "test_transform", "evaluate_with")
+_FUNCTION_KEYS = ("transform", "test_transform", "evaluate_with")  # options that name a function
 _NO_CODE = re.compile(r"\w*|(torchvision|timm|transformers):.+")  # such as kind=auto and task.model=timm:resnet18
 _FILE_TASK = "experiments.data.tasks.own.python"  # this task runs a file, even one without .py
 
@@ -54,7 +54,9 @@ def list_code_names(node: Any, key: str = "") -> Iterator[str]:
     elif isinstance(node, list):
         for value in node:
             yield from list_code_names(value, key)
-    elif isinstance(node, str) and (PYTHON_FILE.fullmatch(node) or key in _CODE_KEYS):
+    elif isinstance(node, str) and (
+        PYTHON_FILE.fullmatch(node) or key in ("_target_", "kind", "model", *_FUNCTION_KEYS)
+    ):
         yield node
 
 

@@ -2,7 +2,8 @@
 
 import contextlib
 import itertools
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,13 @@ from experiments.config import _precedence, command_line
 from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
 from experiments.config.options import raise_as_value_error
 from experiments.config.schema import CONF
+from experiments.record.effective import GRAPH, drop_unused_parts
+from experiments.record.settings import dump
 from experiments.tuning.trials import _parse_name, read_trials
 
 ONLY_METHOD = "all"  # the method's name, in the table and in file names, if no option has several values
+_MAY_BE_UNUSED = {"compressor", *GRAPH}
+_DECIDE_USE = {"algorithm", "recipe", "study", "cost", "buffers", "attack", "faults"}
 Methods = dict[str, list[str]]
 
 
@@ -42,6 +47,27 @@ def list_methods(options: Sequence[str], memory: Path | None = None) -> Methods:
     else:
         _precedence.report_former_rules("search", "out")
     return chosen
+
+
+def find_repeats(configs: Mapping[str, Mapping[str, Any]], spaces: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
+    """Map each method that differs from an earlier one only in an unused compressor or graph to that method.
+
+    `configs` has one trial of each method, which speaks for all unless the search varies what a run uses.
+    """
+    first: dict[str, str] = {}
+    repeats = {}
+    for name, config in configs.items():
+        if set(map(_get_group, spaces[name])) & (_MAY_BE_UNUSED | _DECIDE_USE):
+            continue
+        others = [option for option in name.split() if _get_group(option) not in _MAY_BE_UNUSED]
+        original = first.setdefault(dump([others, drop_unused_parts(config), list(spaces[name])]), name)
+        if original != name:
+            repeats[name] = original
+    return repeats
+
+
+def _get_group(option: str) -> str:
+    return re.split("[=./]", option.lstrip("+"))[0]
 
 
 def _count_begun(methods: Methods, trials: Sequence[Sequence[str]]) -> int:

@@ -98,12 +98,13 @@ class Plan(NamedTuple):
         return f"{key}: from {values[0]:g} to {values[1]:g}"
 
 
-def format_plans(plans: Mapping[str, Plan], metric: str, seeds: int) -> str:
+def format_plans(plans: Mapping[str, Plan], metric: str, seeds: int, maximize: bool) -> str:
     """Describe the searches of all methods, with one line for those that have the same plan."""
     methods: dict[str, list[str]] = {}
     for name, plan in plans.items():
         methods.setdefault(plan.describe(), []).append(name)
-    lines = [f"plan: choose by {metric}, with {seeds} {'seed' if seeds == 1 else 'seeds'} in each trial"]
+    extreme = "highest" if maximize else "lowest"
+    lines = [f"plan: choose by the {extreme} {metric}, with {seeds} {'seed' if seeds == 1 else 'seeds'} in each trial"]
     for text, names in methods.items():
         if len(methods) > 1:
             text = f"{join_labels(names)}: {text}"

@@ -10,13 +10,14 @@ from pathlib import Path
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
+from experiments.record._directions import HIGHER, LOWER
 from experiments.record._search import Search
 from experiments.record.settings import format_override
 from experiments.tuning.halving import Trial, words
 
 FIGURE = "tuned.png"
 # A search that differs from an earlier one only in these keys tunes the same method again.
-_OF_THE_SEARCH = ("rounds", "epochs", "tokens", "budget", "validation", "track", "progress")
+_OF_THE_SEARCH = ("rounds", "epochs", "tokens", "budget", "validation", "track", "progress", HIGHER, LOWER)
 _LONGEST_NAME = 120  # characters
 
 

@@ -16,6 +16,8 @@ from experiments.config.command_line import format_error
 from experiments.config.options import compose_cached, make_config
 from experiments.config.resolving import resolve_nominal
 from experiments.data.lengths import count_warmup_steps
+from experiments.record._directions import Directions, is_of_extreme_worker
+from experiments.record._metric_names import is_accuracy_like
 from experiments.record.data_traits import Traits, get_traits
 from experiments.record.divergence import Divergence
 from experiments.record.keys import get_metric, higher_is_better
@@ -104,7 +106,11 @@ def identify_trial(options: Sequence[str], rounds: int | None, seeds: Sequence[i
         return make_key(arguments, [], arguments)
     # A budget stretches the schedule if `rounds` is given, even at its default.
     has_rounds = rounds is not None or any(option.lstrip("+").startswith("rounds=") for option in options)
-    return make_key(arguments, configs, [*measure, has_rounds])
+    identity = [*measure, has_rounds]
+    metric = str(measure[0]) if configs and measure else ""
+    if is_of_extreme_worker(metric) and Directions.read(configs[0]).grows(metric) != is_accuracy_like(metric):
+        identity.append("reversed")  # a trial without this mark has measured the worker at the other end
+    return make_key(arguments, configs, identity)
 
 
 def _train_to_end(config: RunConfig, setup: Setup) -> dict[str, float] | None:
@@ -168,11 +174,14 @@ class Tuner:
         seeds: the seeds of the trials. Reported runs should use other seeds.
         run: calls `run_trial` for each tuple of arguments, in parallel or sequentially.
         plan_trial: returns a trial's options and rounds, given its method, its point and the rounds of its rung.
+        maximize: whether higher values of the metric are better. By default, its name decides.
 
     Attributes:
         refusals: the error messages of invalid trials, by their options.
         trials: the stored trials.
     """
+
+    _maximize: bool | None = None
 
     def __init__(
         self,
@@ -181,6 +190,8 @@ class Tuner:
         seeds: Sequence[int] = (1000,),
         run: Callable[[list[tuple]], Iterable[float | str]] = lambda jobs: itertools.starmap(run_trial, jobs),
         plan_trial: Callable[[Sequence[str], Point, int], tuple[tuple[str, ...], int | None]] = plan_plain_trial,
+        *,
+        maximize: bool | None = None,
     ) -> None:
         self.memory = memory
         self.metric = metric
@@ -188,6 +199,8 @@ class Tuner:
         self.run = run
         self.plan_trial = plan_trial
         self.trials = Trials(memory, self._find_traits)
+        self._maximize = maximize
+        self.trials._maximize = self._maximizes()
         self._traits: dict[str, Traits] = {}  # by the config of the task
         self.known: dict[str, float] = self.trials.known
         self.refusals: dict[tuple[str, ...], str] = {}
@@ -218,7 +231,10 @@ class Tuner:
         """Convert a metric to a sort key: lower is better, and a diverged run comes last."""
         if math.isnan(value):
             return math.inf
-        return -value if higher_is_better(self.metric) else value
+        return -value if self._maximizes() else value
+
+    def _maximizes(self) -> bool:
+        return higher_is_better(self.metric) if self._maximize is None else self._maximize
 
     def costs(self, method: Sequence[str], rounds: int, points: Sequence[Point]) -> list[float]:
         """Return each point's sort key (see `rank`) after `rounds` rounds."""

@@ -12,7 +12,6 @@ from experiments.config._precedence import reset_model
 from experiments.config.options import compose_cached, make_config
 from experiments.config.schema import GROUPS
 from experiments.config.swept_options import has_option
-from experiments.record.keys import higher_is_better
 from experiments.runners.building import check_parts
 from experiments.tuning import ranges, sampling
 from experiments.tuning._plan import Plan, spread_points
@@ -58,7 +57,7 @@ def search(
         search_locally(space, find_start(method, space), trials, cost, normalise)
         results.sort(key=lambda trial: tuner.rank(trial.value))
         if results:
-            chosen = choose_with_margin(results, space, higher_is_better(tuner.metric))
+            chosen = choose_with_margin(results, space, tuner._maximizes())
             results.sort(key=lambda trial: trial is not chosen)
     else:
         distinct = plan.points

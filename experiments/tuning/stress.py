@@ -14,7 +14,6 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from experiments.record.keys import higher_is_better
 from experiments.tuning.halving import Point, Trial, Tuner, words
 from experiments.tuning.local import broke_down, find_breakdown_limit
 from experiments.tuning.ranges import Values, is_number, round_within
@@ -114,7 +113,7 @@ def _began_without_confirming(tuner: Tuner, method: Sequence[str]) -> bool:
 
 
 def _is_costly(tuner: Tuner, tuned: float, lowered: float) -> bool:
-    if higher_is_better(tuner.metric):
+    if tuner._maximizes():
         return tuned - lowered > _COSTLY_ACCURACY
     return lowered - tuned > _COSTLY_LOSS * abs(tuned)
 
@@ -130,13 +129,12 @@ def _breaks_down_in_full(tuner: Tuner, raised: Point, lowered: Trial, failures: 
         return True
     for seed in failures:
         value = run_full(raised, seed)
-        if not math.isfinite(value) or _is_much_worse(value, run_full(lowered.point, seed), tuner.metric):
+        if not math.isfinite(value) or _is_much_worse(value, run_full(lowered.point, seed), tuner._maximizes()):
             return True
     return False
 
 
-def _is_much_worse(value: float, reference: float, metric: str) -> bool:
-    maximize = higher_is_better(metric)
+def _is_much_worse(value: float, reference: float, maximize: bool) -> bool:
     if maximize and reference - value < NOISE:
         return False
     return broke_down(value, reference, maximize)
@@ -197,14 +195,14 @@ def _has_broken_down(tuner: Tuner, trial: Trial, lowered: Point, seed: int, valu
     """
     if not math.isfinite(value):
         return True
-    maximize = higher_is_better(tuner.metric)
+    maximize = tuner._maximizes()
 
     def run_short(point: Point, seed: int) -> float:
         (result,) = tuner.run_beginnings(trial.method, point, trial.rounds, [seed], SHARE)
         return math.nan if result is None else result
 
     def is_much_worse_than(reference: float) -> bool:
-        return _is_much_worse(value, reference, tuner.metric)
+        return _is_much_worse(value, reference, maximize)
 
     if not is_much_worse_than(trial.value):
         return False

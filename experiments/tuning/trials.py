@@ -1,7 +1,8 @@
 """Stores the trials of the tuner and the studies in a file, with one JSON line [name, result] per trial.
 
-A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …, "format": 3}.
+A trial's name is a JSON list: the arguments that describe it to a reader, followed by {"identity": …, "format": 4}.
 The identity is the lookup key. Format 3 adds "caveats" there if the trial gave any, and its stress tests confirm a breakdown.
+Format 4 adds "maximize", the direction of the search, to the trials of a `Tuner`.
 0.9.0 wrote format 2, and earlier releases none. Before 0.6.0, the list ended with the digests of the user's code.
 """
 
@@ -18,7 +19,7 @@ from experiments.record.data_traits import Traits
 from experiments.record.identity import compute_identity, find_origin
 from experiments.record.settings import dump, flatten_config
 
-FORMAT = 3
+FORMAT = 4
 
 
 class _Doubted(float):
@@ -99,6 +100,8 @@ class Trials:
         outdated: the reasons why stored trials with matching arguments were not reused.
     """
 
+    _maximize: bool | None = None  # the direction that is stored with new trials
+
     def __init__(self, path: Path, find_traits: Callable[[TrialKey], Traits] = lambda key: None) -> None:
         self.path = path
         self._find_traits = find_traits
@@ -150,6 +153,8 @@ class Trials:
     def add(self, key: TrialKey, result: Any) -> None:
         """Store a result in memory, and append it to the file."""
         details: dict[str, Any] = {"identity": key.identity, "format": FORMAT}
+        if self._maximize is not None:
+            details["maximize"] = self._maximize
         if isinstance(result, _Doubted):
             if result.caveats:
                 details["caveats"] = self._caveats[key.identity] = list(result.caveats)

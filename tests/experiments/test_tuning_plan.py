@@ -55,7 +55,7 @@ def test_plan_is_printed_before_any_trial_and_names_unequal_numbers(tmp_path, mo
     with pytest.raises(ZeroDivisionError):
         tune._tune([*SMALL, "rounds=45", "algorithm=dpsgd,choco", "trials=3", over, f"out={tmp_path}"], lines.append)
     assert lines[-3].splitlines() == [
-        "plan: choose by eval/average/suboptimality, with 1 seed in each trial",
+        "plan: choose by the lowest eval/average/suboptimality, with 1 seed in each trial",
         "  algorithm=dpsgd: 3 configurations for 15 rounds, the best 1 for 45; optimizer.lr: 3 values from 0.01 to 1",
         "  algorithm=choco: 6 configurations for 15 rounds, the best 2 for 45; optimizer.lr: 6 values from 0.01 to 1; "
         "algorithm.gamma: 0.1, 0.2, 0.3, 0.4, 0.5, 1.0",
