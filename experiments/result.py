@@ -126,7 +126,7 @@ class Result(os.PathLike):
         buffers = [self._buffers[i] for i in workers]
         if self._selected is not None:
             buffers = [sources.pool(self._buffers, list(contributors.buffer_weights.values()))] * len(workers)
-        module = copied(task_model, shared=()).eval()
+        module = copied(task_model, shared=())
         weights = list(contributors.data_weights.values())
         mean = devices.widen(self.models[contributors.averaged]).mean(0).to(self._task.initial())
         pool = self.config["batchnorm"] == "pool"
@@ -140,6 +140,7 @@ class Result(os.PathLike):
         if supports(self._task, ScalesInputs) and self._task.scale != 1:
             raw = getattr(getattr(self._task, "feeder", None), "raw", None) or torch.uint8
             module.register_forward_pre_hook(partial(_scaled, self._task.scale, raw=raw), prepend=True)
+        module.eval()  # last, as a layer may merge or cache its weights
         return module
 
     def plot(self, x: str | Sequence[str] = "round", y: str | Sequence[str] | None = None) -> "Figure":

@@ -17,6 +17,7 @@ from torch.func import grad_and_value, vmap
 from gossip import rng
 from gossip._once import is_first_mention
 from gossip.oracle import modules, paths
+from gossip.oracle._modes import CopyOnUse, has_custom_switch
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.calls import Batch, Loss, cloned, default_loss, logits, mapped, signature, take, tensors
 from gossip.oracle.compiled import Compile, Compiled, fastest
@@ -126,14 +127,15 @@ class Oracle:
         self.loss = default_loss if loss is None else loss
         self.clip = clip
         if not model.training:
-            self.model.train()
+            with CopyOnUse(self.model):
+                self.model.train()
         modules.refuse_synchronised(self.model)
         self.buffers = WorkerBuffers(self.model)
         self._dense = Dense.of(self.model, self.loss, self.layout)
         self._looped = Looped(self.model, self.layout)
         if any(module._backward_hooks or module._backward_pre_hooks for module in self.model.modules()):
             self._fallback = GradientPath("loop", "vmap skips the backward hooks of modules")
-        self._predicts_together = True
+        self._predicts_together = not has_custom_switch(self.model)
         self._profile: Profile | None = None  # known after the first batch
         self._separable = False  # whether the model and the loss are known to treat examples independently
         self.draws = self._dense is None  # whether the model may draw random numbers, so that `keys` matter

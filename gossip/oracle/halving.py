@@ -16,6 +16,7 @@ T = TypeVar("T")
 # MPS, cuDNN, cuBLAS and the CPU's allocator raise a plain RuntimeError with one of these texts.
 _OUT_OF_MEMORY_TEXTS = (
     "out of memory",
+    "Invalid buffer size",  # above the largest buffer of MPS
     "ALLOC_FAILED",
     "ALLOCATION_FAILED",
     "can't allocate memory",

@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from gossip import rng
 from gossip.devices import fork_rng
 from gossip.oracle._closures import deep_copy
+from gossip.oracle._modes import evaluating, has_custom_switch
+from gossip.oracle.calls import mapped
 from gossip.state.batchnorm import estimate_statistics, training_norms
 from gossip.state.buffers import get_dense_buffers
 
@@ -64,6 +66,7 @@ class Slots:
     """Reads and writes, by name, the state that a model keeps between forward passes.
 
     This state is its buffers, and the scalar attributes of custom modules with buffers, such as the length of a cached table.
+    The table itself may be in a plain attribute, which is state too once a pass changes a scalar beside it.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -71,6 +74,16 @@ class Slots:
         self._custom = {path for path, m in self.modules.items() if not type(m).__module__.startswith("torch.nn.")}
         first = {id(b): name for name, b in model.named_buffers()}
         self.tied = {n: first[id(b)] for n, b in self.read().items() if first.get(id(b), n) != n}
+        self._tables = {  # the attributes that may hold a cached table
+            f"{path}.{key}".removeprefix("."): (module, key)
+            for path, module in self.modules.items()
+            if module._buffers and path in self._custom
+            for key, value in vars(module).items()
+            if value is None or _is_table(value)
+        }
+
+    def _read_tables(self) -> dict[str, Any]:
+        return {name: vars(module).get(key) for name, (module, key) in self._tables.items()}
 
     def read(self) -> dict[str, Any]:
         """Return the current value of every buffer and scalar attribute, by name."""
@@ -85,7 +98,7 @@ class Slots:
 
     def fill(self, buffers: Mapping[str, Any]) -> None:
         """Store copies of the given values in the model, including under the names of tied buffers."""
-        copies = {name: b.clone() if isinstance(b, Tensor) else b for name, b in buffers.items()}
+        copies = mapped(torch.clone, buffers)
         tied = {name: copies[source] for name, source in self.tied.items() if source in copies}
         for name, value in (copies | tied).items():
             self.put(name, value)
@@ -94,7 +107,7 @@ class Slots:
         """Store `value` as the buffer or attribute `name`, without copying it."""
         path, _, key = name.rpartition(".")
         module = self.modules[path]
-        if isinstance(value, Tensor) or key in module._buffers:
+        if key in module._buffers or (isinstance(value, Tensor) and name not in self._tables):
             module._buffers[key] = value
         else:
             vars(module)[key] = value
@@ -106,11 +119,15 @@ class Slots:
 
 
 class Replica:
-    """A working copy of a model that allocates no parameter memory. Its buffers are reset to the model's after each pass."""
+    """A working copy of a model that allocates no parameter memory. Its buffers are reset to the model's after each pass.
+
+    A model that overrides `train` or `eval` enters evaluation mode only within `at`, once it has a worker's parameters.
+    """
 
     def __init__(self, model: nn.Module, training: bool = True) -> None:
         self.module = copied(model, model.parameters())
-        if not training:
+        self._switches = not training and has_custom_switch(model)
+        if not training and not self._switches:
             self.module.eval()
         self.parameters = [p for p in self.module.parameters() if p.requires_grad]
         self._initial = get_dense_buffers(model)
@@ -128,6 +145,7 @@ class Replica:
         With `thorough`, buffers of any size are compared by value, to detect writes to their `.data`.
         """
         written: Buffers = {}
+        tables = self._slots._read_tables()
         self._slots.fill(buffers)
         try:
             yield written
@@ -142,9 +160,22 @@ class Replica:
                     continue
                 if name not in self._slots.tied:
                     written[name] = value.detach() if isinstance(value, Tensor) and value.requires_grad else value
+            if tables:
+                written |= self._take_tables(tables, buffers, written)
             if modified:
                 self._slots.fill(modified)
                 self._snapshot_buffers()
+
+    def _take_tables(self, before: dict[str, Any], loaded: Buffers, written: Buffers) -> Buffers:
+        """Return the worker's cached tables, and reset them like their lengths. Other tensors are taken for kept outputs."""
+        changed = {name.rpartition(".")[0] for name, value in written.items() if isinstance(value, SCALARS)}
+        taken = {}
+        for name, value in self._slots._read_tables().items():
+            is_state = name in loaded or name.rpartition(".")[0] in changed
+            if is_state and value is not before[name] and _is_table(value):
+                taken[name] = mapped(Tensor.detach, value)
+                self._slots.put(name, before[name])
+        return taken
 
     def _stamp_state(self) -> list[Any]:
         """Return a value that changes when a pass writes to a parameter or a buffer."""
@@ -170,7 +201,8 @@ class Replica:
         for p, view in zip(self.parameters, views):
             p.data = view
             p.grad = None
-        yield
+        with evaluating(self.module) if self._switches else contextlib.nullcontext():
+            yield
         for p, view in zip(self.parameters, views):
             if p.data_ptr() != view.data_ptr():
                 view.data.copy_(p.data)
@@ -196,6 +228,11 @@ class Replica:
                     hooks.enter_context(norm.register_forward_pre_hook(partial(_set_momentum, itertools.count(1))))
                 estimate_statistics(self.module, batches, forward)
         return written
+
+
+def _is_table(value: Any) -> bool:
+    parts = value if type(value) in (tuple, list) else [value]
+    return all(type(part) is Tensor for part in parts)
 
 
 def _set_momentum(calls: Iterator[int], norm: Any, _: Any) -> None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import nn
 
+from gossip.oracle._modes import CopyOnUse
 from gossip.oracle.calls import Batch, arguments, cloned, mapped, signature, tensors
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.replica import copied
@@ -44,7 +45,9 @@ def measure_footprint(model: nn.Module, inputs: Any, samples: int = 1) -> Footpr
     if any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):
         sizes = [50 * given] * 2
     else:
-        model = copied(model).eval()
+        model = copied(model)
+        with CopyOnUse(model):
+            model.eval()
         for module in model.modules():
             module.register_forward_hook(lambda _, __, y: sizes.append(sum(t.numel() for t in tensors(y))))
         args, kwargs = arguments(cloned(inputs))

@@ -13,6 +13,7 @@ from torch.nn import functional
 from experiments.data.supervised import losses
 from experiments.data.supervised.intake import variance_of
 from experiments.data.supervised.sources import Source
+from gossip.oracle._modes import CopyOnUse
 from gossip.oracle.calls import (
     Batch,
     applied,
@@ -42,7 +43,9 @@ class Trial:
         self.model = model
         self.kind = kind
         args, kwargs = arguments(inputs)
-        replica = copied(model).eval()
+        replica = copied(model)
+        with CopyOnUse(replica):
+            replica.eval()
         try:
             with torch.no_grad(), torch.random.fork_rng([]), Observer() as self._inside:
                 self.outputs = replica(*args, **kwargs)

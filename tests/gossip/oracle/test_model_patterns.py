@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.testing import assert_close
 
+import experiments
 import gossip
 from gossip.oracle.calls import take, tensors
 from gossip.oracle.replica import copied
@@ -126,3 +127,123 @@ def test_a_model_that_assigns_to_its_batch_gets_the_original_in_every_pass(kind)
     assert_close(tensors(batch, objects=True), [torch.ones(5, 4)])
     assert take(batch, 0) is batch
     assert_close(oracle.each(x[:1], [(batch, targets)])[1][0], cross_entropy(expected, targets))
+
+
+class Merging(nn.Module):
+    """Adds its adapter to a frozen weight for evaluation. All its parameters belong to its children."""
+
+    def __init__(self, is_plain=False):
+        super().__init__()
+        self.base = nn.Linear(4, 4).requires_grad_(False)
+        self.adapter = nn.Linear(4, 4, bias=False)
+        self.is_plain = is_plain
+
+    def train(self, mode=True):
+        if mode != self.training and not self.is_plain:
+            self.base.weight.data += (-1 if mode else 1) * self.adapter.weight
+        return super().train(mode)
+
+    def forward(self, x):
+        return self.base(x) + (self.adapter(x) if self.training or self.is_plain else 0)
+
+
+class Caching(nn.Linear):
+    def __init__(self, is_plain=False):
+        super().__init__(4, 4)
+        self.cache = {}
+        self.is_plain = is_plain
+
+    def train(self, mode=True):
+        if mode:
+            self.cache = {}
+        return super().train(mode)
+
+    def forward(self, x):
+        weight = self.weight.tanh()
+        return x @ (weight if self.training or self.is_plain else self.cache.setdefault("weight", weight)) + self.bias
+
+
+class Rotary(nn.Module):
+    def __init__(self, is_plain=False, length=0):
+        super().__init__()
+        self.register_buffer("frequencies", torch.rand(4).double())
+        self.is_plain = is_plain
+        self.length = 0
+        self.angles = self.pair = None
+        if length:
+            self.extend(length)
+
+    def extend(self, length):
+        self.length = length
+        self.angles = torch.outer(torch.arange(length), self.frequencies)
+        self.pair = self.angles.cos(), self.angles.sin()
+
+    def forward(self, x):
+        if len(x) > self.length or self.is_plain:
+            self.extend(len(x))
+        return x * self.pair[0][: len(x)] + self.angles[: len(x)] / 100
+
+
+@pytest.mark.parametrize("layer", [Merging, Caching, Rotary, partial(Rotary, length=5)])
+@pytest.mark.parametrize("training", [True, False])
+def test_merging_and_caching_layers_equal_plain_models_and_leave_the_callers_alone(layer, training):
+    model = build(layer).train(training)
+    assert_equals_plain_models(layer, model, sizes=(4, 7, 6, 9))
+    assert_close(model.state_dict(), build(layer).train(training).state_dict(), rtol=0, atol=0)
+
+
+def test_a_backbone_that_train_only_freezes_is_not_copied():
+    addresses = set()
+
+    class Freezing(Merging):
+        def train(self, mode=True):
+            self.base.requires_grad_(False)
+            self.base.weight.requires_grad = False
+            nn.Module.train(self, mode)
+
+        def forward(self, x):
+            addresses.add(self.base.weight.data_ptr())
+            return self.adapter(self.base(x))
+
+    model = Freezing()
+    model.eval()
+    gossip.Oracle(model).predict(torch.ones(2, 16), torch.ones(3, 4))
+    assert addresses == {model.base.weight.data_ptr()}
+
+
+def test_a_kept_output_beside_a_buffer_is_no_state():
+    class Keeping(Rotary):
+        def forward(self, x):
+            self.angles = x * self.frequencies
+            return self.angles
+
+    oracle = assert_equals_plain_models(Keeping)
+    assert oracle.gradient_path.name == "vmap"
+    assert not oracle.buffers.held
+
+
+METHODS = [
+    {},
+    pytest.param({"algorithm": "choco", "compressor": "sign", "algorithm.gamma": 0.3}, marks=pytest.mark.slow),
+    pytest.param({"algorithm": "adpsgd", "cost": "stragglers"}, marks=pytest.mark.slow),
+]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("layer", [Merging, Caching, Rotary])
+def test_resumed_record_result_and_export_equal_those_of_a_plain_layer(layer, method, tmp_path):
+    inputs = torch.randn(48, 4, generator=torch.Generator().manual_seed(0)).double()
+    data = inputs, inputs[:, :3].argmax(1)
+    options = dict(n=3, batch=4, dtype="float64", checkpoint_every=3, progress=False, track="off", **method)
+    expected = experiments.run(build(partial(layer, True)), data, data, rounds=6, folder=tmp_path / "plain", **options)
+    model = build(layer)
+    half = experiments.run(model, data, data, rounds=3, folder=tmp_path / "half", **options)
+    result = experiments.run(model, data, data, rounds=6, folder=tmp_path / "rest", resume=str(half.folder), **options)
+    assert_close(model.state_dict(), build(layer).state_dict(), rtol=0, atol=0)
+    for key in ("eval/mean/loss", "eval/average/loss"):
+        assert result[key] == pytest.approx(expected[key], rel=1e-9)
+    assert_close(result.model(inputs), expected.model(inputs))
+    assert result.model.state_dict().keys() == model.state_dict().keys()
+    model.load_state_dict(gossip.export(result.folder / "checkpoint.pt", model=model))
+    assert_close(model.eval()(inputs), expected.model(inputs))
