@@ -591,7 +591,14 @@ class Supervised:
 
         # A single model takes the path of several, so that it rounds alike however the workers are spread over processes.
         models = max(1, min(pairs // size, max(2, len(x))))
-        return self._sizing.run(test, size, models if self._predicts else 1)
+        try:
+            return self._sizing.run(test, size, models if self._predicts else 1)
+        except Exception:
+            if size <= base:
+                raise
+        # The model may have room for only so many samples. Any other error comes again with the base blocks.
+        self._can_enlarge_blocks = False
+        return Supervised.evaluate(self, x, samples=samples)
 
     @cached_property
     def _sizing(self) -> Sizing:
