@@ -1,6 +1,6 @@
 """Decides between the options that the user has typed and those of `recipe=FILE.yaml`. Hydra applies the last of two overrides.
 
-- A typed option wins over a file of keys and values, wherever it stands.
+- A typed option wins over a file of keys and values, wherever it stands. If it stands before the file, a note says so.
 - A list of overrides replaces the typed options before it, with a warning, but no swept one.
 - A file's options for one model do not reach another model that is named later. Typed options do.
 
@@ -89,15 +89,17 @@ def arrange(options: Sequence[Option], rules: str = CURRENT, sweep: Sequence[str
         return Arranged([option.text for option in options])
     swept = _find_swept_keys([*sweep, *(option.text for option in options if not option.file)])
     ordered: list[Option] = []
+    unused: list[str] = []
     for _, group in itertools.groupby(options, key=lambda option: option.file):
         later = list(group)
         protected = [each for each in ordered if later[0].from_mapping or each.key in swept]
         winners = [each for each in protected if any(_competes(each, option) for option in later)]
+        unused += _describe_overruled(later, [each for each in winners if each.key not in swept])
         ordered = [each for each in ordered if each not in winners]
         ordered += [*later, *map(_allow_existing_key, winners)]
     foreign = _find_options_of_other_model(ordered)
     ordered = [option for option in ordered if option not in foreign]
-    unused = [describe_unused(each, "another model is named after it") for each in foreign if each.key != _MODEL]
+    unused += [describe_unused(each, "another model is named after it") for each in foreign if each.key != _MODEL]
     typed = {option.key for option in ordered if not option.file}
     from_files = [option for option in ordered if option.key not in typed]
     return Arranged([option.text for option in ordered], _describe_replaced(ordered), unused, from_files)
@@ -160,6 +162,16 @@ def _contains(outer: Option, inner: Option) -> bool:
 def _allow_existing_key(option: Option) -> Option:
     """Turn +group.key into ++group.key, because a file has now added the key first."""
     return option._replace(text=re.sub(r"^\+(?=\w+\.)", "++", option.text))
+
+
+def _describe_overruled(from_file: Sequence[Option], typed: Sequence[Option]) -> list[str]:
+    """Name the values of a file that lose to typed options before it, as the order suggests the opposite."""
+    messages = []
+    for option, winner in itertools.product(from_file, typed):
+        is_rival = any({option.key, winner.key} <= set(keys) for keys in epochs.ALTERNATIVES)
+        if (option.key == winner.key or is_rival) and (option.key, option.value) != (winner.key, winner.value):
+            messages.append(describe_unused(option, f"the command line has {winner.text}"))
+    return messages
 
 
 def _describe_replaced(options: Sequence[Option]) -> list[str]:

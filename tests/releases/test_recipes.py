@@ -5,7 +5,9 @@ from pathlib import Path
 import pytest
 
 from experiments import tune
+from experiments.config.command_line import translate_arguments
 from experiments.config.options import make_config
+from experiments.config.schema import CONF
 from experiments.config.sweep import read_jobs
 from tests.releases import recipes
 from tests.releases.checkpoints.archive import extract
@@ -41,3 +43,15 @@ def test_a_stored_search_repeats_no_trial(release, name, tmp_path, monkeypatch):
     assert trials.read_text() == before
     tuned = {describe(make_config([f"recipe={file}"])) for file in trials.parent.glob("*.yaml")}
     assert tuned == {describe(run.config) for run in read_jobs(Path("sweeps", name))}
+
+
+def test_a_note_names_the_value_of_a_file_that_won_in_0_9(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    Path("mine.yaml").write_text("optimizer: {lr: 0.02}")
+    for same_meaning in ("optimizer.lr=0.02 recipe=mine.yaml", "recipe=mine.yaml optimizer.lr=0.1"):
+        translate_arguments(same_meaning.split(), CONF)
+    assert not caplog.messages
+    assert make_config(translate_arguments(["optimizer.lr=0.1", "recipe=mine.yaml"], CONF))["optimizer"]["lr"] == 0.1
+    assert caplog.messages == [
+        "optimizer.lr=0.02 of recipe=mine.yaml is not used, because the command line has optimizer.lr=0.1."
+    ]
