@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,12 +12,13 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments.config import _precedence, command_line
 from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
-from experiments.config.options import raise_as_value_error
+from experiments.config.options import compose_cached, raise_as_value_error
 from experiments.config.schema import CONF
-from experiments.record.effective import GRAPH, drop_unused_parts
+from experiments.record.effective import GRAPH, drop_unused_parts, is_simulated_live
 from experiments.record.settings import dump
-from experiments.tuning.trials import _parse_name, read_trials
+from experiments.tuning.trials import FORMER_HANDSHAKE, _parse_name, read_trials
 
+log = logging.getLogger(__name__)
 ONLY_METHOD = "all"  # the method's name, in the table and in file names, if no option has several values
 _MAY_BE_UNUSED = {"compressor", *GRAPH}
 _DECIDE_USE = {"algorithm", "recipe", "study", "cost", "buffers", "attack", "faults"}
@@ -46,7 +48,37 @@ def list_methods(options: Sequence[str], memory: Path | None = None) -> Methods:
         _precedence.report(messages)
     else:
         _precedence.report_former_rules("search", "out")
-    return chosen
+    return _keep_former_handshake(chosen, trials)
+
+
+def _keep_former_handshake(methods: Methods, trials: Sequence[list[Any]]) -> Methods:
+    """Give a search of 0.9.0 under the simulated live clock its default, unless it has been continued with today's."""
+    former: list[list[str]] = []
+    later: list[list[str]] = []
+    for options, *rest in trials:
+        match rest:
+            case [*_, {"format": 2}]:
+                former.append(options)
+            case [*_, {"format": _}] if FORMER_HANDSHAKE not in options:
+                later.append(options)
+    if not former:
+        return methods
+    live = {name: options for name, options in methods.items() if _has_default_handshake(options)}
+    if not _count_begun(live, former) or _count_begun(live, later):
+        return methods
+    log.warning(
+        "This search keeps %s, the default of the release that began it. For today's, pass clock.eager_bytes=null.",
+        FORMER_HANDSHAKE,
+    )
+    return methods | {name: [*options, FORMER_HANDSHAKE] for name, options in live.items()}
+
+
+def _has_default_handshake(options: Sequence[str]) -> bool:
+    if any(_precedence.Option(text).key == "clock.eager_bytes" for text in options):
+        return False
+    with raise_as_value_error():
+        config: Any = compose_cached(tuple(options))
+    return is_simulated_live(config) and config.clock.get("eager_bytes", 0) is None
 
 
 def find_repeats(configs: Mapping[str, Mapping[str, Any]], spaces: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:

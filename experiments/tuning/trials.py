@@ -18,8 +18,10 @@ from experiments.record.corrections import REVISION, describe_corrections, find_
 from experiments.record.data_traits import Traits
 from experiments.record.identity import compute_identity, find_origin
 from experiments.record.settings import dump, flatten_config
+from experiments.record.upgrade import FORMER_EAGER_BYTES
 
 FORMAT = 4
+FORMER_HANDSHAKE = f"clock.eager_bytes={FORMER_EAGER_BYTES}"  # the default of format 2, whose trials do not list it
 
 
 class _Doubted(float):
@@ -146,7 +148,7 @@ class Trials:
                 case [*_, {"format": int(stored)}] if stored >= format:
                     pass
                 case [list(options), _, _, str(metric), *_]:
-                    if any(set(method) <= set(map(str, options)) for method in methods):
+                    if any(set(method) <= {*map(str, options), FORMER_HANDSHAKE} for method in methods):
                         metrics.append(metric)
         return metrics
 

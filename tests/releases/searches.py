@@ -16,6 +16,16 @@ from experiments import tune
 FOLDER = Path(__file__).resolve().parent / "former_programs"
 SMALL = ["task=quadratic", "task.d=4", "n=4", "rounds=4", "jobs=1"]
 OBJECTIVE = [*SMALL, "over={optimizer.lr: [0.001,0.05]}", "stress=false", "out=objective"]
+# 0.9.0 has written live-trials-0.9.0.jsonl with these options and seeds=1.
+LIVE = [
+    *SMALL,
+    "algorithm=adpsgd",
+    "clock=live",
+    "cost=wan",
+    "over={optimizer.lr: [0.01,0.05]}",
+    "stress=false",
+    "out=live",
+]
 # The stress test steps back here, although the higher rate only starts more slowly.
 STRESSED = [
     "algorithm=dpsgd",

@@ -1,6 +1,7 @@
 """A search of 0.8.0 or 0.9.0 continues by the rules of its release, and a table keeps its columns."""
 
 import csv
+import shutil
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -54,3 +55,16 @@ def test_csv_keeps_the_columns_of_a_verdict_that_is_withheld(tmp_path):
     write_runs(tmp_path, "Large", BEHIND, megabytes=2.0, change=lambda seed: {"batch": 32})
     table = compare(tmp_path, x="megabytes", by="algorithm", figure=False).table("csv")
     assert [(row["leading"], row["pareto"]) for row in csv.DictReader(table.splitlines())] == [("", "")] * 2
+
+
+@pytest.mark.integration
+def test_a_live_search_of_0_9_keeps_its_handshake_also_after_it_has_grown(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(tune, "figure", Mock())
+    Path("live").mkdir()
+    shutil.copy(searches.FOLDER / "live-trials-0.9.0.jsonl", "live/trials.jsonl")
+    assert resume("live", *searches.LIVE, "seeds=1")[1]
+    assert "keeps clock.eager_bytes=65536" in caplog.text
+    assert "clock.eager_bytes=65536" in Path("live/all.yaml").read_text()
+    assert [resume("live", *searches.LIVE, "seeds=2")[1] for _ in range(2)] == [False, True]
+    assert not resume("live", *searches.LIVE, "seeds=1", "clock.eager_bytes=null")[1]
