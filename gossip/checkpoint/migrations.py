@@ -41,6 +41,9 @@ Version 9 added to `loop` the batches without a step as a fourth number of `epoc
 `counts_steps`, the followed `schedules`, and which tensors of the objects were `on_cpu`. Its `loader` also holds the place in the
 pass, the random states that rebuild it, and pending gradients. Without these, each step of the epoch counts as one used batch.
 Its buffers are averaged as in `average_model`, whereas earlier versions keep their rules (see `average.py`).
+
+Version 10 has the same fields. `gossip.save` and `gossip.load` put layers that merge weights in `eval()` into training mode.
+Earlier versions hold the weights of the mode that the model had, and are loaded in the mode that it has.
 """
 
 import math
@@ -54,7 +57,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 9
+VERSION = 10
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from gossip.state.buffers import reset_nonfinite_statistics
 from gossip.state.metrics import average_metrics, has_state_metrics, read_metrics
 from gossip.step_size.search import prepare
 from gossip.wrapping._final_buffers import FinalBuffers
+from gossip.wrapping._modes import changes_weights, swap_in_training_mode, training_mode
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.lateness import LateSteps
 from gossip.wrapping.manager import Forward, Manager, RunFacts, has_overflow
@@ -245,6 +246,7 @@ class LiveManager(Manager):
             live._share_steps(remaining=self.budget - self.mean_steps)
         return super().end_batch()
 
+    @changes_weights
     def end_loop(self) -> None:
         """Take over the last step's write, and show the current row in the model."""
         with host_as_default(), torch.no_grad():
@@ -266,6 +268,7 @@ class LiveManager(Manager):
 
     @host_as_default()
     @torch.no_grad()
+    @changes_weights
     def pause_loop(self, arrival: Arrival) -> tuple[int, bool]:
         """Meet the others in a loop over `epochs`, and show this worker's current row in the model.
 
@@ -327,6 +330,7 @@ class LiveManager(Manager):
         verdict = self.hold_meeting(Arrival(call, inside=self.until_at is not None, optional=optional))
         return verdict is None or not verdict.giving_way
 
+    @changes_weights
     def hold_meeting(self, arrival: Arrival) -> Verdict | None:
         """Attend meetings until all workers have come for the same reason, or this one gives way.
 
@@ -426,6 +430,7 @@ class LiveManager(Manager):
 
     @host_as_default()
     @torch.no_grad()
+    @changes_weights
     def restart_at_average(self) -> None:
         """Continue from the exact average of all models. See `gossip.average_`."""
         self.refuse_inside_average("average_")
@@ -454,7 +459,8 @@ class LiveManager(Manager):
         with super().show_average(batches, forward):
             yield
         if self.finished and not was_finished:  # the restored snapshot is older than the final model
-            self.refresh_model()
+            with training_mode(self.row.model):
+                self.refresh_model()
 
     @contextlib.contextmanager
     def show_average_without_steps(self, batches: Iterable[Any] | None, forward: Forward | None) -> Iterator[None]:
@@ -472,14 +478,16 @@ class LiveManager(Manager):
     @contextlib.contextmanager
     def show_final_average(self, batches: Iterable[Any] | None, forward: Forward | None) -> Iterator[None]:
         """Within this context, show the buffers that `finish` has averaged, unless they have changed since. Nothing is sent."""
-        with restoring_buffers(self.row):
-            self._final_buffers.show()
+        with swap_in_training_mode(restoring_buffers(self.row), self.row.model):
+            with training_mode(self.row.model):
+                self._final_buffers.show()
             if batches is not None:
                 self.estimate_batchnorm(batches, forward)
             yield
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
+    @changes_weights
     def finish(self, rounds: int | None, timeout: float | None = None) -> dict[str, Any]:
         """End the run together with the other workers, and return the report. See `LiveOptimizer.finish`."""
         may_warn = not self.finished

@@ -25,6 +25,7 @@ from gossip.state._contributors import Contributors
 from gossip.state.buffers import MixedBuffers, find_mixable, reset_nonfinite_statistics
 from gossip.state.sources import is_handed_on
 from gossip.step_size.search import prepare
+from gossip.wrapping._modes import changes_weights, training_mode
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.frozen_parameters import ModelRounds
 from gossip.wrapping.gradient import LoopGradient
@@ -283,6 +284,7 @@ class LockstepManager(Manager):
             )
 
     @host_as_default()
+    @changes_weights
     def complete_exchange(self) -> None:
         """Apply the exchange in flight, if there is one."""
         if self.run.in_flight:
@@ -291,11 +293,14 @@ class LockstepManager(Manager):
                 self.register_exchange()
                 self.refresh_model()
 
+    @changes_weights
     def finish(self) -> None:
         """Apply the exchange in flight, and mix the remaining local steps. See `GossipOptimizer.finish`."""
         run = self.run
         self.refuse_inside_average("finish()")
         self.refuse_inside_join("finish()")
+        if self.epochs.on_finish is not None:
+            self.epochs.on_finish()
         if run.algorithm.averages_all:  # its anchors can follow loaded weights only when no average is in flight
             self.complete_exchange()
         self.accept_writes()
@@ -344,7 +349,7 @@ class LockstepManager(Manager):
         finally:
             self._inside_join = False
         # This worker's loop has ended. It answers the collectives of the others' steps, in the order of `step`.
-        with torch.no_grad(), host_as_default():
+        with torch.no_grad(), host_as_default(), training_mode(self.row.model):
             self.accept_writes()
             while True:
                 if self.member is not None:
@@ -355,6 +360,7 @@ class LockstepManager(Manager):
 
     @host_as_default()
     @torch.no_grad()
+    @changes_weights
     def take_empty_step(self) -> None:
         """Take part in a step of the other workers, for which this one has no batch."""
         self.preemption.before_step(self)
@@ -481,6 +487,7 @@ class LockstepManager(Manager):
 
     @host_as_default()
     @torch.no_grad()
+    @changes_weights
     def restart_at_average(self, keep_outer_momentum: bool = False) -> None:
         """Restart the algorithm at the exact average of all models. See `gossip.average_`."""
         run = self.run
