@@ -46,7 +46,7 @@ class Passes:
 
     def take(self, repeats: bool) -> Any:
         """Return the next batch. At the end of a pass, begin another if `repeats`, and otherwise return `END`."""
-        may_be_used_up = self._has_own_place
+        may_be_used_up = self._is_restored  # A loader or sampler may have loaded the very end of its pass.
         while True:
             if self._iterator is None:
                 self._iterator = self._open()
@@ -95,9 +95,10 @@ class Passes:
         self._iterator = None
         self.taken = max(0, taken)
 
-    def pause(self) -> None:
+    def pause(self, is_complete: bool) -> None:
         """End the pass if it is known to be complete, so that a resume need not read it again."""
-        if self._iterator is not None and has_exact_length(self.loader) and self.taken == read_length(self.loader):
+        is_complete |= has_exact_length(self.loader) and self.taken == read_length(self.loader)
+        if self._iterator is not None and is_complete:
             self.take(repeats=False)
 
     def is_resized(self) -> bool:

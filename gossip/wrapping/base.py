@@ -160,7 +160,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
         That also holds after `gossip.load` without the scheduler's state. When `epochs` resumes, it computes the rate from
         your script's schedule, which may have more epochs or another initial rate than the saved one. If the length of an epoch
-        has changed, the schedule continues at the same fraction of the same epoch.
+        has changed, the schedule continues at the same fraction of the same epoch. If other code has changed the rate too, the
+        saved rate stays, unless you have moved the schedule's end to another epoch. That of a file of 0.9.0 always stays.
 
         Args:
             scheduler: a scheduler of `torch.optim.lr_scheduler` that starts at the beginning of the run.
@@ -202,7 +203,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         Call it between `wrap` and the first step. If a state has been loaded or received before, the objects get it now.
 
         Args:
-            objects: each must have `load_state_dict()` and a `state_dict()` of tensors and plain Python types.
+            objects: each must have `load_state_dict()` and a `state_dict()` of tensors and plain Python types, or be a dict of
+                such values, like `{"accuracy": 0.0}`. A dict is loaded in place, and keeps the keys that the checkpoint lacks.
         """
         self._manager.registered.register_objects(objects, self.param_groups)
 

@@ -210,16 +210,17 @@ class _Followers:
         self._saved = saved
         self.shift = saved.get("shift", 0)
 
-    def replay(self, scale: float, has_same_count: bool, has_others: bool) -> str:
+    def replay(self, scale: float, has_same_count: bool) -> str:
         """After a resume, compute the rates from the start of the script's schedules, which may not be the saved ones.
+
+        If other code has changed the rates too, the loaded ones stay, unless the checkpoint proves that a schedule has changed.
 
         Args:
             scale: the factor by which the length of an epoch has changed.
             has_same_count: whether the run has as many epochs as the saved one.
-            has_others: whether schedulers that do not follow are registered too.
 
         Returns:
-            A sentence for the user if that changes a rate, and otherwise an empty string.
+            A sentence for the user if that changes a rate or the checkpoint cannot tell, and otherwise an empty string.
         """
         followers = list(self._schedulers.values())
         if not followers or any(each._first_options is None for each in followers):
@@ -233,10 +234,12 @@ class _Followers:
         if is_same and has_same_count and math.isfinite(min(final_steps)):  # They do not depend on the length.
             scale = 1.0
         is_disturbed = self.capture()["is_disturbed"]
-        if (
-            not self._saved
-        ):  # Up to version 8, a checkpoint tells neither. Only a schedule with an end is likely to change.
-            is_same = is_disturbed = is_disturbed or has_others or math.isinf(min(final_steps))
+        is_unknown = not self._saved  # Up to version 8, a checkpoint does not describe its schedules.
+        if is_unknown:
+            is_same = is_disturbed = True
+            scale = 1.0
+        is_only_stretched = has_same_count and scale != 1
+        keeps_rates = is_disturbed and (is_same or is_only_stretched)
         is_same &= scale == 1
         self.shift += round(followers[0]._progress() * (scale - 1))
         targets = [groups[0].get(each._key, 0) if is_same else each._find_target() for each in followers]
@@ -249,14 +252,18 @@ class _Followers:
             steps += [(step * each._every, i, step) for step in range(first_step, target + 1)]
         for _, i, step in sorted(steps):
             advance_scheduler(followers[i].scheduler, step)
-        if is_same and is_disturbed:  # The replay has lost what other code did to the rates.
+        rates = [(float(old["lr"]), float(new["lr"])) for old, new in zip(loaded, groups)]
+        changes = [(old, new) for old, new in rates if not math.isclose(old, new)]
+        if keeps_rates:  # The replay has lost what other code did to the rates.
             _set_options(groups, loaded)
         for each in followers:
             each._record_step_in_groups()
-        changes = [(float(old["lr"]), float(new["lr"])) for old, new in zip(loaded, groups)]
-        for old, new in changes:
-            if not math.isclose(old, new):
-                return f" The script's schedule sets lr={new:g}, where the saved run had {old:g}."
+        if is_unknown:
+            self._saved = {"is_disturbed": bool(changes)}  # so that the next resume keeps the rates too
+            return f" The file is too old to tell whether the schedule has changed, so its lr={rates[0][0]:g} stays."
+        if changes and not keeps_rates:
+            old, new = changes[0]
+            return f" The script's schedule sets lr={new:g}, where the saved run had {old:g}."
         return ""
 
 

@@ -5,6 +5,7 @@ import logging
 from typing import Any
 
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.checkpoint.description import strip_wrappers
 from gossip.checkpoint.lazy import map_tensors
@@ -12,6 +13,21 @@ from gossip.network.serialization import encode
 from gossip.wrapping.fitting import STRICT, StateMismatch
 
 log = logging.getLogger("gossip")
+_STATE_DICT_KEYS = {"_last_lr", "param_groups", "_growth_tracker"}  # of torch's schedulers, optimizers and GradScaler
+
+
+class _Values:
+    """Saves and loads a plain dict in place. A key that the checkpoint lacks keeps the script's value."""
+
+    def __init__(self, values: dict[Any, Any]) -> None:
+        self._values = values
+
+    def state_dict(self) -> dict[Any, Any]:
+        return dict(self._values)
+
+    def load_state_dict(self, state: dict[Any, Any]) -> None:
+        for key, value in state.items():  # The `update` of a Counter would add them.
+            self._values[key] = value
 
 
 class RegisteredState:
@@ -28,16 +44,18 @@ class RegisteredState:
         self._objects: dict[str, Any] = {}
         self._received: dict[str, Any] = {}  # from the neighbour that this worker has joined from
         self._loaded: dict[str, dict[str, Any]] = {}  # from a checkpoint
+        self._loaded_objects: dict[str, Any] = {}  # the checkpoint's states of the other objects, until the next step
         self._has_new_modules = False  # whether modules were loaded since the last step
         self._options: list[dict[str, Any]] = []  # of that neighbour's parameter groups
 
     def register_objects(self, objects: dict[str, Any], groups: list[dict[str, Any]]) -> None:
         """Register `objects`, and load any state that has arrived for them. `groups` are the optimizer's parameter groups."""
+        objects = {name: _Values(each) if _is_plain_dict(each) else each for name, each in objects.items()}
         for name, stateful in objects.items():
             if not all(callable(getattr(stateful, method, None)) for method in ("state_dict", "load_state_dict")):
                 raise TypeError(
                     f"register_state got a {type(stateful).__name__} for {name}, but expects an object with state_dict() and "
-                    "load_state_dict(). Pass the object itself, such as the scheduler."
+                    "load_state_dict(), or a dict of your own values. Pass the object itself, such as the scheduler."
                 )
             try:
                 encode(stateful.state_dict())
@@ -58,6 +76,7 @@ class RegisteredState:
     def begin_step(self) -> None:
         """Drop the received optimizer options, which a step outdates, and warn about loaded modules that are not registered."""
         self._options = []
+        self._loaded_objects = {}
         if self._has_new_modules and self._loaded:
             log.warning(
                 "The checkpoint holds the modules %s, which are not registered. Pass them to register_state to load them.",
@@ -95,10 +114,25 @@ class RegisteredState:
 
     def load_objects(self, saved: dict[str, Any], groups: list[dict[str, Any]]) -> None:
         """Load the result of `capture_objects`. Objects that are not registered yet get their state when they are."""
+        self._loaded_objects = copy.deepcopy(saved)
         for name in saved.keys() & self._objects.keys():
             _load_object(self._objects[name], saved[name])
         if later := {name: state for name, state in saved.items() if name not in self._objects}:
             self.receive_values(later, groups)
+
+    def undo_changes(self, before: dict[str, Any]) -> None:
+        """After a resume, load those objects again that have changed since `capture_objects` returned `before`.
+
+        They get the checkpoint's state, as a stream or sampler may not show a loaded state before its next pass. Only a scheduler
+        gets that of `before`, as it may have taken the script's schedule since the load.
+        """
+        for name, state in before.items():
+            stateful = self._objects[name]
+            if _is_same_state(state, stateful.state_dict()):
+                continue
+            if not isinstance(stateful, LRScheduler):
+                state = self._loaded_objects.get(name, state)
+            _load_object(stateful, state)
 
     def capture_modules(self) -> dict[str, dict[str, Any]]:
         """Return the state dict of each registered or loaded module, by name. The tensors are views."""
@@ -121,6 +155,20 @@ class RegisteredState:
         self._loaded = {name: state for name, state in saved.items() if name not in self._objects}
         self._has_new_modules = True
         self.is_strict = False
+
+
+def _is_plain_dict(value: object) -> bool:
+    """Return whether `value` is a dict of the user's values. Loading into a result of `state_dict()` would restore nothing."""
+    if not isinstance(value, dict) or callable(getattr(value, "state_dict", None)):
+        return False
+    return not hasattr(value, "_metadata") and _STATE_DICT_KEYS.isdisjoint(value)  # A module's has that attribute.
+
+
+def _is_same_state(first: Any, second: Any) -> bool:
+    try:
+        return encode(first) == encode(second)
+    except TypeError:  # A checkpoint can hold more types than a message.
+        return False
 
 
 def _list_tensors(state: Any) -> list[Tensor]:

@@ -191,7 +191,7 @@ def test_elastic_api_misuse_raises_clear_errors(tmp_path, monkeypatch):
             wrap()
         optimizer = wrap(on_loss="continue")
         with pytest.raises(TypeError, match="got a dict for counts"):
-            optimizer.register_state(counts={})
+            optimizer.register_state(counts=torch.optim.SGD([torch.ones(1)]).state_dict())
         with pytest.raises(ValueError, match="has an optimizer already"):
             wrap(on_loss="continue")
     finally:
