@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State, has_method
+from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import scatter_rows, write_back
 from gossip.clocks.gradient import select_gradient
 from gossip.devices import upload
@@ -119,7 +120,8 @@ def compute_active_rows(algorithm: Algorithm, state: State, grad: Gradient, acti
     if len(rows) or any(isinstance(node, Tensor) and not node.ndim for node in nodes.values()):
         span = _find_span(rows)
         part = tree.map_nodes(lambda _, node: _select_rows(node, rows, span), state)
-        after = algorithm.compute(part, select_gradient(grad, rows, algorithm.params(state)))
+        grad = select_gradient(grad, rows, algorithm.params(state))
+        after = algorithm.compute(part, protect_gradient(algorithm, grad))
         if after is None:
             return None
         write_back(part, after)

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
+from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.gradient import SelectableGradient
 from gossip.clocks.idle import has_idle_workers
@@ -84,7 +85,7 @@ def _compute_rows(engine: Rounds, ranges: list[tuple[slice, Gradient]]) -> None:
         ranges = [(slice(0, 0), torch.zeros_like)]
     for number, (rows, grad) in enumerate(ranges, 1):
         part = _view_rows(engine.state, rows, copy_scalars=number < len(ranges))
-        write_back(part, engine.algorithm.compute(part, grad))
+        write_back(part, engine.algorithm.compute(part, protect_gradient(engine.algorithm, grad)))
 
 
 def _view_rows(state: State, rows: slice, copy_scalars: bool) -> State:

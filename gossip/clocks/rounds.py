@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
+from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.gradient import Aside, BatchGradient
 from gossip.clocks.idle import compute_active_rows, find_active_rows, has_idle_workers
 from gossip.local_steps import LocalSteps
@@ -128,7 +129,7 @@ class Rounds:
         if grad is None:
             state = self.algorithm.skip(self.state)
         elif self.stepped is None:
-            state = self.algorithm.compute(self.state, grad)
+            state = self.algorithm.compute(self.state, self._protect(grad))
         else:
             state = compute_active_rows(self.algorithm, self.state, grad, self.stepped)
         self.state = self._require_state(state, "compute")
@@ -137,6 +138,9 @@ class Rounds:
         if counts:
             self.steps += 1
         self.unmixed += 1
+
+    def _protect(self, grad: Gradient) -> Gradient:
+        return protect_gradient(self.algorithm, grad)
 
     @property
     def departs(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip.algorithm import Gradient
 from gossip.clocks.gradient import StaleGradient
 from gossip.network.network import Network
 from gossip.network.payload import Payload
@@ -18,7 +19,14 @@ from gossip.testing.cases import Case, Run
 from gossip.testing.laws import expect
 
 
-class Borrowing(Run):
+class _Unprotected(Run):
+    """A run that gives even a user's algorithm the gradient's own tensor, to see what happens to it."""
+
+    def _protect(self, grad: Gradient) -> Gradient:
+        return grad
+
+
+class Borrowing(_Unprotected):
     """A run that returns every gradient in the same buffer, as `Oracle` and `wrap` do, and detects writes to that buffer."""
 
     def __init__(self, case: Case) -> None:
@@ -35,7 +43,7 @@ class Borrowing(Run):
         expect(torch.equal(self._buffer, self._copy), f"the gradient was written to by step {max(1, self.steps)}")
 
 
-class Opaque(Run):
+class Opaque(_Unprotected):
     """A run that gives the algorithm NaN in place of each gradient. Only the optimizers receive the real gradient."""
 
     def __init__(self, case: Case) -> None:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
+from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.idle import refuse_idle_workers
 from gossip.devices import host_as_default
 from gossip.network.network import Network
@@ -153,7 +154,8 @@ class Buckets:
                 self.row.warn_once(apply_write(self.algorithm, self._whole_state, write))
             self._options = numeric_options(self.row.optimizer)
         part = self.parts[b]
-        self.states[b] = self.algorithm.compute(self.states[b], LoopGradient(part, self.algorithm))
+        grad = protect_gradient(self.algorithm, LoopGradient(part, self.algorithm))
+        self.states[b] = self.algorithm.compute(self.states[b], grad)
         self._stepped += 1
         self._send_next()
         self._used |= {p: (p.grad, _sketch_with_gradient(p)) for p in part.params}

@@ -12,6 +12,7 @@ from gossip import checkpoint
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.schema import explain_load_errors
+from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.events import Event, EventQueue
 from gossip.clocks.asynchronous.subset_state import (
     GatherBuffers,
@@ -427,7 +428,7 @@ class AsynchronousRun:
                 optimizer.push_sum_weights = stepping.w if self._weigh else None
                 optimizer.scales = scales
         grad = StaleGradient(g, self.algorithm.params(stepping), self.algorithm)
-        write_back(stepping, self.algorithm.compute(stepping, grad))
+        write_back(stepping, self.algorithm.compute(stepping, protect_gradient(self.algorithm, grad)))
 
     # -- learning rates --------------------------------------------------------------------------------------------
 

@@ -81,12 +81,19 @@ def view_first_rows(state: State, k: int) -> State:
 
 def write_back(before: State, after: State) -> None:
     """Copy each tensor of the state `after` into the matching tensor of `before`, unless the two are the same object."""
+    if after is before:
+        return
+    copies: list[tuple[Tensor, Tensor]] = []
 
     def visit(name: str, old: Any, new: Any) -> None:
         if isinstance(old, Tensor) and new is not old:
-            old.copy_(new)
+            # A tensor may have moved to another field, as in `state._replace(last=g, older=state.last)`.
+            is_overwritten = any(new is target for target, _ in copies)
+            copies.append((old, new.clone() if is_overwritten else new))
 
     tree.map_nodes(visit, before, after)
+    for old, new in copies:
+        old.copy_(new)
 
 
 def scatter_rows(leaf: Tensor, index: Tensor, rows: Tensor) -> None:

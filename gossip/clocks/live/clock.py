@@ -16,6 +16,7 @@ from gossip.algorithm import Algorithm, Gradient, State, refuse_to_skip
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import drop_former_scratch
+from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.finite import WorkerNotFinite, is_finite
 from gossip.clocks.live import _meeting, _rules
@@ -353,7 +354,7 @@ class Live:
             if grad is None:
                 self.state = self.algorithm.skip(self.state)
             else:
-                self.state = self.algorithm.compute(self.state, grad)
+                self.state = self.algorithm.compute(self.state, protect_gradient(self.algorithm, grad))
             if before is not None:
                 scale_step_(getattr(self.state, "x", self.x), before, scale)
             self.stepped(snapshot)
