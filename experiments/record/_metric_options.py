@@ -1,5 +1,6 @@
 """What a run measures besides its task's metrics: those on training samples, and those of a user's function."""
 
+import inspect
 import logging
 import pkgutil
 from collections.abc import Callable, Mapping, Sequence
@@ -29,7 +30,7 @@ MetricFunction = Callable[[Any, Any], Any]  # (model, task) → a number, or num
 class MetricOptions:
     """The samples of `evaluate_train`, the function of `evaluate_with`, and the declared directions of the metrics."""
 
-    train: Source | None = None
+    train: Source | Tensor | None = None  # samples, or the indices of nodes
     function: MetricFunction | None = None
     directions: Directions = field(default_factory=Directions)
 
@@ -41,7 +42,10 @@ class MetricOptions:
         """Add a tensor (k,) to `metrics` for each further metric of the models x (k, d), which have these buffers."""
         if self.train is not None:
             with buffers_of(task).by_row(buffers):
-                metrics |= {f"train_{name}": values for name, values in task.evaluate(x, self.train).items()}
+                if isinstance(self.train, Tensor):
+                    metrics |= task._evaluate_on(x, {"train_": self.train})
+                else:
+                    metrics |= {f"train_{name}": values for name, values in task.evaluate(x, self.train).items()}
         if self.function is None:
             return
         rows = [_call(self.function, task, row, row_buffers) for row, row_buffers in zip(x, buffers)]
@@ -64,24 +68,31 @@ def build_metric_options(
     """Draw the config's training samples, and load its function unless one is given."""
     if function is None and config.get("evaluate_with"):
         function = _load_function(config["evaluate_with"])
+    if function is not None:
+        try:
+            inspect.signature(function).bind("model", "task")
+        except TypeError as error:
+            raise ValueError(f"evaluate_with must be a function of (model, task): {error}.") from None
     train = _draw_training_samples(config, task) if config.get("evaluate_train") else None
     return MetricOptions(train, function, Directions.read(config))
 
 
-def _draw_training_samples(config: Mapping[str, Any], task: Task) -> Source | None:
+def _draw_training_samples(config: Mapping[str, Any], task: Task) -> Source | Tensor | None:
+    total = config["evaluate_train"]
+    rng = np.random.default_rng([config["seed"], 2])  # independent of the partition and of the held-out samples
+    if (nodes := getattr(task, "_train_nodes", None)) is not None:
+        return nodes if total is True else nodes[rng.permutation(len(nodes))[:total]]
     if not supports(task, HoldsOut):
         if "suboptimality" in task.evaluate(task.initial()[None]):
             log.warning("evaluate_train has no effect, because suboptimality already measures the training objective.")
             return None
         raise ValueError(
-            f"evaluate_train needs a supervised task with an indexable data set, not a stream or a graph, got the task "
+            f"evaluate_train needs a supervised task with an indexable data set, not a stream, got the task "
             f"{type(task).__name__}. Compute the metric in a function of your own, with evaluate_with=FILE.py:NAME."
         )
     partition: Any = task.partition
     train: Any = task.train
     counts = partition.sizes.tolist()
-    total = config["evaluate_train"]
-    rng = np.random.default_rng([config["seed"], 2])  # independent of the partition and of the held-out samples
     if total is not True and total < sum(counts):
         counts = _share_samples(counts, total, config["objective"] == "workers", rng)
     if isinstance(partition, LazyPartition):  # its parts are shuffled
@@ -113,8 +124,6 @@ def _load_function(name: str) -> MetricFunction:
             raise ValueError(
                 f"evaluate_with={name} cannot be loaded ({error}). Write evaluate_with=FILE.py:NAME."
             ) from None
-    if not callable(function):
-        raise ValueError(f"evaluate_with={name} must be a function of (model, task), got {type(function).__name__}.")
     return function
 
 

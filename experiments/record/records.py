@@ -55,6 +55,8 @@ Format 9 added these fields:
 - `caveat` in a note that bears on the result, see `experiments.record.notes`.
 
 Format 10 added these fields:
+- `higher_is_better` and `lower_is_better` in the config, which `eval/best/…` and `eval/worst/…` follow. In earlier formats,
+  only the end of a metric's name decided.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """

@@ -14,8 +14,10 @@ import experiments
 import gossip
 import graphs
 from experiments.comparison.comparison import compare
+from experiments.config.options import make_config
 from experiments.data.partition import iid
 from experiments.data.tasks.quadratic import quadratic
+from experiments.jobs import job
 from experiments.record import records, tracking
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(0))
@@ -244,3 +246,18 @@ def test_wandb_failure_does_not_leak_offline_mode_into_next_run(monkeypatch):
         experiments.run(quadratic(4), rounds=1, track="online", **QUIET)
         assert tracking.OFFLINE not in os.environ
     assert tried == ["online", "offline"] * 2
+
+
+def test_a_named_task_equals_the_command_and_takes_a_model(tmp_path):
+    options = {"task": "digits", "n": 4, "epochs": 0.3, "folder": None, "progress": False}
+    command = ["task.model=logreg", "partition=iid", "n=4", "epochs=0.3", "track=off", "progress=false"]
+    expected = job.run(make_config(command), tmp_path, keep=1)[-1]
+    assert torch.equal(experiments.run("logreg", **options).models, expected)
+    assert torch.equal(experiments.run(**options, **{"task.model": "logreg"}).models, expected)
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10, bias=False))
+    result = experiments.run(model, partition=lambda labels, n, seed: torch.arange(1280).chunk(n), **options)
+    assert (result.models.shape, result["round"]) == ((4, 640), 3)
+    with pytest.raises(ValueError, match="has its own data"):
+        experiments.run(model, [], [], **options)
+    with pytest.raises(ValueError, match="takes no model"):
+        experiments.run(model, task="quadratic")

@@ -144,3 +144,20 @@ def test_a_second_method_in_the_same_folder_keeps_the_first_recipe(tmp_path):
     assert "/runs/all-algorithm-sgp" in tune_method("algorithm=sgp")
     assert "algorithm-dpsgd.yaml is an earlier recipe of the same method" in tune_method("algorithm=dpsgd")
     assert read_methods()["algorithm-sgp.yaml"] == ["algorithm=sgp"]
+
+
+def test_methods_that_differ_in_an_unused_compressor_share_a_search(tmp_path):
+    said = []
+    options = [
+        "task=quadratic",
+        "n=4",
+        "rounds=3",
+        "algorithm=dpsgd,choco",
+        "compressor=sign,topk",
+        "stress=false",
+        "jobs=1",
+    ]
+    assert tune.main(["over={optimizer.lr: [0.1, 0.2]}", *options, f"out={tmp_path}"], said.append) == 0
+    assert len((tmp_path / "trials.jsonl").read_text().splitlines()) == 6
+    assert said[-1].count("gossip-sgd train") == 3
+    assert "optimizer.lr=0.2" in (tmp_path / "algorithm-dpsgd-compressor-topk.yaml").read_text()

@@ -188,3 +188,16 @@ def test_the_parts_of_an_offline_run_share_their_id(shared, server, tmp_path, mo
         with tracking.open_tracker("offline", {}, tmp_path / "run") as track:
             ids.append(track._run.id)
     assert ids == [ids[0] if shared else "job-77"] * 2
+
+
+def fit(model, task):
+    return -task.loss(model(task.tested(0, 8)[0]), task.tested(0, 8)[1])
+
+
+def test_own_metrics_and_their_direction_reach_the_server(server, tmp_path):
+    measuring = ["task=digits", "evaluate_train=20", f"evaluate_with={__name__}.fit", "higher_is_better=[fit]"]
+    job.run(options.make_config([*SMALL, *measuring]), tmp_path / "run")
+    sources = tmp_path / "run", f"wandb:{ENTITY}/{PROJECT}"
+    here, there = (compare(runs, y="fit,train_loss", target=-100, figure=False) for runs in sources)
+    assert there.table("csv") == here.table("csv")
+    assert there.rows[0]["round to -100"].mean == 0
