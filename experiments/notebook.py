@@ -31,6 +31,7 @@ from experiments.jobs.job import run as run_job
 from experiments.jobs.notes import TuneAdvice, find_option_notes
 from experiments.record import _agent, records, tracking
 from experiments.record._catching import listen
+from experiments.record._graph_tasks import describe_graph_samples, describe_nodes
 from experiments.record._phases import time_job
 from experiments.record.data_files import watch_data_folders
 from experiments.record.described import describe_object, hash_tensors
@@ -132,7 +133,7 @@ def run(
     given = [key for key in options if is_task or not key.startswith("partition")]  # see `_build_task`
     arguments = {"topology": graph, "optimizer": optimizer, "optimizer.lr": optimizer if callable(optimizer) else lr}
     given += [key for key, value in arguments.items() if value is not None]
-    if is_task and partition != "iid":
+    if (is_task or is_named) and partition != "iid":
         given.append("partition")
     if algorithm is None or graph is None:
         overrides = tuple(_format_option(key, options[key]) for key in ("recipe", "study") if key in options)
@@ -197,7 +198,7 @@ def run(
         config["topology"] = config["weights"] = config["schedule"] = describe_object(graph)
     if is_task:
         objects["task"] = model
-        config["task"] = describe_object(model)
+        config["task"] = describe_object(model) | describe_nodes(model)
     elif is_named:
         if model is not None or callable(partition):  # otherwise it is built as the command does
             objects["task"] = _build_named_task(config, model, partition)
@@ -287,6 +288,7 @@ def _build_task(config: RunConfig, model: Any, train: Any, test: Any, partition:
         "kind": "experiments.data.tasks.own.of",
         "model": describe_object(model),
         **_hash_samples(task),
+        **describe_graph_samples(task),
         **describe_object({key: value for key, value in data.items() if key != "num_workers"}),  # it changes no result
         **common,
     }

@@ -32,11 +32,14 @@ from experiments.config.options import (
 from experiments.config.swept_options import has_option
 from experiments.data._chance import find_chance, is_at_chance
 from experiments.data.protocols import CanHoldOut, Task, supports
+from experiments.data.traits import SELECTS_ON_TEST
 from experiments.jobs.notes import find_notes
 from experiments.record import metrics
 from experiments.record._catching import Caught, listen
 from experiments.record._metric_options import NO_OPTIONS, MetricOptions
 from experiments.record._search import Search
+from experiments.record._selection import list_selectable
+from experiments.record.data_traits import Traits, get_traits
 from experiments.record.effective import uses_graph
 from experiments.record.files import say
 from experiments.record.keys import (
@@ -161,7 +164,7 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     first_config, first_setup = started[0]
     task = first_setup.task
     measured = _list_metrics(task, personalized, first_setup.metric_options)
-    metric = _metric(tune_options["metric"], measured, personalized)
+    metric = _metric(tune_options["metric"], measured, personalized, get_traits(task))
     folder = Path(tune_options["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
     memory = folder / "trials.jsonl"
     if not tune_options["metric"]:
@@ -332,7 +335,9 @@ def _find_use_of_test_set(metric: str, measured: Collection[str], config: RunCon
         return
     if SUBOPTIMALITY in measured:  # a convex task has no test set
         return
-    if config["validation"] or any("/val_" in key for key in measured):
+    if SELECTS_ON_TEST in (get_traits(task) or ()):
+        remedy = "task.select_on=validation tunes on the nodes of val_mask"
+    elif config["validation"] or any("/val_" in key for key in measured):
         remedy = "Leave out metric=…, or take one whose name begins with val_"
     elif supports(task, CanHoldOut):
         remedy = "validation=0.1 holds out training samples for tuning"
@@ -422,12 +427,12 @@ def _list_metrics(task: Task, of_workers: bool, options: MetricOptions = NO_OPTI
     return dict(evaluation)
 
 
-def _metric(asked: str, measured: Mapping[str, float], personalized: bool) -> str:
+def _metric(asked: str, measured: Mapping[str, float], personalized: bool, traits: Traits = None) -> str:
     """Return the requested metric, or the default. Raise ValueError if the task does not measure it."""
     if not asked and SUBOPTIMALITY in measured and not personalized:
         return SUBOPTIMALITY
     if not asked:
-        return tuning_metric(measured, personalized=personalized)
+        return tuning_metric(list_selectable(measured, traits), personalized=personalized)
     if asked.startswith(AVERAGED):
         get_metric(measured, asked)
     return asked

@@ -268,6 +268,8 @@ def _list_arguments(group: str, parameters: Sequence[tuple[str, inspect.Paramete
             continue
         if name in LINKED[group]:
             node[name] = f"${{{name}}}"
+        elif group == MODEL and name in ("in_channels", "out_channels") and p.default is p.empty:
+            node[name] = -1  # a task of graphs fills it in
         elif p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
             node[name] = histograms.FROM_TASK if name == "histograms" and group in _GRAPH_GROUPS else "???"
         elif _is_plain(p.default):

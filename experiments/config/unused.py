@@ -47,6 +47,12 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
     overridden = _list_groups(overrides)
     if config.get("budget") is None and any(re.match(r"\+*budget=(?!null)", override) for override in overrides):
         yield "budget=… has no effect, as rounds, epochs or tokens is given after it, and the last of them sets the length"
+    is_split_by_edges = class_of(config["task"]) == "nodes" and config["task"].get("split_by") not in (
+        None,
+        "partition",
+    )
+    if "partition" in overridden and is_split_by_edges:
+        yield "partition=… has no effect on a graph's nodes without task.split_by=partition"
     options: Mapping[str, Any] = config
     for name, part in USERS.items():
         node = options[part]

@@ -24,7 +24,9 @@ log = logging.getLogger(__name__)
 OUTPUTS = ("classes", "outputs", "out_features", "num_classes")  # parameter names that receive the number of outputs
 
 
-def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callable[[], nn.Module]:
+def maker(
+    model: Any, shape: Sequence[int], classes: int, *, node_features: int | None = None, **more: int
+) -> Callable[[], nn.Module]:
     """Return a function without arguments that builds the model for samples of this shape.
 
     Args:
@@ -32,6 +34,7 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
             `file.py:function`. It is called with those of the following arguments that it accepts: `inputs` (or `in_features`),
             the number of elements in a sample; `shape`, such as (3, 32, 32); and `classes` (or `outputs`, `out_features`,
             `num_classes`), which is 1 for regression.
+        node_features: for a model of graphs, its `in_channels`. This and `out_channels` are passed only if they have no value.
         more: further arguments of the task's models, such as the size of the vocabulary.
 
     >>> make = maker("torch.nn.Linear", (4,), 3)
@@ -46,6 +49,13 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     parameters = inspect.signature(make).parameters
     variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     required = [p.name for p in parameters.values() if p.default is p.empty and p.kind not in variadic]
+    unset = _list_unset_channels(make)
+    required += [name for name in unset if name not in required]
+    if node_features is not None:
+        channels = {"in_channels": node_features, "out_channels": classes}
+        arguments |= {name: channels[name] for name in unset}
+        if unset and "out_channels" in parameters and parameters["out_channels"].default is None:  # as in PyG's GCN
+            arguments["out_channels"] = classes
     if missing := [name for name in required if name not in arguments]:
         raise ValueError(
             f"the model {_name(model)} requires the arguments {', '.join(missing)}, but this task can pass only "
@@ -56,6 +66,14 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     if isinstance(make, partial):
         _warn_of_replaced(make, more)
     return partial(_module, make, _name(model), accepted)
+
+
+def _list_unset_channels(make: Callable[..., Any]) -> list[str]:
+    """List which of `in_channels` and `out_channels` need a value. A config holds −1 for such a parameter."""
+    parameters = inspect.signature(make).parameters
+    given = make.keywords if isinstance(make, partial) else {}
+    names = [name for name in ("in_channels", "out_channels") if name in parameters]
+    return [name for name in names if parameters[name].default is inspect.Parameter.empty or given.get(name) == -1]
 
 
 def _warn_of_replaced(make: partial[Any], from_task: dict[str, int]) -> None:

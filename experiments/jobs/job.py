@@ -46,6 +46,7 @@ from experiments.record import _agent, lock, records, tracking, writing
 from experiments.record._catching import Caught, forget_shown_warnings, keep_warnings, print_unless_logging_does
 from experiments.record._directions import is_maximized
 from experiments.record._phases import get_stopwatch, time_job
+from experiments.record._selection import list_selectable
 from experiments.record.data_files import watch_data_folders
 from experiments.record.description import format_shared, list_facts
 from experiments.record.keys import tuning_metric
@@ -434,7 +435,9 @@ def objective(folder: Path) -> float | None:
         return None
     run = records.read(folder)
     last = run.rows[-1] if run.rows else {}
-    if not (metric := tuning_metric(last, personalized=run.personalized)):
+    if not (
+        metric := tuning_metric(list_selectable(last, run.header.get("data_traits")), personalized=run.personalized)
+    ):
         return None
     if run.complete and not math.isnan(last[metric]):
         return float(last[metric])

@@ -15,8 +15,10 @@ from experiments.config.network import describe_unshared_lines
 from experiments.data._chance import find_chance, is_at_chance
 from experiments.data.lengths import count_warmup_steps
 from experiments.data.protocols import CanHoldOut, model_of, supports
+from experiments.data.traits import SELECTS_ON_TEST
 from experiments.record import tuned
 from experiments.record._directions import Directions
+from experiments.record.data_traits import get_traits
 from experiments.record.description import name_task
 from experiments.record.effective import class_of, is_simulated_live
 from experiments.record.notes import NO_GRAPH, NO_OPTION, Note
@@ -70,6 +72,7 @@ def find_notes(
         describe_unused_mixing(setup.algorithm, setup.lossless or setup.schedule, setup.clock),
         describe_unshared_lines(config),
         _describe_slow_task(config, overrides),
+        _describe_unused_seed(config, setup, overrides),
     ]
     if config.get("recipe") == "fedavg":
         texts.append(Caveat(FEDAVG_NOTE, "recipe=fedavg is not FedAvg as published, which is algorithm=fedavg"))
@@ -152,6 +155,24 @@ def _describe_unused_buffers(config: RunConfig, setup: Setup) -> Iterator[str]:
                 yield f"{key}={value} has no effect, as the model has no buffers such as BatchNorm's statistics"
 
 
+def _describe_unused_seed(config: RunConfig, setup: Setup, overrides: Sequence[str]) -> str:
+    """Return a note if the run was given a seed, and its task is an object that was built with another."""
+    task_seed = getattr(setup.task, "_seed", getattr(setup.task, "seed", None))
+    if "seed" not in unused.list_keys(overrides) or "kind" not in config["task"] or "_target_" in config["task"]:
+        return ""
+    if not isinstance(task_seed, int):
+        return (
+            "seed=… does not reach a task object. If the task is random, give it the seed too" if config["seed"] else ""
+        )
+    if task_seed == config["seed"]:
+        return ""
+    return Caveat(
+        f"seed={config['seed']} does not reach the task, which was built with seed={task_seed}. To vary its model and data, "
+        "build a task for each seed",
+        "the run's seed did not reach its task",
+    )
+
+
 def _describe_slow_task(config: RunConfig, overrides: Sequence[str]) -> str:
     optimizer = config["optimizer"] or {}
     is_default = class_of(optimizer) == "SGD" and optimizer.get("lr") == 0.1 and not optimizer.get("momentum")
@@ -193,6 +214,8 @@ def _make_tune_arguments(config: RunConfig, setup: Setup, overrides: Sequence[st
     arguments += [each for each in overrides if not _NOT_FOR_TUNE.match(each) or (keeps_clock and "clock" in each)]
     if not config["validation"] and supports(setup.task, CanHoldOut):
         arguments.append("validation=0.1")
+    if "select_on" in config["task"] and SELECTS_ON_TEST in (get_traits(setup.task) or ()):
+        arguments.append("task.select_on=validation")
     if tuned.GAMMA in keys and class_of(config["task"]) == "digits":
         arguments.append("metric=eval/mean/val_accuracy")  # the averaged model hides a γ that is too small
     return tuple(arguments)

@@ -65,6 +65,9 @@ NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
     "test_transform": (None, _IMAGE_TASKS),
     "kernel": (3, {"cnn"}),
     "hidden": ([], {"vgg11"}),
+    "split_by": ("spectral", {"nodes", "quotient"}),
+    "edges": ("simple", {"nodes"}),
+    "select_on": ("test", {"nodes"}),
     "relay": (False, {"double_tree"}),
 }
 
@@ -140,6 +143,9 @@ def compute_identity(config: Config, origin: Origin | None = None, seeds: bool =
 def _without_newer_keys(node: Config, path: str = "") -> dict[str, Any]:
     """Return a copy of a config without the `NEWER_KEYS` and `NEWER_OPTIONS` that have their default values."""
     newer = [(key, default) for key, (default, classes) in NEWER_OPTIONS.items() if class_of(node) in classes]
+    if node.get("split_by") == "spectral" and ".named_graphs." in str(node.get("_target_")):
+        unused = ("partition", "seed") if class_of(node) == "quotient" else ("partition",)  # added for other splits
+        newer += [(key, node.get(key)) for key in unused]
     return {
         key: _without_newer_keys(value, f"{path}{key}.") if isinstance(value, Mapping) else value
         for key, value in node.items()

@@ -14,6 +14,8 @@ from typing import Any
 
 from experiments.record import lock, records
 from experiments.record._directions import Directions
+from experiments.record._selection import list_selectable
+from experiments.record.data_traits import Traits
 from experiments.record.files import parse_json_object, read_regular_file
 from experiments.record.keys import tuning_metric
 from experiments.record.personal import is_personalized
@@ -39,6 +41,7 @@ class Progress:
     reason: str = ""
     personalized: bool = field(default=False, kw_only=True)
     _directions: Directions = field(default_factory=Directions, kw_only=True, repr=False)
+    _traits: Traits = field(default=None, kw_only=True, repr=False)
 
     @property
     def running(self) -> bool:
@@ -102,7 +105,7 @@ def read(folder: Path) -> Progress:
     overrides = tuple(values.get("overrides", ()))
     reason = records.last_line(values.get("reason"))
     planned = values.get("planned")
-    personalized, directions = _read_header(folder)
+    personalized, directions, traits = _read_header(folder)
     return Progress(
         folder,
         status,
@@ -114,15 +117,16 @@ def read(folder: Path) -> Progress:
         reason,
         personalized=personalized,
         _directions=directions,
+        _traits=traits,
     )
 
 
-def _read_header(folder: Path) -> tuple[bool, Directions]:
-    """Return whether a run is personalized, and the directions that it declares."""
+def _read_header(folder: Path) -> tuple[bool, Directions, Traits]:
+    """Return whether a run is personalized, the directions that it declares, and the traits of its data."""
     with contextlib.suppress(OSError, ValueError):
         header = records.read_header(folder)
-        return is_personalized(header), Directions.read(header.get("config", {}))
-    return False, Directions()
+        return is_personalized(header), Directions.read(header.get("config", {})), header.get("data_traits")
+    return False, Directions(), None
 
 
 def _read_last_evaluation(folder: Path) -> dict[str, float]:
@@ -181,7 +185,7 @@ def _estimate_duration(run: Progress, mean: float) -> float:
 
 def rank_runs(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Progress]]:
     """Return the metric's name and the runs that have it, sorted from best to worst. The default metric is `tuning_metric`."""
-    names = dict.fromkeys(key for run in runs for key in run.metrics)
+    names = dict.fromkeys(key for run in runs for key in list_selectable(run.metrics, run._traits))
     metric = metric or tuning_metric(names, personalized=any(run.personalized for run in runs))
     measured = [run for run in runs if not math.isnan(run.metrics.get(metric, math.nan))]
     declared = (run._directions for run in runs if run._directions.get_declared(metric) is not None)

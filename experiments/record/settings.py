@@ -15,6 +15,8 @@ _OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"} 
 _OUTPUT |= {"checkpoint_sharded", "checkpoint_background", "dearest_round", "schedule_stretched", "measure_gap"}
 _OUTPUT |= {"deterministic_algorithms"}  # it only fixes an order of rounding that otherwise varies from run to run
 
+# Under this key of a task, `experiments.run` describes graphs and node models. Records before 0.11.0 lack it.
+CONTENT = "graph_content"
 # A checkpoint can only be resumed by a run with the same values of these keys.
 _IDENTITY = {"seed", "dtype", "algorithm", "compressor", "task", "partition", "count_idle"}
 # The keys that may change when a run is resumed.
@@ -121,6 +123,10 @@ def find_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[s
     {'n': (4, 8), 'task.d': (None, 3)}
     """
     configs = [without_refused_compressor(upgrade_config(config)) for config in (one, other)]
+    tasks = [config["task"] for config in configs if isinstance(config.get("task"), dict)]
+    if not all(CONTENT in task for task in tasks):
+        for task in tasks:
+            task.pop(CONTENT, None)
     options = [flatten_config(decode(encode(extract_setting(config, seeds=True)))) for config in configs]
     pairs: dict[str, tuple[Any, Any]] = {}
     for key in sorted(options[0].keys() | options[1].keys(), key=lambda key: (key.count("."), key)):
@@ -156,6 +162,8 @@ def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> N
     for key, (saved, current) in find_differences(table["run"], config).items():
         if (key, saved, current) == ("task.header", None, True):
             continue  # releases before 0.8.0 detected a header in more tables, and this option reads them as they did
+        if key.startswith(f"task.{CONTENT}."):
+            continue  # a run may go on with another graph, and then gets a warning
         if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] not in ("n", "device"):
             raise OptionMismatch(
                 f"The checkpoint in {config['resume']} is from a run with {key}={saved}, and this one has {key}={current}. "

@@ -45,6 +45,8 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
         root["task"]["standardise"] = bool(root["task"]["standardise"])
     if is_simulated_live(root):
         root["clock"].setdefault("eager_bytes", FORMER_EAGER_BYTES)
+    if "weights" in root and root["weights"] == root.get("topology"):  # as with weights=auto
+        root["weights"] = root["topology"]
     _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _get_kind(node)})
     added: list[tuple[dict[str, Any], str]] = []
     _add_defaults(root, _load_file("", "train"), "", choices or {}, added)
@@ -223,6 +225,9 @@ def _resolve_references(value: Any, root: Mapping[str, Any]) -> Any:
     """Return a default value with its interpolations, such as ${seed}, replaced by the values in the config `root`."""
     if isinstance(value, dict):
         return {key: _resolve_references(inner, root) for key, inner in value.items()}
+    if isinstance(value, str) and (selection := re.fullmatch(r"\$\{oc\.select:([\w.]+),(\w+)\}", value)):
+        selected = _resolve_references(f"${{{selection[1]}}}", root)
+        return {"null": None, "0": 0}.get(selection[2], selection[2]) if selected is None else selected
     if not isinstance(value, str) or not (reference := re.fullmatch(r"\$\{([\w.]+)\}", value)):
         return value
     value = root

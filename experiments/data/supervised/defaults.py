@@ -139,6 +139,8 @@ class Trial:
             if isinstance(self.scores, Tensor):
                 outputs = f"of the shape {tuple(self.scores.shape)}"
                 remedy = f"Convert the targets (class labels must be integers: y.long()), or pass a custom {name}."
+                if isinstance(self.targets, Tensor) and self.targets.shape[1:] == (1,):
+                    remedy += " Class labels need the shape (b,): y.flatten()."
             else:
                 outputs = f"({type(self.outputs).__name__})"
                 remedy = "The model must return one tensor, such as its logits."

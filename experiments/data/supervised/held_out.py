@@ -31,7 +31,8 @@ def hold_out(task: Task, validation: float, worker_tests: float, seed: int) -> N
     if not supports(task, CanHoldOut):
         raise ValueError(
             f"Cannot hold out samples ({options}) from the task {type(task).__name__}. This needs a supervised task with an "
-            "indexable data set, not a stream or a graph. Set validation=0 and worker_tests=0."
+            "indexable data set, not a stream or a graph. Set validation=0 and worker_tests=0. "
+            "A graph is validated on its val_mask, see task.select_on."
         )
     counts = []
     for worker, size in enumerate(task.partition.sizes.tolist()):

@@ -27,7 +27,7 @@ from experiments.data.supervised.sources import (
     separated,
     spread,
 )
-from experiments.data.traits import MIXED_LABELS, REORDERED_BATCHES
+from experiments.data.traits import MISSING_TARGETS, MIXED_LABELS, REORDERED_BATCHES
 from gossip.oracle.calls import Batch, mapped, tensors
 from gossip.rng import host_generators
 from graphs.numbers import whole
@@ -185,7 +185,7 @@ def is_cheap(samples: Source) -> bool:
 def labels_of(samples: Source) -> Tensor | None:
     """Return the default labels for partitioning: each sample's class, or for regression the decile of its target.
 
-    Returns None unless each sample has a target.
+    Targets that are NaN get the label −1. Returns None unless each sample has a target.
     If a collate function mixes or encodes the classes, as MixUp does, the labels are those of the Dataset itself.
     """
     return read_labels(samples)[0]
@@ -201,8 +201,10 @@ def read_labels(samples: Source) -> tuple[Tensor | None, set[str]]:
         return None, traits
     if not values.is_floating_point():
         return values.long(), traits
-    deciles = values.double().quantile(torch.arange(0.1, 0.95, 0.1).double())
-    return torch.bucketize(values.double(), deciles), traits
+    if values.isnan().any():
+        traits.add(MISSING_TARGETS)
+    deciles = values.double().nanquantile(torch.arange(0.1, 0.95, 0.1).double())
+    return torch.bucketize(values.double(), deciles).masked_fill(values.isnan(), -1), traits
 
 
 def _read_plain_targets(samples: Source) -> Tensor | None:
@@ -225,7 +227,7 @@ def _read_collated_targets(samples: Loaded, collate_fn: Collate) -> tuple[Tensor
     targets = read_in_order(samples.dataset, collate_fn, _select_first_target)
     if targets is None:
         return classes, traits
-    if not torch.equal(targets.ordered, targets.collated if classes is None else classes):
+    if not torch.equal(targets.ordered.nan_to_num(), targets.collated.nan_to_num() if classes is None else classes):
         traits.add(REORDERED_BATCHES)
     return targets.ordered, traits
 
@@ -240,7 +242,7 @@ def _select_first_target(batch: Batch) -> Tensor | None:
 def read_inputs(samples: Source) -> tuple[Tensor, set[str]]:
     """Return the inputs (N, …) in the order of the samples, and the traits of the collate function."""
     if isinstance(samples, Loaded) and samples.collate_fn is not None:
-        only_augments = has_random_collate(samples) and not read_labels(samples)[1]
+        only_augments = has_random_collate(samples) and read_labels(samples)[1] <= {MISSING_TARGETS}
         if not only_augments and (inputs := read_in_order(samples.dataset, samples.collate_fn, operator.itemgetter(0))):
             return inputs.ordered, set() if torch.equal(*inputs) else {REORDERED_BATCHES}
     return torch.cat([block for block, _ in samples.blocks(BLOCK)]), set()

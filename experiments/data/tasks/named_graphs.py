@@ -8,8 +8,8 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-import graphs
-from experiments.data.cut import cut
+from experiments.data._node_data import check_homogeneous, prepare_data, read_simple_graph
+from experiments.data._node_parts import PartitionFunction, assign_nodes
 from experiments.data.cut import quotient as quotient_of
 from experiments.data.own_model import attribute, source
 from experiments.data.tasks.nodes import Nodes
@@ -50,6 +50,7 @@ def load(name: str) -> Any:
     if not path.endswith(".py"):
         return _load_named(name)
     data = attribute(source(path), variable, path)
+    check_homogeneous(data)
     if isinstance(data, Dataset) or any(getattr(data, field, None) is None for field in ("x", "y", "edge_index")):
         raise ValueError(
             f"{name} must be one PyG Data with x, y, edge_index and train_mask, got {data!r:.100}. For a data set, use "
@@ -83,19 +84,18 @@ def _read_planetoid(name: str, digests: tuple[bytes, ...]) -> Any:
     return data
 
 
-def _cut(name: str, n: int) -> Any:
-    return _cut_graph(graphs.from_data(load(name)), n)
+def nodes(
+    data: str, n: int, *, split_by: str = "spectral", partition: PartitionFunction | None = None, **run: Any
+) -> Nodes:
+    """Create the node classification task on the graph named `data`. Only split_by="partition" uses `partition`."""
+    if split_by != "partition":
+        partition = None
+    return Nodes(load(data), n, split_by=split_by, partition=partition, about=f"{data}: node classification", **run)
 
 
-_cut_graph = lru_cache(8)(cut)  # the task and its topology ask for the same cut
-
-
-def nodes(data: str, n: int, **run: Any) -> Nodes:
-    """Create the node classification task on the graph named `data`."""
-    return Nodes(load(data), n, part=_cut(data, n), about=f"{data}: node classification", **run)
-
-
-def quotient(data: str | None, n: int) -> Topology:
+def quotient(
+    data: str | None, n: int, *, split_by: str = "spectral", partition: PartitionFunction | None = None, seed: int = 0
+) -> Topology:
     """Return the topology that connects workers whose parts of the data graph share edges.
 
     >>> quotient("KarateClub", 4).connected
@@ -106,4 +106,6 @@ def quotient(data: str | None, n: int) -> Topology:
             "topology=quotient needs a task whose data are a graph, because it connects workers whose parts share edges. Use "
             "task=cora, or another topology."
         )
-    return quotient_of(graphs.from_data(load(data)), _cut(data, n))
+    loaded = prepare_data(load(data)) if split_by == "partition" else load(data)
+    graph = read_simple_graph(loaded)
+    return quotient_of(graph, assign_nodes(loaded, graph, n, split_by, partition, seed))

@@ -1,10 +1,10 @@
 """Classification of the nodes of a graph. Each worker has a part of the graph; parts that share edges are neighbours."""
 
-import copy
 import hashlib
-import inspect
-from collections.abc import Callable
-from functools import cached_property
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -13,20 +13,22 @@ from torch.func import functional_call
 from torch.nn import functional
 
 import gossip
-import graphs
-from experiments.data._node_models import without_cached_graph
-from experiments.data.cut import cut, quotient, subgraph
+from experiments.data import _node_data, traits
+from experiments.data._node_models import GraphInputs, ModelCall, build_model, without_cached_graph
+from experiments.data._node_parts import PartitionFunction, assign_nodes, describe_partition
+from experiments.data.cut import quotient
 from experiments.data.graph_models import gcn
-from experiments.data.models import seeded
 from experiments.data.own_model import maker
 from experiments.data.partition import Partition
 from experiments.data.starts import ModelFactory, draw_row
-from gossip._once import is_first_mention
+from gossip._once import is_first_mention, warn_once
 from gossip.devices import fork_rng, widen
 from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.paths import GradientPath, warn_about_loop
 from gossip.oracle.replica import Buffers, Replica
+
+log = logging.getLogger(__name__)
 
 
 class View(NamedTuple):
@@ -47,13 +49,28 @@ class Nodes:
     Every step uses all training nodes. The test is on the whole graph.
 
     Args:
-        data: a PyG `Data` with x, y, edge_index and train_mask; without a test_mask all other nodes are test nodes. A node
-            whose class is negative or NaN has no label, and is neither trained nor tested on.
+        data: a PyG `Data` with x, y, edge_index and train_mask; without a test_mask all other nodes are test nodes. A
+            val_mask gives the metrics `val_accuracy` and `val_loss`. A node whose class is negative or NaN has no label, and
+            is neither trained nor tested on.
         n: the number of workers, and of parts.
-        model: (inputs, classes) -> a module that is called with (x, edge_index); or its name, see `maker`.
+        model: a module, its name (see `maker`), or a function of (inputs, classes) or (in_channels, out_channels). Its
+            forward takes (x, edge_index), or a `Data` without labels and masks. Its layers may be lazy or cached.
         halo: a worker also sees the nodes within `halo` hops of its part, without their classes. 0 removes the edges between
             parts. With halo ≥ layers + 1, the mean of the gradients is exactly the gradient on the whole graph.
-        part: (nodes,) the part of each node, by default `cut(graph, n)`.
+        seed: determines the initial parameters, dropout, and every split but the spectral one.
+        part: (nodes,) the part of each node, in place of `split_by`.
+        split_by: "spectral", the default, is `cut(graph, n)`. "metis" needs PyMetis. "louvain" gives each of NetworkX's
+            communities, largest first, to the smallest part, after cutting those that exceed a worker's share. All three
+            ignore the weights and directions of the edges. "partition" is the default if `partition` is given.
+        partition: a function of (labels, n, seed), such as ``partial(dirichlet, alpha=0.5)``. It splits all nodes, and those
+            without a label count as a class. Further fields with a number for each node are its `columns`.
+        edges: "simple" removes self-loops, repeated edges and the fields of edges. "given" keeps them, and passes the fields
+            that the model's forward names. An `edge_attr` of shape (E,) stands in for a missing `edge_weight`.
+        select_on: "test" or "validation", the nodes by whose accuracy `tune` and Hydra's sweepers choose. A subclass that
+            overrides `evaluate` gets the val_ metrics only with "validation".
+
+    In a comparison, tasks count as seeds of one experiment if they have the same graph, options and layers. The weights of a
+    model that is passed as a module are not compared.
 
     `topology` is the quotient graph, which connects workers whose parts share edges. A run can communicate over it.
 
@@ -64,6 +81,12 @@ class Nodes:
     """
 
     _factory: ModelFactory | None = None  # None in a task that was pickled before 0.6.0
+    # These defaults serve tasks that were pickled before 0.11.0.
+    _call = ModelCall(takes_data=False, keywords={})
+    _fields: Mapping[int | None, dict[str, Tensor]] = {}  # by worker, and None for the whole graph
+    _notes: tuple[str, ...] = ()
+    _options: dict[str, Any] | None = None
+    _validation_nodes: Tensor | None = None
     gradient_path = GradientPath("loop", "each worker has its own graph, and graphs cannot be stacked")
 
     def __init__(
@@ -78,52 +101,118 @@ class Nodes:
         about: str = "",
         dtype: str = "float32",
         device: str = "cpu",
+        split_by: str | None = None,
+        partition: PartitionFunction | None = None,
+        edges: str = "simple",
+        select_on: str = "test",
     ) -> None:
         if halo < 0:
             raise ValueError(f"halo must be a number of hops >= 0, got {halo}")
-        data = _prepare_data(data)
+        if edges not in ("simple", "given"):
+            raise ValueError(f"edges must be simple or given, got {edges!r}.")
+        if split_by is None:
+            split_by = "spectral" if partition is None else "partition"
+        if (part is not None and split_by != "spectral") or (partition is not None and split_by != "partition"):
+            raise ValueError("Pass only one of part, split_by and partition, as each of them assigns the nodes.")
+        data = _node_data.prepare_data(data)
+        graph = _node_data.read_simple_graph(data)
         self.n = n
         self.halo = int(halo)
         self.about = about
         self._seed = seed
         self.dtype = getattr(torch, dtype)
         self.device = torch.device(device)
-        make_model = maker(model, (data.x.shape[1],), int(data.y.max()) + 1)
-        module = without_cached_graph(seeded(seed, make_model)).to(self.device, self.dtype)
-        self._factory = ModelFactory(make_model)
-        if len(inspect.signature(module.forward).parameters) < 2:
+        self.data_traits: frozenset[str] = frozenset()
+        self._set_validation(data, select_on)
+
+        edge_index = graph.edge_index if edges == "simple" else data.edge_index.long().cpu()
+        edge_fields = {} if edges == "simple" else _node_data.get_edge_fields(data)
+        inputs = GraphInputs(data.x, edge_index, _node_data.get_node_fields(data), edge_fields)
+        classes = int(data.y.max()) + 1
+        make_model = maker(model, (data.x.shape[1],), classes, node_features=data.x.shape[1])
+        self._factory = ModelFactory(partial(build_model, make_model, inputs.sample()))
+        self._draws_model = not isinstance(model, nn.Module)
+        self._set_model(self._factory.draw(seed).to(self.device, self.dtype))
+        self._call = ModelCall.of(self.model, inputs)
+        self._notes = tuple(_node_data.describe_ignored(data, graph, edges, self._call.keywords))
+        if any(getattr(layer, "cached", None) is True for layer in self.model.modules()):
+            self.data_traits |= {traits.CACHED_GRAPH}
+
+        self._options = {"split_by": split_by if part is None else "part", "edges": edges, "parts": part}
+        if part is None:
+            part = assign_nodes(data, graph, n, split_by, partition, seed)
+        if partition is not None:
+            self._options |= describe_partition(data, graph, n, partition)
+        self.topology = quotient(graph, part)
+        self.partition = Partition(tuple((part == i).nonzero()[:, 0] for i in range(n)), data.y)
+        ends = part[graph.edge_index]
+        self.between = float((ends[0] != ends[1]).double().mean())  # fraction of edges between parts
+        self.views: list[View] = []
+        fields: dict[int | None, dict[str, Tensor]] = {}
+        for i in range(n):
+            view, fields[i] = self._view(inputs, data.y, part == i, data.train_mask & (part == i))
+            self.views.append(view)
+        self.whole, fields[None] = self._view(inputs, data.y, torch.ones_like(data.test_mask), data.test_mask)
+        self._fields = fields
+        self._train_nodes = data.train_mask.nonzero()[:, 0]
+        self.size = int(data.train_mask.sum())
+        self.batch_size = self.size / n
+
+    def _set_validation(self, data: Any, select_on: str) -> None:
+        if select_on not in ("test", "validation"):
+            raise ValueError(f"select_on must be test or validation, got {select_on!r}.")
+        nodes = _node_data.find_validation_nodes(data)
+        if select_on == "validation" and nodes is None:
             raise ValueError(
-                f"The model {type(module).__name__} takes no edges, but node classification calls it with (x, edge_index). Use "
-                "task.model=gcn, sage or gat."
+                f"select_on=validation needs data.val_mask, a mask of shape ({data.num_nodes},) that selects a labelled node."
             )
+        if select_on == "test" and type(self).evaluate is not Nodes.evaluate:
+            return  # a subclass may have val_ metrics of its own, by which its searches choose
+        self._validation_nodes = nodes
+        if select_on == "test" and nodes is not None:
+            self.data_traits |= {traits.SELECTS_ON_TEST}
+
+    def _set_model(self, module: nn.Module) -> None:
+        """Set the model and everything that is derived from it."""
         self.model = module
         self.layout = gossip.Layout.of(module).noting_unused()
         self.buffers = WorkerBuffers(module.train())
         self._training = Replica(module)
         self._evaluating = Replica(module, training=False)
         self._initial = self.layout.flatten(module).detach().clone()
+        vars(self).pop("_replicas", None)
 
-        graph = graphs.from_data(data)
-        part = cut(graph, n) if part is None else part
-        self.topology = quotient(graph, part)
-        self.partition = Partition(tuple((part == i).nonzero()[:, 0] for i in range(n)), data.y)
-        ends = part[graph.edge_index]
-        self.between = float((ends[0] != ends[1]).double().mean())  # fraction of edges between parts
-        self.views = [self._view(data, graph, part == i, data.train_mask & (part == i)) for i in range(n)]
-        self.whole = self._view(data, graph, torch.ones_like(data.test_mask), data.test_mask)
-        self.size = int(data.train_mask.sum())
-        self.batch_size = self.size / n
+    def _view(self, inputs: GraphInputs, y: Tensor, seen: Tensor, counted: Tensor) -> tuple[View, dict[str, Tensor]]:
+        """Build the subgraph of the nodes in the mask `seen` and their halo, and its further fields.
 
-    def _view(self, data: Any, graph: graphs.Topology, seen: Tensor, counted: Tensor) -> View:
-        """Build the subgraph of the nodes in the mask `seen` and their halo. The mask `counted` selects those in the loss."""
+        The mask `counted` selects the nodes in the loss.
+        """
+        source, target = inputs.edge_index
         for _ in range(self.halo):
-            seen = seen.clone().index_fill_(0, graph.source[seen[graph.target]], True)
-        nodes = seen.nonzero()[:, 0]
-        counted = counted[nodes].nonzero()[:, 0]
-        x = data.x[nodes].to(self.dtype)
-        edges = subgraph(graph, nodes).edge_index
-        y = data.y[nodes[counted]]
-        return View(*(t.to(self.device) for t in (x, edges, counted, y)))
+            seen = seen.clone().index_fill_(0, source[seen[target]], True)
+        x, edge_index, fields = inputs.subgraph(seen).to(self.device, self.dtype, self._call.keywords)
+        return View(x, edge_index, counted[seen].nonzero()[:, 0].to(self.device), y[counted].to(self.device)), fields
+
+    def _arguments(self, worker: int | None) -> tuple[tuple[Any, ...], dict[str, Tensor]]:
+        """Return the model's arguments and keyword arguments for a worker's subgraph, or for None the whole graph."""
+        view = self.whole if worker is None else self.views[worker]
+        return self._call.arguments(view.x, view.edge_index, self._fields.get(worker, {}))
+
+    def _predict(self, x: Tensor, buffers: Buffers) -> Tensor:
+        """Return the scores of all nodes of the whole graph under the model x (d,), in evaluation mode."""
+        replica = self._evaluating
+        args, kwargs = self._arguments(None)
+        with replica.holding(buffers), replica.restoring(), replica.at(self.layout.pieces(x.detach().clone())):
+            return self._check_scores(replica.module(*args, **kwargs))
+
+    def _check_scores(self, outputs: Any) -> Tensor:
+        if not isinstance(outputs, Tensor):
+            raise ValueError(
+                f"The model {type(self.model).__name__} returns a {type(outputs).__name__}, but must return one tensor with "
+                "the class scores of each node. If it returns (embedding, logits), use a subclass whose forward returns "
+                "super().forward(…)[1]."
+            )
+        return outputs
 
     @cached_property
     def _replicas(self) -> list[Replica]:
@@ -159,6 +248,8 @@ class Nodes:
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         if self.device.type != "cpu" and len(x) > 1 and is_first_mention("loop", self):
             warn_about_loop(self.gradient_path, stacklevel=2)
+        for note in self._notes:
+            warn_once(log, note, self)
         g = torch.empty_like(x)
         losses = x.new_empty(len(x))
         keys = gossip.rng.key(self._seed, "dropout", workers, step).tolist()
@@ -167,9 +258,11 @@ class Nodes:
                 gossip.rng.seed_torch(key, self.device)
                 params = self.layout.views(x[i].detach().requires_grad_())
                 view = self.views[worker]
-                outputs, written = _outputs(self._replicas[worker], params, view, self.buffers[worker])
+                replica = self._replicas[worker]
+                with replica.holding(self.buffers[worker]) as written:
+                    outputs = self._check_scores(functional_call(replica.module, params, *self._arguments(worker)))
                 self.buffers.update([worker], [written])
-                loss = functional.cross_entropy(outputs, view.y, reduction="sum") * (self.n / self.size)
+                loss = functional.cross_entropy(outputs[view.counted], view.y, reduction="sum") * (self.n / self.size)
                 grads = torch.autograd.grad(loss, list(params.values()), allow_unused=True)
                 self.layout.flatten(zip(params, self.layout.filled(grads, params.values())), out=g[i])
                 losses[i] = loss.detach()
@@ -179,63 +272,34 @@ class Nodes:
         """Return `buffers` with BatchNorm statistics estimated for `x` (d,) on a worker's subgraph, its only batch."""
         module = self._replicas[worker].module
         pieces = self.layout.pieces(x.detach().clone())
-        return self._replicas[worker].statistics(
-            pieces, buffers, [self.views[worker]], lambda view: module(view.x, view.edge_index)
-        )
+        args, kwargs = self._arguments(worker)
+        return self._replicas[worker].statistics(pieces, buffers, [args], lambda inputs: module(*inputs, **kwargs))
 
     def get_test_labels(self) -> Tensor:
         """Return the classes of the test nodes."""
         return self.whole.y
 
-    @torch.no_grad()
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
-        """Compute the accuracy and loss of each model in `x` on the test nodes, using the whole graph."""
-        row_buffers = buffers_for_rows(self, x)
-        y = self.whole.y
-        outputs = torch.stack(
-            [
-                _outputs(self._evaluating, self.layout.views(row), self.whole, buffers)[0]
-                for row, buffers in zip(x, row_buffers)
-            ]
-        )
-        loss = torch.stack([functional.cross_entropy(output, y) for output in outputs])
-        return {"accuracy": widen(outputs.argmax(-1) == y).mean(1), "loss": loss}
+        """Compute the accuracy and loss of each model in `x` on the test and validation nodes, using the whole graph."""
+        targets = {"": (self.whole.counted, self.whole.y)}
+        if self._validation_nodes is not None:
+            targets["val_"] = self._with_labels(self._validation_nodes)
+        return self._measure(x, targets)
 
+    def _evaluate_on(self, x: Tensor, nodes: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Evaluate the models `x` on sets of node indices, whose keys become the prefixes of the metrics."""
+        return self._measure(x, {prefix: self._with_labels(index) for prefix, index in nodes.items()})
 
-def _outputs(replica: Replica, params: dict[str, Tensor], view: View, buffers: Buffers) -> tuple[Tensor, Buffers]:
-    with replica.holding(buffers) as written:
-        outputs = functional_call(replica.module, params, (view.x, view.edge_index))
-    return outputs[view.counted], written
+    def _with_labels(self, nodes: Tensor) -> tuple[Tensor, Tensor]:
+        return nodes.to(self.device), self.partition.labels[nodes].to(self.device)
 
-
-def _prepare_data(data: Any) -> Any:
-    """Return a copy of `data` with labels of shape (N,), and with train and test masks that select only labelled nodes.
-
-    Raises ValueError unless the masks describe a single, non-empty split.
-    """
-    for name in ("train_mask", "test_mask"):
-        mask = getattr(data, name, None)
-        if mask is None and name == "test_mask":
-            continue
-        if mask is None or mask.shape != (data.num_nodes,) or not mask.any() or mask.max() > 1:
-            description = (
-                "missing" if mask is None else f"of the shape {tuple(mask.shape)}, with {int(mask.sum())} nodes"
-            )
-            raise ValueError(
-                f"data.{name} is {description}, but must be a boolean mask of shape ({data.num_nodes},) that selects at "
-                f"least one node. If it has several splits, choose one: data.{name} = data.{name}[:, 0]."
-            )
-    data = copy.copy(data)
-    data.y = data.y.reshape(data.num_nodes)  # OGB uses the shape (N, 1), and floats if NaN marks missing labels
-    if data.y.is_floating_point() and not data.y.nan_to_num().frac().any():
-        data.y = data.y.nan_to_num(-1).long()
-    train = data.train_mask.bool()  # older data sets use uint8
-    test = ~train if getattr(data, "test_mask", None) is None else data.test_mask.bool()
-    data.train_mask = train & (data.y >= 0)
-    data.test_mask = test & (data.y >= 0)
-    for name, mask in (("train", data.train_mask), ("test", data.test_mask)):
-        if not mask.any():
-            raise ValueError(
-                f"No {name} node has a label. data.{name}_mask must select at least one node whose label is an integer >= 0."
-            )
-    return data
+    @torch.no_grad()
+    def _measure(self, x: Tensor, targets: Mapping[str, tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
+        metrics = defaultdict(list)
+        for row, buffers in zip(x, buffers_for_rows(self, x)):
+            outputs = self._predict(row, buffers)
+            for prefix, (nodes, y) in targets.items():
+                scores = outputs[nodes]
+                metrics[f"{prefix}accuracy"].append(widen(scores.argmax(-1) == y).mean())
+                metrics[f"{prefix}loss"].append(functional.cross_entropy(scores, y))
+        return {name: torch.stack(values) for name, values in metrics.items()}

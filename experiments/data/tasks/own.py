@@ -82,8 +82,10 @@ def of(
         run["loss"] = functional.cross_entropy
     classes: set[int] = set()
     outputs = 1
+    node_features = _count_node_features(x)
     if isinstance(y, Tensor) and isinstance(test_y, Tensor):
-        is_label_column = default_loss and not y.is_floating_point() and y.shape[1:] == (1,) and collate_fn is None
+        may_be_sequence = collate_fn is not None and node_features is None
+        is_label_column = default_loss and not y.is_floating_point() and y.shape[1:] == (1,) and not may_be_sequence
         shape = () if is_label_column else y.shape[1:]
         for part, targets in ((train, y), (test, test_y)):
             # Without reshaping, a loss would broadcast (b, 1) against (b,).
@@ -98,7 +100,7 @@ def of(
         run["scale"] = run.get("scale", scale(inputs[0], test_inputs[0]))
     shape = inputs[0].shape[1:] if inputs else ()
     if not isinstance(model, nn.Module):
-        model = maker(model, shape, outputs)
+        model = maker(model, shape, outputs, node_features=node_features)
     task = Supervised(model, train, test, partition, n, **run)
     first = task.prepared(cloned(task.train.first()), 0, 0)
     for batch, kind in ((first, ""), (next(task.blocks(task.test, 8)), "test ")):
@@ -107,6 +109,16 @@ def of(
         trial.refuse_misfit(task.loss, task.metrics)
     task.about = "\n".join(filter(None, [_describe(task), task.about]))
     return task
+
+
+def _count_node_features(inputs: Any) -> int | None:
+    """Return the features per node if the inputs are a PyG batch or (x, edge_index, …), and otherwise None."""
+    if isinstance(getattr(inputs, "num_node_features", None), int):
+        return inputs.num_node_features
+    match inputs:
+        case (Tensor(shape=(_, features)), Tensor(shape=(2, _), dtype=torch.int64), *_):
+            return features
+    return None
 
 
 def _are_probabilities(targets: Any, test_targets: Any) -> bool:

@@ -1,0 +1,125 @@
+"""Experiments on graphs have their own identities, which their seeds share, and their stored runs resume."""
+
+from functools import partial
+
+import pytest
+import torch
+
+import experiments
+import graphs
+from experiments import notebook
+from experiments.data.graph_models import gcn, sage
+from experiments.data.models import seeded
+from experiments.data.partition import dirichlet
+from experiments.data.supervised import intake
+from experiments.data.tasks.named_graphs import load
+from experiments.data.tasks.nodes import Nodes
+from experiments.record._graph_tasks import describe_nodes
+from experiments.record.identity import compute_identity
+from experiments.record.settings import find_differences
+from graphs.pyg import import_pyg
+from tests.support.configs import config
+
+pyg = import_pyg()
+
+
+class Pooled(torch.nn.Module):
+    def __init__(self, in_channels, out_channels):
+        super().__init__()
+        self.conv = pyg.nn.GraphConv(in_channels, out_channels)
+
+    def forward(self, batch):
+        return pyg.nn.global_mean_pool(self.conv(batch.x, batch.edge_index), batch.batch)
+
+
+def on_nodes(variant, seed=0, **options):
+    task = Nodes(load("KarateClub"), 2, (gcn, sage)[variant], seed=seed)
+    return experiments.run(task, seed=seed, folder=None, progress=False, **options)
+
+
+def on_graphs(variant, shape=(1,), **options):
+    edges = (graphs.ring, graphs.star)[variant](5).edge_index
+    samples = [pyg.data.Data(torch.full((5, 3), k / 9), edges, y=torch.full(shape, k % 2)) for k in range(12)]
+    options |= {"n": 2, "batch": 4, "folder": None, "progress": False}
+    return experiments.run(Pooled, samples, samples, collate_fn=pyg.data.Batch.from_data_list, **options)
+
+
+def test_identity_covers_model_data_and_split_but_not_the_seed():
+    data = load("KarateClub")
+
+    def identify_all(seed):
+        changes = {"x": 2 * data.x, "y": data.y.flip(0), "edge_index": data.edge_index[:, 1:], "train_mask": data.y < 2}
+        variants = [{"data": data.clone().update({name: value})} for name, value in changes.items()]
+        variants += [
+            {"data": data.clone().update({"edge_weight": torch.full((156,), w)}), "edges": "given"} for w in (1.0, 2.0)
+        ]
+        variants += [{"model": model} for model in (gcn, sage, partial(gcn, dropout=0.1), seeded(seed, gcn, 34, 4, 8))]
+        variants += [{"partition": partial(dirichlet, alpha=alpha)} for alpha in (0.1, 1)]
+        variants += [{"halo": 0}, {"split_by": "louvain"}, {"part": data.y % 2}, {"part": data.y // 2}]
+        tasks = [Nodes(**{"data": data, **variant}, n=2, seed=seed) for variant in variants]
+        return [compute_identity({"task": describe_nodes(task)}, seeds=False) for task in tasks]
+
+    identities = identify_all(0)
+    assert len(set(identities)) == len(identities)
+    assert identify_all(1) == identities
+
+
+def test_options_of_the_split_leave_the_identity_of_stored_commands_alone():
+    def as_stored(node):
+        if not isinstance(node, dict):
+            return node
+        newer = {
+            "nodes": ("split_by", "partition", "edges", "select_on"),
+            "quotient": ("split_by", "partition", "seed"),
+        }
+        lacks = newer.get(node.get("_target_", "").rpartition(".")[2], ())
+        return {key: as_stored(value) for key, value in node.items() if key not in lacks}
+
+    options = ["task=karate", "topology=quotient", "seed=3", "partition=iid"]
+    current = config(*options)
+    assert find_differences(as_stored(current), current) == {}
+    assert compute_identity(as_stored(current)) == compute_identity(current)
+    assert compute_identity(config(*options, "task.split_by=partition")) != compute_identity(current)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("run", [on_nodes, on_graphs])
+def test_compare_has_a_row_for_each_experiment(run):
+    runs = [run(variant, seed=seed, rounds=1) for variant, seed in ((0, 0), (0, 1), (1, 0))]
+    assert len(experiments.compare(runs[:2]).rows) == 1
+    assert len(experiments.compare(runs).rows) == 2
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("run", [on_nodes, on_graphs])
+def test_run_that_was_stored_without_a_description_resumes(run, monkeypatch, capsys):
+    with monkeypatch.context() as patch:
+        for name in ("describe_nodes", "describe_graph_samples"):
+            patch.setattr(notebook, name, lambda task: {})
+        stored = run(0, rounds=2, checkpoint_every=2)
+    assert torch.equal(run(0, rounds=4, resume=str(stored.folder)).models, run(0, rounds=4).models)
+    assert "other settings" not in "".join(capsys.readouterr())
+
+
+def test_resuming_with_other_graphs_warns(capsys):
+    stored = on_graphs(0, rounds=1, checkpoint_every=1)
+    on_graphs(1, rounds=2, resume=str(stored.folder))
+    assert "other settings" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_seed_that_differs_from_the_tasks_gets_a_note(seed, capsys):
+    experiments.run(Nodes(load("KarateClub"), 2, seed=1), seed=seed, rounds=1, folder=None, progress=False)
+    assert ("does not reach the task" in "".join(capsys.readouterr())) == (seed != 1)
+
+
+def test_classes_of_graphs_may_be_a_column():
+    assert torch.equal(on_graphs(0, (1, 1), rounds=2).models, on_graphs(0, rounds=2).models)
+
+
+def test_missing_targets_get_their_own_label_and_leave_the_deciles_alone():
+    def read(values):
+        samples = [pyg.data.Data(torch.ones(2, 1), y=torch.tensor([[value, 0.0]])) for value in values]
+        return intake.labels_of(intake.source(samples, "train", pyg.data.Batch.from_data_list)).tolist()
+
+    assert read([torch.nan, *range(20)]) == [-1, *(k // 2 for k in range(20))]
