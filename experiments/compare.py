@@ -27,6 +27,7 @@ from experiments.comparison.remote import PREFIX
 from experiments.comparison.runs import OPTIONS, available, find, selected
 from experiments.comparison.statistics import Stat
 from experiments.comparison.table import FORMATS, markdown
+from experiments.comparison.tex import latex
 from experiments.record import cache
 from experiments.record.files import printable, say, write_atomically
 from experiments.record.keys import AXES
@@ -51,6 +52,8 @@ Choose what to compare
                            x=spectral_gap describes the graph, and x=effective_gap the method on that graph.
   y=eval/mean/accuracy     The metrics. The default is the accuracy of the averaged model, or that of the workers' own models
                            if a method is personalized. Config keys, as in y=optimizer.lr, give a table of their values.
+                           Short names such as accuracy, loss and suboptimality are metrics of the averaged model.
+                           y=train_loss needs runs with evaluate_train=true. train/loss is each worker's own last batch.
   by=algorithm,topology    The config keys that group runs into rows. By default, each setting has its row. One note names
                            the settings in which the rows differ and which their labels do not show.
   columns=partition.alpha  Each value of these config keys gets a column in the table and a panel in the figure. Bold type,
@@ -81,12 +84,22 @@ Choose the output
   out=figure.pdf           The figure's file: .png, .svg or .pdf, or null for none (default: compare.png in the first folder).
   width=3.3                The figure's width in inches. One column of a paper is about 3.3 inches wide.
   plot=pareto              Draws the Pareto front. plot=METRIC,… draws these metrics instead of those in y.
+  plot=heatmap             Colours the table of by=KEY and columns=KEY by the first metric, or by the cost to target=.
+  slope=-1,-1/2            Adds dashed reference lines with these slopes, and makes both axes logarithmic.
+  caption=true             Moves the figure's title and remarks, and the legend of a LaTeX table, to printed captions,
+                           which also have the caveats.
   xscale=log yscale=log    The scales of the axes: auto (the default), linear or log.
   html=page.html           Also writes an interactive page, which works offline.
   workspace=NAME           Saves the figure's panels as a view of the W&B project (pip install wandb-workspaces).
 
-Separate several keys by commas. Two examples:
+Separate several keys by commas. Examples:
+  Curves against traffic and rounds, with the cost to reach 90 %:
     gossip-sgd compare runs/latest x=megabytes,round by=algorithm,topology target=0.9
+  The speed-up with more workers, after train -m n=2,4,8 optimizer.lr=0.2,0.4,0.8 seed=0,1,2 evaluate_every=5:
+    gossip-sgd compare runs/latest x=n target=0.9 tuned=optimizer.lr slope=-1 caption=true width=3.3
+  A heat map of the same sweep:
+    gossip-sgd compare runs/latest by=optimizer.lr columns=n plot=heatmap
+  A paper's table and figure:
     gossip-sgd compare runs/latest by=algorithm columns=partition.alpha percent=true format=latex \\
         names='{dpsgd: D-PSGD, partition.alpha: α}' out=figure.pdf width=3.3
 """
@@ -144,13 +157,15 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
         "last",
         "keep_graph",
         "tuned",
+        "caption",
+        "slope",
     ):  # a custom training loop may record these as config keys
         if key in options and _is_selection(key, options[key], runs):
             where[key] = options.pop(key)
     result = compare_runs(runs, unusable, Options(**_convert_options(options), where=where, figure=draw_figure))
 
-    def comment(text: str) -> None:
-        text = printable(text, 4000)
+    def comment(text: str, limit: int = 4000) -> None:
+        text = printable(text, limit)
         if table_format == "csv":
             print(text, file=sys.stderr)  # so that the table alone can be redirected
         elif table_format == "markdown":
@@ -173,6 +188,9 @@ def _run_comparison(arguments: Sequence[str], say: Callable[[str], None], cores:
     if (figure := result.figure) is not None:
         _write_output(path, "figure", lambda: _save_figure(figure, path))
         comment(f"figure: {path}")
+        if result.captions:
+            caption = result.captions["figure"]
+            comment(f"figure caption: {latex(caption) if table_format == 'latex' else caption}", limit=sys.maxsize)
     if page not in (None, "null"):
         from experiments.comparison.page import page as render_page
 
@@ -201,7 +219,7 @@ def _convert_options(options: dict[str, str]) -> dict[str, Any]:
     """Convert the command-line options from strings to the types that `compare` expects."""
     converted: dict[str, Any] = dict(options)
     converted |= {key: _parse_number(key, options[key]) for key in ("target", "width") if key in options}
-    for key in ("best", "percent", "keep_graph"):
+    for key in ("best", "percent", "keep_graph", "caption"):
         if key in options:
             if options[key] not in ("true", "false"):
                 raise ValueError(f"{key} must be true or false, got {options[key]!r}")

@@ -15,6 +15,7 @@ from experiments.record.files import printable
 from experiments.record.records import Run
 
 _MORE_GRADIENTS = 1.02  # a smaller ratio between two rows' gradients per step does not matter
+LOCAL_LOSS = "train/loss"
 _LONGEST = 300  # characters of a caveat
 
 
@@ -26,6 +27,12 @@ def find_caveats(groups: Groups, measures: Measures) -> dict[str, list[str]]:
     for found in (_find_unequal_gradients(groups, measures), _find_unequal_searches(groups)):
         for label, caveat in found.items():
             caveats[label].append(caveat)
+    if LOCAL_LOSS in (*measures.ys, *measures.plotted):
+        for texts in caveats.values():
+            texts.append(
+                "train/loss is local and is not ranked: it is each worker's loss on its own last batch, which less mixing "
+                "can lower. Train with evaluate_train=true and compare y=train_loss"
+            )
     return caveats
 
 

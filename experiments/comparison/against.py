@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from experiments.comparison import marks
+from experiments.comparison._caveats import LOCAL_LOSS
 from experiments.comparison.statistics import Stat, divide, is_paired, subtract
 from experiments.record._directions import Directions
 
@@ -59,7 +60,9 @@ def add_columns(
         if row["difference"].n and not is_paired(row[column].sample.by_seed, base[column].sample.by_seed):
             unpaired.append(label)
     summary = "; ".join(f"{words}: {', '.join(verdicts[key])}" for key, words in _VERDICTS.items() if verdicts[key])
-    if not judged:
+    if metric == LOCAL_LOSS:
+        summary = "not judged, because this loss is local"
+    elif not judged:
         summary = "not judged, because personalized methods do not use the averaged model"
     if is_confounded:
         summary = "not judged, because the rows solve different problems"

@@ -6,13 +6,15 @@ the runs that are incomplete, are duplicates, or differ in a key that is not in 
 
 import html
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from experiments.comparison import against, gaps, labels, notes, percent, sheet, versions
 from experiments.comparison import runs as selection
+from experiments.comparison._caption import Remarks, select_caveats, write_caption
 from experiments.comparison._caveats import describe_caveats
+from experiments.comparison._heatmap import draw_heatmap
 from experiments.comparison._hidden import HiddenSettings
 from experiments.comparison._orienting import merge_directions, orient
 from experiments.comparison._tuned import Criterion, keep_best, unmask
@@ -20,16 +22,17 @@ from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
 from experiments.comparison.frame import encode_parquet
 from experiments.comparison.grid import Grid, make_grid
-from experiments.comparison.layout import Layout, arrange, is_number
+from experiments.comparison.layout import Layout, Words, arrange, is_number
 from experiments.comparison.left_out import merge_unusable
 from experiments.comparison.names import Names, read_names
-from experiments.comparison.options import Measures, Options, choose_measures, keys_of, split_x
+from experiments.comparison.options import Measures, Options, choose_measures, is_heatmap, keys_of, read_slopes, split_x
 from experiments.comparison.own_keys import accept_hydra_keys
 from experiments.comparison.panels import draw_panels
 from experiments.comparison.rows import Rows, add_baseline, summarize
 from experiments.comparison.runs import complete, find
 from experiments.comparison.table import best as best_rows
 from experiments.comparison.table import cells, check_format, format_csv, legend, markdown, name_header, plain, table
+from experiments.comparison.tex import latex
 from experiments.record._directions import Directions
 from experiments.record.files import printable
 from experiments.record.records import Run
@@ -53,6 +56,7 @@ class Comparison:
         interval: the kind of uncertainty that the rows and the curves have.
         pareto: cost axis → the labels that no other row beats significantly in both that cost and the first metric. An asterisk
             in the table is stricter: the row must be significantly better than every cheaper row.
+        captions: with `caption=True`, the plain text of the captions of the "table" and of the "figure", if there is one.
     """
 
     rows: list[dict[str, Any]]
@@ -64,6 +68,7 @@ class Comparison:
     look: Look = Look()
     interval: str = "se"
     pareto: dict[str, list[str]] = field(default_factory=dict)
+    captions: dict[str, str] | None = field(default=None, kw_only=True)
 
     @overload
     def table(self, format: Literal["parquet"]) -> bytes: ...
@@ -88,14 +93,23 @@ class Comparison:
         return text
 
     def _format_text(self, format: str) -> str:
-        return table(self.rows, self.by, format, self.interval, self.look.names)
+        text = table(self.rows, self.by, format, self.interval, self.look.names, latex_legend=not self.captions)
+        return self._format_table_caption(format) + text
+
+    def _format_table_caption(self, format: str) -> str:
+        """Return the caption of a LaTeX table as a comment, since the command compiles only inside a float."""
+        return f"% \\caption{{{latex(self.captions['table'])}}}\n" if self.captions and format == "latex" else ""
+
+    def _list_notes(self) -> list[str]:
+        caption = (self.captions or {}).get("figure")
+        return [*self.notes, f"figure caption: {caption}"] if caption else self.notes
 
     def __str__(self) -> str:
-        return "\n".join([self.table(), *self.notes])
+        return "\n".join([self.table(), *self._list_notes()])
 
     def _repr_html_(self) -> str:
         tables, explanations = self._format_html()
-        notes = "".join(f"<p>{html.escape(sentence)}</p>" for sentence in [*explanations, *self.notes])
+        notes = "".join(f"<p>{html.escape(sentence)}</p>" for sentence in [*explanations, *self._list_notes()])
         return "".join(f"<table>{content}</table>" for content in tables) + notes + self._embed_figure()
 
     def _format_html(self) -> tuple[list[str], list[str]]:
@@ -129,12 +143,20 @@ class GridComparison(Comparison):
         check_format(format)
         if format == "csv":
             return format_csv(list_values(self))
-        return sheet.format_sheet(self.make_sheet(), format)
+        texts = self.make_sheet()
+        if format == "text" and self.grid.axis is not None:
+            texts = sheet.fold_panels(texts, len(next(iter(self.grid.columns))) - 1)
+        if format == "latex" and self.captions:
+            texts = texts._replace(bold_legend=[])
+        return self._format_table_caption(format) + sheet.format_sheet(texts, format)
 
     def make_sheet(self) -> sheet.Sheet:
         """Return the table's headings, cells and legend as text that is independent of the output format."""
         grid = self.grid
-        return sheet.make_sheet(grid.cells, grid.methods, self.by, grid.baseline, self.interval, self.look.names)
+        cells = grid.cells
+        if graphs := grid.name_graphs(self.look.names):
+            cells = {(*words[:-1], graphs.get(words, ""), words[-1]): column for words, column in cells.items()}
+        return sheet.make_sheet(cells, grid.methods, self.by, grid.baseline, self.interval, self.look.names)
 
     def _format_html(self) -> tuple[list[str], list[str]]:
         texts = self.make_sheet()
@@ -173,6 +195,8 @@ def compare(
     tuned: str | Sequence[str] | None = None,
     higher_is_better: str | Sequence[str] | None = None,
     lower_is_better: str | Sequence[str] | None = None,
+    caption: bool = False,
+    slope: float | str | Sequence[float] | None = None,
 ) -> Comparison:
     """Compare all runs under some folders, and return a table and a figure.
 
@@ -194,7 +218,8 @@ def compare(
         interval: "se" for the standard error, "std" for the standard deviation, "t" or "bootstrap" for a 95 % confidence
             interval, or "median".
         where: config key → value. Only the runs with these values are compared.
-        plot: the metrics that the figure shows, if not all of `y`, or "pareto" for the Pareto front.
+        plot: the metrics that the figure shows, if not all of `y`, or "pareto" for the Pareto front. "heatmap" colours the
+            table of `by` and `columns` by the first metric or by the cost to `target`, on the scale `yscale`.
         figure: whether to draw the figure.
         width: the width of the figure in inches. One column of a paper is about 3.3 inches wide.
         xscale: the scale of the x-axes: "auto", "linear" or "log".
@@ -210,6 +235,10 @@ def compare(
         tuned: config keys such as "optimizer.lr". Of the runs that differ only in these keys and their seeds, those with the best
             values are kept, and the table shows these values.
         higher_is_better, lower_is_better: names of metrics. They override what the runs declare and what the names suggest.
+        caption: whether the figure's title and remarks, and the legend of a LaTeX table, move to the result's `captions`. These
+            also have the notes, apart from verdicts, advice and the names of folders.
+        slope: exponents of dashed reference lines for the first metric, which make both axes logarithmic. They pass through the
+            last point of a panel's first curve, or through its first point with a config key in `x`. They are not fitted.
 
     A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
     A row in which a run diverged or failed is not judged. One note names every setting in which the rows differ and which their
@@ -267,6 +296,8 @@ def compare(
         tuned=tuned,
         higher_is_better=higher_is_better,
         lower_is_better=lower_is_better,
+        caption=caption,
+        slope=slope,
     )
     return compare_runs(*find(runs), options)
 
@@ -274,6 +305,9 @@ def compare(
 def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options) -> Comparison:
     """Compare runs that are already loaded, like `compare`. `all_runs` and `unusable` are the runs and notes from `find`."""
     user_names = read_names(options.names)
+    if read_slopes(options):
+        xscale, yscale = ("log" if scale == "auto" else scale for scale in (options.xscale, options.yscale))
+        options = replace(options, xscale=xscale, yscale=yscale)
     all_runs, options = accept_hydra_keys(all_runs, options)
     all_runs, graph_notes = selection.with_used_graphs(all_runs)
     if options.keep_graph:
@@ -282,6 +316,7 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     selected, selection_notes = selection.selected(all_runs, options.where or {}, chosen)
     unique, duplicate_notes = selection.without_duplicates(selected)
     first_notes = [*merge_unusable(unusable), *graph_notes, *selection_notes, *duplicate_notes]
+    bookkeeping = len(first_notes)
     first_notes += selection.describe_merged_graphs(selected)
     first_notes += versions.describe_versions(unique)
     declared = Directions.parse(vars(options))
@@ -308,6 +343,8 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
         keys.append(x_key)
     for key in [*(by or []), *keys]:
         selection.check_config_key(key, all_runs)
+    if is_heatmap(options, unique) and not keys:
+        raise ValueError("plot=heatmap needs rows and columns, as in by=optimizer.lr columns=algorithm.gamma.")
     if options.tuned is not None:
         criterion = _choose_criterion(
             options, choose_measures(options, xs, complete(unique), unique, percent_metrics), directions
@@ -359,13 +396,22 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     )
     look = look._replace(directions=directions)
     title = _make_title(parts, unique, options.interval)
+    remarks = Remarks(options.caption)
     if keys:
         grid = make_grid(
             layout, parts, list(methods.values()), keys, x_key is not None, baseline, measures, options.interval, names
         )
-        result = _build_grid_comparison(grid, layout, look, title, measures, options)
+        result = _build_grid_comparison(grid, layout, keys[-1], look, title, measures, options, remarks)
     else:
-        result = _build_plain_comparison(parts[()], layout, look, title, measures, options)
+        result = _build_plain_comparison(parts[()], layout, look, title, measures, options, remarks)
+    if options.caption:
+        unfinished = [str(run.folder) for run in unique if not run.complete]
+        caveats = select_caveats([*first_notes[bookkeeping:], *result.notes], unfinished)
+        if unusable:
+            caveats.append(f"runs left out for lack of a usable record: {len(unusable)}")
+        result.captions = {"table": write_caption([*result._format_html()[1], *caveats], methods.values())}
+        if result.figure is not None:
+            result.captions["figure"] = write_caption([*remarks.moved, *caveats], methods.values())
     result.members = {label: list(map(unmask, runs)) for label, runs in result.members.items()}
     table_order = list(methods.values())
     result.notes = notes._number_long_labels([*first_notes, *result.notes], table_order)
@@ -418,7 +464,7 @@ def _compare_groups(
 
 
 def _build_plain_comparison(
-    part: Rows, layout: Layout, look: Look, title: str, measures: Measures, options: Options
+    part: Rows, layout: Layout, look: Look, title: str, measures: Measures, options: Options, remarks: Remarks
 ) -> Comparison:
     """Build the result for a table without `columns`, and draw its figure."""
     style_keys = {row["label"]: look.style_keys[label] for label, row in part.by_group.items()}
@@ -427,13 +473,22 @@ def _build_plain_comparison(
     by = ",".join(layout.by)
     result = Comparison(part.rows, part.curves, part.notes, None, by, part.members, look, options.interval, part.pareto)
     if options.figure and measures.plotted:
-        result.figure, figure_notes = draw(part.curves, measures.xs, measures.plotted, title, look)
+        result.figure, figure_notes = draw(
+            part.curves, measures.xs, measures.plotted, title, look, slopes=read_slopes(options), caption=remarks
+        )
         result.notes += figure_notes
     return result
 
 
 def _build_grid_comparison(
-    grid: Grid, layout: Layout, look: Look, title: str, measures: Measures, options: Options
+    grid: Grid,
+    layout: Layout,
+    last_key: str,
+    look: Look,
+    title: str,
+    measures: Measures,
+    options: Options,
+    remarks: Remarks,
 ) -> Comparison:
     """Build the result for a table with a column per setting, and draw its figure."""
     look = look._replace(failures=grid.describe_failures())
@@ -446,9 +501,10 @@ def _build_grid_comparison(
     xs = measures.xs
     ys = measures.plotted
     costs = {}
-    if grid.axis is not None:
-        xs = [grid.axis.key]
-        if options.plot is None and measures.target is not None:
+    heatmap = is_heatmap(options, [run for runs in flat.members.values() for run in runs])
+    if grid.axis is not None or heatmap:
+        xs = [last_key]
+        if (options.plot is None or heatmap) and measures.target is not None:
             costs = {
                 column: _format_cost_label(axis, measures, look.names) for axis, column in measures.name_costs().items()
             }
@@ -456,11 +512,26 @@ def _build_grid_comparison(
             title = f"target: {look.names.title(measures.ys[0])} = {measures.target:g}; {title}"
         elif options.plot is None:
             ys = [*ys, *(key for key in measures.config_keys if key in keys_of(options.y or []))]
-        if measures.last > 1 and not costs:
+        if measures.last > 1 and not costs and not options.caption:  # a caption has the note on it
             title += f"; mean of the last {measures.last} evaluations"
-    if options.figure and ys:
+    if options.figure and heatmap:
+        result.figure = draw_heatmap(grid, by, last_key, costs, title, look, remarks)
+    elif options.figure and ys:
+        graphs: dict[Words, dict[float, str]] = {}
+        for headings, name in grid.name_graphs(look.names).items():
+            graphs.setdefault(headings[:-1], {})[grid.positions[headings[-1]]] = name
         result.figure, figure_notes = draw_panels(
-            grid.make_panels(ys), grid.methods, xs, ys, title, look, grid.axis, costs
+            grid.make_panels(ys),
+            grid.methods,
+            xs,
+            ys,
+            title,
+            look,
+            grid.axis,
+            costs,
+            slopes=read_slopes(options),
+            caption=remarks,
+            graphs=graphs,
         )
         result.notes += figure_notes
     return result

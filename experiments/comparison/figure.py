@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from experiments.comparison import fitting, sensitivity
+from experiments.comparison._caption import Remarks
+from experiments.comparison._guides import draw_slopes, label_log_axes
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
 from experiments.comparison.styles import MARKER_STYLE, assign_markers, assign_styles
@@ -66,10 +68,14 @@ def draw(
     ys: Sequence[str],
     title: str = "",
     look: Look = Look(),  # noqa: B008
+    *,
+    slopes: Sequence[float] = (),
+    caption: Remarks | None = None,
 ) -> "tuple[Figure, list[str]]":
     """Draw a grid of panels with a row for each y and a column for each x.
 
-    Means or medians are lines, intervals are bands, and the target is a dotted line.
+    Means or medians are lines, intervals are bands, and the target is a dotted line. `slopes` are dashed reference lines, and
+    `caption` may take the title and the remarks.
 
     An axis is logarithmic if y spans more than two decades, or if the last x of the curves differ by a factor of 8. Then zeros of
     y are at the lower edge, points at x = 0 are left out, and the label of the axis says so. Of more than `MANY` curves only
@@ -79,7 +85,7 @@ def draw(
     Raises ValueError if a scale is not auto, linear or log, or if the width is not between 1 and 100 inches.
     """
     with print_style(look.width):
-        return _draw_figure(curves, xs, ys, title, look)
+        return _draw_figure(curves, xs, ys, title, look, slopes, caption or Remarks())
 
 
 def print_style(width: float | None) -> AbstractContextManager[None]:
@@ -95,7 +101,13 @@ def print_style(width: float | None) -> AbstractContextManager[None]:
 
 
 def _draw_figure(
-    curves: Mapping[str, Mapping[tuple[str, str], Curve]], xs: Sequence[str], ys: Sequence[str], title: str, look: Look
+    curves: Mapping[str, Mapping[tuple[str, str], Curve]],
+    xs: Sequence[str],
+    ys: Sequence[str],
+    title: str,
+    look: Look,
+    slopes: Sequence[float],
+    caption: Remarks,
 ) -> "tuple[Figure, list[str]]":
     names = dict.fromkeys(curves, "")
     if look.scale is None:
@@ -120,12 +132,12 @@ def _draw_figure(
                 notes.append(draw_front(panel, look.fronts.get((x, y), ()), styles, (x, y)))
                 if any(point.level for point in look.fronts.get((x, y), ())):
                     remarks.append("hollow: lead not significant")
-            finish_panel(panel, look.names.title(x), remarks)
+            finish_panel(panel, look.names.title(x), caption.place(remarks))
         row[0].set_ylabel(textwrap.fill(as_text(look.names.title(y)), 40, break_long_words=False))
         if look.scale is not None:
             last = {label: c[xs[0], y] for label, c in curves.items()}
             remarks = sensitivity.panel(row[-1], last, look.scale, look.style_keys, look.failures)
-            finish_panel(row[-1], look.names.key(look.scale[0]), remarks)
+            finish_panel(row[-1], look.names.key(look.scale[0]), caption.place(remarks))
             lines, series = row[-1].get_legend_handles_labels()
             entries = [(line, as_text(look.names.label(name))) for line, name in zip(lines, series) if len(series) > 1]
             if entries and not look.width:  # a narrow panel has no room for a legend of its own
@@ -135,8 +147,13 @@ def _draw_figure(
         sensitivity.bar(figure, panels[:, : len(xs)], look.scale, as_text(look.names.key(look.scale[0])))
     else:
         lines = dict(zip(curves, panels[0][0].get_lines()))
-        entries = [(lines[label], as_text(names[label]) + look.failures.get(label, "")) for label in named]
-    figure.suptitle(title, fontsize="small", color="0.35")
+        for label in named:
+            suffix = caption.place_suffix(names[label], look.failures.get(label, ""))
+            entries.append((lines[label], as_text(names[label]) + suffix))
+    for panel in panels.flat:
+        label_log_axes(panel)
+    entries += draw_slopes(panels[look.names.order_metrics(ys).index(ys[0]), : len(xs)], slopes, at_start=False)
+    caption.place_title(figure, title)
     if look.width or look.names:
         fitting.fit(figure, panels.tolist(), entries)
     elif entries:
@@ -237,8 +254,6 @@ def plot_curves(
     target: float | None,
 ) -> list[str]:
     """Draw the curves of some panels that share their y-axis, all on the same scales. Returns remarks for the x-label."""
-    from matplotlib.ticker import LogLocator
-
     panels = {
         panel: {label: _downsample(curve) for label, curve in by_label.items()} for panel, by_label in panels.items()
     }
@@ -249,7 +264,7 @@ def plot_curves(
     ends_differ_widely = min(ends, default=0) > 0 and max(ends) > 8 * min(ends)
     x_floor = find_floor(all_x, look.xscale, ends_differ_widely)
     y_floor = find_y_floor(all_y, metric, look.yscale)
-    markers = assign_markers(styles) if len(styles) > 1 and not (look.scale or look.pareto) else {}
+    markers = assign_markers(styles, look.style_keys) if len(styles) > 1 and not (look.scale or look.pareto) else {}
     for panel, by_label in panels.items():
         for label, curve in by_label.items():
             color, dash = styles.get(label, GREY)
@@ -287,10 +302,6 @@ def plot_curves(
     if x_floor is not None:
         for panel in panels:
             panel.set_xscale("log")
-            if _count_decades(all_x) < 2.5:  # else matplotlib's labels 2 × 10⁻¹, 3 × 10⁻¹, … overlap
-                panel.xaxis.set_minor_locator(LogLocator(subs=(2.0, 5.0)))
-                panel.xaxis.set_minor_formatter("{x:g}")
-                panel.xaxis.set_major_formatter("{x:g}")
         if min(all_x) < x_floor:
             remarks.append("x = 0 omitted")
     return remarks + finish_y_axis(list(panels), all_y, y_floor, target)
@@ -318,14 +329,14 @@ def finish_y_axis(
     if floor is not None:
         panels[0].set_yscale("log")
         if min(values) < floor:
-            remarks.append("zeros at the lower edge")
+            remarks.append("y has zeros at the lower edge")
     if target is not None and abs(target) < LARGEST:
         if floor is None:  # fixed limits would hide a target that no curve reaches
             bottom, top = panels[0].get_ylim()
             panels[0].set_ylim(min(bottom, target), max(top, target))
         for panel in panels:
             panel.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (2, 3)))
-        remarks.append(f"dotted: {target:g}")
+        remarks.append(f"dotted: target {target:g}")
     return remarks
 
 

@@ -118,7 +118,11 @@ def _separate_ticks(panel: "Axes") -> None:
         if isinstance(axis.get_major_locator(), AutoLocator):
             axis.set_major_locator(MaxNLocator(2, steps=[1, 2, 2.5, 5, 10]))
         elif isinstance(axis.get_major_locator(), LogLocator):
-            axis.set_major_locator(LogLocator(numticks=3))
+            low, high = panel.get_xlim()
+            ticks = [tick for tick in panel.get_xticks() if low <= tick <= high]
+            axis.set_ticks(ticks[:: max(1, len(ticks) // 2 if len(ticks) % 2 else len(ticks) - 1)])
+            if _ticks_touch(panel):
+                axis.set_ticks([ticks[0], ticks[-1]])
     if _ticks_touch(panel):
         panel.tick_params(axis="x", labelrotation=90)
 

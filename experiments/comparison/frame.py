@@ -1,5 +1,6 @@
 """Loads run records as pandas DataFrames for further analysis. pandas is an optional dependency."""
 
+import logging
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -7,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from experiments.comparison import labels
-from experiments.comparison.runs import available, find
+from experiments.comparison.runs import available, find, with_used_graphs, without_duplicates
 from experiments.record.effective import with_graph_of_clients
 from experiments.record.files import write_atomically
 from experiments.record.records import Run
@@ -15,6 +16,8 @@ from experiments.record.settings import extract_setting, flatten_config
 
 if TYPE_CHECKING:
     import pandas
+
+_log = logging.getLogger(__name__)
 
 
 def load(runs: str | Path | Sequence[str | Path]) -> "pandas.DataFrame":
@@ -25,6 +28,9 @@ def load(runs: str | Path | Sequence[str | Path]) -> "pandas.DataFrame":
     them; then all axes and metrics, NaN if an evaluation has no value.
     `load("runs/latest").groupby("run").tail(1)` has the last evaluation of each run.
 
+    The last column, `duplicate`, marks the runs that `compare` leaves out because another has the same setting and seed. A sweep
+    makes such copies of a method that lacks a swept option or uses no graph. Drop them before you compute a standard error.
+
     Raises ImportError without pandas, ValueError if there are no runs.
     """
     pd = _import_pandas()
@@ -34,7 +40,15 @@ def load(runs: str | Path | Sequence[str | Path]) -> "pandas.DataFrame":
     table["status"] = [run.status["status"] for run in all_runs]
     table = {key: pd.Categorical(values) for key, values in (table | _collect_config_columns(all_runs)).items()}
     frame = {key: _repeat_per_evaluation(pd, column, counts) for key, column in table.items()}
-    return pd.DataFrame(frame | {key: _concatenate_column(all_runs, key) for key in available(all_runs)}, copy=False)
+    frame |= {key: _concatenate_column(all_runs, key) for key in available(all_runs)}
+    unique = {run.folder for run in without_duplicates(with_used_graphs(all_runs)[0])[0]}
+    copies = [run.folder not in unique for run in all_runs]
+    name = "_duplicate" if "duplicate" in frame else "duplicate"  # a user's key keeps its name
+    frame[name] = np.repeat(copies, counts)
+    if any(copies):
+        message = "%d of %d runs repeat the setting and the seed of another. table[~table[%r]] leaves them out."
+        _log.warning(message, sum(copies), len(copies), name)
+    return pd.DataFrame(frame, copy=False)
 
 
 def _import_pandas() -> Any:

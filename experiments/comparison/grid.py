@@ -5,9 +5,10 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
-from experiments.comparison import curves
+from experiments.comparison import curves, gaps, labels
 from experiments.comparison.curves import Curve
 from experiments.comparison.layout import Layout, Words, is_number
 from experiments.comparison.marks import join_labels
@@ -15,6 +16,7 @@ from experiments.comparison.names import Names
 from experiments.comparison.options import Measures
 from experiments.comparison.panels import KeyAxis, Panel
 from experiments.comparison.rows import Row, Rows
+from experiments.comparison.runs import groups
 from experiments.comparison.statistics import Stat
 from experiments.record.records import Run
 
@@ -63,6 +65,24 @@ class Grid:
             for headings, column in self.columns.items()
         }
 
+    def name_graphs(self, names: Names) -> dict[Words, str]:
+        """Return the name of each column's graph if the x-axis shows a gap, and else nothing."""
+        if self.axis is None or self.axis.key not in gaps.KEYS:
+            return {}
+        panels: dict[Words, list[Run]] = defaultdict(list)
+        column_of = {}
+        for headings, column in self.list_members().items():
+            for run in chain.from_iterable(column.values()):
+                if run.config.get(self.axis.key) is not None and run.effective.get("topology") is not None:
+                    panels[headings[:-1]].append(run)
+                    column_of[id(run)] = headings[-1]
+        found: dict[Words, dict[str, None]] = defaultdict(dict)
+        for outer, runs in panels.items():
+            for (graph,), members in groups(runs, ["topology"], labels.choices(runs)).items():
+                for run in members:
+                    found[*outer, column_of[id(run)]][names.label(graph)] = None
+        return {headings: join_labels(list(graphs), most=2) for headings, graphs in found.items()}
+
     def flatten(self) -> Rows:
         """Return all cells as one list of rows, labelled "method, column". A note that columns share appears once."""
         flat = Rows()
@@ -78,8 +98,8 @@ class Grid:
         for headings, column in self.columns.items():
             for note in column.notes:
                 columns_of[note][", ".join(headings)] = None
-            for axis, labels in column.pareto.items():
-                flat.pareto.setdefault(axis, []).extend(", ".join([label, *headings]) for label in labels)
+            for axis, front in column.pareto.items():
+                flat.pareto.setdefault(axis, []).extend(", ".join([label, *headings]) for label in front)
         flat.notes = [note for note, columns in columns_of.items() if len(columns) == len(self.columns)]
         for note, columns in columns_of.items():
             if len(columns) < len(self.columns):

@@ -130,7 +130,7 @@ def _rank_testable(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
 
 
 def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
-    """Return a note on the rows that have few seeds, or that lack some seeds of other rows."""
+    """Return notes on the rows that have few seeds, or that lack some seeds of other rows."""
     seeds = {label: frozenset(stat.sample.by_seed) for label, stat in stats.items() if stat.n}
     notes = []
 
@@ -153,7 +153,7 @@ def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
             f"some of the {len(all_seeds)} seeds are missing from {name_rows(lacking)}, so the means are over different "
             "seeds. Two rows are compared on the seeds that they share, or by Welch's unpaired test if they share few"
         )
-    return ["; ".join(notes)] if notes else []
+    return notes
 
 
 def describe_leading(stats: Mapping[str, Stat], metric: str, grows: bool) -> list[str]:

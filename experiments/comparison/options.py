@@ -1,7 +1,8 @@
 """Holds the options of a comparison, and resolves them to the metrics and axes that the runs have recorded."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from fractions import Fraction
 from numbers import Integral
 from typing import Any, NamedTuple
 
@@ -41,6 +42,8 @@ class Options:
     tuned: Keys | None = field(default=None, kw_only=True)
     higher_is_better: Keys | None = field(default=None, kw_only=True)
     lower_is_better: Keys | None = field(default=None, kw_only=True)
+    caption: bool = field(default=False, kw_only=True)
+    slope: float | str | Sequence[float] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if isinstance(self.last, bool) or not isinstance(self.last, Integral) or self.last < 1:
@@ -104,7 +107,7 @@ def choose_measures(
     else:
         asked = _choose_ys(metrics, local, finished)
     hidden = [_choose_default_metric(finished)] if (local and not options.y) or not asked else []
-    plot = asked if options.plot in (None, "pareto") else options.plot
+    plot = asked if options.plot in (None, "pareto") or is_heatmap(options, runs) else options.plot
 
     def resolve(keys: Keys) -> list[str]:
         return list(dict.fromkeys(metric(key, finished, runs) for key in keys_of(keys)))
@@ -133,13 +136,39 @@ def _check_no_metric_is_needed(options: Options) -> None:
         "baseline": options.baseline is not None,
         "best": options.best,
         "last": options.last > 1,
-        "plot": options.plot == "pareto",
+        "plot": options.plot in ("pareto", "heatmap"),
     }
     for name, is_given in needs_metric.items():
         if is_given:
             raise ValueError(
                 f"{name}= needs a metric in y, but y={','.join(keys_of(options.y or []))} has only config keys"
             )
+
+
+def is_heatmap(options: Options, runs: Sequence[Run]) -> bool:
+    """Return whether `plot` asks for a heat map, and not for a user's metric of that name."""
+    recorded = available(runs)
+    return options.plot == "heatmap" and expand_name("heatmap", recorded) not in recorded
+
+
+def read_slopes(options: Options) -> list[float]:
+    """Return the slopes of the reference lines. Raises ValueError if the figure cannot show them.
+
+    >>> read_slopes(Options(slope="-1,-1/2"))
+    [-1.0, -0.5]
+    """
+    if options.slope is None:
+        return []
+    given = keys_of(options.slope) if isinstance(options.slope, str) else options.slope
+    try:
+        slopes = [float(Fraction(str(slope))) for slope in (given if isinstance(given, Iterable) else [given])]
+    except (ValueError, ArithmeticError):
+        slopes = []
+    if not slopes or max(map(abs, slopes)) > 10:
+        raise ValueError(f"slope must be numbers from -10 to 10, as in slope=-1,-1/2, got {options.slope!r}")
+    if "linear" in (options.xscale, options.yscale) or options.plot == "heatmap":
+        raise ValueError("slope= needs logarithmic axes. Remove xscale=linear, yscale=linear and plot=heatmap.")
+    return slopes
 
 
 def split_x(options: Options, runs: Sequence[Run]) -> tuple[list[str], str | None]:

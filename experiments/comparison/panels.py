@@ -5,7 +5,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from experiments.comparison import figure as drawing
-from experiments.comparison import fitting
+from experiments.comparison import fitting, gaps
+from experiments.comparison._caption import Remarks
+from experiments.comparison._guides import draw_slopes, label_log_axes, name_points
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.figure import GREY, LARGEST, Look, as_text
 from experiments.comparison.styles import MARKER_STYLE, assign_markers
@@ -55,15 +57,21 @@ def draw_panels(
     look: Look,
     axis: KeyAxis | None = None,
     costs: Mapping[str, str] = {},  # noqa: B006
+    *,
+    slopes: Sequence[float] = (),
+    caption: Remarks | None = None,
+    graphs: Mapping[tuple[str, ...], Mapping[float, str]] | None = None,
 ) -> "tuple[Figure, list[str]]":
     """Draw a row of panels for each pair of x and y. With a config key on the x-axis, they show final values with error bars.
 
-    `costs` has the title of each y that is the cost to reach a target.
+    `costs` has the title of each y that is the cost to reach a target. `slopes` and `caption` are as in `draw`. `graphs`
+    maps the headings of a panel to the name of the graph at each x.
 
     Returns the figure, and notes on what it omits and on the Pareto fronts.
     """
     from matplotlib.lines import Line2D
 
+    caption = caption or Remarks()
     pairs = [(x, y) for y in look.names.order_metrics(ys) for x in xs]
     texts = drawing.merge_equal(
         {method: [panel.curves.get(method, {}).get(pair) for panel in panels for pair in pairs] for method in methods}
@@ -71,7 +79,7 @@ def draw_panels(
     first_curves = {method: next(p.curves[method] for p in panels if method in p.curves) for method in texts}
     named, notes = drawing.few(first_curves, xs[0], ys[0], grows=look.directions.grows)
     styles = drawing.styles_of(named, look)
-    markers = assign_markers(named) if axis or (len(named) > 1 and not look.pareto) else {}
+    markers = assign_markers(named, look.style_keys) if axis or (len(named) > 1 and not look.pareto) else {}
     across = _count_panels_per_row(panels, look.width)
     with drawing.print_style(look.width):
         figure = drawing.make_figure(look.width or 1.2 + max(5.2, 3.2 * across), 4.0)
@@ -88,12 +96,14 @@ def draw_panels(
                 remarks = _plot_final_values(curves, panels, axis, styles, markers, y, look, target, y in costs)
             if any(point.level for panel in panels for point in panel.fronts.get((x, y), ())):
                 remarks.append("hollow: lead not significant")
+            remarks = caption.place(remarks)
             for k, (axes, panel) in enumerate(zip(band, panels)):
                 heading = ", ".join(panel.headings)
                 if look.pareto:
                     notes.append(f"{heading}: {drawing.draw_front(axes, panel.fronts.get((x, y), ()), styles, (x, y))}")
                 axes.set_title(as_text(heading))
                 drawing.finish_panel(axes, look.names.title(x) if axis is None else look.names.key(x), remarks)
+                label_log_axes(axes)
                 if k % across == 0:
                     axes.set_ylabel(as_text(costs.get(y) or look.names.title(y)))
                 else:
@@ -102,9 +112,16 @@ def draw_panels(
         for method in named:
             colour, dash = styles[method]
             line = Line2D([], [], color=colour, linestyle=dash, marker=markers.get(method, ""), **MARKER_STYLE)
-            entries.append((line, as_text(texts[method]) + look.failures.get(method, "")))
-        figure.suptitle(title, fontsize="small", color="0.35")
+            suffix = caption.place_suffix(texts[method], look.failures.get(method, ""))
+            entries.append((line, as_text(texts[method]) + suffix))
+        sloped = [axes for band, (_, y) in zip(bands, pairs) if y == ys[0] for axes in band]
+        entries += draw_slopes(sloped, slopes, at_start=axis is not None)
+        caption.place_title(figure, title)
         fitting.fit(figure, [band[k : k + across] for band in bands for k in range(0, len(band), across)], entries)
+        if graphs:
+            for band in bands:
+                for axes, panel in zip(band, panels):
+                    name_points(axes, {x: as_text(name) for x, name in graphs.get(panel.headings, {}).items()})
     return figure, notes
 
 
@@ -141,8 +158,6 @@ def _plot_final_values(
     is_cost: bool,
 ) -> list[str]:
     """Draw a line with error bars for each method; returns remarks for the label of the x-axis."""
-    from matplotlib.ticker import LogLocator
-
     values = [y for by_method in curves.values() for curve in by_method.values() for y in curve.y if abs(y) < LARGEST]
     floor = drawing.find_y_floor(values, metric, look.yscale)
     if is_cost and axis.is_logarithmic(look.xscale):  # a power law, such as a linear speed-up, is then a straight line
@@ -167,16 +182,11 @@ def _plot_final_values(
                     remarks = ["×: some runs missed the target; no point: all did"]
         if axis.is_logarithmic(look.xscale):
             axes.set_xscale("log")
-        if len(axis.ticks) <= 8 or not axis.numeric:
+        if axis.key in gaps.KEYS and axis.numeric:
+            axes.margins(y=0.15)  # room for the names of the graphs
+        elif len(axis.ticks) <= 8 or not axis.numeric:
             axes.set_xticks(list(axis.ticks), [as_text(text) for text in axis.ticks.values()])
             axes.set_xticks([], minor=True)
         axes.update_datalim([(position, 0.0) for position in axis.ticks], updatey=False)  # also those without runs
         axes.margins(x=0.08)
-    remarks += drawing.finish_y_axis(list(curves), values, floor, target)
-    if is_cost and floor is not None and max(values) < 100 * floor:  # 30 and 40 read better than 3 × 10¹ and 4 × 10¹
-        y_axis = next(iter(curves)).yaxis
-        y_axis.set_major_formatter("{x:g}")
-        y_axis.set_minor_formatter("{x:g}")
-        if max(values) > 8 * floor:  # a narrower range needs matplotlib's finer ticks
-            y_axis.set_minor_locator(LogLocator(subs=(2.0, 3.0, 5.0)))
-    return remarks
+    return remarks + drawing.finish_y_axis(list(curves), values, floor, target)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from experiments.comparison import against, curves, hyperparameters, labels, marks, notes, personal
-from experiments.comparison._caveats import describe_caveats, find_caveats
+from experiments.comparison._caveats import LOCAL_LOSS, describe_caveats, find_caveats
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
 from experiments.comparison.options import Measures, Options
@@ -107,7 +107,7 @@ def summarize(
     result.notes += curves.describe_cut(result.members, at)
     if target is not None:
         result.notes += curves.describe_resolution(result.members, ys[0], target, at)
-    if not is_confounded and (len(result.rows) > 1 or result.rows[0]["runs"] > 1):  # a single run compares nothing
+    if not is_confounded and len(result.rows) > 1:  # a single row compares nothing
         result.notes += marks.describe_seeds(qualities)
     result.notes += marks.describe_leading(
         qualities, names.heading(column) or column, result.rows[0]._directions.grows(ranked)
@@ -150,7 +150,7 @@ def add_baseline(result: Rows, baseline: str, measures: Measures, names: Names) 
 
 
 def _is_judged(metric: str, measures: Measures) -> bool:
-    return not (measures.personalized and personal.is_averaged(metric))
+    return metric != LOCAL_LOSS and not (measures.personalized and personal.is_averaged(metric))
 
 
 def _add_row(
@@ -173,8 +173,7 @@ def _add_row(
     columns: dict[str, Stat] = {key: hyperparameters.read_value(used, key, chosen) for key in measures.config_keys}
     if measures.ys:
         measured = _compute_cells(used, seeds, 0 if progress else len(failures), measures, options.interval)
-        if measures.personalized:
-            measured = _exclude_averaged_from_ranking(measured, measures)
+        measured = _exclude_from_ranking(measured, measures)
         if result.is_confounded:
             measured = {name: personal.without_claim(stat) for name, stat in measured.items()}
         columns = measured | columns
@@ -193,15 +192,15 @@ def _add_row(
     result.curves[name] = {(x, y): curves.curve(used, x, y, options.interval) for x in measures.xs for y in drawn}
 
 
-def _exclude_averaged_from_ranking(columns: dict[str, Stat], measures: Measures) -> dict[str, Stat]:
-    """Return a row's cells, with those that depend on the averaged model excluded from significance tests."""
+def _exclude_from_ranking(columns: dict[str, Stat], measures: Measures) -> dict[str, Stat]:
+    """Return a row's cells, with those that depend on a metric that is not judged excluded from significance tests."""
     ys = measures.ys
     target = measures.target
-    on_average = {measures.name_column(key) for key in ys if personal.is_averaged(key)}
-    if personal.is_averaged(ys[0]):
-        on_average.add(f"best {measures.name_column(ys[0])}")
-        on_average |= {name for name in columns if target is not None and name.endswith(f" to {target:g}")}
-    return {name: personal.without_claim(stat) if name in on_average else stat for name, stat in columns.items()}
+    excluded = {measures.name_column(key) for key in ys if not _is_judged(key, measures)}
+    if not _is_judged(ys[0], measures):
+        excluded.add(f"best {measures.name_column(ys[0])}")
+        excluded |= {name for name in columns if target is not None and name.endswith(f" to {target:g}")}
+    return {name: personal.without_claim(stat) if name in excluded else stat for name, stat in columns.items()}
 
 
 def _mark_pareto(result: Rows, costs: Sequence[str], metric: str) -> None:

@@ -41,6 +41,8 @@ OPTIONS = (
     "higher_is_better",
     "lower_is_better",
     "tuned",
+    "caption",
+    "slope",
     "plot",
     "out",
     "width",

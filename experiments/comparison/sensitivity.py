@@ -3,8 +3,10 @@
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
+from experiments.comparison._guides import label_log_axes
 from experiments.comparison.curves import Curve
 from experiments.comparison.styles import choose_dash
 
@@ -14,6 +16,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 Scale = tuple[str, Mapping[str, float]]  # the key, and its value for each label
+_TICK_DISTANCE = 0.08  # values that lie this share of the colour bar apart can each have a label
 
 
 def _is_logarithmic(scale: Scale) -> bool:
@@ -61,9 +64,14 @@ def bar(figure: "Figure", panels: Any, scale: Scale, title: str) -> None:
     from matplotlib.colors import ListedColormap
 
     colours = ListedColormap(colormaps["viridis_r"]([0.08 + 0.92 * k / 255 for k in range(256)]))
-    figure.colorbar(
+    colour_bar = figure.colorbar(
         ScalarMappable(_make_norm(scale), colours), ax=panels, location="left", label=title, aspect=40, pad=0.02
     )
+    values = sorted(set(scale[1].values()))
+    if min(high - low for low, high in pairwise(colour_bar.norm(values))) > _TICK_DISTANCE:
+        colour_bar.set_ticks(values, labels=[f"{value:g}" for value in values])
+        colour_bar.minorticks_off()
+    label_log_axes(colour_bar.ax)
 
 
 def panel(

@@ -173,6 +173,21 @@ def _choose_decimals(stats: Sequence[Stat]) -> int | None:
     return decimals if min(sizes) >= 3 * 10**-decimals else None
 
 
+def fold_panels(sheet: Sheet, levels: int) -> Sheet:
+    """Move the first `levels` of the header into the rows, so that each panel of the figure has a line for each method."""
+    panels = list(dict.fromkeys(column[:levels] for column in sheet.columns))
+    columns = list(dict.fromkeys(column[levels:] for column in sheet.columns))
+    blocks = []
+    for title, block in sheet.blocks:
+        lines = {}
+        for panel in panels:
+            for method, line in block.items():
+                cells = dict(zip(sheet.columns, line))
+                lines[", ".join([method, *panel])] = [cells.get(panel + column, Cell("")) for column in columns]
+        blocks.append((title, lines))
+    return sheet._replace(columns=columns, blocks=blocks)
+
+
 def format_sheet(sheet: Sheet, format: str) -> str:
     """Format the table as "text", "markdown" or "latex"."""
     return {"markdown": _format_markdown, "latex": _format_latex}.get(format, _format_text)(sheet)

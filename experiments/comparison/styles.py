@@ -1,6 +1,7 @@
-"""Colours, dashes and markers of curves. A well-known method has the same colour in every figure. Its variants differ by dash."""
+"""Colours, dashes and markers of curves. A well-known method has the same colour and marker in every figure."""
 
 import re
+import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import count, cycle
@@ -12,7 +13,7 @@ Style = tuple[str, Any]
 _PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#000000", "#E69F00", "#56B4E9", "#332288", "#999933")
 _SPARE = ("#882255", "#44AA99", "#AA4499", "#777777")
 _DASHES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
-_MARKERS = "os^Dv<>PX*ph"
+_SPARE_MARKERS = "dH+1234"
 MARKER_STYLE: dict[str, Any] = {"markersize": 4.5, "markerfacecolor": "none"}  # hollow, so that none hides another
 # How the label of a method starts: with the name of its config, of its class, or in its paper. The first match counts.
 _METHODS = {
@@ -26,6 +27,20 @@ _METHODS = {
     r"sparseloco": "#332288",
     r"local[-_ ]?sgd": "#999933",
 }
+_MARKERS = {
+    r"d-?psgd": "o",
+    r"choco.*top[-_ ]?k?": "v",
+    r"choco": "s",
+    r"all[-_]?reduce|ddp": "^",
+    r"ad-?psgd": "D",
+    r"gradient[-_ ]?tracking": "P",
+    r"exact[-_ ]?diffusion": "X",
+    r"parameter[-_ ]?server": "*",
+    r"power_?sgd": "<",
+    r"diloco": ">",
+    r"sparseloco": "h",
+    r"local[-_ ]?sgd": "p",
+}
 
 
 def method_colour(label: str) -> str | None:
@@ -34,9 +49,13 @@ def method_colour(label: str) -> str | None:
     >>> method_colour("dpsgd ring"), method_colour("D-PSGD"), method_colour("dp_sgd")
     ('#0072B2', '#0072B2', None)
     """
-    for pattern, colour in _METHODS.items():
+    return _look_up(label, _METHODS)
+
+
+def _look_up(label: str, table: Mapping[str, str]) -> str | None:
+    for pattern, value in table.items():
         if re.match(f"(?:{pattern})(?![a-z])", label.lower()):
-            return colour
+            return value
     return None
 
 
@@ -76,13 +95,25 @@ def assign_styles(labels: Sequence[str], keys: Mapping[str, tuple[str, str]] | N
     return styles
 
 
-def assign_markers(labels: Iterable[str]) -> dict[str, str]:
+def assign_markers(labels: Iterable[str], keys: Mapping[str, tuple[str, str]] | None = None) -> dict[str, str]:
     """Return a marker for each label, so that curves can be told apart in grey print and where they coincide.
+
+    A marker follows from the method's name before any renaming, which `keys` has as in `assign_styles`. If two curves of a
+    figure would get the same marker, the later one in the alphabet takes a free one.
 
     >>> assign_markers(["dpsgd", "choco"])
     {'dpsgd': 'o', 'choco': 's'}
     """
-    return dict(zip(labels, cycle(_MARKERS)))
+    names = {label: " ".join((keys or {}).get(label, (label,))).strip() for label in labels}
+    wanted = {}
+    for label, name in names.items():
+        digest = zlib.crc32(name.partition(" ")[0].encode(errors="replace"))
+        wanted[label] = _look_up(name, _MARKERS) or _SPARE_MARKERS[digest % len(_SPARE_MARKERS)]
+    free = cycle(sorted([*_MARKERS.values(), *_SPARE_MARKERS], key=lambda marker: marker in wanted.values()))
+    markers: dict[str, str] = {}
+    for label in sorted(names, key=names.__getitem__):
+        markers[label] = next(free) if wanted[label] in markers.values() else wanted[label]
+    return {label: markers[label] for label in names}
 
 
 def choose_dash(index: int) -> Any:

@@ -39,7 +39,13 @@ _NO_NAMES = Names()
 
 
 def table(
-    rows: Sequence[dict[str, Any]], by: str, format: str = "text", interval: str = "se", names: Names = _NO_NAMES
+    rows: Sequence[dict[str, Any]],
+    by: str,
+    format: str = "text",
+    interval: str = "se",
+    names: Names = _NO_NAMES,
+    *,
+    latex_legend: bool = True,
 ) -> str:
     """Format the rows as a table in text, Markdown, LaTeX or CSV. Raises ValueError for an unknown format.
 
@@ -51,7 +57,7 @@ def table(
     if format == "csv":
         return format_csv(plain(rows, interval, names))
     if format == "latex":
-        return _format_latex(rows, by, legend(rows, interval, bold=True), names)
+        return _format_latex(rows, by, legend(rows, interval, bold=True) if latex_legend else [], names)
     header, body = cells(rows, by, names)
     if format == "markdown":
         header = name_header(header, names, str, words=False)
@@ -102,8 +108,11 @@ def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = Fa
         lines.append(_MEANINGS[interval][0])
         if "difference" in rows[0]:
             lines.append("against the baseline: mean [95 % confidence interval (t)]")
+    stats = (stat for row in rows for stat in row.values() if type(stat) is Stat)
+    if partial := next((stat for stat in stats if 0 < stat.n < stat.of), None):
+        lines.append(f"({partial.n}/{partial.of}): only {partial.n} of {partial.of} runs gave a value")
     if any(getattr(row, "failed", 0) for row in rows):
-        lines.append("(2/3): only 2 of 3 runs have this value; rows with diverged or failed runs are not ranked")
+        lines.append("rows with diverged or failed runs are not ranked")
     marks = []
     if bold and any(best(rows, column) for column in _value_columns(rows)):
         marks.append("bold: leads its column, or is not significantly worse (95 %) than the leader")
@@ -239,11 +248,11 @@ def in_words(name: str) -> str:
     >>> in_words("eval/mean/accuracy at 10 megabytes")
     'mean accuracy of the workers at 10 megabytes'
     """
-    return re.sub(r"\beval/\S+", lambda key: format_title(key[0]), name).replace("/", " ")
+    return re.sub(r"\beval/\S+|\btrain/loss(?!\S)", lambda key: format_title(key[0]), name).replace("/", " ")
 
 
 def _wrap_heading(name: str) -> str:
     """Wrap a column's heading over several lines."""
-    if "eval/" in name:
+    if "eval/" in name or "train/loss" in name:
         return textwrap.fill(in_words(name), 15, break_long_words=False)
     return name.replace("/", "\n").replace(" to ", "\nto ")

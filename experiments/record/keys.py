@@ -83,6 +83,7 @@ def format_title(key: str) -> str:
     """
     units = {"bits": "bits sent per worker", "megabytes": "MB sent per worker"}
     units |= {"seconds": "seconds of training", "simulated": "simulated seconds", "tokens": "tokens of all workers"}
+    units["train/loss"] = "local train loss"
     if match := re.fullmatch(r"eval/(average|mean|worst|best|std)/(.+)", key):
         name = re.sub("^val_", "validation ", match[2]).replace("/", " ")
         forms = {"average": f"{name} of the averaged model", "mean": f"mean {name} of the workers"}

@@ -191,6 +191,8 @@ def test_single_seed_is_never_significant(tmp_path):
 @pytest.mark.parametrize(("count", "noted"), [(2, True), (4, True), (5, False)])
 def test_fewer_than_five_seeds_get_a_note(tmp_path, count, noted):
     write_runs(tmp_path, "Leader", LEADER[:count])
+    assert compare(tmp_path, figure=False).notes == []
+    write_runs(tmp_path, "Behind", BEHIND[:count])
     assert any("fewer than 5 seeds" in note for note in compare(tmp_path, figure=False).notes) == noted
 
 

@@ -166,7 +166,7 @@ def test_labels_and_filters_use_hydra_choice_names(tmp_path):
     assert compare(tmp_path, by="algorithm", where={"clock": "swarm"}, figure=False).rows[0]["runs"] == 2
     with pytest.raises(ValueError, match="clock=swam. The runs have clock=lockstep, asynchronous, swarm"):
         compare(tmp_path, where={"clock": "swam"})
-    note, _ = compare(tmp_path, by="algorithm", figure=False).notes
+    (note,) = compare(tmp_path, by="algorithm", figure=False).notes
     assert "(clock: asynchronous, lockstep, swarm; clock.bound: 3, None). Add such a key" in note
     write(tmp_path / "9", config(0, "Choco", compressor={"_target_": "gossip.Sign"}) | {"clock": {}})
     labels = [row["label"] for row in compare(tmp_path, by="algorithm.compressor", figure=False).rows]

@@ -41,4 +41,4 @@ def test_axis_titles_name_the_evaluated_model():
     assert format_title("eval/average/accuracy") == "accuracy of the averaged model"
     assert format_title("eval/mean/accuracy") == "mean accuracy of the workers"
     assert format_title("eval/worst/val_loss") == "validation loss of the worst worker"
-    assert format_title("train/loss") == "train loss"
+    assert format_title("train/loss") == "local train loss"

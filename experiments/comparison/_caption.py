@@ -1,0 +1,63 @@
+"""Writes the captions of a figure and a table, for `caption=true`."""
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from experiments.record.files import printable
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_VERDICT = re.compile(r"significantly better \(95 %\) than")
+_ADVICE = re.compile(r"\. (?:Train|Run|Add|Repeat|Declare|See|To|x=|keep_graph=)\b.*")
+
+
+@dataclass
+class Remarks:
+    """Places the title and the remarks of a figure: in the figure, or with `to_caption` in the list `moved`."""
+
+    to_caption: bool = False
+    moved: list[str] = field(default_factory=list)
+
+    def place_title(self, figure: "Figure", title: str) -> None:
+        if self.to_caption:
+            self.moved.insert(0, title)
+        else:
+            figure.suptitle(title, fontsize="small", color="0.35")
+
+    def place(self, remarks: Sequence[str]) -> Sequence[str]:
+        """Return the remarks that the label of an axis should show."""
+        if not self.to_caption:
+            return remarks
+        self.moved += remarks
+        return []
+
+    def place_suffix(self, label: str, suffix: str) -> str:
+        """Return what the legend should show after a label."""
+        return suffix if suffix and self.place([label + suffix]) else ""
+
+
+def select_caveats(notes: Sequence[str], folders: Collection[str]) -> list[str]:
+    """Return the notes for a paper's readers: all but the verdicts and those that name `folders`, and without their advice.
+
+    >>> select_caveats(["one seed. Run 5 seeds", "a is significantly better (95 %) than b", "a: runs/3 is failed"], ["runs/3"])
+    ['one seed']
+    """
+    kept = [note for note in notes if not any(f": {folder} is " in note for folder in folders)]
+    return [_ADVICE.sub("", note) for note in kept if not _VERDICT.search(note)]
+
+
+def write_caption(parts: Iterable[str], labels: Collection[str]) -> str:
+    """Join the parts as sentences. Keys, symbols and the `labels` of rows keep their case.
+
+    >>> write_caption(["one run each", "dpsgd: unstable", "x = 0 omitted", "one run each"], ["dpsgd"])
+    'One run each. dpsgd: unstable. x = 0 omitted.'
+    """
+    sentences = []
+    for part in dict.fromkeys(parts):
+        if re.match(r"[a-z]{2,}:? (?!=)", part) and not part.startswith(tuple(labels)):
+            part = part[0].upper() + part[1:]
+        sentences.append(f"{printable(part, 4000).removesuffix('.')}.")
+    return " ".join(sentences)
