@@ -17,7 +17,7 @@ files_with = $$(grep -rlF --include='test_*.py' mark.$(1) tests | sort)
 $(VENV)/.installed: pyproject.toml constraints.txt
 	test -x $(VENV)/bin/pip || $(PYTHON) -m venv $(VENV)
 	$(RUN) -m pip install -q --no-compile -c constraints.txt torch
-	$(RUN) -m pip install -q --no-compile -c constraints.txt -e '.[dev,data,hf,lightning,transformers]'
+	$(RUN) -m pip install -q --no-compile -c constraints.txt -e '.[dev,stubs,data,hf,lightning,transformers]'
 	$(RUN) -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
 	touch $@
 
@@ -27,7 +27,7 @@ demo: $(VENV)/.installed
 lint: $(VENV)/.installed
 	$(RUN) -m ruff check .
 	$(RUN) -m ruff format --check .
-	$(RUN) -m pyrefly check
+	$(RUN) -m pyrefly check --python-interpreter-path $(RUN)
 
 # Each test that is not slow belongs to exactly one of test, test-unit, test-integration and test-data. `.ci/run` runs all four.
 test: lint

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.cuda.nccl
 
 import gossip
 import graphs

@@ -6,7 +6,7 @@ because the fastest mixing matrices have them (`nonnegative` is a separate prope
 """
 
 import reprlib
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -63,7 +63,7 @@ def tensor(A: Any, name: str) -> Tensor:
     from scipy.sparse import coo_array, issparse
 
     if issparse(A):
-        A = coo_array(A)
+        A = coo_array(cast("Any", A))  # the stubs accept no abstract sparse matrix
         values = torch.as_tensor(A.data)
         indices = torch.as_tensor(np.stack(A.coords), dtype=torch.int64)
         return torch.sparse_coo_tensor(indices, values, A.shape, check_invariants=True)

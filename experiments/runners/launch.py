@@ -40,6 +40,7 @@ from experiments.runners.pool_worker import end_with_parent, set_environment
 from experiments.runners.replies import GRACE, Replies
 from experiments.runners.supervisor import SupervisedWorker, Supervisor
 from gossip.network.transports.connecting import refuse_few_files
+from gossip.network.transports.transport import TIMEOUT
 
 # Slow imports. The fork server preloads those that this process has imported, so that no child repeats them.
 PRELOAD = ("torch._dynamo", "scipy.sparse.csgraph", "sklearn.datasets", "sklearn.model_selection")
@@ -138,7 +139,7 @@ def run_processes(
     processes: int,
     receive: Callable[[Any], None] = lambda item: None,
     *,
-    timeout: float = gossip.network.transports.transport.TIMEOUT,
+    timeout: float = TIMEOUT,
     threads: int = 1,
     logs: str | Path | None = None,
     faults: gossip.Faults | None = None,

@@ -91,7 +91,7 @@ class Member(ABC):
         self.transport = FaultTolerantTransport(cast("Transport", transport), self.regroup)
         self.changes: PlannedChanges | None = None
         self.joined = False
-        self._connection = transport if isinstance(transport, ElasticTransport) else None
+        self._connection: ElasticTransport | None = transport if isinstance(transport, ElasticTransport) else None
         self._presence: Presence | Liveness | None = None
         self._phase: str | None = (
             None  # the `Status.phase` for the current regrouping, or None without a training state

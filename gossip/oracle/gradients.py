@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -313,7 +313,7 @@ class Oracle:
             part_keys = None if example_keys is None else example_keys[index].flatten()
             g, example_losses = self._batched_gradients(x.repeat_interleave(size, 0), examples, part_keys, None)
             self.buffers.reset()  # these rows were examples, not workers
-            g.mul_((cast("float", self.clip) / g.norm(dim=1, keepdim=True)).clamp(max=1))
+            g.mul_((self.clip / g.norm(dim=1, keepdim=True)).clamp(max=1))
             if counted is not None:
                 g.mul_(counted[index].reshape(-1, 1).to(g))
             total += g.view(m, size, self.layout.d).sum(1)

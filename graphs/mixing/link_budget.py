@@ -66,7 +66,7 @@ def matcha_plan(topology: Topology, budget: float) -> Matcha:
 
     p = best_p = np.full(count, budget)
     if budget < 1:
-        budget_constraint = {
+        budget_constraint: Any = {
             "type": "ineq",
             "fun": lambda p: budget * count - p.sum(),
             "jac": lambda p: -np.ones(count),
