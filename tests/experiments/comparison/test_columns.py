@@ -240,7 +240,7 @@ def test_the_page_has_the_panels_and_the_final_values(skews):
     assert (finals["partition.alpha"], finals[ACCURACY][0]) == ([[0.01, 0.1, 1]], [0.71, 0.91, 0.93])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_browser_draws_a_chart_for_each_column(skews, tmp_path):
     drawn = open_in_browser(page(compare(skews, columns="partition.alpha", figure=False)), tmp_path)
     assert re.findall("<h3>(.*?)</h3>", drawn) == ["alpha = 1", "alpha = 0.1", "alpha = 0.01"]

@@ -72,14 +72,16 @@ def open_in_browser(made: str, tmp_path) -> str:
     return subprocess.check_output([browser, *flags, file.as_uri()], encoding="utf-8", timeout=PATIENCE)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_browser_draws_a_curve_of_one_point(made, tmp_path):
     """As of workers that are evaluated only at the end."""
     lone = made.replace("[[0.25,0.25],[0.5,0.75]]", "[[null,0.25],[null,0.75]]")
-    assert open_in_browser(lone, tmp_path).count('<path class="point"') == 2
+    runs, _, each_worker = open_in_browser(lone, tmp_path).partition('id="workers"')
+    assert runs.count('<path class="point"') == 4, "the markers of two runs with two evaluations each"
+    assert each_worker.count('<path class="point"') == 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_browser_draws_the_curves_with_their_names_as_text(made, tmp_path):
     drawn = open_in_browser(made, tmp_path)
     assert drawn.count('class="trace scatter') == 4  # two runs, and two workers
