@@ -19,7 +19,6 @@ def format_table(rows: Sequence[Row]) -> str:
     lines = [["graph", "method", "effective gap", "", "predicted rounds", "measured rounds", "megabytes"]]
     for row in rows:
         agrees = math.isfinite(row.predicted_rounds)
-        megabytes = float(row.count_megabytes(row.predicted_rounds)) if agrees else math.nan
         simulated = len(row.disagreement) - 1
         lines.append(
             [
@@ -29,13 +28,22 @@ def format_table(rows: Sequence[Row]) -> str:
                 "exact" if row.rate.exact else "measured",
                 str(row.predicted_rounds) if agrees else "never",
                 str(row.measured_rounds or f"> {simulated}") if simulated else "-",
-                "-" if math.isnan(megabytes) else f"{megabytes:.4g}",
+                _format_megabytes(row),
             ]
         )
     widths = [max(map(len, column)) for column in zip(*lines)]
     return "\n".join(
         "  ".join(f"{cell:{side}{width}}" for cell, side, width in zip(line, "<<><>>>", widths)) for line in lines
     )
+
+
+def _format_megabytes(row: Row) -> str:
+    """Format the traffic of the measured rounds. That of the predicted rounds, which may be only a bound, is marked by ~."""
+    rounds = row.measured_rounds or row.predicted_rounds
+    megabytes = float(row.count_megabytes(rounds)) if math.isfinite(rounds) else math.nan
+    if math.isnan(megabytes):
+        return "-"
+    return f"{megabytes:.4g}" if row.measured_rounds else f"~{megabytes:.4g}"
 
 
 def save_figure(rows: Sequence[Row], eps: float, path: Path) -> None:

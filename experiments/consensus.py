@@ -4,6 +4,7 @@ gossip-sgd consensus algorithm=dpsgd,adpsgd,choco compressor=topk compressor.rat
 """
 
 import contextlib
+import math
 import re
 import sys
 from collections.abc import Iterator, Sequence
@@ -56,8 +57,8 @@ The command shows how many rounds and bytes a method needs until the workers agr
 no gradients. Lists such as a,b or glob(*) give a row for each combination. The task only sets the size of the model.
 
 Where gossip.consensus_rate can compute the effective gap exactly, the predicted rounds follow from it. A simulation usually needs
-fewer, because its first rounds remove more. For any other method, the predicted rounds and the megabytes are read from a
-simulation with the task's model. The measured rounds come from a simulation with another seed. A note says if a shorter model had
+fewer, because its first rounds remove more. For any other method, the predicted rounds are read from a simulation with the task's
+model. The measured rounds and their megabytes come from a simulation with another seed. A note says if a shorter model had
 to stand in, or if the disagreement has no single rate.
 
 eps=1e-3            The workers agree once their distance from the average has fallen to this fraction.
@@ -111,8 +112,10 @@ def _run(arguments: Sequence[str]) -> None:
     rows.sort(key=lambda row: graphs.index(row.graph))
     print(format_table(rows))
     print(
-        f"\nRounds, and megabytes that a worker sends in the predicted rounds, until the disagreement falls to {eps:g}."
+        f"\nRounds, and megabytes that a worker sends in the measured rounds, until the disagreement falls to {eps:g}."
     )
+    if any(not row.measured_rounds and math.isfinite(row.predicted_rounds) for row in rows):
+        print("~: in the predicted rounds, which may overstate them. Raise rounds= to measure them.")
     notes += [f"{row.method} on {row.graph}: {note}" for row in rows for note in row.notes]
     for note in dict.fromkeys(filter(None, notes)):
         print(f"note: {printable(note, 1000)}")

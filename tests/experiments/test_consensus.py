@@ -237,7 +237,7 @@ def test_command_agrees_with_a_plain_simulation_of_each_recipe(recipe, capsys):
     assert int(measured) == pytest.approx(rounds, rel=0.15, abs=2)
     if kind == "measured":
         assert int(predicted) == pytest.approx(rounds, rel=0.15, abs=2)
-    assert float(megabytes) / int(predicted) == pytest.approx(sent / rounds, rel=0.1)
+    assert float(megabytes) / int(measured) == pytest.approx(sent / rounds, rel=0.1)
     assert "shorter model" not in printed.out
     assert "rises and falls" not in printed.out
 
@@ -291,8 +291,8 @@ def test_command_says_that_a_shorter_model_stood_in(capsys, monkeypatch):
     assert consensus.main([*words, "rounds=100", "out=null"]) == 0
     text = capsys.readouterr().out
     assert "a shorter model of 400 numbers stood in for the task's 4,096" in text
-    [(*_, predicted, _, megabytes)] = read_rows(text)
-    assert float(megabytes) == pytest.approx(int(predicted) * 2 * 4096 * 1.125 / 8e6, rel=0.01)
+    [(*_, measured, megabytes)] = read_rows(text)
+    assert float(megabytes) == pytest.approx(int(measured) * 2 * 4096 * 1.125 / 8e6, rel=0.01)
 
 
 def test_row_explains_a_disagreement_that_falls_and_then_grows():
@@ -324,8 +324,8 @@ def test_figure_ends_a_diverging_curve_where_it_leaves_both_panels(capsys, monke
 
 def test_command_takes_more_workers_than_the_task_has_samples(capsys):
     assert consensus.main(["n=1500", "topology=exponential", "out=null"]) == 0
-    [(*_, predicted, _, megabytes)] = read_rows(capsys.readouterr().out)
-    assert float(megabytes) == pytest.approx(int(predicted) * 11 * 9610 * 4 / 1e6, rel=1e-3)
+    [(*_, measured, megabytes)] = read_rows(capsys.readouterr().out)
+    assert float(megabytes) == pytest.approx(int(measured) * 11 * 9610 * 4 / 1e6, rel=1e-3)
 
 
 def test_command_expands_a_glob(capsys):
@@ -339,3 +339,17 @@ def test_command_gives_the_exact_row_of_rounds_that_are_too_long_to_simulate(wor
     text = capsys.readouterr().out
     assert read_rows(text)[0][3:] == ["exact", "133" if "local" in word else "1", "-", "-"]
     assert "takes too long to simulate" in text
+
+
+def test_messages_of_half_the_size_halve_the_megabytes(capsys):
+    words = "algorithm=dpsgd,choco compressor=cast n=16 task=quadratic task.d=50 eps=1e-2 rounds=200 out=null"
+    assert consensus.main(words.split()) == 0
+    whole, halved = (float(row[-1]) for row in read_rows(capsys.readouterr().out))
+    assert whole / halved == pytest.approx(2, rel=0.05)
+
+
+def test_megabytes_that_were_not_measured_are_marked(capsys):
+    assert consensus.main(["n=16", "rounds=40", "out=null"]) == 0
+    text = capsys.readouterr().out
+    assert read_rows(text)[0][-1] == f"~{133 * 2 * 9610 * 4 / 1e6:.4g}"
+    assert "~: in the predicted rounds" in text
