@@ -27,6 +27,7 @@ from gossip.traffic.message_sizes import measure_message_bytes
 from graphs import Incompatible, Schedule, slem
 from graphs.analysis.pair_averaging import union_graph
 from graphs.mixing.random_schedules import _DriftingSchedule
+from graphs.mixing.schedules import SoloSchedule
 from graphs.numbers import WHOLE
 from graphs.subclasses import InitSignature, adapt_subclass, shadowable
 
@@ -198,6 +199,7 @@ class Algorithm(ABC):
     restarts: ClassVar[bool] = True
     may_be_left_out: ClassVar[bool] = False
     _allows_drift: ClassVar[bool] = False  # runs on `graphs.epidemic(local=True)`
+    _trains_alone: ClassVar[bool] = False  # whether it is the baseline without communication on `graphs.solo`
     _weighs_directed_graphs: ClassVar[bool] = False  # runs on an irregular directed topology without weights
 
     # How it communicates
@@ -501,6 +503,8 @@ class Algorithm(ABC):
     def check(self, schedule: Schedule) -> None:
         """Raise `Incompatible` unless the schedule has every property that the algorithm requires."""
         waived = {"doubly_stochastic"} if _drifts_by_design(self, schedule) else set()
+        if isinstance(schedule, SoloSchedule) and self._trains_alone:
+            waived.add("contractive")
         require(self, schedule, *sorted(set(self.requires) - waived))
         self._check_options(schedule)
 
@@ -531,6 +535,10 @@ def require(algorithm: Algorithm, schedule: Schedule, *properties: str) -> None:
             remedy = _choose_remedy(name, schedule)
             if name == "doubly_stochastic" and schedule.row_stochastic:
                 remedy += ". To average with these weights although the mean of the models then drifts, set force=True"
+            if name == "contractive":
+                remedy += (
+                    ". force=True runs it anyway. The baseline without communication is D-PSGD on the topology solo"
+                )
             raise Incompatible(
                 f"{type(algorithm).__name__} requires a schedule that is {name.replace('_', ' ')}, and {violation}. {remedy}."
             )

@@ -49,6 +49,7 @@ class DPSGD(MultiGossip):
 
     requires = frozenset({"doubly_stochastic", "contractive"})
     _allows_drift = True
+    _trains_alone = True
     overlaps = True
     may_be_left_out = True
     reads_gradient = False

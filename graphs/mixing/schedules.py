@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from graphs._solo import Solo
 from graphs.copies import MatrixCopies
 from graphs.mixing.given_weights import can_mix, given, warn_of_unused_weights
 from graphs.mixing.weights import metropolis, uniform
@@ -268,6 +269,10 @@ def _equal(A: Tensor, B: Tensor) -> bool:
     return A is B or all(torch.equal(a.double(), b.double()) for a, b in zip(entries(A), entries(B)))
 
 
+class SoloSchedule(Schedule):
+    """W = I by design, see `graphs.solo`."""
+
+
 def static(W: Any) -> Schedule:
     """Build a schedule that uses the same W in every round.
 
@@ -321,6 +326,8 @@ def as_schedule(mixing: Any) -> Schedule:
             "mixing must be a Topology (such as graphs.ring(8) or from_networkx(…)), a square matrix or a Schedule, got "
             f"{mixing!r}."
         )
+    if isinstance(mixing, Solo):
+        return SoloSchedule(mixing.n, static(metropolis(mixing)), 1)
     if not mixing.directed or mixing.regular:
         # Stored weights are not the default, because a checkpoint can resume only with the W that it was made with.
         rule = uniform if mixing.directed else metropolis

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import torch
 
+from graphs._solo import Solo
 from graphs.io.convert import join
 from graphs.limits import check_messages
 from graphs.numbers import whole, worker_count
@@ -22,6 +23,7 @@ __all__ = [
     "hypercube",
     "path",
     "ring",
+    "solo",
     "star",
     "torus",
     "relay_tree",
@@ -56,6 +58,17 @@ def path(n: int) -> Topology:
     n = worker_count(n)
     i = torch.arange(n - 1)
     return join(n, i, i + 1)
+
+
+def solo(n: int) -> Topology:
+    """Build n workers without edges, so that W = I: the baseline in which each worker trains alone.
+
+    `gossip.DPSGD` runs on it in lockstep, with the default weights. Any other graph that is not connected needs `force=True`.
+
+    >>> solo(3).degree.tolist()
+    [0, 0, 0]
+    """
+    return Solo(n, torch.empty(2, 0, dtype=torch.int64))
 
 
 def star(n: int) -> Topology:

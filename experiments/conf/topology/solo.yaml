@@ -1,0 +1,3 @@
+# No edges: the baseline in which each worker of algorithm=dpsgd trains alone
+_target_: graphs.solo
+n: ${n}
