@@ -1,4 +1,4 @@
-# Logistic regression whose optimum is known; data: digits, breast_cancer, or a file in the format of LIBSVM
+# Logistic regression whose optimum is known; data: digits, breast_cancer, a9a (downloaded), or a file in the format of LIBSVM
 _target_: experiments.data.tasks.linear.logistic
 data: digits  # the name of a data set, or a file
 normalise: true  # true: scale each sample to norm 1

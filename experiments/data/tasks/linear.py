@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from experiments.data.partition import iid
 from experiments.data.rows import Dense, Sparse
 from experiments.data.supervised.batches import batches_of
 from experiments.data.supervised.task import split
+from experiments.data.tasks.beer import A9A
 from experiments.data.tasks.libsvm import _read_matrix
 from gossip import rng
 from gossip.devices import as_double, upload
@@ -280,8 +282,8 @@ def _normalise_rows(a: Any) -> Any:
 def logistic(data: str = "digits", normalise: bool = True, l2: float | None = None, *, n: int, **run: Any) -> Linear:
     """Create a binary logistic regression task.
 
-    `data` is digits (5 to 9 against 0 to 4), breast_cancer, or a LIBSVM file. `normalise` scales each sample to unit norm, so
-    that L ≤ 1/4 + λ.
+    `data` is digits (5 to 9 against 0 to 4), breast_cancer, or a LIBSVM file. a9a is downloaded if there is no such file.
+    `normalise` scales each sample to unit norm, so that L ≤ 1/4 + λ.
     """
     a: Any
     y: Any
@@ -296,7 +298,8 @@ def logistic(data: str = "digits", normalise: bool = True, l2: float | None = No
         a = (a - a.mean(0)) / a.std(0)
         y = 2.0 * label - 1
     else:
-        a, label = _read_matrix(data)
+        is_named = data == "a9a" and not Path(data).is_file()
+        a, label = _read_matrix(str(A9A.get(None)[0]) if is_named else data)
         targets = samples.targets(label, "label", "classification")
         if targets.outputs != 2:
             raise ValueError(
