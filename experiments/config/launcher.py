@@ -108,6 +108,14 @@ def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack
     return True
 
 
+def describe_pool(config: DictConfig, jobs: int | None) -> str:
+    """Say how many jobs the pool may run side by side, for the first line of a sweep."""
+    count = pool.cores() // _count_threads(config)
+    if _find_code_of_job(config) and not _is_pool_requested(config):
+        return "one at a time"
+    return f"up to {min(count, jobs or count)} at a time"
+
+
 class PoolLauncher(BasicLauncher):
     """Runs as many jobs at a time as there are cores and memory for.
 
@@ -146,10 +154,7 @@ class PoolLauncher(BasicLauncher):
             self.is_serial = True
             return None
         if any(job.user_code for job in jobs):
-            advice = "Each process imports your code anew, so results that depend on its global state may vary."
-        else:
-            advice = "With hydra/launcher=basic they run one after the other."
-        pool.say(f"note: up to {min(count, len(jobs))} jobs run at a time. {advice}")
+            pool.say("note: each process imports your code anew, so results that depend on its global state may vary.")
         return self.processes.enter_context(workers)
 
     def _plan_jobs(self, job_overrides: Sequence[Sequence[str]], first: int) -> list[_Job]:

@@ -38,11 +38,11 @@ from experiments.record.columns import Columns
 from experiments.record.corrections import REVISION, describe_corrections, find_corrections
 from experiments.record.data_traits import read_traits
 from experiments.record.description import format_shared, list_facts
-from experiments.record.effective import uses_graph, with_own_mixing
+from experiments.record.effective import class_of, uses_graph, with_own_mixing
 from experiments.record.files import printable, write_atomically
 from experiments.record.identity import compute_identity, read_origin
 from experiments.record.latest import link_latest
-from experiments.record.notes import JobNotes, Note, merge_notes
+from experiments.record.notes import NO_COMPRESSOR, JobNotes, Note, merge_notes
 from experiments.record.records import SWEEP, read_sweep_definition
 from experiments.record.settings import encode
 from experiments.record.upgrade import is_walk
@@ -148,8 +148,10 @@ class Sweep(Callback):
         write_atomically(folder / SWEEP, lambda file: file.write(text.encode()))
         Sweep.folder = folder
         launcher = f"hydra/launcher={config.hydra.runtime.choices['hydra/launcher']}"
-        if total != 1 and _choose_pool(config, loader, Sweep.processes) and launcher == "hydra/launcher=basic":
-            launcher = "default launcher"
+        if total != 1 and _choose_pool(config, loader, Sweep.processes):
+            from experiments.config.launcher import describe_pool  # needs the internals of Hydra
+
+            launcher = describe_pool(config, total)
         print(f"sweep: {total or 'some'} jobs, {launcher}", flush=True)
         self.bar = tqdm(total=total, desc="sweep", unit="run", disable=to_unresolved(config).get("progress") is False)
         self.lock.enter_context(extending.fixed_shuffle())
@@ -452,9 +454,13 @@ def _describe_jobs(definition: dict[str, Any], runs: list[records.Run], printed:
     """Return a line on what the jobs that have begun share, and each note once."""
     facts = []
     jobs = []
+    algorithms = [run.config.get("algorithm") for run in runs]
+    used_compressors = {class_of(each.get("compressor")) for each in algorithms if isinstance(each, dict)}
     for run in runs:
         overrides = varied.find_varied(definition, run.status.get("overrides", ()))
         notes = _list_unprinted(run, printed)
+        if class_of(run.config.get("compressor")) in used_compressors:
+            notes = [note for note in notes if note.kind != NO_COMPRESSOR]
         if all(isinstance(run.config.get(group), dict) for group in schema.REQUIRED_GROUPS):
             config = with_own_mixing(run.config, run.header)
             facts.append(list_facts(config, run.fields["gamma"]))

@@ -208,6 +208,11 @@ def _list_values(node: Any) -> list[Any]:
     return [*inner, *(value for each in inner for value in _list_values(each))]
 
 
+def describe_unused_compressor(config: RunConfig) -> str:
+    """Return the note of `make_notes` that the algorithm has no option for the chosen compressor, or ""."""
+    return "" if "compressor" in config["algorithm"] else _note_compressor(config)
+
+
 def _note_compressor(config: RunConfig) -> str:
     """Return a note if the algorithm ignores the chosen compressor, or could compress but has none."""
     if optional_compressor.applies_to(config):

@@ -21,10 +21,11 @@ from experiments.record._directions import Directions
 from experiments.record.data_traits import get_traits
 from experiments.record.description import name_task
 from experiments.record.effective import class_of, is_simulated_live
-from experiments.record.notes import NO_GRAPH, NO_OPTION, Note
+from experiments.record.notes import NO_COMPRESSOR, NO_GRAPH, NO_OPTION, Note
 from experiments.record.settings import flatten_config
 from experiments.run_config import RunConfig
 from experiments.runners.interval import count_steps
+from experiments.runners.protocol import describe_unreached_milestones
 from experiments.runners.setup import Setup
 from gossip._caveat import Caveat
 from gossip.run.budget import Budget
@@ -81,7 +82,9 @@ def find_notes(
     untuned = tuned.find_untuned(config, unused.list_keys(overrides))
     if tuned.RATE in untuned.values and (factor_note := unused.describe_inherited_factor(config, overrides)):
         texts.remove(factor_note)  # the note on the recipe includes it
-    yield from map(Note, filter(None, texts))
+    unused_compressor = unused.describe_unused_compressor(config)
+    for text in filter(None, texts):
+        yield Note(text, NO_COMPRESSOR if text == unused_compressor else "")
     yield from find_graph_notes(config, overrides)
     if untuned.values:
         advice = advice or TuneAdvice("", overrides)
@@ -94,6 +97,8 @@ def find_notes(
     if 0 < steps < warmup:
         text = f"the warm-up has {warmup:.0f} steps and the run {steps}, so the learning rate never reaches its peak"
         yield Note(Caveat(text, "the run ended during its warm-up"), level="warning")
+    if text := describe_unreached_milestones(config, setup.task, setup.algorithm):
+        yield Note(text)
 
 
 def find_graph_notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[Note]:

@@ -19,6 +19,7 @@ from experiments.record.files import printable
 
 log = logging.getLogger(__name__)
 NO_GRAPH = "no_graph"  # the kind of the note that a method ignores the chosen graph
+NO_COMPRESSOR = "no_compressor"  # the kind of the note that a method takes no compressor
 NO_OPTION = "no_option"  # the kind of the note that a job lacks an option which its sweep adds
 CAUGHT = "caught"  # the kind of a warning that was logged or raised
 REPORTED = {

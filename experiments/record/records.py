@@ -8,8 +8,8 @@ files.
 
 Details of the fields:
 - Each entry of `notes` in `run.json` has a `text`, a `level` ("note" or "warning"), and under `tune` the arguments of the command
-  that it suggests. Its `kind` is "caught" for a logged or raised warning, "no_graph" or "no_option" for an unused graph or
-  option, "slow_evaluation", or empty.
+  that it suggests. Its `kind` is "caught" for a logged or raised warning, "no_graph", "no_compressor" or "no_option" for an
+  unused graph, compressor or option, "slow_evaluation", or empty.
 - `gradient_path` has a `name` ("closed form", "compiled", "vmap" or "loop") and a `reason`. It describes the first process, and
   is missing for a task without a neural network.
 - `files` has a hash of each data file or folder, and `revisions` lists the corrections that were in effect.

@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 import gossip
 from experiments.data.lengths import count_warmup_steps, round_up_steps, steps_per_epoch
 from experiments.data.protocols import Task, layout_of, model_of
+from experiments.record.effective import class_of
 from experiments.run_config import RunConfig
 from experiments.runners.activity import Pace, find_pace
 from experiments.runners.interval import count_steps, has_simulated_interval
@@ -79,6 +80,36 @@ def _build_scheduler(config: RunConfig, task: Task, pace: Pace) -> Callable[...,
     if is_cosine:  # the cosine starts at its peak after the warm-up, and still ends with the run
         scheduler = partial(scheduler, T_max=max(1, scheduler.keywords["T_max"] - steps))
     return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=is_cosine)
+
+
+def describe_unreached_milestones(config: RunConfig, task: Task, algorithm: gossip.Algorithm) -> str:
+    """Return a note if the run ends before a stepwise scheduler first lowers the learning rate."""
+    scheduler = config["scheduler"] or {}
+    if scheduler.get("_target_") == "experiments.schedulers.multistep":
+        key = "milestones"
+        unit = scheduler.get("unit", "epochs")
+        milestones = scheduler.get(key) or [0]
+    elif class_of(scheduler) == "StepLR":
+        key = "step_size"
+        unit = "steps"
+        milestones = [scheduler.get(key, 0)]
+    else:
+        return ""
+    if max(milestones) < 1:  # fractions of the run
+        return ""
+    first = min(milestones)
+    remedy = ""
+    if unit == "epochs":
+        pace = find_pace(config, task, {"algorithm": algorithm})
+        first = pace.stretch(first * steps_per_epoch(task, "scheduler.milestones"))
+        remedy = ". To count steps, pass scheduler.unit=steps"
+    steps = count_steps(config)
+    if not 0 < steps <= round_up_steps(first):
+        return ""
+    return (
+        f"the learning rate never decays: scheduler.{key} counts {unit}, so the first decay follows step "
+        f"{round_up_steps(first)}, and the run has {steps} steps{remedy}"
+    )
 
 
 def _fit_to_interval(scheduler: partial, config: RunConfig, task: Task) -> partial:

@@ -100,7 +100,7 @@ def test_sweep_prints_each_note_once_and_its_tune_command_works(here, capsys):
     here("-m", "recipe=dpsgd,adpsgd,choco_topk", "compressor=topk", "optimizer=adam", "seed=0,1", *SHORT)
     output = capsys.readouterr().out
     assert "all jobs: ring, 16 workers; Adam, lr 0.8; digits; 2 rounds" in output
-    assert output.count("DPSGD takes no compressor, so gossip.TopK is not used (jobs with recipe=dpsgd)") == 1
+    assert "takes no compressor" not in output, "choco_topk uses it"
     commands = [shlex.split(line) for line in output.splitlines() if "gossip-sgd tune" in line]
     assert [command[3] for command in commands] == ["recipe=dpsgd,adpsgd", "recipe=choco_topk"]
     said = []
@@ -321,3 +321,25 @@ def test_a_function_with_the_name_of_a_former_module_is_not_deprecated(name, mon
     monkeypatch.delitem(sys.modules, name, raising=False)
     assert callable(own_files.find_target({"_target_": name}))
     assert not recwarn
+
+
+@pytest.mark.integration
+def test_sweep_notes_a_compressor_that_no_job_uses(here, capsys):
+    here("-m", "compressor=topk", "seed=0,1", *SHORT)
+    assert capsys.readouterr().out.count("DPSGD takes no compressor, so gossip.TopK is not used") == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "decays"),
+    [
+        ("scheduler=multistep scheduler.milestones=[30,45]", False),
+        ("scheduler=multistep scheduler.milestones=[30,45] n=64", True),
+        ("scheduler=multistep scheduler.milestones=[59] scheduler.unit=steps", True),
+        ("scheduler=multistep scheduler.milestones=[60] scheduler.unit=steps", False),
+        ("scheduler=multistep", True),
+        ("scheduler=step scheduler.step_size=100", False),
+        ("scheduler=step scheduler.step_size=100 local_steps=2", True),
+    ],
+)
+def test_run_that_ends_before_its_first_decay_gets_a_note(options, decays):
+    assert any("never decays" in str(note) for note in list_notes(f"rounds=60 {options}")) != decays

@@ -147,7 +147,7 @@ def test_a_sweep_prints_each_warning_once_and_every_job_keeps_its_own(launcher, 
     code, output = script(COMMAND, tmp_path, "-m", *SMALL, *options)
     texts = [*EVERYWHERE, "so it runs as Choco", "loads the recipe dpsgd"]
     assert (code, [output.count(text) for text in texts]) == (0, [1] * 5), output
-    assert ("jobs run at a time" in output) == (launcher == "pool")
+    assert ("up to 2 at a time" in output) == (launcher == "pool")
     assert "bits=3) (jobs with algorithm=corrected_choco)" in output
     for job in range(4):
         check_record(tmp_path / "s" / str(job), [*(texts[:3] if job < 2 else texts[3:4]), texts[4]])

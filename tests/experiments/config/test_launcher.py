@@ -119,7 +119,8 @@ def test_pool_sweep_matches_serial_records_and_extension_rules(command, capsys):
     first = Path("s/0/metrics.jsonl").read_bytes()
     command(*words, "seed=0,1")
     said = capsys.readouterr()
-    assert "up to 2 jobs run at a time" in said.err
+    assert "sweep: 4 jobs, up to 2 at a time" in said.out
+    assert "note:" not in said.err
     assert "4/4" in said.err
     assert Path("s/1/metrics.jsonl").read_bytes() == first
     command(*words, "seed=0,1", "hydra/launcher=basic", "hydra.sweep.dir=basic")
