@@ -57,7 +57,9 @@ class Rounds:
     ([[1.0], [1.0]], 1)
     """
 
-    apart = True  # whether a local step may be split into buckets that are sent as they become ready, see `wrapping.buckets`
+    apart = (
+        True  # whether a local step may be split into buckets that are sent as they become ready, see `BucketRounds`
+    )
 
     def __init__(
         self,

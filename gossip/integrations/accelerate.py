@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.algorithm import Algorithm
 from gossip.integrations.training import Graph, Training, extra, metrics_of, own_metrics
-from gossip.wrapping.progress import FollowingScheduler
+from gossip.wrapping._position.progress import FollowingScheduler
 from gossip.wrapping.saving import load, save
 from graphs import Incompatible
 from graphs.numbers import whole

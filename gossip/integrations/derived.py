@@ -14,8 +14,8 @@ from torch import Tensor
 
 from gossip.network.transports.transport import Transport
 from gossip.state import _average
-from gossip.wrapping._averaging import average_ranks_
-from gossip.wrapping.writes import distance, sketch
+from gossip.wrapping._model.averaging import average_ranks_
+from gossip.wrapping._model.writes import distance, sketch
 
 _BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 

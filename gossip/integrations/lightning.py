@@ -15,9 +15,9 @@ from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.schema import CheckpointError
 from gossip.integrations import derived
 from gossip.integrations.training import Graph, Training, extra, metrics_of
+from gossip.wrapping._model.several import find_model_owners, saving_parameters_once
 from gossip.wrapping.base import get_manager
 from gossip.wrapping.live_manager import LEAVE_FRAMEWORK
-from gossip.wrapping.several import find_model_owners, saving_parameters_once
 from graphs import Incompatible
 
 with extra("lightning"):

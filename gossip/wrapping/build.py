@@ -18,6 +18,7 @@ from gossip.network.transports.transport import Transport
 from gossip.privacy import warn_if_unclipped, with_clipped_examples
 from gossip.run._imported_weights import make_run_schedule
 from gossip.run.used_mixing import warn_of_unused_mixing
+from gossip.wrapping._model.parameters import list_parameters, parameter_names
 from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.options import (
     LiveKeywords,
@@ -33,7 +34,6 @@ from gossip.wrapping.options import (
     select_options,
     show_options,
 )
-from gossip.wrapping.parameters import list_parameters, parameter_names
 from gossip.wrapping.rounds import GossipOptimizer
 from graphs import Incompatible, Schedule, Topology
 from graphs.numbers import whole

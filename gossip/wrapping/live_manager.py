@@ -24,16 +24,16 @@ from gossip.network.transports.transport import OutOfStep, PeerError, Transport
 from gossip.state.buffers import reset_nonfinite_statistics
 from gossip.state.metrics import average_metrics, has_state_metrics, read_metrics
 from gossip.step_size.search import prepare
-from gossip.wrapping._final_buffers import FinalBuffers
-from gossip.wrapping._modes import changes_weights, swap_in_training_mode, training_mode
-from gossip.wrapping.gradient import LoopGradient
-from gossip.wrapping.lateness import LateSteps
+from gossip.wrapping._model.final_buffers import FinalBuffers
+from gossip.wrapping._model.gradient import LoopGradient
+from gossip.wrapping._model.model_row import ModelRow
+from gossip.wrapping._model.modes import changes_weights, swap_in_training_mode, training_mode
+from gossip.wrapping._model.row_state import restoring_buffers
+from gossip.wrapping._model.writes import Write, apply_write, distance, sketch
+from gossip.wrapping._position.lateness import LateSteps
 from gossip.wrapping.manager import Forward, Manager, RunFacts, has_overflow
-from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.options import LiveKeywords
 from gossip.wrapping.preemption import Signal
-from gossip.wrapping.row_state import restoring_buffers
-from gossip.wrapping.writes import Write, apply_write, distance, sketch
 from graphs import Schedule, Topology, complete
 
 log = logging.getLogger("gossip")

@@ -25,16 +25,16 @@ from gossip.state._contributors import Contributors
 from gossip.state.buffers import MixedBuffers, find_mixable, reset_nonfinite_statistics
 from gossip.state.sources import is_handed_on
 from gossip.step_size.search import prepare
-from gossip.wrapping._modes import changes_weights, training_mode
-from gossip.wrapping.buckets import BucketRounds
-from gossip.wrapping.frozen_parameters import ModelRounds
-from gossip.wrapping.gradient import LoopGradient
+from gossip.wrapping._model.buckets import BucketRounds
+from gossip.wrapping._model.frozen_parameters import ModelRounds
+from gossip.wrapping._model.gradient import LoopGradient
+from gossip.wrapping._model.model_row import ModelRow
+from gossip.wrapping._model.modes import changes_weights, training_mode
+from gossip.wrapping._model.parameters import local_shard, numeric_options
+from gossip.wrapping._model.startup import broadcast_differing
+from gossip.wrapping._model.writes import Write, apply_write
 from gossip.wrapping.manager import Forward, Manager, RunFacts, has_overflow
-from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.options import LockstepKeywords
-from gossip.wrapping.parameters import local_shard, numeric_options
-from gossip.wrapping.startup import broadcast_differing
-from gossip.wrapping.writes import Write, apply_write
 from graphs import Incompatible, Schedule, static
 
 

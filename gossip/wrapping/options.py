@@ -17,8 +17,8 @@ from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import Transport
 from gossip.run.options import RunOptions, parse_interval
 from gossip.run.support import format_setting
-from gossip.wrapping.buckets import refuse_whole_rows
-from gossip.wrapping.parameters import list_parameters
+from gossip.wrapping._model.buckets import refuse_whole_rows
+from gossip.wrapping._model.parameters import list_parameters
 from graphs import Incompatible, Schedule
 from graphs.numbers import WHOLE, whole
 

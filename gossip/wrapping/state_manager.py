@@ -22,12 +22,12 @@ from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
 from gossip.devices import host_as_default
 from gossip.state import tree
-from gossip.wrapping.buckets import BucketRounds
-from gossip.wrapping.fitting import INTEGRATIONS, StateMismatch, check_changed, find_saved_row, fit_to_row
+from gossip.wrapping._model.buckets import BucketRounds
+from gossip.wrapping._model.fitting import INTEGRATIONS, StateMismatch, check_changed, find_saved_row, fit_to_row
+from gossip.wrapping._model.row_state import capture_row, restore_row
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.lockstep_manager import LockstepManager
 from gossip.wrapping.manager import Manager
-from gossip.wrapping.row_state import capture_row, restore_row
 
 log = logging.getLogger("gossip")
 ClockManager = TypeVar("ClockManager", bound=Manager, covariant=True)

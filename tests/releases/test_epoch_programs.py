@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, MultiStepLR
 from torch.utils import data
 
 import gossip
-from gossip.wrapping import _leaving
+from gossip.wrapping._epochs import leaving
 from tests.gossip.wrapping.test_epoch_resumes import average, step, wrap
 from tests.releases.checkpoints import rates
 from tests.support import NEVER, launch, values
@@ -207,7 +207,7 @@ def train_until_rank_1_stops(optimizer, rank, error=None, skips=False):
 
 
 def _fails(rank, size, store, handler, skips):
-    _leaving.UNWINDING_SECONDS = 0.2
+    leaving.UNWINDING_SECONDS = 0.2
     gossip.connect(rank, size, store, timeout=NEVER)
     optimizer = wrap(size=size, local_steps=8)
     try:
@@ -217,7 +217,7 @@ def _fails(rank, size, store, handler, skips):
             with contextlib.suppress(gossip.PeerError):
                 optimizer.finish()
         elif handler == "lingers":
-            time.sleep(3 * _leaving.UNWINDING_SECONDS)
+            time.sleep(3 * leaving.UNWINDING_SECONDS)
             gossip.disconnect()
         os._exit(0)
     return "complete"
@@ -231,7 +231,7 @@ def test_rank_that_fails_makes_the_loops_of_the_others_raise(tmp_path, handler, 
 
 
 def _leaves(rank, size, store):
-    _leaving.UNWINDING_SECONDS = 0.05
+    leaving.UNWINDING_SECONDS = 0.05
     gossip.connect(rank, size, store, timeout=NEVER)
     steps = []
     barrier = torch.distributed.barrier

@@ -20,7 +20,7 @@ from torch.utils import data
 import gossip
 import graphs
 from gossip.membership import sigterm
-from gossip.wrapping import _spare
+from gossip.wrapping._epochs import spare
 from gossip.wrapping.base import get_manager
 from tests.releases.checkpoints import epochs as released
 from tests.support import NEVER, launch, slow_unless, until, values
@@ -297,7 +297,7 @@ def test_live_run_continues_in_later_calls_and_a_straggler_follows_a_break_to_fi
 
 
 def _is_killed_in_a_validation(rank, size, store, path, algorithm, is_killed):
-    _spare.PATIENCE = 0
+    spare.PATIENCE = 0
     gossip.connect(rank, size, store, timeout=NEVER)
     optimizer = wrap(algorithm, size)
     for epoch in optimizer.epochs(range(9), 1, checkpoint=path):

@@ -69,7 +69,11 @@ def test_inner_optimizer_pickled_by_earlier_release_loads(alone):
 
 def test_only_their_own_module_reads_private_names_of_optimizers_and_managers():
     root = Path(gossip.__file__).parent
-    files = [*root.glob("wrapping/*.py"), *root.glob("integrations/*.py"), *root.parent.glob("experiments/record/*.py")]
+    files = [
+        *root.glob("wrapping/**/*.py"),
+        *root.glob("integrations/*.py"),
+        *root.parent.glob("experiments/record/*.py"),
+    ]
     found = {
         f"{file.name}: {node.attr}"
         for file in files

@@ -10,7 +10,7 @@ from torch.optim import SGD, Adam, SparseAdam
 
 import gossip
 import graphs
-from gossip.wrapping.row_state import tensors_outside_row
+from gossip.wrapping._model.row_state import tensors_outside_row
 
 ONE = graphs.complete(1)
 

@@ -29,9 +29,9 @@ from gossip.devices import CPU
 from gossip.network.network import Network
 from gossip.network.transports.collectives import start_sum
 from gossip.state import tree
-from gossip.wrapping.model_row import ModelRow, averages_gradients_exactly
-from gossip.wrapping.parameters import local_shard
-from gossip.wrapping.writes import Write, apply_write
+from gossip.wrapping._model.model_row import ModelRow, averages_gradients_exactly
+from gossip.wrapping._model.parameters import local_shard
+from gossip.wrapping._model.writes import Write, apply_write
 from graphs.subclasses import is_built_in
 
 Indices = set[int]  # indices of parameters in the row

@@ -22,9 +22,8 @@ from gossip.state import tree
 from gossip.state.buffers import get_dense_buffers, get_writable_view
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum
-from gossip.wrapping.batches import pop_position
-from gossip.wrapping.changes import ChangeTracker
-from gossip.wrapping.guards import (
+from gossip.wrapping._model.changes import ChangeTracker
+from gossip.wrapping._model.guards import (
     WRAPPED,
     ParameterGuard,
     StaleStorageGuard,
@@ -32,8 +31,9 @@ from gossip.wrapping.guards import (
     refuse_unless_element_wise,
     refuse_unsupported_parameters,
 )
-from gossip.wrapping.parameters import is_sharded, list_addresses, list_parameters, local_shard, parameter_names
-from gossip.wrapping.weights import ModelWeights
+from gossip.wrapping._model.parameters import is_sharded, list_addresses, list_parameters, local_shard, parameter_names
+from gossip.wrapping._model.weights import ModelWeights
+from gossip.wrapping._position.batches import pop_position
 
 log = logging.getLogger("gossip")
 

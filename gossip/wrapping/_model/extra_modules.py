@@ -9,9 +9,9 @@ from torch import Tensor, nn
 
 from gossip.network.transports.transport import Transport
 from gossip.state.buffers import _view_buffers, find_mixable, get_writable_view
-from gossip.wrapping._averaging import average_buffers_
-from gossip.wrapping.changes import compute_checksum, has_plain_values
-from gossip.wrapping.parameters import local_shard
+from gossip.wrapping._model.averaging import average_buffers_
+from gossip.wrapping._model.changes import compute_checksum, has_plain_values
+from gossip.wrapping._model.parameters import local_shard
 
 
 def list_modules(also: object) -> list[nn.Module]:

@@ -9,9 +9,9 @@ from torch.nn.parameter import is_lazy
 
 from gossip.network.transports.transport import PeerError, Transport
 from gossip.state.buffers import find_mixable, get_writable_view
-from gossip.wrapping.changes import compute_checksum
-from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.row_state import restoring_buffers
+from gossip.wrapping._model.changes import compute_checksum
+from gossip.wrapping._model.model_row import ModelRow
+from gossip.wrapping._model.row_state import restoring_buffers
 
 log = logging.getLogger("gossip")
 

@@ -12,8 +12,8 @@ from gossip.checkpoint.description import describe_model, strip_wrappers
 from gossip.checkpoint.schema import digest_beginning
 from gossip.checkpoint.state import WorkerState
 from gossip.state.buffers import get_dense_buffers, get_writable_view
-from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.parameters import local_shard
+from gossip.wrapping._model.model_row import ModelRow
+from gossip.wrapping._model.parameters import local_shard
 
 _RESTORED: "weakref.WeakSet[ModelRow]" = weakref.WeakSet()  # the rows that have loaded a state
 

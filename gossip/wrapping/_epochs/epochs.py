@@ -11,10 +11,10 @@ from typing import Any, Generic, Self, SupportsIndex, TypeVar
 
 import torch
 
-from gossip.wrapping._live_loop import LiveLoop
-from gossip.wrapping._lockstep_loop import LockstepLoop
-from gossip.wrapping._loop import Loop, average_lengths
-from gossip.wrapping._passes import read_length
+from gossip.wrapping._epochs.live_loop import LiveLoop
+from gossip.wrapping._epochs.lockstep_loop import LockstepLoop
+from gossip.wrapping._epochs.loop import Loop, average_lengths
+from gossip.wrapping._position.passes import read_length
 from gossip.wrapping.base import WrappedOptimizer, get_manager
 from graphs.numbers import whole
 

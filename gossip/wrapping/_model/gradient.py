@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm
 from gossip.devices import users_default
-from gossip.wrapping.model_row import ModelRow, RowSlice
+from gossip.wrapping._model.model_row import ModelRow, RowSlice
 from graphs import Incompatible
 
 

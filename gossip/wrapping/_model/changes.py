@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip.checkpoint.description import strip_wrappers
-from gossip.wrapping.parameters import is_sharded, local_shard
+from gossip.wrapping._model.parameters import is_sharded, local_shard
 
 _CHUNK = 1 << 18  # elements that are widened to 64 bits at once
 _INTEGERS = {1: torch.uint8, 2: torch.int16}  # by size; larger elements are read as several int32

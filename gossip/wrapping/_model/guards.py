@@ -17,8 +17,14 @@ from torch.nn.parallel import DistributedDataParallel
 from gossip.checkpoint.schema import DIGESTED, compute_seal
 from gossip.network.transports.transport import Transport
 from gossip.state.optimizer import refuse_unless_row_wise
-from gossip.wrapping.parameters import is_sharded, is_torch_optimizer, list_addresses, list_parameters, local_shard
-from gossip.wrapping.writes import distance, sketch
+from gossip.wrapping._model.parameters import (
+    is_sharded,
+    is_torch_optimizer,
+    list_addresses,
+    list_parameters,
+    local_shard,
+)
+from gossip.wrapping._model.writes import distance, sketch
 
 log = logging.getLogger("gossip")
 WRAPPED: "weakref.WeakSet[torch.optim.Optimizer]" = weakref.WeakSet()

@@ -36,7 +36,7 @@ from gossip.network.transports._counting import ScriptCollectives
 from gossip.network.transports.bounded_store import BRIEF_TIMEOUT, SHORTEST_PAUSE
 from gossip.network.transports.transport import PeerError, Transport
 from gossip.network.waits import pause
-from gossip.wrapping._leaving import LeavingReport, await_report
+from gossip.wrapping._epochs.leaving import LeavingReport, await_report
 from gossip.wrapping.lockstep_manager import LockstepManager
 
 log = logging.getLogger("gossip")

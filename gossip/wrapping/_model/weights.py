@@ -8,9 +8,9 @@ from torch import Tensor
 
 from gossip.devices import copy_all
 from gossip.state.layout import Layout
-from gossip.wrapping.guards import ParameterGuard
-from gossip.wrapping.parameters import is_sharded, local_shard, with_own_storage
-from gossip.wrapping.writes import Write, WriteWatcher
+from gossip.wrapping._model.guards import ParameterGuard
+from gossip.wrapping._model.parameters import is_sharded, local_shard, with_own_storage
+from gossip.wrapping._model.writes import Write, WriteWatcher
 
 ALIGNMENT = 16  # in bytes. On a GPU, torch.compile assumes it for a parameter at the start of its storage.
 

@@ -15,9 +15,9 @@ from gossip.checkpoint.lazy import map_tensors
 from gossip.checkpoint.migrations import upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
-from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.parameters import local_shard
-from gossip.wrapping.row_state import describe_layout, frozen_digests, parameter_shapes
+from gossip.wrapping._model.model_row import ModelRow
+from gossip.wrapping._model.parameters import local_shard
+from gossip.wrapping._model.row_state import describe_layout, frozen_digests, parameter_shapes
 
 log = logging.getLogger("gossip")
 INTEGRATIONS = (

@@ -11,9 +11,9 @@ from torch.utils.data import Dataset
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip._once import is_first_mention
-from gossip.wrapping._epoch_watch import EpochWatch
-from gossip.wrapping._passes import END, Passes, is_stateful, list_parts, read_epoch, read_length
-from gossip.wrapping._passes import MAX_PARTS as MAX_PARTS
+from gossip.wrapping._position.epoch_watch import EpochWatch
+from gossip.wrapping._position.passes import END, Passes, is_stateful, list_parts, read_epoch, read_length
+from gossip.wrapping._position.passes import MAX_PARTS as MAX_PARTS
 
 log = logging.getLogger("gossip")
 Batch = TypeVar("Batch")

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from gossip.checkpoint.schema import CheckpointError
-from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping._model.model_row import ModelRow
 
 
 def find_model_owners(rows: Sequence[ModelRow]) -> list[int]:

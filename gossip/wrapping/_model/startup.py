@@ -9,9 +9,9 @@ from torch import Tensor
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.schema import hash_tensor
 from gossip.network.transports.transport import Transport
-from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.parameters import local_shard, numeric_options
-from gossip.wrapping.row_state import tensors_outside_row
+from gossip.wrapping._model.model_row import ModelRow
+from gossip.wrapping._model.parameters import local_shard, numeric_options
+from gossip.wrapping._model.row_state import tensors_outside_row
 
 
 def describe_worker(row: ModelRow, algorithm: Algorithm) -> dict[str, Any]:

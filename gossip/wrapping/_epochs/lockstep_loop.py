@@ -8,9 +8,9 @@ from typing import Any
 
 from gossip.clocks.live._meeting import EPOCH
 from gossip.devices import host_as_default
-from gossip.wrapping._catch_up import COLLECTIVE, POLL, CatchUp, Ending
-from gossip.wrapping._loop import Loop
-from gossip.wrapping._passes import END, has_exact_length
+from gossip.wrapping._epochs.catch_up import COLLECTIVE, POLL, CatchUp, Ending
+from gossip.wrapping._epochs.loop import Loop
+from gossip.wrapping._position.passes import END, has_exact_length
 from gossip.wrapping.base import get_manager
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.lockstep_manager import LockstepManager
