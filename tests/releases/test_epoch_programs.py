@@ -16,7 +16,7 @@ from torch.utils import data
 
 import gossip
 from gossip.wrapping._epochs import leaving
-from tests.gossip.wrapping.test_epoch_resumes import average, step, wrap
+from tests.gossip.wrapping.epochs.test_epoch_resumes import average, step, wrap
 from tests.releases.checkpoints import rates
 from tests.support import NEVER, launch, values
 

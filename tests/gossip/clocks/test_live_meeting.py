@@ -10,7 +10,7 @@ import gossip
 import graphs
 from gossip.clocks.live.liveness import StallWatch
 from gossip.clocks.live.protocol import NOTE, StatusTable
-from tests.gossip.wrapping.test_one_loop import warnings_with
+from tests.gossip.wrapping.epochs.test_one_loop import warnings_with
 from tests.support import launch, values
 
 

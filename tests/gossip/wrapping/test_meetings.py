@@ -15,7 +15,7 @@ from torch import nn
 import gossip
 import graphs
 from gossip.wrapping.base import get_manager
-from tests.gossip.wrapping.test_one_loop import CHOCO, warnings_with
+from tests.gossip.wrapping.epochs.test_one_loop import CHOCO, warnings_with
 from tests.support import NEVER, launch, until, values
 
 pytestmark = pytest.mark.integration

@@ -13,8 +13,8 @@ from torch.utils import data
 
 import gossip
 import graphs
-from tests.gossip.wrapping.test_epoch_resumes import average, step, wrap
-from tests.gossip.wrapping.test_ordinary_scripts import restart_until_done
+from tests.gossip.wrapping.epochs.test_epoch_resumes import average, step, wrap
+from tests.gossip.wrapping.epochs.test_ordinary_scripts import restart_until_done
 from tests.support import NEVER, launch, values
 
 pytestmark = pytest.mark.integration

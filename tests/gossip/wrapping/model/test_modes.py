@@ -10,7 +10,7 @@ from torch import nn
 
 import gossip
 import graphs
-from tests.gossip.wrapping.test_epoch_resumes import path  # noqa: F401
+from tests.gossip.wrapping.epochs.test_epoch_resumes import path  # noqa: F401
 from tests.releases.checkpoints import merging
 from tests.support import NEVER, launch, values
 
