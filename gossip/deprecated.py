@@ -195,6 +195,7 @@ RENAMED: dict[str, str] = {
     "gossip.tree.replaced": "gossip.state.tree.replace_optimizers",
     "gossip.wrapping.base.Moments": "gossip.wrapping.state_manager.Moments",  # in a pickle of the user's optimizer
     "gossip.wrapping.fitting.Misfit": "gossip.wrapping._model.fitting.StateMismatch",
+    "gossip.wrapping.progress._Followers": "gossip.wrapping._position.progress.Followers",
     "gossip.wrapping.resuming.Resumable": "gossip.GossipOptimizer",
 }
 

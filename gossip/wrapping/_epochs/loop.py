@@ -21,7 +21,7 @@ from gossip.wrapping._epochs.resuming import describe_replaced, load_if_saved, r
 from gossip.wrapping._epochs.spare import Spare
 from gossip.wrapping._model.parameters import is_sharded
 from gossip.wrapping._position.passes import END, Passes, list_parts, read_length
-from gossip.wrapping._position.progress import _copy_options, _set_options
+from gossip.wrapping._position.progress import copy_options, set_options
 from gossip.wrapping.base import WrappedOptimizer, get_manager
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.lockstep_manager import LockstepManager
@@ -314,7 +314,7 @@ class Loop(ABC):
             self._random_at_top = random_state()
             return
         objects = copy.deepcopy(self._manager.registered.capture_objects(skipped=WrappedOptimizer))
-        self._resumed_state = (random_state(), _copy_options(self._list_groups()), objects)
+        self._resumed_state = (random_state(), copy_options(self._list_groups()), objects)
         set_random_state(self._random_at_top)
 
     def measure_epoch(self) -> tuple[int, int]:
@@ -357,7 +357,7 @@ class Loop(ABC):
             random, options, objects = self._resumed_state
             self._resumed_state = None
             manager.registered.undo_changes(objects)
-            _set_options(self._list_groups(), options)
+            set_options(self._list_groups(), options)
             set_random_state(random)
         self._has_begun = True
         manager.epochs.begun = self._position.number

@@ -113,7 +113,7 @@ class ResumingScheduler(FollowingScheduler):
         self._key = f"followed_step_{number}"
         self._start = map_tensors(Tensor.clone, scheduler.state_dict())
         is_new = not has_stepped() and self._key not in self._groups[0]
-        self._first_options = _copy_options(self._groups) if is_new else None
+        self._first_options = copy_options(self._groups) if is_new else None
         self._is_disturbed = False  # whether other code has changed the rates too
         self._noted: int | None = None  # the step that this object has written into the groups
         if self._key in self._groups[0] or not self._has_left_start():
@@ -173,7 +173,7 @@ class ResumingScheduler(FollowingScheduler):
         )
 
 
-class _Followers:
+class Followers:
     """The schedulers that follow one optimizer. They refer to it, so they are held weakly.
 
     Attributes:
@@ -226,7 +226,7 @@ class _Followers:
         if not followers or any(each._first_options is None for each in followers):
             return ""
         groups = followers[0]._groups
-        loaded = _copy_options(groups)
+        loaded = copy_options(groups)
         for each in followers:
             each.load_state_dict(map_tensors(Tensor.clone, each._start))
         final_steps = self.list_final_steps()
@@ -244,7 +244,7 @@ class _Followers:
         self.shift += round(followers[0]._progress() * (scale - 1))
         targets = [groups[0].get(each._key, 0) if is_same else each._find_target() for each in followers]
         for group, first in zip(groups, followers[-1]._first_options or []):
-            _set_options([group], [{key: first[key] for key in _SCHEDULED if key in first}])
+            set_options([group], [{key: first[key] for key in _SCHEDULED if key in first}])
         # Several schedulers take their steps in the order of the run, as each continues from the other's rate.
         steps = []
         for i, (each, target) in enumerate(zip(followers, targets)):
@@ -255,7 +255,7 @@ class _Followers:
         rates = [(float(old["lr"]), float(new["lr"])) for old, new in zip(loaded, groups)]
         changes = [(old, new) for old, new in rates if not math.isclose(old, new)]
         if keeps_rates:  # The replay has lost what other code did to the rates.
-            _set_options(groups, loaded)
+            set_options(groups, loaded)
         for each in followers:
             each._record_step_in_groups()
         if is_unknown:
@@ -267,7 +267,7 @@ class _Followers:
         return ""
 
 
-def _copy_options(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def copy_options(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{key: map_tensors(_clone, value) for key, value in group.items() if key != "params"} for group in groups]
 
 
@@ -275,7 +275,7 @@ def _clone(tensor: Tensor) -> Tensor:
     return tensor.detach().clone()
 
 
-def _set_options(groups: list[dict[str, Any]], options: list[dict[str, Any]]) -> None:
+def set_options(groups: list[dict[str, Any]], options: list[dict[str, Any]]) -> None:
     for group, values in zip(groups, options):
         for key, value in values.items():
             if key == "lr" and isinstance(group[key], Tensor):
