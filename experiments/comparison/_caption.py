@@ -10,6 +10,7 @@ from experiments.record.files import printable
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+_IN_FULL = {"at the end": "the right panel shows the final values"}
 _VERDICT = re.compile(r"significantly better \(95 %\) than")
 _ADVICE = re.compile(r"\. (?:Train|Run|Add|Repeat|Declare|See|To|x=|keep_graph=)\b.*")
 
@@ -31,7 +32,7 @@ class Remarks:
         """Return the remarks that the label of an axis should show."""
         if not self.to_caption:
             return remarks
-        self.moved += remarks
+        self.moved += [_IN_FULL.get(remark, remark) for remark in remarks]
         return []
 
     def place_suffix(self, label: str, suffix: str) -> str:
@@ -57,6 +58,9 @@ def write_caption(parts: Iterable[str], labels: Collection[str]) -> str:
     """
     sentences = []
     for part in dict.fromkeys(parts):
+        part = part.replace("all rows: ", "", 1)
+        if len(labels) == 1:
+            part = part.replace(f"{next(iter(labels))}: ", "", 1)
         if re.match(r"[a-z]{2,}:? (?!=)", part) and not part.startswith(tuple(labels)):
             part = part[0].upper() + part[1:]
         sentences.append(f"{printable(part, 4000).removesuffix('.')}.")

@@ -46,7 +46,7 @@ def _label_log_axis(axis: "Axis") -> None:
 
 
 def draw_slopes(panels: Sequence["Axes"], slopes: Sequence[float], at_start: bool) -> list[tuple[Any, str]]:
-    """Draw y ∝ x^slope through the first or the last point of each panel's first curve. Returns entries for the legend."""
+    """Draw y ∝ x^slope through the start, or above the end, of each panel's first curve. Returns entries for the legend."""
     entries = {}
     for panel in panels if slopes else ():
         curves = [np.asarray(line.get_xydata()) for line in panel.lines if line.get_transform() is panel.transData]
@@ -58,6 +58,9 @@ def draw_slopes(panels: Sequence["Axes"], slopes: Sequence[float], at_start: boo
                 "slope= needs logarithmic axes, so x must have positive numbers. Select such values, as in n=2,4,8."
             )
         x, y = points[0 if at_start else -1]
+        if not at_start:  # a curve of that slope would hide the line
+            bottom, top = panel.get_ylim()
+            y *= (top / bottom) ** 0.1
         ends = np.array(panel.get_xlim())
         panel.set(xlim=ends, ylim=panel.get_ylim())  # the data alone decide the limits
         for index, slope in enumerate(slopes):
@@ -70,9 +73,12 @@ def draw_slopes(panels: Sequence["Axes"], slopes: Sequence[float], at_start: boo
 def name_points(panel: "Axes", names: Mapping[float, str]) -> None:
     """Write the name for each x beside its highest marker, where it covers the least. The panel must have its final size."""
     from matplotlib import rcParams
+    from matplotlib.collections import LineCollection
 
     drawn = [line for line in panel.lines if line.get_linestyle() != "None"]
     lines = [line.get_transform().transform_path(line.get_path()) for line in drawn]
+    bars = [path for each in panel.collections if isinstance(each, LineCollection) for path in each.get_paths()]
+    lines += [panel.transData.transform_path(bar) for bar in bars]
     curves = [line for line in drawn if line.get_marker() != "None"]
     points = [(x, y) for curve in curves for x, y in np.asarray(curve.get_xydata()) if math.isfinite(y)]
     taken = []
@@ -92,7 +98,7 @@ def name_points(panel: "Axes", names: Mapping[float, str]) -> None:
             }
             text.set(**place)
             box = text.get_window_extent()
-            sticks_out = panel.bbox.count_contains(box.corners()) < 4
+            sticks_out = panel.bbox.padded(0.02 * panel.figure.dpi).count_contains(box.corners()) < 4
             crossed = sum(line.intersects_bbox(box, filled=False) for line in lines)
             choices.append(((box.count_overlaps(taken), sticks_out, crossed), place))
         text.set(**min(choices, key=lambda choice: choice[0])[1])

@@ -1,6 +1,7 @@
 """Draws a table with `columns` as a heat map, for `plot=heatmap`."""
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+_SPREAD = re.compile(r"( ± standard \w+|, 95 % interval( \(\w+\))?)(?= over )")  # a heat map shows none
 _SMALLEST_FONT = 4.5  # in points. Smaller cells show only their colour and their cross.
 
 
@@ -68,7 +70,7 @@ def draw_heatmap(
         label = costs.get(measure) or look.names.heading(measure) or measure.replace(metric, look.names.title(metric))
         bar = figure.colorbar(panels[0].collections[0], ax=panels, label=as_text(label), pad=0.03)
         label_log_axes(bar.ax)
-        remarks.place_title(figure, title)
+        remarks.place_title(figure, _SPREAD.sub("", title))
         fitting.fit(figure, [panels[index : index + across] for index in range(0, len(panels), across)], [])
         for panel, table in zip(panels, tables):
             _write_cells(panel, table, measure)

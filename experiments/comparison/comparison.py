@@ -236,8 +236,8 @@ def compare(
             values are kept, and the table shows these values.
         higher_is_better, lower_is_better: names of metrics. They override what the runs declare and what the names suggest.
         caption: whether the figure's title and remarks, and the legend of a LaTeX table, move to the result's `captions`. These
-            also have the notes, apart from verdicts, advice and the names of folders.
-        slope: exponents of dashed reference lines for the first metric, which make both axes logarithmic. They pass through the
+            also have the notes, apart from advice, the leading rows, and the list of unfinished runs.
+        slope: exponents of dashed reference lines for the first metric, which make both axes logarithmic. They pass above the
             last point of a panel's first curve, or through its first point with a config key in `x`. They are not fitted.
 
     A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
@@ -405,13 +405,8 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     else:
         result = _build_plain_comparison(parts[()], layout, look, title, measures, options, remarks)
     if options.caption:
-        unfinished = [str(run.folder) for run in unique if not run.complete]
-        caveats = select_caveats([*first_notes[bookkeeping:], *result.notes], unfinished)
-        if unusable:
-            caveats.append(f"runs left out for lack of a usable record: {len(unusable)}")
-        result.captions = {"table": write_caption([*result._format_html()[1], *caveats], methods.values())}
-        if result.figure is not None:
-            result.captions["figure"] = write_caption([*remarks.moved, *caveats], methods.values())
+        left_out = [f"runs left out for lack of a usable record: {len(unusable)}"] if unusable else []
+        _add_captions(result, remarks, [*left_out, *first_notes[bookkeeping:]], unique, list(methods.values()))
     result.members = {label: list(map(unmask, runs)) for label, runs in result.members.items()}
     table_order = list(methods.values())
     result.notes = notes._number_long_labels([*first_notes, *result.notes], table_order)
@@ -422,6 +417,22 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
             list(dict.fromkeys([*layout.by, *keys, *measures.ys, *measures.config_keys, *words]))
         )
     return result
+
+
+def _add_captions(
+    result: Comparison, remarks: Remarks, first_notes: list[str], runs: Sequence[Run], methods: Sequence[str]
+) -> None:
+    all_notes = first_notes + result.notes
+    if isinstance(result, GridComparison):
+        detailed = result.grid.merge_notes()
+        all_notes = [note for note in all_notes if note not in detailed] + result.grid.merge_notes(brief=True)
+    caveats = select_caveats(all_notes, [str(run.folder) for run in runs if not run.complete])
+    _, explanations = result._format_html()
+    if incomplete := sum(not run.complete for run in runs):
+        explanations = [*explanations, f"{incomplete} of {len(runs)} runs did not finish"]
+    result.captions = {"table": write_caption([*explanations, *caveats], methods)}
+    if result.figure is not None:
+        result.captions["figure"] = write_caption([*remarks.moved, *caveats], methods)
 
 
 def _choose_criterion(options: Options, measures: Measures, directions: Directions) -> Criterion:

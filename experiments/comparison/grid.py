@@ -94,17 +94,32 @@ class Grid:
                     flat.by_group[label]["label"] = label
                     flat.curves[label] = column.curves[row["label"]]
                     flat.members[label] = column.members[row["label"]]
-        columns_of: dict[str, dict[str, None]] = defaultdict(dict)  # note → the columns that have it
         for headings, column in self.columns.items():
-            for note in column.notes:
-                columns_of[note][", ".join(headings)] = None
             for axis, front in column.pareto.items():
                 flat.pareto.setdefault(axis, []).extend(", ".join([label, *headings]) for label in front)
-        flat.notes = [note for note, columns in columns_of.items() if len(columns) == len(self.columns)]
-        for note, columns in columns_of.items():
-            if len(columns) < len(self.columns):
-                flat.notes.append(f"{join_labels(list(columns), separator='; ')}: {note}")
+        flat.notes = self.merge_notes()
         return flat
+
+    def merge_notes(self, brief: bool = False) -> list[str]:
+        """Return each note once, after the columns that have it. With `brief`, more than three columns are only counted."""
+        columns_of: dict[str, dict[str, None]] = defaultdict(dict)  # fact → the columns that have it
+        notes_on: dict[str, list[str]] = defaultdict(list)
+        for headings, column in self.columns.items():
+            for note in column.notes:
+                fact = note.partition("Train with evaluate_every=")[0]
+                columns_of[fact][", ".join(headings)] = None
+                notes_on[fact].append(note)
+        shared = []
+        others = []
+        for fact, columns in columns_of.items():
+            note = min(notes_on[fact], key=lambda note: (len(note), note))  # it advises the most frequent evaluation
+            if len(columns) == len(self.columns):
+                shared.append(note)
+            elif brief and len(columns) > 3:
+                others.append(f"in {len(columns)} of {len(self.columns)} settings, {note}")
+            else:
+                others.append(f"{join_labels(list(columns), separator='; ')}: {note}")
+        return shared + others
 
     def describe_failures(self) -> dict[str, str]:
         """Return a legend suffix for each method with diverged or failed runs, which names the affected columns."""

@@ -97,12 +97,15 @@ def draw_panels(
             if any(point.level for panel in panels for point in panel.fronts.get((x, y), ())):
                 remarks.append("hollow: lead not significant")
             remarks = caption.place(remarks)
+            x_title = look.names.title(x) if axis is None else look.names.key(x)
+            if x_title in gaps.KEYS:
+                x_title = x_title.replace("_", " ")
             for k, (axes, panel) in enumerate(zip(band, panels)):
                 heading = ", ".join(panel.headings)
                 if look.pareto:
                     notes.append(f"{heading}: {drawing.draw_front(axes, panel.fronts.get((x, y), ()), styles, (x, y))}")
                 axes.set_title(as_text(heading))
-                drawing.finish_panel(axes, look.names.title(x) if axis is None else look.names.key(x), remarks)
+                drawing.finish_panel(axes, x_title, remarks)
                 label_log_axes(axes)
                 if k % across == 0:
                     axes.set_ylabel(as_text(costs.get(y) or look.names.title(y)))
