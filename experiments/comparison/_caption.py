@@ -53,7 +53,7 @@ def select_caveats(notes: Sequence[str], folders: Collection[str]) -> list[str]:
 def write_caption(parts: Iterable[str], labels: Collection[str]) -> str:
     """Join the parts as sentences. Keys, symbols and the `labels` of rows keep their case.
 
-    >>> write_caption(["one run each", "dpsgd: unstable", "x = 0 omitted", "one run each"], ["dpsgd"])
+    >>> write_caption(["one run each", "dpsgd: unstable", "x = 0 omitted", "one run each"], ["dpsgd", "choco"])
     'One run each. dpsgd: unstable. x = 0 omitted.'
     """
     sentences = []
@@ -61,7 +61,7 @@ def write_caption(parts: Iterable[str], labels: Collection[str]) -> str:
         part = part.replace("all rows: ", "", 1)
         if len(labels) == 1:
             part = part.replace(f"{next(iter(labels))}: ", "", 1)
-        if re.match(r"[a-z]{2,}:? (?!=)", part) and not part.startswith(tuple(labels)):
+        if re.match(r"[a-z]{2,}(:? (?!=)|$)", part) and not part.startswith(tuple(labels)):
             part = part[0].upper() + part[1:]
         sentences.append(f"{printable(part, 4000).removesuffix('.')}.")
     return " ".join(sentences)

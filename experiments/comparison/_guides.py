@@ -51,12 +51,12 @@ def draw_slopes(panels: Sequence["Axes"], slopes: Sequence[float], at_start: boo
     for panel in panels if slopes else ():
         curves = [np.asarray(line.get_xydata()) for line in panel.lines if line.get_transform() is panel.transData]
         points = next((curve[shown] for curve in curves if (shown := (curve > 0).all(1)).any()), None)
-        if points is None:
-            continue
-        if (panel.get_xscale(), panel.get_yscale()) != ("log", "log"):
+        if panel.get_xscale() != "log":
             raise ValueError(
                 "slope= needs logarithmic axes, so x must have positive numbers. Select such values, as in n=2,4,8."
             )
+        if points is None:
+            continue
         x, y = points[0 if at_start else -1]
         if not at_start:  # a curve of that slope would hide the line
             bottom, top = panel.get_ylim()

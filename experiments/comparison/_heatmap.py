@@ -115,7 +115,7 @@ def _write_cells(panel: "Axes", table: Sequence[Sequence[Row | None]], measure: 
             style: dict[str, Any] = {"color": "white" if is_dark else "black", "ha": "center", "va": "center"}
             texts.append(panel.text(x + 0.5, y + 0.5, text, in_layout=False, **style))
     largest = np.max([text.get_window_extent().size for text in texts], axis=0)
-    room = panel.bbox.size / (len(table[0]), len(table))
+    room = np.divide(panel.bbox.size, (len(table[0]), len(table)))
     size = 0.88 * texts[0].get_fontproperties().get_size_in_points() * min(1.0, *(room / largest))
     for text in texts:
         text.set_fontsize(max(size, _SMALLEST_FONT))

@@ -153,7 +153,7 @@ class GridComparison(Comparison):
     def make_sheet(self) -> sheet.Sheet:
         """Return the table's headings, cells and legend as text that is independent of the output format."""
         grid = self.grid
-        cells = grid.cells
+        cells: sheet.Cells = grid.cells
         if graphs := grid.name_graphs(self.look.names):
             cells = {(*words[:-1], graphs.get(words, ""), words[-1]): column for words, column in cells.items()}
         return sheet.make_sheet(cells, grid.methods, self.by, grid.baseline, self.interval, self.look.names)

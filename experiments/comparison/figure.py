@@ -152,7 +152,8 @@ def _draw_figure(
             entries.append((lines[label], as_text(names[label]) + suffix))
     for panel in panels.flat:
         label_log_axes(panel)
-    entries += draw_slopes(panels[look.names.order_metrics(ys).index(ys[0]), : len(xs)], slopes, at_start=False)
+    sloped = panels[look.names.order_metrics(ys).index(ys[0]), : len(xs)].tolist()
+    entries += draw_slopes(sloped, slopes, at_start=False)
     caption.place_title(figure, title)
     if look.width or look.names:
         fitting.fit(figure, panels.tolist(), entries)

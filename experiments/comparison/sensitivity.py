@@ -68,7 +68,7 @@ def bar(figure: "Figure", panels: Any, scale: Scale, title: str) -> None:
         ScalarMappable(_make_norm(scale), colours), ax=panels, location="left", label=title, aspect=40, pad=0.02
     )
     values = sorted(set(scale[1].values()))
-    if min(high - low for low, high in pairwise(colour_bar.norm(values))) > _TICK_DISTANCE:
+    if min(high - low for low, high in pairwise(map(_make_norm(scale), values))) > _TICK_DISTANCE:
         colour_bar.set_ticks(values, labels=[f"{value:g}" for value in values])
         colour_bar.minorticks_off()
     label_log_axes(colour_bar.ax)
