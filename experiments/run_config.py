@@ -101,6 +101,7 @@ class RunConfig(TypedDict):
     init: str
     measure_gap: bool
     deterministic_algorithms: bool
+    audit: bool | str
     evaluate_train: bool | int
     evaluate_with: str | None
     higher_is_better: Any  # None, a name or a list of names; OmegaConf has no unions with lists

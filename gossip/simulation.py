@@ -27,6 +27,7 @@ from gossip.local_steps import LocalSteps
 from gossip.multi_gossip import Momentum
 from gossip.network.network import Network
 from gossip.network.payload import naming
+from gossip.oracle._audit.verdict import audit_task
 from gossip.oracle.buffers import WorkerBuffers, buffers_of
 from gossip.run._imported_weights import make_run_schedule
 from gossip.run._waiting import note_waiting
@@ -180,6 +181,7 @@ def simulate(
     interval: float | None = None,
     budget: Budget | str | None = None,
     eager_bytes: int | None = None,
+    audit: bool | Literal["auto"] = "auto",
 ) -> Iterator[Record]:
     """Run an algorithm with all workers in this process and yield a `Record` every `every` rounds, and at the end.
 
@@ -217,6 +219,8 @@ def simulate(
             fit its learning-rate schedule to the run.
         eager_bytes: under the live clock, longer messages need a handshake. None is the 4 MiB of real workers, and 65536 is
             their limit before 0.10.0.
+        audit: whether a task of `experiments` first compares its model with a plain loop, and logs a warning if they differ.
+            "auto" skips built-in models and those above 128 MiB. See `gossip.testing.check_model`.
 
     >>> import graphs
     >>> b = torch.arange(8.0)[:, None]                                 # f_i(x) = (x − b_i)² / 2
@@ -241,6 +245,7 @@ def simulate(
     clock = as_clock(clock, eager_bytes)
     schedule = make_run_schedule(algorithm, mixing, clock, force)
     simulation = _Simulation(task, schedule, options, x0, force, clock, accumulate, label_smoothing)
+    audit_task(task, audit)
     round_cost = 0.0
     if budget is not None:
         budget = Budget.parse(budget)
@@ -283,7 +288,7 @@ def fit_rounds(
         budget: "simulated:7.5" for simulated seconds, "megabytes:10" for the mean that a worker sends, or a `gossip.Budget`.
         task: as for `simulate`, or the model of a loop under `wrap`. A model allows only the dry run, as it has no data.
         algorithm: an algorithm, or a function that makes one from the number of rounds.
-        options: those of `simulate`, such as `cost`, `local_steps` and `seed`. `every` is ignored.
+        options: those of `simulate`, such as `cost`, `local_steps` and `seed`. `every` and `audit` are ignored.
 
     Raises:
         ValueError: the run does not measure the budget's quantity, or fewer than one or more than a million rounds fit.
@@ -303,6 +308,7 @@ def fit_rounds(
     simulation_options["clock"] = as_clock(simulation_options.get("clock"), options.pop("eager_bytes", None))
     mix_buffers = should_mix(options.pop("buffers", "local"))
     options.pop("every", None)
+    options.pop("audit", None)
     unknown = sorted(options.keys() - {field.name for field in dataclasses.fields(RunOptions)})
     if unknown:
         raise TypeError(

@@ -57,6 +57,7 @@ batchnorm: estimate   # the averaged model's statistics: estimated on training b
 device: cpu           # cuda: each process takes its own GPU; cuda:1, mps
 backend: auto         # between processes: nccl, gloo, or auto, which is nccl where the GPUs and the options allow it
 deterministic_algorithms: false  # true: only torch's deterministic algorithms, so that a run on a GPU repeats exactly
+audit: auto           # compare your own model with a plain loop before the run; true: also above 128 MiB; false: never
 force: false          # run even if the graph or schedule does not meet the algorithm's requirements
 nonfinite: stop       # if a worker's model holds NaN, stop ends the run; with skip, it continues from its neighbours' average
 evaluate_every: 25    # rounds
@@ -163,6 +164,7 @@ hydra:
       dtype, device     float32 or float64; cpu, cuda (each process takes its own GPU), cuda:1 or mps
       backend           the backend between processes: nccl, gloo or auto. auto chooses nccl if the GPUs and the options allow it
       deterministic_algorithms  true: use only torch's deterministic algorithms, so that a run on a GPU repeats exactly
+      audit             auto: compare your own model with a plain loop before the run. true: also above 128 MiB. false: never
       precision         full, or bf16 to run forward passes under autocast
       buffers           local: each worker keeps its own BatchNorm statistics. mix: workers gossip them after each round
       batchnorm         how the averaged model gets its BatchNorm statistics. estimate: from training batches. pool: from the

@@ -82,6 +82,7 @@ def check_config(config: Mapping[str, Any]) -> None:
         "buffers": ("local", "mix"),
         "batchnorm": ("estimate", "pool"),
         "compile": (True, False, "auto"),
+        "audit": (True, False, "auto"),
     }
     for name, choices in allowed.items():
         if config[name] not in choices:

@@ -14,7 +14,7 @@ from experiments.record.notes import Note, NoteLog
 from gossip._caveat import Caveat
 
 OF_SEARCH = "search"  # the kind of these notes
-_NO_CHANGES = ("validation", "track", "progress", "evaluate_", "checkpoint_", "launch", "device", "hydra")
+_NO_CHANGES = ("validation", "track", "progress", "audit", "evaluate_", "checkpoint_", "launch", "device", "hydra")
 
 
 def note_search(recipe: str, given: Sequence[str], notes: NoteLog) -> dict[str, Any]:

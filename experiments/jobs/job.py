@@ -62,6 +62,7 @@ from experiments.runners.trainer import Setup, _run_rank_with_phases, build, run
 from gossip._caveat import Caveat
 from gossip.compress.compressor import lossless
 from gossip.network.transports.connecting import report_ready
+from gossip.oracle._audit.verdict import audit_task
 
 log = logging.getLogger(__name__)
 DIVERGED = 3  # the exit code of a run that has diverged
@@ -164,6 +165,7 @@ def _run(
     if differences := _agent.describe_differences(config, options.get("choices") or {}):
         notes.warn(differences)
     config = _resolve_gamma(config, setup, say, notes)
+    options = options | {"audit": audit_task(setup.task, config.get("audit", "auto"))}
     prepare = partial(_prepare_record, config, setup, folder, notes, say=say, progress=progress, given=given, **options)
     if setup.clock == "live":
         devices = None if launch.under_torchrun() else devices_of(config["device"], processes)

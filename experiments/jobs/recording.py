@@ -37,6 +37,7 @@ from experiments.runners.admission import Stage
 from experiments.runners.interval import has_simulated_interval
 from experiments.runners.pool_worker import report_stage
 from experiments.runners.setup import Setup
+from gossip.oracle._audit.verdict import Verdict
 from gossip.state.by_shape import bind_layout
 from gossip.state.optimizer import get_final_step
 
@@ -59,6 +60,7 @@ def run_with_record(
     overrides: list[str] | None = None,
     varied: Sequence[str] = (),
     recipe: str = "",
+    audit: Verdict | None = None,
 ) -> Any:
     """Record `run(emit)` in `folder` and return its result.
 
@@ -73,6 +75,7 @@ def run_with_record(
         choices, overrides: the chosen file of each config group, and the overrides of the command, for the record.
         varied: the overrides in which the jobs of a sweep differ, for the run's name.
         recipe: the recipe's file, if `choices` lacks it.
+        audit: the verdict on the task's model.
     """
     report = report_of(setup.task)
     input_notes = [line for line in setup.read if line not in report]
@@ -85,6 +88,8 @@ def run_with_record(
     mixing = describe_job_mixing(config, setup, notes.warn)
     header = writing.make_header(config, setup.topology, choices=choices or {}, split=split, **mixing)
     header["read"] = list(setup.read)
+    if audit is not None:
+        header["audit"] = audit._asdict()
     header["data_traits"] = get_traits(setup.task)
     header["data_digest"] = digest_data(config, setup.task)
     header["revisions"] = sorted({*resuming.list_revisions(config), *header["revisions"]})

@@ -57,6 +57,7 @@ Format 9 added these fields:
 Format 10 added these fields:
 - `higher_is_better` and `lower_is_better` in the config, which `eval/best/…` and `eval/worst/…` follow. In earlier formats,
   only the end of a metric's name decided.
+- `audit` in the header: the `status` ("passed", "failed" or "skipped") and the `reason` of the comparison with a plain loop.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """

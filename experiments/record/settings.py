@@ -13,6 +13,7 @@ from experiments.record.upgrade import is_walk, upgrade_config
 _SPECIAL = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 _OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"}  # these do not affect the results
 _OUTPUT |= {"checkpoint_sharded", "checkpoint_background", "dearest_round", "schedule_stretched", "measure_gap"}
+_OUTPUT |= {"audit"}
 _OUTPUT |= {"deterministic_algorithms"}  # it only fixes an order of rounding that otherwise varies from run to run
 
 # Under this key of a task, `experiments.run` describes graphs and node models. Records before 0.11.0 lack it.

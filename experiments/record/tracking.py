@@ -504,6 +504,7 @@ def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> 
         "files",
         "revisions",
         "data_traits",
+        "audit",
         "search",
         "started",
     )

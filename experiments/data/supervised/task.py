@@ -16,6 +16,7 @@ from torch import Tensor, nn
 import gossip
 from experiments import deprecated
 from experiments.data import split_file
+from experiments.data._audited import NO_ORIGINAL, Original
 from experiments.data._transforms import TransformTests
 from experiments.data.heads import with_class_order
 from experiments.data.lora import Lora, with_lora
@@ -31,6 +32,8 @@ from experiments.data.supervised.evaluation import KEPT, _ignores_blocking, eval
 from experiments.data.supervised.feeding import Feeder
 from experiments.data.supervised.sources import BLOCK, LONGEST, TARGETS, Collate, Loaded, Source, Stream, Tensors
 from gossip import devices
+from gossip.oracle._audit.comparison import Comparison
+from gossip.oracle._audit.verdict import Verdict
 from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.calls import Batch, cloned, mapped, scalar_loss, take, tensors
 from gossip.oracle.objective import Smoothing
@@ -101,6 +104,7 @@ class Supervised:
     test_inputs = _forwarding_property("test", "inputs")
     test_targets = _forwarding_property("test", "targets")
     _factory: ModelFactory | None = None  # None if the model was given as an object
+    _original: Original | None = None  # None in a task that was pickled before 0.11.0
     _has_lora = False  # whether the task itself has added the adapters
     _attackers: frozenset[int] = frozenset()  # the workers whose labels were flipped
     _chance: float | None = None  # see `get_counted_chance`
@@ -162,6 +166,8 @@ class Supervised:
         first_batch = self.prepared(cloned(self.train.first()), 0, 0)
         self._input_shapes = [tuple(inputs.shape[1:]) for inputs in tensors(first_batch[0])]
         trial = Trial(module, first_batch)
+        self._original = Original(model, module, seed, loss)
+        self._first_batch = first_batch  # for the audit, as reading it again could advance a Dataset's own generator
         if isinstance(loss, nn.Module):  # its class weights need the model's device and dtype
             loss = copy.deepcopy(loss).to(self.device, self.dtype)
         self.loss = loss or trial.loss()
@@ -177,6 +183,12 @@ class Supervised:
             vars(self).update({"tokens_per_sample": None} | state)
         else:
             Supervised.__init__(self, **deprecated.supervised_arguments(state))
+
+    def _audit_model(self, is_forced: bool) -> Verdict:
+        if self._original is None:
+            return NO_ORIGINAL
+        compare = partial(Comparison, loss=self._original.loss or self.loss, batch=self._first_batch, dtype=self.dtype)
+        return self._original.audit(compare, is_forced)
 
     def _partition_samples(
         self,

@@ -29,6 +29,7 @@ NO_SETTINGS = {"track", "progress", "resume", "resume_average", "checkpoint_ever
 NO_SETTINGS |= {
     "checkpoint_background",
     "measure_gap",
+    "audit",
     "recipe",
     "study",
     "fitted",

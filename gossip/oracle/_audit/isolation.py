@@ -1,0 +1,157 @@
+"""Keeps the audit away from the user's objects: it copies models completely, and restores what a copy cannot own.
+
+These copies are the audit's reference, so they share no code with the simulator's `copied`.
+"""
+
+import contextlib
+import copy
+import logging
+import random
+from collections.abc import Generator, Iterable
+from functools import partial
+from types import CellType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+TENSOR_HOOKS = {"_backward_hooks": "register_hook", "_post_accumulate_grad_hooks": "register_post_accumulate_grad_hook"}
+_ATOMS = {bool, int, float, str, bytes, type(None)}
+
+
+def list_reachable(root: Any) -> list[Any]:
+    """Return the objects that `root` holds in containers, attributes, closures and hooks."""
+    found: dict[int, Any] = {}
+    pending = [root]
+    while pending:
+        item = pending.pop()
+        if type(item) in _ATOMS or id(item) in found:
+            continue
+        found[id(item)] = item
+        if not _is_shared(item):
+            pending.extend(_list_children(item))
+    return list(found.values())
+
+
+def _is_shared(item: Any) -> bool:
+    """Return whether copies keep the object itself: code, a sentinel, or the owner of a resource such as a file."""
+    if isinstance(item, FunctionType):
+        return "<" not in item.__code__.co_qualname  # neither a lambda nor a local function
+    if isinstance(item, type | ModuleType | logging.Logger) or type(item) is object:
+        return True
+    return hasattr(type(item), "__del__") and not isinstance(item, nn.Module)
+
+
+def _list_children(item: Any) -> Iterable[Any]:
+    if isinstance(item, dict):
+        return item.values()
+    if isinstance(item, list | tuple | set):
+        return item
+    if isinstance(item, FunctionType):
+        return *(item.__closure__ or ()), item.__defaults__, item.__kwdefaults__
+    if isinstance(item, CellType) and item != CellType():
+        return [item.cell_contents]
+    if isinstance(item, MethodType):
+        return item.__self__, item.__func__
+    if isinstance(item, partial):
+        return item.func, item.args, item.keywords
+    if isinstance(item, Tensor):
+        return [getattr(item, table) for table in TENSOR_HOOKS]
+    return getattr(item, "__dict__", {}).values()
+
+
+def clone(root: Any, reachable: list[Any]) -> Any:
+    """Copy `root` to the CPU. Unlike `deepcopy`, also copy closures, the hooks of tensors, and views of parameters."""
+    memo: dict[int, Any] = {id(item): item for item in reachable if _is_shared(item)}
+    memo |= {id(item): torch.device("cpu") for item in reachable if isinstance(item, torch.device)}
+    cells = [item for item in reachable if isinstance(item, CellType)]
+    memo |= {id(cell): CellType() for cell in cells}
+    functions = [item for item in reachable if isinstance(item, FunctionType) and id(item) not in memo]
+    for function in functions:
+        closure = tuple(memo[id(cell)] for cell in function.__closure__ or ())
+        memo[id(function)] = FunctionType(function.__code__, function.__globals__, closure=closure)
+    tensors = [item for item in reachable if type(item) in (Tensor, nn.Parameter)]
+    for tensor in sorted(tensors, key=lambda tensor: not tensor.is_leaf):
+        memo[id(tensor)] = _clone_tensor(tensor, memo)
+
+    result = copy.deepcopy(root, memo)
+    for cell in cells:
+        for contents in _list_children(cell):
+            memo[id(cell)].cell_contents = _copy_or_share(contents, memo)
+    for function in functions:
+        for name in ("__defaults__", "__kwdefaults__", "__dict__"):
+            setattr(memo[id(function)], name, _copy_or_share(getattr(function, name), memo))
+    for tensor in tensors:
+        new = memo[id(tensor)]
+        vars(new).update(_copy_or_share(vars(tensor), memo))
+        for table, register in TENSOR_HOOKS.items():
+            for hook in (getattr(tensor, table) or {}).values():
+                if new.requires_grad:
+                    getattr(new, register)(_copy_or_share(hook, memo))
+    return result
+
+
+def _clone_tensor(tensor: Tensor, memo: dict[int, Any]) -> Tensor:
+    is_plain = tensor.is_cpu and tensor.layout == torch.strided
+    if is_plain and not tensor.is_leaf and id(tensor._base) in memo:
+        return memo[id(tensor._base)].as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+    # With `deepcopy`, tensors that share memory continue to do so.
+    data = copy.deepcopy(tensor.detach(), memo) if is_plain else tensor.detach().to("cpu", copy=True)
+    if isinstance(tensor, nn.Parameter):
+        return nn.Parameter(data, tensor.requires_grad)
+    return data.requires_grad_(tensor.requires_grad and tensor.is_leaf)
+
+
+def _copy_or_share(item: Any, memo: dict[int, Any]) -> Any:
+    known = len(memo)
+    try:
+        return copy.deepcopy(item, memo)
+    except Exception:  # a closure may hold anything, such as a lock
+        while len(memo) > known:  # these copies may be incomplete
+            memo.popitem()
+        return item
+
+
+@contextlib.contextmanager
+def restoring_globals(reachable: list[Any]) -> Generator[None]:
+    """Restore the global generators, and the state in the layers' classes and in the global variables that their code names."""
+    classes = {cls for item in reachable if isinstance(item, nn.Module) for cls in type(item).__mro__[:-1]}
+    members = [(cls, *item) for cls in classes if not cls.__module__.startswith("torch.") for item in vars(cls).items()]
+    functions = [item for item in (*reachable, *(value for *_, value in members)) if isinstance(item, FunctionType)]
+    with torch.random.fork_rng([]), contextlib.ExitStack() as stack:
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002
+        for cls, name, value in members:
+            if not name.startswith("__"):
+                _restore_later(stack, partial(setattr, cls, name), value)
+        for function in functions:  # the list grows by their helpers, whose variables must stay consistent with theirs
+            variables = function.__globals__
+            for name in variables.keys() & function.__code__.co_names:
+                value = variables[name]
+                _restore_later(stack, partial(variables.__setitem__, name), value)
+                if isinstance(value, FunctionType) and value.__globals__ is variables and value not in functions:
+                    functions.append(value)
+        yield
+
+
+def _restore_later(stack: contextlib.ExitStack, assign: partial[None], value: Any) -> None:
+    if type(value) in _ATOMS or isinstance(value, Tensor):
+        stack.callback(assign, value)
+    elif type(value) is list:
+        stack.callback(value.__setitem__, slice(None), list(value))
+    elif type(value) is dict:
+        stack.callback(_restore_dict, value, dict(value))
+    elif type(value) is random.Random:
+        stack.callback(value.setstate, value.getstate())
+    elif isinstance(value, torch.Generator | np.random.RandomState):
+        generator: Any = value
+        stack.callback(generator.set_state, generator.get_state())
+    elif isinstance(value, np.random.Generator):
+        stack.callback(setattr, value.bit_generator, "state", value.bit_generator.state)
+
+
+def _restore_dict(current: dict[Any, Any], former: dict[Any, Any]) -> None:
+    for key in current.keys() - former.keys():
+        del current[key]
+    current.update(former)

@@ -1,0 +1,78 @@
+"""Runs an audit so that it cannot end or disturb a run, and reports its verdict."""
+
+import contextlib
+import logging
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from gossip._caveat import Caveat
+from gossip._once import in_trial
+from gossip.devices import host_as_default
+from gossip.oracle._audit.comparison import Comparison, Differs
+
+log = logging.getLogger(__name__)
+
+LARGEST = 1 << 27  # bytes of a model's tensors, which the audit holds several times
+
+
+class Verdict(NamedTuple):
+    status: Literal["passed", "failed", "skipped"]
+    reason: str
+
+
+TOO_LARGE = Verdict("skipped", f"the model has more than {LARGEST >> 20} MiB; audit=true forces the audit")
+
+
+def audit_task(task: Any, audit: bool | str) -> Verdict:
+    """Audit a task's model as the option `audit` asks, and log a difference as a caveat."""
+    if audit not in (True, False, "auto"):
+        raise ValueError(f"audit must be True, False or 'auto', got {audit!r}")
+    if not audit:
+        return Verdict("skipped", "audit=false")
+    audit_model = getattr(getattr(task, "__self__", task), "_audit_model", None)  # `task.gradient` is a task too
+    verdict = audit_model(audit != "auto") if audit_model else Verdict("skipped", "the task computes its own gradients")
+    if verdict.status == "failed":
+        log.warning(Caveat(verdict.reason, "the simulated model differs from a plain loop"))
+    elif verdict.status == "skipped" and audit != "auto":
+        log.warning("The model was not audited: %s.", verdict.reason)
+    return verdict
+
+
+def judge(prepare: Callable[[], Comparison], is_forced: bool) -> Verdict:
+    """Run the comparison that `prepare` returns. No error escapes, as the run itself reports a real one better."""
+    has_compiler = "torch._dynamo" in sys.modules  # importing it takes seconds
+    try:
+        with (
+            torch.inference_mode(False),
+            torch.enable_grad(),
+            torch.autocast("cpu", enabled=False),
+            torch.compiler.set_stance("force_eager") if has_compiler else contextlib.nullcontext(),
+            torch.random.fork_rng([]),
+            warnings.catch_warnings(action="ignore"),
+            host_as_default(),
+            in_trial(),
+        ):
+            comparison = prepare()
+            if not is_forced and is_large(comparison.reachable):
+                return TOO_LARGE
+            comparison.run()
+    except Differs as difference:
+        text = f"The simulated model differs from a plain loop. {difference}, or train with gossip.wrap."
+        return Verdict("failed", text)
+    except Exception as error:
+        text = str(error).strip().partition("\n")[0]
+        return Verdict("skipped", f"no plain loop on the CPU could be compared ({type(error).__name__}: {text:.300})")
+    return Verdict("passed", "two workers' gradients in two steps, and their test outputs, equal those of a plain loop")
+
+
+def is_large(items: list[Any]) -> bool:
+    """Return whether the arrays and dense tensors among these objects exceed the limit of an audit that is not forced."""
+    dense = [item for item in items if isinstance(item, Tensor) and item.layout == torch.strided]
+    arrays = [item for item in items if isinstance(item, np.ndarray)]
+    return sum(item.nbytes for item in (*dense, *arrays)) > LARGEST

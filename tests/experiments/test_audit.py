@@ -1,0 +1,94 @@
+"""Every way to simulate a user's model audits it, and records the verdict."""
+
+import pickle
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+import experiments
+import gossip
+import graphs
+from experiments.compare import compare
+from experiments.data.partition import iid
+from experiments.data.tasks import own
+from experiments.data.tasks.digits import digits
+from experiments.record import records
+from gossip.oracle._audit import comparison, verdict
+from tests.gossip.oracle.test_audit import Annealed, Logging, Masked, X, Y, build
+from tests.support.command import here  # noqa: F401
+
+pytestmark = pytest.mark.integration
+DIFFERS = "differs from a plain loop"
+
+
+def run(model, **options):
+    return experiments.run(model, (X, Y), (X, Y), n=4, batch=4, rounds=3, folder=None, progress=False, **options)
+
+
+def read(result):
+    return "{status}: {reason}".format(**records.read(result.folder).header["audit"])
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"algorithm": "choco", "dtype": "float64"}, {"algorithm": "adpsgd", "cost": "stragglers"}]
+)
+def test_failed_audit_is_recorded_and_changes_no_result(options):
+    model = nn.Sequential(nn.Dropout(), build(Annealed))
+    audited, unaudited = run(model, **options), run(model, audit=False, **options)
+    assert read(audited).startswith("failed")
+    assert "'1.2' (Annealed) changes 'temperature'" in read(audited)
+    assert read(unaudited) == "skipped: audit=false"
+    assert torch.equal(audited.models, unaudited.models)
+
+
+def test_built_in_and_large_models_are_audited_only_on_request(monkeypatch):
+    assert read(run("mlp")) == "skipped: the model is built in"
+    assert read(run(build(Logging))).startswith("passed")
+    monkeypatch.setattr(verdict, "LARGEST", 100)
+    assert "audit=true forces" in read(run(partial(build, Masked)))
+    assert read(run(partial(build, Masked), audit=True)).startswith("failed")
+    with pytest.raises(ValueError, match="audit='always' is not one of"):
+        run("mlp", audit="always")
+
+
+def test_error_in_the_audit_does_not_end_the_run(monkeypatch):
+    monkeypatch.setattr(comparison, "clone", lambda *_: 1 / 0)
+    result = run(build(Logging))
+    assert read(result).startswith("skipped")
+    assert "ZeroDivisionError" in read(result)
+    assert records.read(result.folder).complete
+
+
+def test_simulate_warns_of_a_hook_however_the_task_got_its_model(caplog):
+    hooked = nn.Linear(64, 10)
+    hooked.weight.register_hook(torch.tril)
+    built = own.of(partial(build, Masked), (X, Y), (X, Y), 2)
+    for task in (pickle.loads(pickle.dumps(built)), built, digits(n=2, partition=iid, model=hooked)):
+        for audit in (False, "auto", "auto"):
+            caplog.clear()
+            list(gossip.simulate(task, gossip.DPSGD(), graphs.complete(2), 1, audit=audit))
+            assert ("has a hook" in caplog.text) == bool(audit)
+
+
+TASK = """
+import torch
+
+class Counting(torch.nn.Linear):
+    steps = 1
+
+    def forward(self, x):
+        self.steps += self.training
+        return super().forward(x) / self.steps
+
+model = Counting(4, 2)
+train = test = torch.randn(16, 4), torch.arange(16) % 2
+"""
+
+
+def test_caveat_of_a_sweep_reaches_compare(here, tmp_path):  # noqa: F811
+    (tmp_path / "counting.py").write_text(TASK)
+    sweep = "-m task=python partition=iid n=2 rounds=2 track=off hydra/launcher=basic hydra.sweep.dir=s"
+    here(*sweep.split(), f"task.path={tmp_path}/counting.py", "algorithm=dpsgd,allreduce")
+    assert f"all rows: the simulated model {DIFFERS}" in str(compare("s"))

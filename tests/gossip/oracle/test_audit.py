@@ -1,0 +1,189 @@
+"""The audit finds the models that the simulator does not reproduce, names the cause, and leaves no trace."""
+
+import copy
+import random
+import threading
+import weakref
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from gossip import rng
+from gossip.oracle import gradients, replica
+from gossip.oracle._audit.comparison import Comparison
+from gossip.oracle._audit.verdict import judge
+from gossip.testing import LawViolation, check_model
+
+X = torch.randn(32, 8, generator=torch.Generator().manual_seed(0))
+Y = X[:, :3].argmax(1)
+NOISE = np.random.default_rng(0)
+
+
+class Logging(nn.Module):
+    def forward(self, x):
+        self.latest = x.detach()
+        return x
+
+
+def build(layer):
+    return nn.Sequential(nn.Linear(8, 8), Logging(), layer(), nn.Tanh(), nn.Linear(8, 3))
+
+
+class Annealed(nn.Module):
+    temperature = 2.0
+
+    def forward(self, x):
+        if self.training:
+            self.temperature *= 0.999
+        return x / self.temperature
+
+
+class Centred(nn.Module):
+    centre = 0
+
+    def forward(self, x):
+        if not self.training:
+            return x - self.centre
+        self.centre = 0.9 * self.centre + 0.1 * x.detach().mean(0)
+        return x - x.mean(0)
+
+
+class Masked(nn.Linear):
+    def __init__(self):
+        super().__init__(8, 8)
+        self.weight.register_hook(torch.tril)
+
+
+class Teacher(nn.Linear):
+    def __init__(self):
+        super().__init__(8, 8)
+        self.slow = nn.Parameter(self.weight.detach().clone(), requires_grad=False)
+
+    def forward(self, x):
+        if self.training:
+            self.slow.data.lerp_(self.weight.data, 0.1)
+        return super().forward(x) + x @ self.slow.T
+
+
+class Replacing(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.code = nn.Parameter(torch.zeros(8))
+
+    def forward(self, x):
+        if self.training:
+            self.code = nn.Parameter((0.8 * self.code + 0.2 * x.mean(0)).detach())
+        return x - self.code.detach()
+
+
+class TiedByView(nn.Linear):
+    def __init__(self):
+        super().__init__(8, 8)
+        self.transposed = self.weight.detach().T
+
+    def forward(self, x):
+        return super().forward(x) @ self.transposed
+
+
+class Weak(nn.Linear):
+    def __init__(self):
+        super().__init__(8, 8)
+        self.me = weakref.ref(self)
+
+    def forward(self, x):
+        return x @ self.me().weight
+
+
+class Global(nn.Module):
+    calls = 0
+
+    def forward(self, x):
+        Global.calls += 1
+        return x * (1 + NOISE.random() / Global.calls)
+
+
+class Branch(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.inner = nn.Linear(8, 8)
+        self.branch = lambda x: self.inner(x).tanh()
+
+    def forward(self, x):
+        return x + self.branch(x)
+
+
+class Noisy(nn.Dropout):
+    def forward(self, x):
+        return super().forward(x) * random.random() + np.random.rand()  # noqa: NPY002
+
+
+class WholeBatch(nn.Module):
+    def forward(self, x):
+        return x.view(32, 8)
+
+
+@pytest.mark.parametrize(
+    ("layer", "cause"),
+    [
+        (Annealed, "changes 'temperature'.*register_buffer"),
+        (Centred, "changes 'centre'"),
+        (Masked, "has a hook on its parameter 'weight'"),
+        (Teacher, "changes 'slow'"),
+        (Replacing, "changes 'code'"),
+        (TiedByView, "is the first to differ"),
+        (Weak, "is used through a global variable or a weak reference"),
+        (Global, "is the first to differ"),
+    ],
+)
+def test_difference_names_its_layer_and_cause(layer, cause):
+    with pytest.raises(LawViolation, match=rf"layer '2' \({layer.__name__}\) {cause}"):
+        check_model(build(layer), X, Y)
+
+
+@pytest.mark.parametrize(
+    "layer", [Branch, Noisy, WholeBatch, partial(nn.BatchNorm1d, 8), lambda: nn.utils.spectral_norm(nn.Linear(8, 8))]
+)
+def test_sound_model_passes(layer):
+    assert check_model(build(layer), X, Y).passed
+
+
+def test_reference_does_not_share_a_fault_of_the_simulators_copies(monkeypatch):
+    for module in (gradients, replica):
+        monkeypatch.setattr(module, "copied", lambda model, *_, **__: copy.deepcopy(model))
+    model = build(Branch)
+    verdict = judge(lambda: Comparison(model, functional.cross_entropy, (X, Y), torch.float32, copy.deepcopy), False)
+    assert verdict.status == "failed"
+    assert "Its gradients differ" in verdict.reason
+    assert all(p.grad is None for p in model.parameters())
+
+
+def test_loss_that_penalises_the_users_own_model_differs():
+    model = build(nn.ReLU)
+    with pytest.raises(LawViolation, match=r"layer '0' \(Linear\)"):
+        check_model(model, X, Y, loss=lambda *pair: functional.cross_entropy(*pair) + model[0].weight.square().sum())
+
+
+def test_model_that_never_repeats_is_not_blamed_on_the_simulator():
+    model = build(nn.ReLU)
+    model.register_forward_hook(lambda _, __, out: out * torch.tensor(np.random.default_rng().random(out.shape)))
+    with pytest.raises(ValueError, match="two plain loops with equal seeds differ"):
+        check_model(model, X, Y)
+
+
+def test_audit_changes_no_object_and_no_generator():
+    model = nn.Sequential(nn.ReLU(inplace=True), nn.BatchNorm1d(8), Noisy(), Global(), build(Teacher)).eval()
+    seen, lock = [], threading.Lock()
+    model.register_forward_hook(lambda *_: seen.append(lock.locked()))
+
+    def read():
+        values = [t.tolist() for t in (X, torch.get_rng_state(), *model.state_dict().values())]
+        return values, rng.host_generators(), NOISE.bit_generator.state, Global.calls, model.training, len(seen)
+
+    before = read()
+    with torch.inference_mode(), pytest.raises(LawViolation, match="Global"):
+        check_model(model, X, Y)
+    assert read() == before
