@@ -57,7 +57,15 @@ class Pause:
 
 @dataclass(frozen=True)
 class Cut:
-    """The link between two workers carries no messages from round `round` to `until` − 1."""
+    """The link between two workers carries no messages from round `round` to `until` − 1.
+
+    On a routed network, all traffic of synchronous rounds takes a detour. If the cuts disconnect that network, methods that
+    average over all workers or use a server are refused. The live clock takes no detours, and warns. The site of a dead worker
+    still forwards the messages of others.
+
+    Without a routed network, only messages along the edges of the graph avoid the link. All-reduces, and messages to FedAvg's
+    server, cross it with a warning. Cutting a link that the method does not use changes nothing.
+    """
 
     link: tuple[int, int] = (0, 1)
     round: int = 0

@@ -83,6 +83,9 @@ def routed(
         file_options: passed to `graphs.links.table`, such as `columns` or `names`. A map takes `n`, `names`, `encoding` and
             `rate_unit`, the unit for capacities without one, such as "Mbit/s".
 
+    In a map, a line's length is its `length` in km, or else the distance between its sites' coordinates, or else `dist` or
+    `distance`. Its rate is `LinkSpeedRaw`, `LinkSpeed`, `capacity` or `bandwidth`.
+
     The rates of a map's parallel cables add up. A line whose length or rate the map does not state gets the median of the
     others, with a warning.
 

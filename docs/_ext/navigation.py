@@ -23,11 +23,14 @@ CHILDREN = {
     "generated/options": "generated/commands reference/configuration reference/support",
     "reference/datasets": "reference/input-files reference/models reference/records reference/formats "
     "reference/glossary",
-    "results/benchmark": "results/published results/race results/compressors results/large-models results/robustness "
+    "results/benchmark": "results/published results/race results/compressors results/performance results/robustness "
     "results/planner reference/related-libraries",
     "development/contributing": "development/architecture changelog",
 }
-REDIRECTS = {"tutorials/own-model": "tutorials/own-data.html#your-own-model-in-a-notebook"}
+REDIRECTS = {
+    "tutorials/own-model": "tutorials/own-data.html#your-own-model-in-a-notebook",
+    "results/large-models": "results/performance.html",
+}
 
 
 def nest(app: "Sphinx", docname: str, source: list[str]) -> None:

@@ -3,7 +3,11 @@
 make bench only=large_race, or for a quick trial: python -m tests.benchmarks.large_race --width 32 --runs 1 --sleep 0.01
 
 The hosts are network namespaces. A sleep stands in for a GPU's forward and backward pass; fused AdamW and the exchange are
-real. docs/results/race.md explains the method. A table in Markdown goes to standard error. Skipped without namespaces.
+real. A table in Markdown goes to standard error. Skipped without namespaces.
+
+A GPU with 8 TFLOP/s would need half of the sleep of 250 ms for 16,384 tokens. The sleep is doubled because two hosts share each
+core, which also doubles the time of their work on the CPU. Two thirds of it are spread over the backward pass, so that DDP can
+send its gradient buckets during it.
 """
 
 import argparse

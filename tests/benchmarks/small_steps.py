@@ -1,6 +1,8 @@
 """The processor time that communication adds to a step, beside DDP and Decent-DP (`pip install -e '.[peers]'`).
 
 make bench only=small_steps, or for a part: python -m tests.benchmarks.small_steps --models medium --repeats 3
+
+Run it on idle cores: gloo's threads wake a hundred times a second, so their time grows when a step has to wait for a core.
 """
 
 import argparse

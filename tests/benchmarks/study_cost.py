@@ -4,6 +4,9 @@
     python -m tests.benchmarks.study_cost choco_davis 0.1 recipe=choco_sign device=gpu    # a tenth of the data, on the emulator
 
 Each line is a phase of the run: its processor seconds, the peak memory so far, and the emulated GPU's kernels, waits and memory.
+
+The manual scales two rows. choco_davis comes from one round, and from choco_cifar10's time per tested model. choco_wikitext2
+comes from two rounds of all 32 workers, and from an evaluation of 8 workers on 96 test samples.
 """
 
 import bz2

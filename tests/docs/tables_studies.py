@@ -15,8 +15,12 @@ HEADLINE = {
 }
 
 
-def in_full(name):
-    return format_results(SCENARIOS[name], load_results(name), costs=["megabytes"])
+def with_setups(name):
+    """The command's table without the paired differences and the averaged model, which the page's summary covers."""
+    text = format_results(SCENARIOS[name], load_results(name), costs=["megabytes"])
+    rows = [line.split("|") for line in text.splitlines()]
+    kept = [k for k, title in enumerate(rows[0]) if not title.startswith((" difference", " averaged model"))]
+    return "\n".join("|".join(row[k] for k in kept) for row in rows)
 
 
 def find_accuracies(name, averaged=False):
@@ -46,19 +50,12 @@ def against_sgd():
     return table("network | baseline | CHOCO-SGD | D-PSGD | AD-PSGD", rows)
 
 
-def on_larger_networks():
-    names = ["images_32", "geant"]
-    rows = [[entry, *(format_cell(name, entry) for name in names)] for entry in find_accuracies(names[0])]
-    return table(" | ".join(["entry", *map(HEADLINE.get, names)]), rows)
-
-
 def briefly():
     entries = ["CHOCO-SGD", "D-PSGD", "AD-PSGD", "all-reduce SGD", "DiLoCo with SGD"]
     rows = [[entry, format_cell("images_8", entry), format_cell("ring_16", entry)] for entry in entries]
     return table("method | 8 workers, all linked | ring of 16", rows)
 
 
-TABLES = {f"benchmark_{name}": partial(in_full, name) for name in SCENARIOS}
+TABLES = {f"benchmark_{name}": partial(with_setups, name) for name in SCENARIOS}
 TABLES["benchmark_brief"] = briefly
-TABLES["benchmark_larger"] = on_larger_networks
 TABLES["benchmark_sgd"] = against_sgd

@@ -16,7 +16,7 @@ from tests.support.shown import check_records
 BLOCKS = [block for block in parse(page(README)) if block.language == "bash" and not block.directive]
 SCRIPTS = [list(commands.invocations(block.code)) for block in BLOCKS]
 SCRIPTS = [script for script in SCRIPTS if any(module == "experiments.train" for module, _ in script)]
-(SWEEP,) = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
+SWEEP, _ = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
 SUMMARY, TABLE, _ = blocks(page(README), "text")  # test_pages.py checks the last one
 
 

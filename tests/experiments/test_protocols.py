@@ -12,10 +12,11 @@ from experiments.record import records
 from experiments.train import run
 from tests.docs.commands import invocations
 from tests.support import datasets
-from tests.support.guides import DOCS
+from tests.support.guides import DOCS, blocks
 
 PAGE = (DOCS / "how-to/protocol.md").read_text(encoding="utf-8")
-COMMANDS = [words for _, words in invocations(PAGE.rpartition("```bash\n")[2].partition("```")[0])]
+SCRIPT = "".join(blocks(PAGE.partition("## Seven published experiments")[2], "bash"))
+COMMANDS = [words for _, words in invocations(SCRIPT)]
 # For each command: the elements of an image, the classes, the authors' parameters, and options that make the run small.
 PAPERS = {
     "choco": (3072, 10, 272_474, "n=3"),

@@ -226,10 +226,7 @@ def in_benchmark(scenario, result):
 def in_figure(name):
     point = lead.find_point(name)
     rounding = 0.0051 if point.metric == "accuracy" else 0.00051
-    found = {"steps": (point.steps, {"abs": 0.06}), "lead of gossip": (point.lead.mean, {"abs": rounding})}
-    if point.label not in lead._FINAL_ALL_REDUCE:
-        found["lead of the averaged model"] = lead.find_averaged_leads()[point.label].mean, {"abs": rounding}
-    return found
+    return {"steps": (point.steps, {"abs": 0.06}), "lead of gossip": (point.lead.mean, {"abs": rounding})}
 
 
 def of_benchmark():

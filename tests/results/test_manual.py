@@ -7,12 +7,11 @@ from tests.results import manual, tables
 from tests.support.outside import require
 
 # Real seconds and memory, which `make bench` measures.
-NOT_SIMULATED = {"race", "large-models"}
+NOT_SIMULATED = {"race", "performance"}
 # Tables without results of their own.
 NOT_RESULTS = {
     ("benchmark", "Protocol"),
     ("benchmark", "benchmark_sgd"),  # generated from the stored scores of other tables
-    ("benchmark", "benchmark_larger"),  # generated from scores that the rows of images_32 and geant check
     ("published", "Published results"),
     ("published", "The scripts behind this manual"),
 }

@@ -23,6 +23,10 @@ name=…          The name of your method in the tables.
 trials=, seeds= The numbers of tuning trials and of final runs, instead of those of the protocol.
 jobs=0          The number of processes. 0 starts one per core.
 out=FOLDER      The folder for the trials, records and results (default: runs/benchmark). Repeat the command to resume.
+
+Only the conv net and the retuned rings of 32 and 64 tune for the workers' own models, and try Muon's weight decay and a timed
+all-reduce. On those rings, the manual's summary takes the best of three settings of DiLoCo. Its momentum, local steps and overlap
+are untuned for the conv net. AD-PSGD's search on language omits a single local step.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,7 +4,12 @@ The expected values are read from the plots in the authors' notebook, `experimen
 cell 10 for a9a and cell 30 for MNIST, counted from 0. They come from the second panel, but BEER on a9a from the fourth. A pixel
 is 0.28 points on a9a and 0.15 on MNIST.
 
-The tolerances were chosen after pilot runs on the seeds 0 to 2, and before any of `SEEDS` ran.
+The tolerances were chosen after pilot runs on the seeds 0 to 2, and before any of `SEEDS` ran. The order of two methods is
+checked if their published values differ by more than the tolerance. On a9a, D-PSGD and CHOCO-SGD end so close to the share of the
+larger class, as the authors' runs do, that a run may warn of an accuracy at chance.
+
+If one data set is unavailable, the command runs the other experiment and exits with an error. It records its runs in `runs/beer`,
+and reuses the finished ones.
 """
 
 import math

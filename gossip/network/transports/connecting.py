@@ -118,6 +118,14 @@ def connect(
     on one machine. The workers find each other in `wrap(…, on_loss="continue")`. The run starts when all n have arrived, or when
     at least `min_workers` have and no other has come for `start_after` seconds. A worker with a different `run` name is rejected.
 
+    An elastic loop without `optimizer.epochs` must let a worker enter at any step:
+
+    - Compute the position in the loop, the batches and the times of evaluation from `optimizer.steps`, or under AD-PSGD from
+      `mean_steps`.
+    - Until a joining worker has taken its first step, its collective operations involve no other worker, and `gossip.save` and
+      `gossip.load` do nothing.
+    - To resume after the loss of all workers, call `gossip.load(path, optimizer, optional=True, average=True)` after `wrap`.
+
     There is no encryption and no authentication. Gloo and torch's store accept everybody who can reach their ports, and
     torchrun's store listens at all interfaces of its host. So use a private network or a firewall. The toolkit does not unpickle
     its own messages, but torchrun, Lightning and Accelerate do unpickle theirs, so whoever reaches a port may be able to run

@@ -1,6 +1,7 @@
 """What torch expects of an accelerator beyond the CPU's kernels: autocast, the fused cell of an LSTM, and moved parameters.
 
-Two operations also refuse the arguments that CUDA gets wrong or rejects.
+Two operations also refuse the arguments that CUDA gets wrong or rejects: one copy into several dtypes, and channels-last
+BatchNorm under vmap.
 """
 
 from functools import partial
