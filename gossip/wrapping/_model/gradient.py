@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
+from gossip.clocks._kept_gradient import inherits_unread_gradient
 from gossip.devices import users_default
 from gossip.wrapping._model.model_row import ModelRow, RowSlice
 from graphs import Incompatible
@@ -96,7 +97,10 @@ class LoopGradient:
             self._evaluate_closure(x)
         scale = self.scale
         self.scale = None  # Gradients are unscaled in place, so only once.
-        return self.part.gradient(scale, self.algorithm.reads_gradient)
+        reads = self.algorithm.reads_gradient
+        if inherits_unread_gradient(self.algorithm):  # a sparse gradient must reach its optimizer as it is
+            reads = not any(p.grad is not None and p.grad.is_sparse for p in self.part.params)
+        return self.part.gradient(scale, reads)
 
     def loss(self, x: Tensor) -> Tensor:
         """Return the closure's loss (1,) at the weights x (1, d)."""

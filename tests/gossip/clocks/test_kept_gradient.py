@@ -63,11 +63,15 @@ def test_kept_gradients_equal_copied_ones_under_every_clock(method, options):
     assert torch.equal(kept.x, copied.x)
 
 
-@pytest.mark.parametrize("options", [{}, {"clock": "live"}])
-def test_kept_gradients_follow_the_formula_under_wrap(options):
+class FromDPSGD(Keeping, gossip.DPSGD):
+    """Inherits reads_gradient = False."""
+
+
+@pytest.mark.parametrize(("method", "options"), [(Keeping, {}), (Keeping, {"clock": "live"}), (FromDPSGD, {})])
+def test_kept_gradients_follow_the_formula_under_wrap(method, options):
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    optimizer = gossip.wrap(optimizer, Keeping(), graphs.complete(1), model=model, **options)
+    optimizer = gossip.wrap(optimizer, method(), graphs.complete(1), model=model, **options)
     x, last, older = model.weight.item(), 0, 0
     for _ in range(5):
         optimizer.zero_grad()
