@@ -38,7 +38,7 @@ class Original:
         copier = next((part for part in _unwrap(given) if getattr(part, "func", None) in (deep_copy, copied)), None)
         if isinstance(given, nn.Module):
             self._model = given
-        elif copier is not None and type(copier.args[0]) is type(built):  # `maker` has wrapped the user's object
+        elif copier is not None and _is_complete(copier.args[0], built):  # `maker` has wrapped the user's object
             self._model = copier.args[0]
             self._take_in = copier.func
         else:
@@ -78,6 +78,11 @@ def _unwrap(given: Any) -> Iterator[Any]:
     yield given
     if isinstance(given, partial):
         yield from _unwrap(given.args[0] if given.args and callable(given.args[0]) else given.func)
+
+
+def _is_complete(model: nn.Module, built: nn.Module) -> bool:
+    """Return whether the task has neither added adapters to the user's model nor initialised its lazy layers."""
+    return type(model) is type(built) and not any(map(nn.parameter.is_lazy, model.parameters()))
 
 
 def _find_exemption(given: Any, built: nn.Module, loss: Any) -> Verdict | None:

@@ -11,11 +11,15 @@ import experiments
 import gossip
 import graphs
 from experiments.compare import compare
+from experiments.data.graph_models import gcn
 from experiments.data.partition import iid
 from experiments.data.tasks import own
 from experiments.data.tasks.digits import digits
+from experiments.data.tasks.named_graphs import load
+from experiments.data.tasks.nodes import Nodes
 from experiments.record import records
 from gossip.oracle._audit import comparison, verdict
+from graphs.pyg import import_pyg
 from tests.gossip.oracle.test_audit import Annealed, Logging, Masked, X, Y, build
 from tests.support.command import here  # noqa: F401
 
@@ -92,3 +96,33 @@ def test_caveat_of_a_sweep_reaches_compare(here, tmp_path):  # noqa: F811
     sweep = "-m task=python partition=iid n=2 rounds=2 track=off hydra/launcher=basic hydra.sweep.dir=s"
     here(*sweep.split(), f"task.path={tmp_path}/counting.py", "algorithm=dpsgd,allreduce")
     assert f"all rows: the simulated model {DIFFERS}" in str(compare("s"))
+
+
+class OnGraph(nn.Module):
+    def __init__(self, layer, inputs=34):
+        super().__init__()
+        self.conv = import_pyg("nn").GCNConv(inputs, 8, cached=True)
+        self.head = nn.Sequential(nn.BatchNorm1d(8), nn.Dropout(), layer(), nn.Linear(8, 4))
+
+    def forward(self, x, edge_index):
+        return self.head(self.conv(x, edge_index))
+
+
+@pytest.mark.parametrize(
+    ("make", "expected"),
+    [
+        (lambda: gcn, "skipped: the model is built in"),
+        (lambda: OnGraph(Logging), "passed"),
+        (lambda: OnGraph(Logging, inputs=-1), "passed"),
+        (lambda: OnGraph(Masked), "'head.2' (Masked) has a hook"),
+        (lambda: partial(OnGraph, Annealed), "'head.2' (Annealed) changes 'temperature'"),
+    ],
+)
+def test_node_task_is_audited_and_keeps_its_result(make, expected):
+    model = make()
+    audited, unaudited = (
+        experiments.run(Nodes(load("KarateClub"), 3, model), rounds=2, audit=audit, folder=None, progress=False)
+        for audit in ("auto", False)
+    )
+    assert expected in read(audited)
+    assert torch.equal(audited.models, unaudited.models)

@@ -14,6 +14,8 @@ from torch.nn import functional
 
 import gossip
 from experiments.data import _node_data, traits
+from experiments.data._audited import NO_ORIGINAL, Original
+from experiments.data._node_audit import NodeComparison
 from experiments.data._node_models import GraphInputs, ModelCall, build_model, without_cached_graph
 from experiments.data._node_parts import PartitionFunction, assign_nodes, describe_partition
 from experiments.data.cut import quotient
@@ -23,12 +25,14 @@ from experiments.data.partition import Partition
 from experiments.data.starts import ModelFactory, draw_row
 from gossip._once import is_first_mention, warn_once
 from gossip.devices import fork_rng, widen
+from gossip.oracle._audit.verdict import Verdict
 from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.paths import GradientPath, warn_about_loop
 from gossip.oracle.replica import Buffers, Replica
 
 log = logging.getLogger(__name__)
+_AUDITED_EDGES = 100_000  # the most edges of a worker's subgraph in an audit that is not forced
 
 
 class View(NamedTuple):
@@ -84,6 +88,7 @@ class Nodes:
     # These defaults serve tasks that were pickled before 0.11.0.
     _call = ModelCall(takes_data=False, keywords={})
     _fields: Mapping[int | None, dict[str, Tensor]] = {}  # by worker, and None for the whole graph
+    _original: Original | None = None
     _notes: tuple[str, ...] = ()
     _options: dict[str, Any] | None = None
     _validation_nodes: Tensor | None = None
@@ -130,9 +135,11 @@ class Nodes:
         inputs = GraphInputs(data.x, edge_index, _node_data.get_node_fields(data), edge_fields)
         classes = int(data.y.max()) + 1
         make_model = maker(model, (data.x.shape[1],), classes, node_features=data.x.shape[1])
-        self._factory = ModelFactory(partial(build_model, make_model, inputs.sample()))
+        build = partial(build_model, make_model, inputs.sample())
+        self._factory = ModelFactory(build)
         self._draws_model = not isinstance(model, nn.Module)
         self._set_model(self._factory.draw(seed).to(self.device, self.dtype))
+        self._original = Original(build, self.model, seed)
         self._call = ModelCall.of(self.model, inputs)
         self._notes = tuple(_node_data.describe_ignored(data, graph, edges, self._call.keywords))
         if any(getattr(layer, "cached", None) is True for layer in self.model.modules()):
@@ -181,6 +188,15 @@ class Nodes:
         self._evaluating = Replica(module, training=False)
         self._initial = self.layout.flatten(module).detach().clone()
         vars(self).pop("_replicas", None)
+
+    def _audit_model(self, is_forced: bool) -> Verdict:
+        if self._original is None:
+            return NO_ORIGINAL
+        if getattr(self.gradient, "__func__", None) is not Nodes.gradient:
+            return Verdict("skipped", "the task computes its own gradients")
+        if not is_forced and any(view.edge_index.shape[1] > _AUDITED_EDGES for view in self.views):
+            return Verdict("skipped", f"a worker has more than {_AUDITED_EDGES:,} edges; audit=true forces the audit")
+        return self._original.audit(partial(NodeComparison, self), is_forced)
 
     def _view(self, inputs: GraphInputs, y: Tensor, seen: Tensor, counted: Tensor) -> tuple[View, dict[str, Tensor]]:
         """Build the subgraph of the nodes in the mask `seen` and their halo, and its further fields.

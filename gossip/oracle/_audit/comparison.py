@@ -15,7 +15,7 @@ from gossip.oracle import paths
 from gossip.oracle._audit.evidence import TOLERANCE, Trace, explain, measure_distance, name_layer, read_state
 from gossip.oracle._audit.isolation import clone, list_reachable, restoring_globals
 from gossip.oracle._inference import load
-from gossip.oracle.calls import Batch, Loss, arguments, logits, scalar_loss, take, tensors
+from gossip.oracle.calls import Batch, Loss, arguments, logits, mapped, scalar_loss, take, tensors
 from gossip.oracle.gradients import Oracle
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.replica import copied
@@ -58,7 +58,7 @@ class Comparison:
         args, kwargs = arguments(inputs)
         return scalar_loss(loss, model(*args, **kwargs), targets)
 
-    def test_plainly(self, model: nn.Module) -> Any:
+    def test_plainly(self, model: nn.Module, worker: int) -> Any:
         args, kwargs = arguments(self.get_batch(0, 0)[0])
         return logits(model(*args, **kwargs))
 
@@ -112,15 +112,19 @@ class Comparison:
         start = torch.cat([p.detach().to("cpu", self.dtype).flatten() for p in self._trained.values()])
         return start, torch.empty_like(start).uniform_(-0.01, 0.01, generator=torch.Generator().manual_seed(0))
 
+    @cached_property
+    def _rows(self) -> list[Tensor]:
+        return [torch.empty_like(self._start_and_direction[0]) for _ in WORKERS]
+
     def _make_row(self, worker: int, step: int) -> Tensor:
-        """Return a worker's parameters. They move at random, as a layer that starts at zero would hide the faults of others."""
+        """Set and return a worker's row. It moves at random, as a layer that starts at zero would hide the faults of others."""
         start, direction = self._start_and_direction
-        return start.add(direction, alpha=(-1) ** worker * (step + 1))
+        return torch.add(start, direction, alpha=(-1) ** worker * (step + 1), out=self._rows[worker])
 
     def _split(self, row: Tensor) -> Sequence[Tensor]:
         return row.split([p.numel() for p in self._trained.values()])
 
-    def _clone(self) -> tuple[nn.Module, Loss]:
+    def copy_original(self) -> tuple[nn.Module, Loss]:
         model, loss = clone((self.model, self.loss), self.reachable)
         for p in model.parameters():
             if not p.is_leaf:  # TorchScript copies by a differentiable clone
@@ -133,7 +137,7 @@ class Comparison:
     def _train_plainly(self) -> Trace:
         trace = Trace()
         for worker in WORKERS:
-            self._train_worker(*self._clone(), worker, trace)
+            self._train_worker(*self.copy_original(), worker, trace)
         return trace
 
     def _train_worker(self, model: nn.Module, loss: Loss, worker: int, trace: Trace) -> None:
@@ -161,7 +165,7 @@ class Comparison:
             model.eval()
             _seed(0)
             with torch.no_grad():
-                trace.add(("test outputs", worker), self.test_plainly(model))
+                trace.add(("test outputs", worker), self.test_plainly(model, worker))
 
     @torch.no_grad()
     def _load(self, parameters: Sequence[Tensor], worker: int, step: int) -> None:
@@ -188,7 +192,7 @@ class Comparison:
 
     def _simulate(self, watches: bool = False) -> Trace:
         trace = Trace()
-        model, loss = self._clone()
+        model, loss = self.copy_original()
         if watches:
             trace.watch(model)
         with restoring_globals(self.reachable):
@@ -214,7 +218,7 @@ class Comparison:
         if kind == "gradients":
             parameter = list(self._trained)[int((found - expected).norm(dim=1).argmax())]
         try:
-            model, loss = self._clone()
+            model, loss = self.copy_original()
             before = read_state(model)
             plain = Trace()
             plain.watch(model)
@@ -234,7 +238,7 @@ def _cut(batch: Batch) -> list[Batch]:
     if not inputs or len({t.shape[:1] for t in tensors(batch)}) > 1 or not inputs[0].ndim or len(inputs[0]) < 4:
         return [batch]
     size = min(len(inputs[0]) // 2, 4 if inputs[0][0].numel() < _SMALL_SAMPLE else 2)
-    return [take(batch, slice(size)), take(batch, slice(-size, None))]
+    return [mapped(torch.clone, take(batch, part)) for part in (slice(size), slice(-size, None))]
 
 
 def _seed(key: int) -> None:
