@@ -67,7 +67,7 @@ evaluate_workers: true  # false: only the averaged model is tested, except at th
 evaluate_train: false # true: also evaluate on all training samples, for the metrics train_…; a number: on this many
 evaluate_with: null   # FILE.py:NAME, a function of (model, task) that returns further metrics
 higher_is_better: null  # the name of a metric of your own, or a list of names
-lower_is_better: null
+lower_is_better: null   # metrics of your own that should be low
 validation: 0.0       # the fraction of the training samples that is held out, for the metrics val_…
 worker_tests: 0.0     # the fraction of each worker's samples held out as its local test set, for the metrics local_…
 final_average: false  # true: after the last round every worker takes the averaged model; timed: its cost counts too
