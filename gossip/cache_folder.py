@@ -33,6 +33,7 @@ def keep(file: Path, write: Callable[[Path], object]) -> None:
             )  # otherwise a crash of the host could leave an incomplete file under the final name
         temporary.replace(file)
     except OSError as error:
+        log.info("%s is made again in the next process: %s", file, error)
+    finally:  # also after Ctrl-C
         with contextlib.suppress(OSError):
             temporary.unlink()
-        log.info("%s is made again in the next process: %s", file, error)

@@ -1,6 +1,7 @@
 """Translates the arguments of `python -m experiments.train` for Hydra, and formats the command's errors."""
 
 import contextlib
+import errno
 import io
 import logging
 import os
@@ -357,11 +358,18 @@ def format_error(error: BaseException) -> str:
     if cause is not error:
         key = str(error).rpartition("full_key: ")[2].strip()
         if key and key != str(error):
-            return f"{cause} (config key: {key})"
-        return str(cause)
+            return f"{_describe_error(cause)} (config key: {key})"
+        return _describe_error(cause)
     if isinstance(error, WorkerError) and (reason := re.search(rf"{DISK_ERROR}\s*$", str(error))):
         return reason[1]
-    return str(error)
+    return _describe_error(error)
+
+
+def _describe_error(error: BaseException) -> str:
+    text = str(error) or type(error).__name__
+    if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
+        return f"Memory ran out ({text})"
+    return text
 
 
 @contextlib.contextmanager

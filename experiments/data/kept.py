@@ -18,6 +18,8 @@ def kept(name: str, load: Callable[[], tuple[np.ndarray, ...]]) -> tuple[np.ndar
     try:
         with file.open("rb") as opened, np.load(opened) as archive:
             return tuple(archive.values())
+    except MemoryError:  # loading the source would need more
+        raise
     except Exception:  # missing, or damaged: zipfile and NumPy have many errors for that
         arrays = load()
     size = sum(array.nbytes for array in arrays)

@@ -1,0 +1,37 @@
+"""Interruptions and a lack of memory while arrays are cached."""
+
+import errno
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+
+from experiments.config.command_line import format_error
+from experiments.data.kept import kept
+from gossip.cache_folder import keep
+
+
+def test_interrupted_write_leaves_no_file(tmp_path):
+    def write(path):
+        path.write_text("half")
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        keep(tmp_path / "cache" / "a.npz", write)
+    assert not list((tmp_path / "cache").iterdir())
+
+
+def test_cache_that_does_not_fit_the_memory_is_not_taken_for_damaged(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    load = Mock(return_value=(np.ones(3),))
+    kept("a", load)
+    monkeypatch.setattr(np, "load", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        kept("a", load)
+    assert load.call_count == 1
+
+
+def test_errors_name_a_lack_of_memory_or_else_their_class():
+    assert format_error(MemoryError()) == "Memory ran out (MemoryError)"
+    assert format_error(OSError(errno.ENOMEM, "no")).startswith("Memory ran out")
+    assert format_error(AssertionError()) == "AssertionError"
