@@ -5,12 +5,13 @@ trained: one, or several if a later release resumed it. A record without this ke
 
 The config decides whether a correction affects a run, because reading a record must not run any code that it names. Where the
 config cannot tell, as for a user-defined algorithm, the run counts as affected, unless its `data_traits` show otherwise.
+The exception is a model's `CUSTOM_LAYERS`, which count only once a run has found them.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from experiments.data.traits import CHAT_TEMPLATE, MIXED_LABELS, NO_HEADER, REORDERED_BATCHES
+from experiments.data.traits import CHAT_TEMPLATE, CUSTOM_LAYERS, MIXED_LABELS, NO_HEADER, REORDERED_BATCHES
 from experiments.deprecated import (
     _NEVER_PUSHING,
     AVERAGED_ALL_WITHOUT_BY,
@@ -25,7 +26,7 @@ from experiments.record.user_code import is_user_code
 
 Config = Mapping[str, Any]
 # revision → the release that began it
-RELEASES = {1: "0.6.0", 2: "0.7.0", 3: "0.8.0", 4: "0.9.0", 5: "0.10.0"}
+RELEASES = {1: "0.6.0", 2: "0.7.0", 3: "0.8.0", 4: "0.9.0", 5: "0.10.0", 6: "0.11.0"}
 REVISION = max(RELEASES)
 _UNLIMITED = ("none", "inf", "infinity")  # a rate that sets no limit, as text
 
@@ -49,6 +50,8 @@ class Correction(NamedTuple):
 
     def spares(self, traits: Traits) -> bool:
         """Return whether data with these traits are known to be unaffected."""
+        if self.trait == CUSTOM_LAYERS and traits is None:  # few models have them, and any config may name one
+            return True
         return self.trait is not None and traits is not None and self.trait not in traits
 
     def is_in(self, revisions: list[int]) -> bool:
@@ -271,6 +274,7 @@ CORRECTIONS = (
     Correction(5, "the end at a skipped NaN", lambda c: bool(c.get("overlap")) and c.get("nonfinite") == "skip"),
     Correction(5, "the faults in a live run's final rounds and restarts", _may_have_ignored_live_faults),
     Correction(5, "the labels in matrices of latencies", _reads_latency_matrix),
+    Correction(6, "layers with closures, hooks, caches or their own train()", lambda c: True, trait=CUSTOM_LAYERS),
 )
 
 

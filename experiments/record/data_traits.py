@@ -8,6 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
+from experiments.data.protocols import model_of
+from experiments.data.traits import CUSTOM_LAYERS
 from experiments.record.effective import class_of
 from experiments.record.settings import dump
 
@@ -17,12 +19,27 @@ Traits = Collection[str] | None
 def get_traits(task: object) -> Traits:
     """Return the traits of a task, or None if it does not state them."""
     traits = getattr(task, "data_traits", None)
-    return sorted(traits) if isinstance(traits, frozenset) else None
+    stated = sorted(traits) if isinstance(traits, frozenset) else None
+    return [*(stated or ()), CUSTOM_LAYERS] if _has_custom_layers(task) else stated
+
+
+def _has_custom_layers(task: Any) -> bool:
+    # These import torch, which reading records does not need.
+    from gossip.oracle._closures import has_closures
+    from gossip.oracle._modes import has_custom_switch
+
+    model = model_of(task)
+    if model is None:
+        return False
+    if any(m._backward_hooks or m._backward_pre_hooks or vars(m).get("cached") is True for m in model.modules()):
+        return True
+    return has_custom_switch(model) or has_closures(model)
 
 
 def read_traits(headers: Sequence[Mapping[str, Any]]) -> list[Traits]:
     """Return the traits of each record. One that lacks them gets those of a record with the same code and data."""
     known = {_identify_data(each): each["data_traits"] for each in headers if each.get("data_traits") is not None}
+    custom_models = {_identify_model(each) for each in headers if CUSTOM_LAYERS in (each.get("data_traits") or ())}
     result = []
     for header in headers:
         traits = header.get("data_traits")
@@ -30,6 +47,10 @@ def read_traits(headers: Sequence[Mapping[str, Any]]) -> list[Traits]:
             traits = known.get(_identify_data(header))
         if traits is None and _lacks_collate_function(header):
             traits = []
+        if custom_models and _identify_model(header) in custom_models:  # earlier releases did not look for this trait
+            traits = sorted({*(traits or ()), CUSTOM_LAYERS})
+        elif traits:
+            traits = [trait for trait in traits if trait != CUSTOM_LAYERS]
         result.append(traits)
     return result
 
@@ -37,6 +58,11 @@ def read_traits(headers: Sequence[Mapping[str, Any]]) -> list[Traits]:
 def _get_task(header: Mapping[str, Any]) -> Mapping[str, Any]:
     task = header.get("config", {}).get("task")
     return task if isinstance(task, Mapping) else {}
+
+
+def _identify_model(header: Mapping[str, Any]) -> str:
+    task = _get_task(header)
+    return dump([header.get("config", {}).get("code"), class_of(task), task.get("model"), task.get("layers")])
 
 
 def _identify_data(header: Mapping[str, Any]) -> str:

@@ -3,11 +3,14 @@
 import contextlib
 import copy
 import operator
+from collections.abc import Iterator
 from functools import partial, update_wrapper
 from types import CellType, FunctionType, MethodType
 from typing import Any
 
 from torch import nn
+
+Visited = dict[int, tuple[Any, Any]]  # id → an object, held so that its id stays unique, and its counterpart
 
 
 def deep_copy(model: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module:
@@ -17,26 +20,39 @@ def deep_copy(model: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module
     """
     memo = {} if memo is None else memo
     model = copy.deepcopy(model, memo)
-    visited: dict[int, tuple[Any, Any]] = {}  # holds the originals too, so that no id is used again
-
-    def redirect(value: Any) -> Any:
-        if id(value) in memo:
-            return memo[id(value)]
-        if type(value) not in (FunctionType, CellType, MethodType, partial, tuple, list, dict):
-            return value
-        if id(value) not in visited:
-            visited[id(value)] = value, value  # ends a cycle
-            parts = _take_apart(value)
-            redirected = [redirect(part) for part in parts]
-            if any(map(operator.is_not, parts, redirected)):
-                visited[id(value)] = value, _rebuild(value, redirected)
-        return visited[id(value)][1]
-
-    for module in model.modules():
-        hooks = [table for name, table in vars(module).items() if name.endswith("_hooks") and isinstance(table, dict)]
-        for table in (*hooks, vars(module)):
-            table.update({key: redirect(value) for key, value in table.items()})
+    visited: Visited = {}
+    for table in _list_tables(model):
+        table.update({key: _redirect(value, memo, visited) for key, value in table.items()})
     return model
+
+
+def has_closures(model: nn.Module) -> bool:
+    """Return whether a function among the model's attributes and hooks has captured one of its layers or parameters."""
+    memo: dict[int, Any] = dict.fromkeys(map(id, [*model.modules(), *model.parameters()]), object)
+    functions = (value for table in _list_tables(model) for value in table.values() if isinstance(value, FunctionType))
+    return any(_redirect(function, memo, {}) is not function for function in functions)
+
+
+def _list_tables(model: nn.Module) -> Iterator[dict[Any, Any]]:
+    """Yield the hooks and the attributes of every module."""
+    for attributes in map(vars, model.modules()):
+        yield from (table for name, table in attributes.items() if name.endswith("_hooks") and isinstance(table, dict))
+        yield attributes
+
+
+def _redirect(value: Any, memo: dict[int, Any], visited: Visited) -> Any:
+    """Return a counterpart of `value` that refers to the copies in `memo`, or `value` itself if it needs none."""
+    if id(value) in memo:
+        return memo[id(value)]
+    if type(value) not in (FunctionType, CellType, MethodType, partial, tuple, list, dict):
+        return value
+    if id(value) not in visited:
+        visited[id(value)] = value, value  # ends a cycle
+        parts = _take_apart(value)
+        redirected = [_redirect(part, memo, visited) for part in parts]
+        if any(map(operator.is_not, parts, redirected)):
+            visited[id(value)] = value, _rebuild(value, redirected)
+    return visited[id(value)][1]
 
 
 def _take_apart(value: Any) -> list[Any]:

@@ -1,5 +1,6 @@
 """Models with closures, hooks, caches or their own `train` give the results of a plain loop."""
 
+from dataclasses import replace
 from functools import partial
 from types import MethodType, SimpleNamespace
 
@@ -11,7 +12,10 @@ from torch.testing import assert_close
 
 import experiments
 import gossip
+from experiments.comparison.versions import reconcile
+from experiments.record import records
 from gossip.oracle.calls import take, tensors
+from gossip.oracle.halving import Halving
 from gossip.oracle.replica import copied
 
 
@@ -247,3 +251,24 @@ def test_resumed_record_result_and_export_equal_those_of_a_plain_layer(layer, me
     assert result.model.state_dict().keys() == model.state_dict().keys()
     model.load_state_dict(gossip.export(result.folder / "checkpoint.pt", model=model))
     assert_close(model.eval()(inputs), expected.model(inputs))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("layer", "rows"), [(Merging, 2), (partial(Branch, "forward hook"), 2), (nn.Identity, 1)])
+def test_compare_separates_earlier_runs_only_of_corrected_models(layer, rows, tmp_path):
+    data = torch.eye(4).repeat(4, 1), torch.arange(16) % 3
+    result = experiments.run(
+        build(layer), data, data, n=2, batch=4, rounds=1, folder=tmp_path, progress=False, track="off"
+    )
+    new = records.read(result.folder)
+    former = replace(new, header=new.header | {"revisions": [5], "data_traits": []})
+    assert len({run.config.get("release") for run in reconcile([former, new])}) == rows
+
+
+def test_a_block_above_the_largest_buffer_of_mps_is_halved():
+    def compute(block):
+        if block.stop - block.start > 2:
+            raise RuntimeError("Invalid buffer size: 8.00 GiB")
+        return block.start
+
+    assert Halving("Predictions").run(compute, 4) == [0, 2]
