@@ -1,10 +1,12 @@
 """Applies a user's `task.transform` and `task.test_transform`, which map one image to another, to a task's batches."""
 
+import contextlib
 import inspect
 import logging
 import pkgutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -99,23 +101,49 @@ def load_transforms(
     testing = _load("task.test_transform", test_transform, examples, are_bytes)
     trained = examples if training is None else training(examples)
     if training is not None and testing is None:
-        steps = getattr(training.function, "transforms", [training.function])
+        pipeline = getattr(training.function, "transforms", [training.function])
+        steps = getattr(pipeline, "transforms", pipeline)  # torchvision's presets keep a whole Compose there
+        if not isinstance(steps, Iterable):
+            steps = [steps]
         if norms := [step for step in steps if isinstance(step, nn.Module) and type(step).__name__ == "Normalize"]:
             log.warning("task.test_transform is not set, so the test images get only the Normalize of task.transform.")
             if trained.shape == examples.shape:
                 testing = EachImage(nn.Sequential(*norms), training.shape, takes_pil=False)
-        elif trained.min() < min(0, float(examples.min())) or trained.max() > max(1, float(examples.max())) + 1e-6:
-            text = (
-                "task.transform changes the pixels' range only in training. If it normalises, set task.test_transform."
-            )
-            log.warning(Caveat(text, "training and test images may be scaled differently"))
     tested = examples if testing is None else testing(examples)
     if trained.shape != tested.shape:
         raise ValueError(
             f"The training images get the shape {tuple(trained.shape[1:])}, but the test images {tuple(tested.shape[1:])}. "
             "Set a task.transform and a task.test_transform that give the same shape."
         )
+    if _differ_in_scale(trained, tested):
+        text = (
+            f"The transformed training images have the mean {trained.mean():.3g} and the deviation {trained.std():.3g}, but "
+            f"the test images {tested.mean():.3g} and {tested.std():.3g}. Scale and normalise them alike in task.transform "
+            "and task.test_transform."
+        )
+        log.warning(Caveat(text, "training and test images may be scaled differently"))
     return training, testing
+
+
+def _differ_in_scale(trained: Tensor, tested: Tensor) -> bool:
+    """Return whether two versions of the same images differ in mean or deviation by more than augmentation explains."""
+    smaller, larger = sorted([float(trained.std()), float(tested.std())])
+    shifts = torch.stack([statistic(trained) - statistic(tested) for statistic in (torch.mean, torch.min, torch.max)])
+    if all(images.min() > -1e-3 and 0.25 < images.max() < 1.001 for images in (trained, tested)):
+        return False  # both are plain pixels, whose contrast may change much with padding or colour jitter
+    # Subtracting a small mean moves the whole range, whereas noise widens it.
+    is_moved = (shifts > larger / 4).all() or (shifts < -larger / 4).all()
+    return bool(larger > 1.5 * smaller or shifts[0].abs() > larger or is_moved)
+
+
+def warn_of_thumbnails(size: int, shape: Sequence[int], original_sides: Iterable[int]) -> None:
+    """Warn if images were shrunk to `size` as they were read, and a transform then enlarges them to `shape` (c, h, w)."""
+    if max(shape[1:]) > size and any(side > size for side in original_sides):
+        text = (
+            f"The images are shrunk to task.size={size} before the transform enlarges them to {shape[1]} × {shape[2]}, so "
+            f"their detail is lost. Set task.size={max(shape[1:])} or more."
+        )
+        log.warning(Caveat(text, "the transform enlarged images that task.size had shrunk"))
 
 
 def _load(key: str, given: Transform, examples: Tensor, are_bytes: bool) -> EachImage | None:
@@ -155,11 +183,15 @@ def _resolve(key: str, given: Any) -> Callable[[Any], Any]:
             raise ValueError(
                 f"{key}={given} cannot be loaded ({error}). Expected FILE.py:NAME or a dotted name."
             ) from error
-    if inspect.isclass(found) or (
-        inspect.isfunction(found)
-        and all(p.default is not p.empty for p in inspect.signature(found).parameters.values())
-    ):
+    if inspect.isclass(found) or _needs_no_arguments(found):
         found = seeded(0, found)
     if not callable(found):
         raise ValueError(f"{key} must be a function of one image, such as a Compose, got {type(found).__name__}.")
     return found
+
+
+def _needs_no_arguments(function: Any) -> bool:
+    if inspect.isfunction(function) or isinstance(function, partial):
+        with contextlib.suppress(ValueError):  # a built-in function has no signature
+            return all(p.default is not p.empty for p in inspect.signature(function).parameters.values())
+    return False

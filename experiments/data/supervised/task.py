@@ -579,6 +579,7 @@ class Supervised:
         """
         samples = self.test if samples is None else samples
         in_memory = isinstance(samples, Tensors)
+        is_cheap = in_memory and not isinstance(self.normalise, TransformTests)
         total = samples.size or LONGEST
         base = min(total if in_memory else BLOCK, max(1, self._pairs // 4))
         size = base
@@ -599,7 +600,7 @@ class Supervised:
         def test(size: int, models: int) -> dict[str, Tensor]:
             together = models if self._predicts else None
             blocks = partial(read, size)
-            return evaluated(self.oracle, x, buffers, blocks, self.loss, self.metrics, together, in_memory=in_memory)
+            return evaluated(self.oracle, x, buffers, blocks, self.loss, self.metrics, together, in_memory=is_cheap)
 
         # A single model takes the path of several, so that it rounds alike however the workers are spread over processes.
         models = max(1, min(pairs // size, max(2, len(x))))

@@ -39,7 +39,7 @@ from experiments.data import (
     samples,
     split_file,
 )
-from experiments.data._transforms import Transform
+from experiments.data._transforms import Transform, warn_of_thumbnails
 from experiments.data.augment import _find_input_shape, _Standardising, preprocessing
 from experiments.data.encoding import encode, in_blocks
 from experiments.data.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
@@ -430,7 +430,9 @@ def _image_task(
     is_large = (len(train) + len(test)) * train[0][0].numel() > HELD
     x = train.stacked(step if is_large else 1)
     run |= preprocessing(x, model=model, **pixel_options)
-    make_model = maker(model, _find_input_shape(run, x.shape[1:]), outputs)
+    shape = _find_input_shape(run, x.shape[1:])
+    warn_of_thumbnails(side, shape, (max(parts[0][i][column].size) for i in range(0, len(parts[0]), step)))
+    make_model = maker(model, shape, outputs)
     if is_large:
         return Supervised(make_model, train, test, **run)
     return Supervised(make_model, (x, ys[0]), (test.stacked(), ys[1]), **run)

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from experiments.data import samples
+from experiments.data._transforms import TRIALS, warn_of_thumbnails
 from experiments.data.paths import existing
 from experiments.data.supervised.task import Supervised
 from graphs import delimited
@@ -24,7 +25,7 @@ def images(
     """Create a classification task from a folder of images.
 
     Images are resized and stored as uint8 of shape (3, size, size), or (1, size, size) if `grey`. Transparent pixels become
-    white.
+    white. A `transform` gets the resized images.
 
     The test images are in the first of test/, val/, valid/ and validation/ that has the classes of train/, as subfolders or in
     a file such as Tiny ImageNet's val_annotations.txt. Without such a folder, the fraction `test` is held out.
@@ -46,7 +47,10 @@ def images(
         is_test = samples.held_out(targets, test, split_seed)
     about = "; ".join([f"{path}: {len(files)} images, {size} × {size} pixels", targets.description, *notes])
     about += "\n" + samples.describe_split(targets, is_test, "split by folder" if testing else None)
-    return samples.split(torch.from_numpy(pixels), targets, is_test, about=about, scale=1 / 255).task(**run)
+    task = samples.split(torch.from_numpy(pixels), targets, is_test, about=about, scale=1 / 255).task(**run)
+    probed = files[:: max(1, len(files) // TRIALS)]
+    warn_of_thumbnails(size, task._input_shapes[0], (_read_longer_side(file) for file, _ in probed))
+    return task
 
 
 def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
@@ -96,6 +100,13 @@ def _by_annotation(folder: Path) -> Labelled:
     lines = (line for file in folder.glob("*annotations.txt") for line in delimited.decode(file)[0].split("\n"))
     labels = {cells[0]: cells[1] for line in lines if len(cells := line.split()) > 1}
     return [(file, labels[file.name]) for file in _image_files(folder) if file.name in labels] if labels else []
+
+
+def _read_longer_side(file: Path) -> int:
+    from PIL import Image
+
+    with Image.open(file) as image:
+        return max(image.size)
 
 
 def _pixels(file: Path, size: int, grey: bool) -> np.ndarray:

@@ -1,6 +1,7 @@
 """Given pixel statistics, the size of the shift, a user's transforms, and models without a norm."""
 
 import random
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,6 +20,7 @@ from experiments.data import models
 from experiments.data.export_inputs import _describe_images
 from experiments.data.samples import Samples
 from experiments.data.tasks.digits import digits
+from experiments.data.tasks.images import images
 from experiments.planning.trust import with_code
 from experiments.record import records
 from experiments.record.upgrade import upgrade_config
@@ -143,8 +145,59 @@ def test_test_images_get_the_normalize_of_the_transform(caplog):
     torch.testing.assert_close(task.tested(0, 24)[0], (PIXELS / 255 - 0.5) * 4)
     assert "only the Normalize" in caplog.text
     make(transform=lambda image: image - 0.5, augment=True)
-    assert "only in training" in caplog.text
+    assert "normalise them alike" in caplog.text
     assert "task.augment=false" in caplog.text
+
+
+class Compose:
+    def __init__(self, transforms):
+        self.transforms = transforms
+
+    def __call__(self, image):
+        for step in self.transforms if isinstance(self.transforms, list) else [self.transforms]:
+            image = step(image)
+        return image
+
+
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [
+        ({"test_transform": Normalize}, True),
+        ({"transform": Compose([lambda image: image * 255, Normalize()])}, True),
+        ({"transform": lambda image: image - 0.13}, True),
+        ({"transform": lambda image: image / 255}, True),
+        ({"transform": Normalize, "test_transform": lambda image: image * 2 - 1}, True),
+        ({"transform": Normalize, "test_transform": Normalize}, False),
+        ({"transform": Compose(Compose([Normalize()]))}, False),
+        ({"transform": Compose(Normalize())}, False),
+        ({"transform": lambda image: image + torch.randn_like(image) / 10}, False),
+        ({"transform": partial(torch.flip, dims=[2])}, False),
+        ({"transform": partial(Compose, [Normalize()])}, False),
+    ],
+)
+def test_only_different_scales_for_training_and_testing_get_a_caveat(options, warns, caplog):
+    make(**options)
+    assert ("normalise them alike" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("stored", "size", "warns"), [(16, 8, True), (8, 8, False), (16, 12, False)])
+def test_enlarging_shrunk_images_gets_a_caveat(stored, size, warns, tmp_path, caplog):
+    for i in range(10):
+        (tmp_path / str(i % 2)).mkdir(exist_ok=True)
+        Image.new("L", (stored, stored), 20 * i).save(tmp_path / str(i % 2) / f"{i}.png")
+    resize = partial(Image.Image.resize, size=(12, 12))
+    images(str(tmp_path), size, n=2, batch=2, transform=resize, test_transform=resize)
+    assert ("Set task.size=12" in caplog.text) == warns
+
+
+def test_workers_share_the_transformed_test_images():
+    calls = []
+    task = Samples(DATA, DATA, 2, scale=1 / 255).task(3, "cnn", test_transform=lambda x: calls.append(1) or x.flip(2))
+    x = task.initial() * torch.tensor([[1], [2], [3]])
+    alone = torch.cat([task.evaluate(row[None])["loss"] for row in x])
+    calls.clear()
+    torch.testing.assert_close(task.evaluate(x)["loss"], alone)
+    assert len(calls) == len(PIXELS)
 
 
 def test_model_and_export_follow_the_transformed_shape():
