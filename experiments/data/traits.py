@@ -9,4 +9,4 @@ NO_HEADER = "no_header"  # a table's first row is read as data, where releases b
 MISSING_TARGETS = "missing_targets"  # some of the targets by which the samples are partitioned are NaN
 CACHED_GRAPH = "cached_graph"  # the model of a node task has a layer with cached=True
 SELECTS_ON_TEST = "selects_on_test"  # a node task has val_ metrics, but searches choose by its test metrics
-CUSTOM_LAYERS = "custom_layers"  # the model has closures, backward hooks, cached graphs or its own train()
+CUSTOM_LAYERS = "custom_layers"  # the model has closures, backward hooks or its own train()

@@ -31,7 +31,7 @@ def _has_custom_layers(task: Any) -> bool:
     model = model_of(task)
     if model is None:
         return False
-    if any(m._backward_hooks or m._backward_pre_hooks or vars(m).get("cached") is True for m in model.modules()):
+    if any(m._backward_hooks or m._backward_pre_hooks for m in model.modules()):
         return True
     return has_custom_switch(model) or has_closures(model)
 
