@@ -3,6 +3,7 @@
 import json
 import pkgutil
 import sys
+from typing import Annotated
 
 import pytest
 
@@ -41,6 +42,17 @@ def test_signature_check_allows_additions_and_detects_breaking_changes():
     assert breaks("x, n=", "x, more=, n=") == breaks("x, n=", "x, *, n=") == ["moved n"]
     assert breaks("x, *, seed=, **options", "x, net") == ["lost seed", "lost **", "requires net"]
     assert len(SNAPSHOTS) >= 2
+
+
+@pytest.mark.parametrize("alias", [gossip.Gradient, gossip.OptimizerFactory, list[int], Annotated[int, ""], int | None])
+def test_type_alias_has_no_signature_under_any_interpreter(alias):
+    assert parameters(alias) is None
+
+
+def test_snapshots_are_in_the_order_of_their_releases():
+    names = [path.name for path in SNAPSHOTS]
+    assert names[:3] == ["0.1.0-1e8ff46", "0.1.0-4bef6b6", "0.2.0"]
+    assert names.index("0.10.0") == names.index("0.9.0") + 1
 
 
 @pytest.mark.parametrize("release", SNAPSHOTS, ids=lambda path: path.name)
