@@ -16,16 +16,9 @@ from tests.releases.test_api import OPTIONAL
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 # Reviewed names, each with the reason for which it is public. Empty both after a release.
-MODULES = {"gossip.algorithms.push_pull": "each algorithm has a public module"}
+MODULES = {}
 MEMBERS = {  # "Class.member", by the class that defines it
     "Comparison.captions": "the captions that caption=True writes",
-    "Cost.all_gradients": "the option that charges every gradient of a step",
-    "GossipOptimizer.epoch_length": "lets ranks with uneven data build the same schedule",
-    "LiveOptimizer.epoch_length": "lets ranks with uneven data build the same schedule",
-    "PushPull.optimizer": "an option of every algorithm",
-    "PushPull.optimizer_input": "a flag of every algorithm that tracks gradients",
-    "PushPull.pull": "the option for the matrix R",
-    "PushPull.push": "the option for the matrix C",
 }
 
 

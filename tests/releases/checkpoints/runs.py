@@ -35,6 +35,7 @@ ARCHIVES = {
     8: "version-6-0.7.0.tar.xz",
     9: "version-7-0.8.0.tar.xz",
     10: "version-8-0.9.0.tar.xz",
+    11: "version-9-0.10.0.tar.xz",
 }
 N, MIDDLE, END = 3, 3, 6
 SIGN = ["compressor=sign", "algorithm.gamma=0.3"]
