@@ -21,6 +21,7 @@ from hydra.utils import instantiate
 
 from experiments.comparison._caveats import describe_caveats
 from experiments.config import grids
+from experiments.config._shared_compressor import drop_note_if_used, list_used_compressors
 from experiments.config.options import (
     compose_cached,
     make_config,
@@ -178,8 +179,9 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     if personalized:
         warnings += _find_unfairness_to_personalized(metric, measured, task)
     method_notes = []
+    used_compressors = list_used_compressors(config for config, _ in started)
     for (name, options), (config, setup) in zip(all_methods.items(), started):
-        found = list(find_notes(config, setup, [*options, *spaces[name]]))
+        found = drop_note_if_used(find_notes(config, setup, [*options, *spaces[name]]), config, used_compressors)
         method_notes.append(JobNotes(name.split(), found, uses_graph(config)))
         if grid := grids.describe_unused_grid(compose_cached(tuple(options), hydra=True), ignored=["seed", *over]):
             warnings.append(f"tune does not run the config's grid. To tune each of its cells, add {grid}")

@@ -30,6 +30,7 @@ from experiments.config import (
     varied,
 )
 from experiments.config._precedence import CURRENT
+from experiments.config._shared_compressor import drop_note_if_used, list_used_compressors
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
@@ -38,11 +39,11 @@ from experiments.record.columns import Columns
 from experiments.record.corrections import REVISION, describe_corrections, find_corrections
 from experiments.record.data_traits import read_traits
 from experiments.record.description import format_shared, list_facts
-from experiments.record.effective import class_of, uses_graph, with_own_mixing
+from experiments.record.effective import uses_graph, with_own_mixing
 from experiments.record.files import printable, write_atomically
 from experiments.record.identity import compute_identity, read_origin
 from experiments.record.latest import link_latest
-from experiments.record.notes import NO_COMPRESSOR, JobNotes, Note, merge_notes
+from experiments.record.notes import JobNotes, Note, merge_notes
 from experiments.record.records import SWEEP, read_sweep_definition
 from experiments.record.settings import encode
 from experiments.record.upgrade import is_walk
@@ -454,13 +455,10 @@ def _describe_jobs(definition: dict[str, Any], runs: list[records.Run], printed:
     """Return a line on what the jobs that have begun share, and each note once."""
     facts = []
     jobs = []
-    algorithms = [run.config.get("algorithm") for run in runs]
-    used_compressors = {class_of(each.get("compressor")) for each in algorithms if isinstance(each, dict)}
+    used_compressors = list_used_compressors(run.config for run in runs)
     for run in runs:
         overrides = varied.find_varied(definition, run.status.get("overrides", ()))
-        notes = _list_unprinted(run, printed)
-        if class_of(run.config.get("compressor")) in used_compressors:
-            notes = [note for note in notes if note.kind != NO_COMPRESSOR]
+        notes = drop_note_if_used(_list_unprinted(run, printed), run.config, used_compressors)
         if all(isinstance(run.config.get(group), dict) for group in schema.REQUIRED_GROUPS):
             config = with_own_mixing(run.config, run.header)
             facts.append(list_facts(config, run.fields["gamma"]))
