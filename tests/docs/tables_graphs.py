@@ -11,6 +11,7 @@ TOPOLOGIES = (
     "path(16)",
     "star(16)",
     "complete(16)",
+    "solo(16)",
     "grid(4, 4)",
     "torus(4, 4)",
     "hypercube(4)",
@@ -103,7 +104,7 @@ def topologies() -> str:
         t = value(call)
         gap = graphs.gap(graphs.as_schedule(t)(0))
         degree = span(t.in_degree) + ", directed" * t.directed
-        rows.append((f"`graphs.{call}`", t.n, degree, t.diameter, f"{gap:.3g}"))
+        rows.append((f"`graphs.{call}`", t.n, degree, t.diameter if t.connected else "–", f"{gap:.3g}"))
     return table("call | workers | degree | diameter | gap", rows)
 
 
