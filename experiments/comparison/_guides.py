@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from matplotlib.axis import Axis
 
 _STEPS = ((1,), (1, 3), (1, 2, 5), (1, 1.5, 2, 3, 5, 7), (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8))  # ticks in a decade
-_BARE_END = 0.25  # the largest share of an axis that may lie beyond its outermost label
+_BARE_END = 0.2  # the largest share of an axis that may lie beyond its outermost label
 _DIRECTIONS = ((0, 1), (0, -1), (1, 1), (-1, -1), (1, -1), (-1, 1), (1, 0), (-1, 0))
 
 

@@ -432,6 +432,7 @@ def _add_captions(
         explanations = [*explanations, f"{incomplete} of {len(runs)} runs did not finish"]
     result.captions = {"table": write_caption([*explanations, *caveats], methods)}
     if result.figure is not None:
+        caveats = [note for note in caveats if not against.is_note(note)]  # the figure has no baseline
         result.captions["figure"] = write_caption([*remarks.moved, *caveats], methods)
 
 

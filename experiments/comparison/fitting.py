@@ -118,13 +118,19 @@ def _separate_ticks(panel: "Axes") -> None:
         if isinstance(axis.get_major_locator(), AutoLocator):
             axis.set_major_locator(MaxNLocator(2, steps=[1, 2, 2.5, 5, 10]))
         elif isinstance(axis.get_major_locator(), LogLocator):
-            low, high = panel.get_xlim()
-            ticks = [tick for tick in panel.get_xticks() if low <= tick <= high]
-            axis.set_ticks(ticks[:: max(1, len(ticks) // 2 if len(ticks) % 2 else len(ticks) - 1)])
-            if _ticks_touch(panel):
-                axis.set_ticks([ticks[0], ticks[-1]])
+            _thin_log_ticks(panel)
     if _ticks_touch(panel):
         panel.tick_params(axis="x", labelrotation=90)
+
+
+def _thin_log_ticks(panel: "Axes") -> None:
+    """Label only the powers of ten, or else every second tick, or else the two outermost."""
+    low, high = panel.get_xlim()
+    ticks = [tick for tick in panel.get_xticks() if low <= tick <= high]
+    powers = [tick for tick in ticks if f"{tick:.1e}".startswith("1.0")]
+    for fewer in (powers, ticks[::2], ticks[:1] + ticks[-1:]):
+        if len(fewer) > 1 and _ticks_touch(panel):
+            panel.set_xticks(fewer)
 
 
 def _ticks_touch(panel: "Axes") -> bool:

@@ -86,6 +86,7 @@ def format_title(key: str) -> str:
     units["train/loss"] = "local train loss"
     if match := re.fullmatch(r"eval/(average|mean|worst|best|std)/(.+)", key):
         name = re.sub("^val_", "validation ", match[2]).replace("/", " ")
+        name = re.sub("^train_", "training ", name)
         forms = {"average": f"{name} of the averaged model", "mean": f"mean {name} of the workers"}
         forms["std"] = f"standard deviation of {name} over the workers"
         return forms.get(match[1], f"{name} of the {match[1]} worker")

@@ -31,13 +31,13 @@ def rates(tmp_path_factory):
 
 @pytest.mark.parametrize("layout", [{"columns": "n"}, {"where": {"n": 8}}])
 def test_captions_take_the_remarks_and_keep_the_caveats(rates, layout):
-    result = compare(rates, by=RATE, target=0.5, xscale="log", caption=True, **layout)
+    result = compare(rates, by=RATE, target=0.5, xscale="log", baseline="lr=1", caption=True, **layout)
     assert not result.figure.texts
     assert {axes.get_xlabel() for axes in result.figure.axes} == {"round"}
     assert not any("diverged" in text.get_text() for text in result.figure.legends[0].texts)
     for fact in ("standard error", "x = 0 omitted", "target 0.5", "diverged", "imprecise", "one seed"):
         assert fact in result.captions["figure"].lower()
-    for unwanted in (str(rates), "Train with", "Run 5"):
+    for unwanted in (str(rates), "Train with", "Run 5", "minus that of", "divided by"):
         assert unwanted not in result.captions["figure"]
     assert "footnotesize" not in result.table("latex")
     assert r"% \caption{Mean $\pm$ standard error" in result.table("latex")
