@@ -37,6 +37,7 @@ GROUPS = (
     "large",
     "large_race",
     "live_memory",
+    "nodes",
     "peers",
     "race",
     "routed",
