@@ -55,6 +55,7 @@ class ModelCall(NamedTuple):
 
     takes_data: bool
     keywords: Mapping[str, str]
+    missing: tuple[str, ...] = ()  # an error only in a call, as a subclass of the task may call the model itself
 
     @staticmethod
     def of(model: nn.Module, inputs: GraphInputs) -> "ModelCall":
@@ -78,22 +79,25 @@ class ModelCall(NamedTuple):
         features = inputs.edge_fields.get("edge_attr")
         if features is not None and features.ndim == 1 and "edge_weight" in accepted - keywords.keys():
             keywords.setdefault("edge_attr", "edge_weight")  # PyG's GDC stores its weights there
-        for name in names[2:]:
-            parameter = parameters[name]
-            is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-            if parameter.default is parameter.empty and not is_variadic and name not in keywords.values():
-                raise ValueError(
-                    f"The forward of {type(model).__name__} requires {name}. With task.edges=given (in Python, "
-                    f"edges='given'), it gets data.{name} if that has a row for each edge. Otherwise, use forward(data)."
-                )
-        return ModelCall(False, keywords)
+        missing = [name for name in names[2:] if _is_required(parameters[name]) and name not in keywords.values()]
+        return ModelCall(False, keywords, () if model._forward_pre_hooks else tuple(missing))  # a hook may add them
 
     def arguments(
         self, x: Tensor, edge_index: Tensor, fields: Mapping[str, Tensor]
     ) -> tuple[tuple[Any, ...], dict[str, Tensor]]:
+        if self.missing:
+            raise ValueError(
+                f"The model's forward requires {self.missing[0]}. With task.edges=given (in Python, edges='given'), it gets "
+                f"data.{self.missing[0]} if that has a row for each edge. Otherwise, use forward(data)."
+            )
         if self.takes_data:  # a new object for every call, because models assign to data.x
             return (import_pyg("data").Data(x=x, edge_index=edge_index, **fields),), {}
         return (x, edge_index), {self.keywords[name]: values for name, values in fields.items()}
+
+
+def _is_required(parameter: inspect.Parameter) -> bool:
+    is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    return parameter.default is parameter.empty and not is_variadic
 
 
 def _takes_data(parameters: list[inspect.Parameter]) -> bool:

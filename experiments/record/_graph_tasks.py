@@ -1,5 +1,6 @@
 """Describes the graph tasks of `experiments.run`, so that only the seeds of one experiment share its identity."""
 
+import contextlib
 import hashlib
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
@@ -34,12 +35,14 @@ def _hash_model(task: Nodes) -> str:
     parts: list[object] = [[tuple(p.shape), p.requires_grad] for p in task.model.parameters()]
     for name, layer in task.model.named_modules():
         settings = {key: value for key, value in vars(layer).items() if key[0] != "_" and _is_setting(value)}
+        settings.pop("seed", None)
         parts += [name, type(layer).__name__, describe_object(settings)]
         package = type(layer).__module__
         if is_user_code(package) and "torch_geometric" not in package and hasattr(layer.forward, "__code__"):
             parts.append(bytecode_of(layer.forward.__code__))
     if task._draws_model:
-        parts.append(hash_tensors(task.draw_initial(0)))
+        with contextlib.suppress(Exception):  # a factory need not work twice; the layers then describe the model
+            parts.append(hash_tensors(task.draw_initial(0)))
     return _hash(parts)
 
 

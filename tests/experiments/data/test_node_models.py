@@ -136,6 +136,9 @@ def test_unsupported_models_and_data_get_their_remedy():
         experiments.run(Nodes(data, 2, Pair), rounds=1, folder=None, progress=False)
     with pytest.raises(ValueError, match="takes no edges"):
         Nodes(data, 2, "mlp")
+    task = Nodes(weighted(), 2, sequential)
+    with pytest.raises(ValueError, match=r"requires edge_weight\. With task\.edges=given"):
+        task.evaluate(task.initial()[None])
     heterogeneous = data.to_heterogeneous()
     with pytest.raises(ValueError, match="to_homogeneous"):
         Nodes(heterogeneous, 2)

@@ -64,6 +64,12 @@ def test_identity_covers_model_data_and_split_but_not_the_seed():
     assert identify_all(1) == identities
 
 
+def test_task_whose_factory_works_only_once_is_described_by_its_layers():
+    models = [gcn(34, 4), sage(34, 4)]
+    first, second = (Nodes(load("KarateClub"), 2, lambda: models.pop()) for _ in range(2))
+    assert describe_nodes(first) != describe_nodes(second)
+
+
 def test_options_of_the_split_leave_the_identity_of_stored_commands_alone():
     def as_stored(node):
         if not isinstance(node, dict):
