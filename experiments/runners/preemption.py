@@ -42,7 +42,7 @@ def deferred(active: bool) -> Iterator[None]:
     _sigterm = sigterm = Sigterm(chain=False)
     stopped = False
     try:
-        with _postpone_submitit():
+        with _postpone_submitit(lambda: sigterm.received is not None):
             yield
     except Preempted:  # perhaps by a signal to another rank
         stopped = True

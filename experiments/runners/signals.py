@@ -3,10 +3,14 @@
 import contextlib
 import os
 import signal
+import time
 from collections.abc import Callable, Iterator
 
 # Slurm sends SIGTERM or SIGUSR1, and a closed terminal sends SIGHUP. Windows has only SIGTERM.
 ENDING = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name))
+_WAIT_FOR_SUBMITIT = (
+    5.0  # seconds; some clusters announce a preemption with SIGTERM, and send submitit's signal just after
+)
 
 
 def make_interrupt(number: int) -> KeyboardInterrupt:
@@ -32,8 +36,11 @@ def _list_submitit_signals() -> list[int]:
 
 
 @contextlib.contextmanager
-def _postpone_submitit() -> Iterator[None]:
-    """Treat submitit's signal as SIGTERM, and call its handler, which requeues the job and exits, only after the block."""
+def _postpone_submitit(has_sigterm: Callable[[], bool]) -> Iterator[None]:
+    """Treat submitit's signal as SIGTERM, and call its handler, which requeues the job and exits, only after the block.
+
+    After SIGTERM, wait briefly for that signal. SIGTERM alone must not requeue the job, as `scancel` sends it too.
+    """
     handlers = {number: signal.getsignal(number) for number in _list_submitit_signals()}
     handlers = {k: each for k, each in handlers.items() if str(getattr(each, "__module__", "")).startswith("submitit.")}
     received: list[int] = []
@@ -46,6 +53,9 @@ def _postpone_submitit() -> Iterator[None]:
     try:
         yield
     finally:
+        deadline = time.monotonic() + _WAIT_FOR_SUBMITIT
+        while handlers and has_sigterm() and not received and time.monotonic() < deadline:
+            time.sleep(0.05)
         for number, handler in handlers.items():
             signal.signal(number, handler)
         if received:
