@@ -128,7 +128,7 @@ def save(
             if group.rank == 0:
                 _, take_error = catch_error(lambda: writer.take(path))
             raise_together(group, take_error, "save: take the file")
-        _check_equal_steps(group.gather(_count_steps(part), "save: compare steps"))
+        check_equal_steps(group.gather(_count_steps(part), "save: compare steps"))
         if sharded:
             _write_sharded(path, prepared, group, keep, writer)
         else:
@@ -184,7 +184,7 @@ def _count_steps(part: dict[str, Any]) -> Any:
     return steps if others else steps[0]
 
 
-def _check_equal_steps(steps: list[Any]) -> None:
+def check_equal_steps(steps: list[Any]) -> None:
     if len(set(steps)) > 1:
         raise ValueError(f"The ranks have taken {steps} steps. Call save after the same step at every rank.")
 

@@ -10,8 +10,11 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.algorithm import Algorithm
+from gossip.integrations._saving import check_steps
 from gossip.integrations.training import Graph, Training, extra, metrics_of, own_metrics
+from gossip.network.transports.transport import OutOfStep, PeerError
 from gossip.wrapping._position.progress import FollowingScheduler
+from gossip.wrapping.base import get_manager
 from gossip.wrapping.saving import load, save
 from graphs import Incompatible
 from graphs.numbers import whole
@@ -23,6 +26,11 @@ with extra("accelerate"):
     from accelerate.optimizer import AcceleratedOptimizer
     from accelerate.scheduler import AcceleratedScheduler
     from accelerate.utils import synchronize_rng_states
+
+_SAVE_BETWEEN_LOOPS = (
+    "Live workers take different numbers of steps, so some may never reach a save_state() inside the loop over until(). Save "
+    "between shorter loops, such as until(100, loader) and until(200, loader), or when optimizer.preempted() is true."
+)
 
 
 def prepare(
@@ -38,7 +46,11 @@ def prepare(
     """Prepare like `accelerator.prepare(model, optimizer, *others)`, but with gossip in place of DistributedDataParallel.
 
     Accumulation, clipping and mixed precision work as usual. `save_state` writes the averaged model x̄ = (1/n) Σ_i x_i and the
-    state of every worker, and `load_state` gives each its own. Every rank must call both.
+    state of every worker, and `load_state` gives each its own. Every rank must call both. Your own hooks of `save_state` see
+    the averaged model, whether you register them before or after `prepare`.
+
+    Accelerate writes its files in place. So that a killed save hides no older checkpoint, save to a temporary folder, and
+    rename it after `wait_for_everyone()`.
 
     Each worker has its own moving average of the weights, if you keep one. To validate their mean, load it before
     `average_model()`. To end training with it, load it between two calls of `finish()`. `save_state` does not keep it.
@@ -109,10 +121,11 @@ class PreparedOptimizer(AcceleratedOptimizer):
         self._log_every = log_every
         self._uneven = False  # inside `join` or a live `until`, where workers take different numbers of steps
         self.saving = False  # during save_state, which would store rank 0's state for all
+        self._average_for_hooks = contextlib.ExitStack()  # open while save_state calls its hooks
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
         """Take a local step and exchange, unless gradients are being accumulated."""
-        self.saving = False  # a save_state may have failed
+        self._end_save()  # a save_state may have failed
         super().step(closure)
         wrapped = self.training.optimizer
         accelerator = self._accelerator
@@ -121,6 +134,26 @@ class PreparedOptimizer(AcceleratedOptimizer):
             accelerator.log(own_metrics(wrapped), step=wrapped.steps)
         elif due and any(wrapped.transport.gather(bool(accelerator.trackers), "ask for trackers")):
             accelerator.log(self.metrics(), step=wrapped.steps)
+
+    def preempted(self) -> bool:
+        """Return whether to call `save_state` now because a worker has received SIGTERM. The next step then exits with 143.
+
+        Every rank must call it after every step. It is false while gradients are being accumulated. See
+        `gossip.GossipOptimizer.preempted` for its cost and limits.
+        """
+        wrapped = self.training.optimizer
+        if not self._accelerator.sync_gradients or not wrapped.preempted():
+            return False
+        # Unlike `gossip.save`, `save_state` cannot be put off once it has begun. So live workers find out here whether all come.
+        manager = get_manager(wrapped)
+        if manager.meet("preempted()", optional=True):
+            return True
+        manager.preemption.drop_save()
+        return False
+
+    def _end_save(self) -> None:
+        self.saving = False
+        self._average_for_hooks.close()
 
     @shadowable
     def mean_steps(self) -> int:
@@ -193,10 +226,12 @@ class PreparedOptimizer(AcceleratedOptimizer):
 
     def finish(self) -> None:
         """End the training: every worker gets the averaged model. Call it again after copying a moving average into it."""
+        self._end_save()
         self.training.finish()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's state, or an empty dict during `save_state`."""
+        self._average_for_hooks.close()
         return {} if self.saving else super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -230,28 +265,56 @@ class _Checkpoints:
     """
 
     def __init__(self, accelerator: Accelerator, model: nn.Module, optimizer: PreparedOptimizer) -> None:
-        self.model = model
+        # The script's hooks may empty the lists that they get. So the model is looked up now, and averaged before they run.
+        self.index = next(i for i, each in enumerate(accelerator._models) if each in (model, optimizer.model))
+        self.model = accelerator._models[self.index]
         self.optimizer = optimizer
         self.file = Path()
-        accelerator.register_save_state_pre_hook(self._before_save)
-        accelerator.register_load_state_pre_hook(self._begin)
-
-    def _find_model_index(self, models: list[nn.Module]) -> int:
-        return next(i for i, model in enumerate(models) if model in (self.model, self.optimizer.model))
+        first = accelerator.register_save_state_pre_hook(self._show_average)
+        accelerator._save_model_state_pre_hook.move_to_end(first.id, last=False)
+        accelerator.register_save_state_pre_hook(self._hide_optimizer)
+        first = accelerator.register_load_state_pre_hook(self._begin)
+        accelerator._load_model_state_pre_hook.move_to_end(first.id, last=False)
 
     def _begin(self, models: list[nn.Module], folder: str) -> None:
-        index = self._find_model_index(models)
-        self.file = Path(folder, f"gossip_{index}.pt" if index else "gossip.pt")
+        self.optimizer._end_save()
+        self.file = Path(folder, f"gossip_{self.index}.pt" if self.index else "gossip.pt")
 
-    def _before_save(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
+    def _show_average(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
         self._begin(models, folder)
-        index = self._find_model_index(models)
-        with self.optimizer.average_model():
-            weights[index] = self.optimizer.training.kept(models[index].state_dict())
+        try:
+            self._meet()
+        except Exception:
+            with contextlib.suppress(OSError):  # An empty folder would pass for the newest checkpoint.
+                Path(folder).rmdir()
+            raise
+        self.optimizer._average_for_hooks.enter_context(self.optimizer.average_model())
+        weights[self.index] = self.optimizer.training.kept(self.model.state_dict())
+
+    def _meet(self) -> None:
+        """Check that all ranks have come to this save, before any file is written."""
+        training = self.optimizer.training
+        manager = get_manager(training.optimizer)
+        manager.refuse_inside_join("save_state()")
+        manager.refuse_inside_average("save_state()")
+        manager.preemption.before_save(manager)
+        is_in_live_loop = training.live is not None and manager.until_at is not None
+        if is_in_live_loop and manager.may_be_apart:
+            manager.row.warn_once(_SAVE_BETWEEN_LOOPS)
+        try:
+            # With another name, it is not paired with a save after the loop.
+            manager.meet("a save_state()" if is_in_live_loop else "save_state()")
+        except (OutOfStep, PeerError) as error:
+            if is_in_live_loop:
+                error.add_note(_SAVE_BETWEEN_LOOPS)
+            raise
+        check_steps(training.optimizer)
+
+    def _hide_optimizer(self, *_: object) -> None:
         self.optimizer.saving = True
 
     def state_dict(self) -> dict[str, Any]:
-        self.optimizer.saving = False
+        self.optimizer._end_save()
         self.optimizer.save_workers(self.file)
         return {}
 

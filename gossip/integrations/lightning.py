@@ -14,6 +14,7 @@ from gossip.checkpoint import random_state, set_random_state
 from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.schema import CheckpointError
 from gossip.integrations import derived
+from gossip.integrations._saving import check_steps
 from gossip.integrations.training import Graph, Training, extra, metrics_of
 from gossip.wrapping._model.several import find_model_owners, saving_parameters_once
 from gossip.wrapping.base import get_manager
@@ -21,9 +22,11 @@ from gossip.wrapping.live_manager import LEAVE_FRAMEWORK
 from graphs import Incompatible
 
 with extra("lightning"):
-    from lightning.pytorch.callbacks import Callback
+    from lightning.pytorch.callbacks import Callback, Checkpoint
     from lightning.pytorch.plugins import TorchCheckpointIO
     from lightning.pytorch.strategies import DDPStrategy
+
+    from gossip.integrations._lightning_signals import SignalRelay
 
 OWN = "gossip_derived_weights"  # in a checkpoint: for each worker, its own values of the tensors that are stored as averages
 NO_WEIGHTS = ("optimizer_states", "lr_schedulers", "loops", "hyper_parameters")  # checkpoint keys without weights
@@ -41,6 +44,10 @@ class GossipStrategy(DDPStrategy):
 
     After a resume within an epoch, Lightning repeats the first batches, as it does under DDP. With `ModelPruning`, each worker
     prunes by its own weights.
+
+    During `fit`, SIGTERM and Slurm's signal to requeue are only noted. About once per second, the ranks agree whether any has
+    got one, and then all call Lightning's handler at the same batch. A validation ends first if a callback has swapped in other
+    weights, or if the ranks may have different numbers of batches in it.
 
     Lightning itself makes all ranks wait before every batch, also with `clock="live"`.
 
@@ -70,13 +77,17 @@ class GossipStrategy(DDPStrategy):
         self._validation: contextlib.ExitStack | None = None  # the averaged model, around the hooks of a validation
         self._batches: contextlib.ExitStack | None = None  # the average of what these hooks swap in, around its batches
         self._log_every = 0
+        self._signal_relay = SignalRelay()
 
     def configure_ddp(self) -> None:
         """Leave the model without DistributedDataParallel."""
 
     def setup(self, trainer: Any) -> None:
-        """Add a callback that runs before the others."""
-        trainer.callbacks[:] = [_First(), *(other for other in trainer.callbacks if not isinstance(other, _First))]
+        """Add a callback that runs before the others, and one that defers signals."""
+        others = [each for each in trainer.callbacks if not isinstance(each, _First | SignalRelay)]
+        savers_start = next((i for i, each in enumerate(others) if isinstance(each, Checkpoint)), len(others))
+        others.insert(savers_start, self._signal_relay)
+        trainer.callbacks[:] = [_First(), *others]
         super().setup(trainer)
 
     def setup_optimizers(self, trainer: Any) -> None:
@@ -90,6 +101,8 @@ class GossipStrategy(DDPStrategy):
         for training in self._trainings:
             training.others = [other for other in self._trainings if other is not training]
             training.optimizer._step_supports_amp_scaling = False  # Lightning clips only what it unscales itself
+        if self._trainings:
+            self._signal_relay.transport = self._trainings[0].optimizer.transport
         if self.is_global_zero and self.world_size > 1 and any(training.live for training in self._trainings):
             logging.getLogger("gossip").warning(
                 "Lightning makes all ranks wait before every batch, so a slow worker holds up an asynchronous run, too. %s",
@@ -125,6 +138,8 @@ class GossipStrategy(DDPStrategy):
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Validate the average of the weights that the module has now."""
+        if self._validation is not None:  # Otherwise a save would take a callback's weights for the worker's.
+            self._signal_relay.before_validation_step()
         self._begin_batches()
         return super().validation_step(*args, **kwargs)
 
@@ -165,6 +180,15 @@ class GossipStrategy(DDPStrategy):
         for training in self._trainings:
             training.finish()
 
+    def teardown(self) -> None:
+        """Stop deferring signals, and finish a fit that had no step left, for which Lightning skips `on_train_end`."""
+        self._signal_relay.close()
+        if self.lightning_module is not None and not all(training.finished for training in self._trainings):
+            trainer = self.lightning_module.trainer
+            if trainer.state.fn == "fit" and not trainer.interrupted:
+                self.on_train_end()
+        super().teardown()
+
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state dict of the averaged model."""
         with self._enter_for_each(Training.averaged):
@@ -175,6 +199,7 @@ class GossipStrategy(DDPStrategy):
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
         """Collect the optimizer states of all workers at rank 0, and return them under the key "workers"."""
+        check_steps(optimizer)
         validating = self._validation is not None  # ModelCheckpoint saves before the strategy's on_validation_end
         self.on_validation_end()
         rows = [training.optimizer.row for training in self._trainings]
@@ -219,8 +244,13 @@ class GossipStrategy(DDPStrategy):
         if not is_default or "://" in str(filepath):
             super().save_checkpoint(checkpoint, filepath, storage_options)
         elif self.is_global_zero:
-            with replace_atomically(Path(filepath).expanduser()) as file:
+            path = Path(filepath).expanduser()
+            # A requeued job takes any name with "hpc_ckpt_" for a checkpoint, even that of a killed save's draft.
+            staged = path.with_name(path.name.replace("hpc_ckpt_", ".hpc_draft_"))
+            with replace_atomically(staged) as file:
                 torch.save(checkpoint, file)
+            if staged != path:
+                staged.replace(path)
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load a checkpoint. When resuming `fit`, replace the averaged weights in it by this worker's local values."""

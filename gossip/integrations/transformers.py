@@ -1,16 +1,23 @@
 """Gossip in Hugging Face Transformers: `GossipTrainer` in place of `Trainer`."""
 
 import contextlib
+import json
+import logging
+import re
+import signal
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from gossip.algorithm import Algorithm
+from gossip.integrations._saving import DeferredSignals
 from gossip.integrations.training import Graph, extra
 
 with extra("transformers"):
     from transformers import Trainer, TrainerCallback
+    from transformers.trainer import TRAINER_STATE_NAME
+    from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
     from gossip.integrations.accelerate import PreparedOptimizer
 
@@ -23,9 +30,14 @@ class GossipTrainer(Trainer):
     Evaluation, saved weights and the model after `train` are the average x̄ = (1/n) Σ_i x_i. A checkpoint also holds the state of
     every worker for `resume_from_checkpoint`. Each log of the training loss has `gossip/bytes`, `gossip/seconds_waited` and
     `gossip/consensus_distance`. Only trainable parameters are exchanged, so with LoRA only the adapters.
+    `average_tokens_across_devices` is turned off, as it would synchronize all ranks in every step.
 
     The Trainer gives every rank equally many batches. So with `clock="live"` the fastest worker sets the schedule, and
     gradients after its last step are dropped with a warning. The run takes as long as a synchronous one.
+
+    With `enable_jit_checkpoint`, the ranks agree about once per second whether any has got SIGTERM, also under the live clock.
+    Then all save after the same step, and `train` returns. If a run is to resume from the newest checkpoint of a folder, and that
+    save did not end, it warns and resumes from the newest whole one.
 
     Each worker has its own moving average of the weights, if you keep one. To validate their mean, load it before `evaluate`.
     To end training with it, load it in `on_train_end`. A checkpoint does not keep it.
@@ -54,6 +66,12 @@ class GossipTrainer(Trainer):
         self._ends = _TrainingEnds()
         self.args.average_tokens_across_devices = False  # it would make all ranks wait for each other in every step
         self.callback_handler.callbacks.insert(0, self._ends)  # first, so that other callbacks get the average
+        self._save_on_sigterm = _SaveOnSigterm()
+        for index, callback in enumerate(self.callback_handler.callbacks):
+            if type(callback) is JITCheckpointCallback and callback.jit_manager is not None:
+                self._save_on_sigterm.trainer = self
+                self._save_on_sigterm.jit_manager = callback.jit_manager
+                self.callback_handler.callbacks[index] = self._save_on_sigterm
 
     def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
         """Create the Trainer's optimizer and wrap it. The model is prepared here without DDP, so the Trainer does not add DDP."""
@@ -79,7 +97,13 @@ class GossipTrainer(Trainer):
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, and end with the averaged model."""
-        result = super().train(*args, **kwargs)
+        positional: list[Any] = list(args)
+        if args:
+            positional[0] = _skip_failed_saves(args[0], self.args.output_dir)
+        elif resume := kwargs.get("resume_from_checkpoint"):
+            kwargs["resume_from_checkpoint"] = _skip_failed_saves(resume, self.args.output_dir)
+        with contextlib.closing(self._save_on_sigterm):
+            result = super().train(*positional, **kwargs)
         self._prepared.finish()  # once more, as a callback may have loaded each worker's moving average at the end
         return result
 
@@ -124,6 +148,11 @@ class GossipTrainer(Trainer):
         assert self.lr_scheduler is not None
         self._prepared.save_workers(Path(output_dir, WORKERS), scheduler=self.lr_scheduler.state_dict())
 
+    def _save_rng_state(self, output_dir: str) -> None:
+        super()._save_rng_state(output_dir)
+        # Rank 0 next writes the file that marks the checkpoint as whole, and deletes older ones.
+        self._prepared.training.optimizer.transport.barrier("save: write the random states")
+
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
             assert self.lr_scheduler is not None
@@ -137,12 +166,82 @@ class GossipTrainer(Trainer):
         super()._load_best_model()
 
 
+def _skip_failed_saves(resume: str | bool | None, output_dir: str | None) -> str | bool | None:
+    """Return the newest whole checkpoint if `resume` means the newest of a folder and that is incomplete, or else `resume`."""
+    if not resume:
+        return resume
+    parent = Path(output_dir or ".") if isinstance(resume, bool) else Path(resume).parent
+    folders = [each for each in parent.glob("checkpoint-*/") if re.fullmatch(r"checkpoint-\d+", each.name)]
+    folders.sort(key=lambda each: int(each.name.removeprefix("checkpoint-")), reverse=True)
+    whole = next(filter(_is_whole, folders), None)
+    if whole is None or whole == folders[0]:
+        return resume
+    if not isinstance(resume, bool) and Path(resume) != folders[0]:
+        return resume
+    logging.getLogger("gossip").warning("%s is incomplete, so the run resumes from %s.", folders[0], whole)
+    return str(whole)
+
+
+def _is_whole(checkpoint: Path) -> bool:
+    """Return whether the file that the Trainer writes last is complete."""
+    try:
+        json.loads((checkpoint / TRAINER_STATE_NAME).read_bytes())
+    except (FileNotFoundError, ValueError):
+        return False
+    return True
+
+
 def _set_runtime(summary: dict[str, float], seconds: float) -> None:
     """Replace the time in the Trainer's summary, and rescale its speeds."""
     for name in summary:
         if name.endswith("_per_second"):
             summary[name] = round(summary[name] * summary["train_runtime"] / seconds, 3)
     summary["train_runtime"] = round(seconds, 4)
+
+
+class _SaveOnSigterm(JITCheckpointCallback):
+    """Saves and stops after an agreed step. In the Trainer's own callback, each rank does so when its timer ends."""
+
+    trainer: Any
+    jit_manager: Any
+    _signals: DeferredSignals | None = None
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self.close()  # `auto_find_batch_size` begins several times.
+        self._signals = DeferredSignals(kwargs["optimizer"].training.optimizer.transport)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Do not save here."""
+
+    on_pre_optimizer_step = on_epoch_end = on_step_begin
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        assert self._signals is not None
+        if self.jit_manager.is_checkpoint_requested:  # by a signal before the training began
+            self.jit_manager.is_checkpoint_requested = False
+            self._signals.note(signal.SIGTERM)
+        if state.global_step >= state.max_steps:
+            self._signals.restart_poll()
+        if not self._signals.agree(signal.SIGTERM):
+            return
+        control.should_save = False  # The Trainer would first evaluate, which may outlast the launcher's patience.
+        control.should_training_stop = True
+        if state.is_world_process_zero:  # Several ranks would race to remove the marker of an incomplete save.
+            self.jit_manager.execute_jit_checkpoint()
+        else:
+            self.trainer._save_checkpoint(self.trainer.model, trial=None)
+        handler = self._signals.handlers.get(signal.SIGTERM)
+        if handler is not None and handler != self.jit_manager._sigterm_handler:  # the script's own
+            handler(signal.SIGTERM, None)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self.close()
+        super().on_train_end(args, state, control, **kwargs)
+
+    def close(self) -> None:
+        if self._signals is not None:
+            self._signals.close()
+            self._signals = None
 
 
 class _TrainingEnds(TrainerCallback):

@@ -8,13 +8,14 @@ import torch
 import gossip
 import graphs
 from gossip.integrations.training import Training, extra
-from tests.gossip.integrations import callbacks, straggler
+from tests.gossip.integrations import callbacks, saves, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
 NAMES = [
     "released",
     "straggler",
+    *saves.ACCELERATE,
     "one loop",
     "accelerate/UpdatesTeacher/",
     *ref.CASES,
@@ -86,6 +87,8 @@ def check(name, folder):
     elif name == "one loop":
         for algorithm in (gossip.DPSGD(), gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.5), gossip.ADPSGD()):
             check_one_loop(algorithm, folder / type(algorithm).__name__)
+    elif name in saves.ACCELERATE:
+        saves.ACCELERATE[name](folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

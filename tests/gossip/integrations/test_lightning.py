@@ -5,13 +5,14 @@ import torch
 
 import gossip
 import graphs
-from tests.gossip.integrations import callbacks, straggler
+from tests.gossip.integrations import callbacks, saves, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
 NAMES = [
     "released",
     "straggler",
+    *saves.LIGHTNING,
     "lightning/CopiesAverage/",
     "lightning//EMAWeightAveraging",
     "lightning//BackboneFinetuning",
@@ -88,6 +89,8 @@ def check(name, folder):
         frameworks.check("lightning", folder)
     elif name == "straggler":
         straggler.check(straggler.in_lightning, folder)
+    elif name in saves.LIGHTNING:
+        saves.LIGHTNING[name](folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

@@ -4,11 +4,21 @@ import pytest
 import torch
 
 import graphs
-from tests.gossip.integrations import callbacks, straggler
+from tests.gossip.integrations import callbacks, saves, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
-NAMES = ["released", "straggler", "trainer/CopiesAverage/", "dpsgd", "choco, overlap", "diloco", "lora", "bf16"]
+NAMES = [
+    "released",
+    "straggler",
+    *saves.TRAINER,
+    "trainer/CopiesAverage/",
+    "dpsgd",
+    "choco, overlap",
+    "diloco",
+    "lora",
+    "bf16",
+]
 # The first label is never predicted, but the Trainer would count it.
 SAMPLES = [{"input_ids": t, "labels": torch.cat([torch.tensor([-100]), t[1:]])} for t in ref.TOKENS]
 
@@ -73,6 +83,8 @@ def check(name, folder):
         frameworks.check("trainer", folder)
     elif name == "straggler":
         straggler.check(straggler.in_trainer, folder)
+    elif name in saves.TRAINER:
+        saves.TRAINER[name](folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

@@ -1,0 +1,212 @@
+"""Saves that meet a script's own hooks, ranks at different places, or the remains of a failed save. All ranks run each check."""
+
+import signal
+import time
+from unittest import mock
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import gossip
+import graphs
+from gossip.membership.sigterm import SignalPoll
+from gossip.network.transports.transport import OutOfStep
+from tests.gossip.integrations import reference as ref
+
+LOCAL = {"local_steps": 100}
+
+
+class Drift(torch.nn.Module):
+    """A step adds the rank to the weight, and so 1 to the average of three ranks."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1))
+        self.sgd = torch.optim.SGD(self.parameters(), lr=1.0)
+
+    def forward(self, x=None):
+        return {"loss": -ref.rank() * self.weight.sum()}
+
+
+def take_step(model, optimizer):
+    model()["loss"].backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def check_own_hooks(folder, hooks_first):
+    from accelerate import Accelerator
+
+    from gossip.integrations.accelerate import prepare
+
+    def write(models, weights, path):
+        saved.extend([models[0].weight.item(), weights.pop()["weight"].item()])
+
+    def read(models, path):
+        models.pop().load_state_dict({"weight": torch.tensor(saved[:1])})
+
+    def register():
+        accelerator.register_save_state_pre_hook(write)
+        accelerator.register_load_state_pre_hook(read)
+
+    accelerator = Accelerator(cpu=True)
+    model = Drift()
+    saved = []
+    if hooks_first:
+        register()
+    _, optimizer = prepare(accelerator, model, model.sgd, gossip.DPSGD(), graphs.path, **LOCAL)
+    if not hooks_first:
+        register()
+    take_step(model, optimizer)
+    accelerator.save_state(folder)
+    assert (saved, model.weight.item()) == ([1, 1], ref.rank())
+    with accelerator.register_save_state_pre_hook(lambda *_: 1 / 0), pytest.raises(ZeroDivisionError):
+        accelerator.save_state(folder)
+    take_step(model, optimizer)
+    assert model.weight.item() == 2 * ref.rank()
+    accelerator.wait_for_everyone()
+    accelerator.load_state(folder)
+    assert model.weight.item() == ref.rank()
+
+    if ref.rank() == 0:
+        take_step(model, optimizer)
+    with pytest.raises(ValueError, match=r"taken \[2, 1, 1\] steps"):
+        accelerator.save_state(folder / "apart")
+    assert not (folder / "apart").exists()
+
+
+def check_live_save_in_loop(folder):
+    from accelerate import Accelerator
+
+    from gossip.integrations.accelerate import prepare
+
+    accelerator = Accelerator(cpu=True)
+    model = Drift()
+    _, optimizer = prepare(accelerator, model, model.sgd, gossip.ADPSGD(), graphs.path)
+    loop = optimizer.until(5)
+    next(loop)
+    take_step(model, optimizer)
+    accelerator.save_state(folder / "all")
+    if ref.rank() == 0:
+        with pytest.raises(OutOfStep, match="Save between shorter loops"):
+            accelerator.save_state(folder / "alone")
+        assert [each.name for each in folder.iterdir()] == ["all"]
+    else:
+        loop.close()
+        with pytest.raises(OutOfStep, match="rank 0 is at a save_state"), optimizer.average_model():
+            pass
+    loop.close()
+    optimizer.finish()
+
+
+def check_incomplete_folder(folder):
+    from transformers import TrainingArguments
+
+    from gossip.integrations.transformers import GossipTrainer
+
+    def train(steps, resume):
+        plain = {"lr_scheduler_type": "constant", "max_grad_norm": 0, "report_to": "none", "disable_tqdm": True}
+        args = TrainingArguments(folder, use_cpu=True, max_steps=steps, enable_jit_checkpoint=True, **plain)
+        model = Drift()
+        calls = []
+        model.register_forward_hook(lambda *_: calls.append(None))
+        method = {"algorithm": gossip.DPSGD(), "graph": graphs.path, "optimizers": (model.sgd, None)}
+        GossipTrainer(model, args, train_dataset=[{"x": 0}] * 99, **method).train(resume_from_checkpoint=resume)
+        assert (len(calls), model.weight.item()) == (1, pytest.approx(steps))
+
+    handler = signal.getsignal(signal.SIGTERM)
+    train(1, None)
+    (folder / "checkpoint-10").mkdir(exist_ok=True)
+    train(2, True)
+    (folder / "checkpoint-10" / "trainer_state.json").write_text("{")
+    train(3, str(folder / "checkpoint-10"))
+    assert signal.getsignal(signal.SIGTERM) == handler
+
+
+def fit(folder, callbacks=(), path=None, batches=3):
+    """Train for two epochs, and return the trainer and the final weight."""
+    import lightning
+
+    from gossip.integrations.lightning import GossipStrategy
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.model()
+
+        def validation_step(self, batch):
+            pass
+
+        def configure_optimizers(self):
+            return self.model.sgd
+
+    module = Module()
+    module.model = Drift()
+    trainer = lightning.Trainer(
+        strategy=GossipStrategy(gossip.DPSGD(), graphs.path, **LOCAL),
+        accelerator="cpu",
+        devices=ref.SIZE,
+        max_epochs=2,
+        num_sanity_val_steps=0,
+        default_root_dir=folder,
+        callbacks=list(callbacks),
+        **dict.fromkeys(["logger", "enable_progress_bar", "enable_model_summary"], False),
+    )
+    trainer.fit(module, DataLoader(range(batches * ref.SIZE)), DataLoader(range(3 * ref.SIZE)), ckpt_path=path)
+    return trainer, module.model.weight.item()
+
+
+def check_finished_fit(folder):
+    trainer, weight = fit(folder)
+    trainer, restarted = fit(folder, path=trainer.checkpoint_callback.best_model_path)
+    assert weight == restarted == 6
+
+    drafts = []
+    with mock.patch("os.fsync", side_effect=lambda _: drafts.extend(each.name for each in folder.glob("*.part"))):
+        trainer.save_checkpoint(folder / "hpc_ckpt_1.ckpt")
+    assert (folder / "hpc_ckpt_1.ckpt").exists()
+    assert ref.rank() or (drafts and "hpc_ckpt_" not in "".join(drafts))
+
+    for _ in range(1 + ref.rank()):
+        take_step(trainer.lightning_module.model, trainer.optimizers[0])
+    with pytest.raises(ValueError, match=r"taken \[7, 8, 9\] steps"):
+        trainer.save_checkpoint(folder / "apart.ckpt")
+
+
+def check_sigterm_at_one_rank(folder):
+    from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
+
+    def send(*_):
+        if ref.rank() == 1:
+            signal.raise_signal(signal.SIGTERM)
+
+    handler = signal.getsignal(signal.SIGTERM)
+    for hook, step in {"on_before_backward": 1, "on_validation_start": 3, "on_validation_end": 3}.items():
+        saver = OnExceptionCheckpoint(folder / hook)
+        with pytest.raises(SystemExit):
+            fit(folder / hook, [LambdaCallback(**{hook: send}), saver])
+        assert torch.load(saver.ckpt_path)["global_step"] == step
+        assert fit(folder / hook, path=saver.ckpt_path)[1] == 6, hook
+    assert signal.getsignal(signal.SIGTERM) == handler
+
+
+def check_polls_are_rare(folder):
+    with (
+        mock.patch("gossip.membership.sigterm.time", mock.Mock(time, monotonic=lambda: 0.0)),
+        mock.patch.object(SignalPoll, "count", autospec=True, side_effect=SignalPoll.count) as count,
+    ):
+        fit(folder, batches=30)
+    assert 0 < count.call_count < 20
+
+
+ACCELERATE = {
+    "hooks before prepare": lambda folder: check_own_hooks(folder, hooks_first=True),
+    "hooks after prepare": lambda folder: check_own_hooks(folder, hooks_first=False),
+    "live save in the loop": check_live_save_in_loop,
+}
+TRAINER = {"incomplete folder": check_incomplete_folder}
+LIGHTNING = {
+    "finished fit": check_finished_fit,
+    "SIGTERM at one rank": check_sigterm_at_one_rank,
+    "polls are rare": check_polls_are_rare,
+}
