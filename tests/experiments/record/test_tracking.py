@@ -164,7 +164,7 @@ def test_runs_of_a_server_are_compared_with_those_on_disk(tmp_path, monkeypatch)
     result = compare(["wandb:us/gossip", tmp_path / "here"], figure=False)
     (row,) = result.rows
     assert (row["label"], row["runs"], row["eval/average/accuracy"].mean) == ("DPSGD", 2, 0.75)
-    broken, crashed, _ = result.notes  # the last is on the few seeds
+    broken, crashed = result.notes
     assert broken.startswith("wandb:us/gossip/r2: left out: the key 'x")
     assert crashed == "DPSGD: wandb:us/gossip/r1 is interrupted, round 20/20, left out"
     with pytest.raises(ValueError, match="Cannot read the runs of us/other from W&B \\(404: no such project\\)"):
