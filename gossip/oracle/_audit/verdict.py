@@ -15,6 +15,7 @@ from gossip._caveat import Caveat
 from gossip._once import in_trial
 from gossip.devices import host_as_default
 from gossip.oracle._audit.comparison import Comparison, Differs
+from gossip.oracle._audit.isolation import restoring_globals
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ def judge(prepare: Callable[[], Comparison], is_forced: bool) -> Verdict:
             torch.enable_grad(),
             torch.autocast("cpu", enabled=False),
             torch.compiler.set_stance("force_eager") if has_compiler else contextlib.nullcontext(),
-            torch.random.fork_rng([]),
+            restoring_globals([]),  # even copying a model may draw random numbers
             warnings.catch_warnings(action="ignore"),
             host_as_default(),
             in_trial(),

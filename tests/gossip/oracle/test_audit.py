@@ -117,6 +117,9 @@ class Branch(nn.Module):
 
 
 class Noisy(nn.Dropout):
+    def __setstate__(self, state):
+        super().__setstate__(state | {"name": random.random()})
+
     def forward(self, x):
         return super().forward(x) * random.random() + np.random.rand()  # noqa: NPY002
 

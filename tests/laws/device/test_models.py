@@ -7,8 +7,10 @@ import torch
 from torch import nn
 
 import experiments
+from experiments.data.tasks import own
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
+from tests.gossip.oracle.test_audit import Masked, Noisy, X, Y, build
 from tests.support import values
 from tests.support.accelerator import launch_on_accelerator
 
@@ -28,6 +30,9 @@ def _compare(rank, size, store, kind):
             there = experiments.run(model, data, data, device=kind, **options, **common)
         assert there["eval/mean/loss"] == pytest.approx(here["eval/mean/loss"], rel=1e-4)
         torch.testing.assert_close(there.model.cpu().state_dict(), here.model.state_dict(), rtol=1e-4, atol=1e-5)
+    for layer, status in ((Noisy, "passed"), (Masked, "failed")):
+        verdict = own.of(build(layer).to(kind), (X, Y), (X, Y), 2, device=kind)._audit_model(False)
+        assert verdict.status == status, verdict.reason
 
 
 @pytest.mark.integration
@@ -43,6 +48,7 @@ def _compute_node_gradients(rank, size, store, kind):
     with pytest.warns(UserWarning, match="one after the other.*own graph"):
         task.gradient(x, workers, 0)
     task.gradient(x, workers, 1)  # a second warning would be an error
+    assert task._audit_model(True).status == "passed"
 
 
 @pytest.mark.integration
