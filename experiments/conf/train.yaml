@@ -66,7 +66,7 @@ evaluate_every_tokens: null  # sets evaluate_every
 evaluate_workers: true  # false: only the averaged model is tested, except at the end
 evaluate_train: false # true: also evaluate on all training samples, for the metrics train_…; a number: on this many
 evaluate_with: null   # FILE.py:NAME, a function of (model, task) that returns further metrics
-higher_is_better: null  # the name of a metric of your own, or a list of names
+higher_is_better: null  # a metric of your own that should be high, or a list of such names
 lower_is_better: null   # metrics of your own that should be low
 validation: 0.0       # the fraction of the training samples that is held out, for the metrics val_…
 worker_tests: 0.0     # the fraction of each worker's samples held out as its local test set, for the metrics local_…

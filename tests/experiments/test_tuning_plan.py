@@ -160,4 +160,5 @@ def test_methods_that_differ_in_an_unused_compressor_share_a_search(tmp_path):
     assert tune.main(["over={optimizer.lr: [0.1, 0.2]}", *options, f"out={tmp_path}"], said.append) == 0
     assert len((tmp_path / "trials.jsonl").read_text().splitlines()) == 6
     assert said[-1].count("gossip-sgd train") == 3
+    assert "takes no compressor" not in "".join(said)
     assert "optimizer.lr=0.2" in (tmp_path / "algorithm-dpsgd-compressor-topk.yaml").read_text()

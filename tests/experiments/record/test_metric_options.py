@@ -176,3 +176,14 @@ def test_the_function_counts_as_the_users_code(measuring, tmp_path):
     before = make_config(measuring)["code"]
     (tmp_path / "own.py").write_text(OWN + "\nedited = True")
     assert make_config(measuring)["code"] != before
+
+
+def test_a_graph_is_evaluated_on_its_training_nodes():
+    data = pytest.importorskip("torch_geometric.datasets").KarateClub()[0]
+
+    def plain_loss(model, task):
+        return cross_entropy(model(task.whole.x, task.whole.edge_index)[data.train_mask], data.y[data.train_mask])
+
+    options = QUIET | {"n": 1, "graph": "complete"}
+    result = experiments.run(task="karate", evaluate_train=True, evaluate_with=plain_loss, **options)
+    assert result["eval/average/train_loss"] == pytest.approx(result["eval/average/plain_loss"], 1e-5)
