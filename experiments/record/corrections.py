@@ -5,13 +5,21 @@ trained: one, or several if a later release resumed it. A record without this ke
 
 The config decides whether a correction affects a run, because reading a record must not run any code that it names. Where the
 config cannot tell, as for a user-defined algorithm, the run counts as affected, unless its `data_traits` show otherwise.
-The exception is a model's `CUSTOM_LAYERS`, which count only once a run has found them.
+The exceptions are `CUSTOM_LAYERS` and `MISSING_TARGETS`, which count only once a run has found them.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from experiments.data.traits import CHAT_TEMPLATE, CUSTOM_LAYERS, MIXED_LABELS, NO_HEADER, REORDERED_BATCHES
+from experiments.data.traits import (
+    CACHED_GRAPH,
+    CHAT_TEMPLATE,
+    CUSTOM_LAYERS,
+    MISSING_TARGETS,
+    MIXED_LABELS,
+    NO_HEADER,
+    REORDERED_BATCHES,
+)
 from experiments.deprecated import (
     _NEVER_PUSHING,
     AVERAGED_ALL_WITHOUT_BY,
@@ -50,7 +58,7 @@ class Correction(NamedTuple):
 
     def spares(self, traits: Traits) -> bool:
         """Return whether data with these traits are known to be unaffected."""
-        if self.trait == CUSTOM_LAYERS and traits is None:  # few models have them, and any config may name one
+        if self.trait in (CUSTOM_LAYERS, MISSING_TARGETS) and traits is None:  # rare, and no config rules them out
             return True
         return self.trait is not None and traits is not None and self.trait not in traits
 
@@ -245,6 +253,16 @@ def _reads_latency_matrix(config: Config) -> bool:
     return bool(_get_part(_get_part(config, "cost"), "links").get("unit"))
 
 
+def _may_cache_graph(config: Config) -> bool:
+    task = _get_part(config, "task")
+    is_built_in = str(_get_part(task, "model").get("_target_")).startswith("experiments.data.graph_models.")
+    return class_of(task) in ("nodes", "Nodes") and not is_built_in
+
+
+def _partitions_by_labels(config: Config) -> bool:
+    return class_of(config.get("partition")) in ("dirichlet", "balanced_dirichlet", "by_label", "sorted_by_label")
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _may_weigh_batchnorm_unequally),
@@ -275,6 +293,8 @@ CORRECTIONS = (
     Correction(5, "the faults in a live run's final rounds and restarts", _may_have_ignored_live_faults),
     Correction(5, "the labels in matrices of latencies", _reads_latency_matrix),
     Correction(6, "layers with closures, hooks, caches or their own train()", lambda c: True, trait=CUSTOM_LAYERS),
+    Correction(6, "the cached graphs of node models", _may_cache_graph, trait=CACHED_GRAPH),
+    Correction(6, "partitions by targets with missing values", _partitions_by_labels, trait=MISSING_TARGETS),
 )
 
 

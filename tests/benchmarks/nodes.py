@@ -78,7 +78,9 @@ def decentralized() -> tuple[float, float, list[float]]:
 def rows() -> Iterator[Row]:
     step, plain_memory = in_a_process("nodes.plain()")
     start, memory, (saved, resumed) = in_a_process("nodes.decentralized()")
-    yield at_most("time to the first round, large graph", "a plain step", start / step, 20, f"{start:.1f} s, {step:.2f} s")
+    yield at_most(
+        "time to the first round, large graph", "a plain step", start / step, 20, f"{start:.1f} s, {step:.2f} s"
+    )
     detail = f"{memory:.0f} MB, {plain_memory:.0f} MB"
     yield at_most("peak memory, large graph", "a plain script", memory / plain_memory, 2, detail)
     yield at_most("training loss after resuming, large graph", "that before saving", resumed / saved, 1)

@@ -8,6 +8,7 @@ import torch
 
 import graphs
 from experiments import train, tune
+from experiments.config.options import make_config
 from experiments.data import _node_parts, split_file
 from experiments.data.cut import cut
 from experiments.data.partition import dirichlet, iid, reshuffled
@@ -16,7 +17,6 @@ from experiments.data.tasks.nodes import Nodes
 from experiments.jobs.job import objective
 from experiments.record import progress, records
 from experiments.runners.building import build
-from experiments.config.options import make_config
 
 VALIDATED = """
 import torch

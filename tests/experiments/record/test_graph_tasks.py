@@ -15,6 +15,9 @@ from experiments.data.supervised import intake
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
 from experiments.record._graph_tasks import describe_nodes
+from experiments.record.corrections import find_corrections
+from experiments.record.data_traits import get_traits
+from experiments.record.described import describe_object
 from experiments.record.identity import compute_identity
 from experiments.record.settings import find_differences
 from graphs.pyg import import_pyg
@@ -68,6 +71,12 @@ def test_task_whose_factory_works_only_once_is_described_by_its_layers():
     models = [gcn(34, 4), sage(34, 4)]
     first, second = (Nodes(load("KarateClub"), 2, lambda: models.pop()) for _ in range(2))
     assert describe_nodes(first) != describe_nodes(second)
+
+
+@pytest.mark.parametrize("cached", [False, True])
+def test_only_cached_models_count_as_corrected(cached):
+    task = Nodes(load("KarateClub"), 2, partial(pyg.nn.GCNConv, cached=cached))
+    assert len(find_corrections({"task": describe_object(task)}, 5, get_traits(task))) == cached
 
 
 def test_options_of_the_split_leave_the_identity_of_stored_commands_alone():
