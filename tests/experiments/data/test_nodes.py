@@ -13,6 +13,7 @@ from experiments.data.cut import cut, quotient
 from experiments.data.tasks.named_graphs import folder, load
 from experiments.data.tasks.nodes import Nodes
 from experiments.runners.building import build
+from tests.results.tables import printed_row
 from tests.results.training import last_row
 from tests.support import outside
 from tests.support.configs import config
@@ -118,6 +119,15 @@ def test_gradient_tracking_on_a_ring_learns_cora_as_one_worker_does():
     optimizer = "optimizer=adam optimizer.lr=0.01 +optimizer.weight_decay=5e-4"
     row = last_row(f"task=cora topology=ring n=8 rounds=200 evaluate_every=200 algorithm=aug_dgm {optimizer}")
     assert row["eval/average/accuracy"] > 0.79
+
+
+@pytest.mark.data
+def test_guide_states_the_accuracy_of_dpsgd_under_metis():
+    outside.require("cora")
+    command = "task=cora task.halo=0 rounds=50 optimizer=adam optimizer.lr=0.1 n=4 task.split_by=metis"
+    mean = sum(last_row(f"{command} seed={seed}")["eval/average/accuracy"] for seed in (0, 1)) / 2
+    printed = printed_row("../how-to/pytorch-geometric", "Compare methods under two splits", "D-PSGD")
+    assert mean == pytest.approx(printed["METIS"], abs=0.015)
 
 
 def test_custom_graph_is_partitioned_like_a_built_in_one(tmp_path):
