@@ -9,12 +9,14 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from pathlib import Path
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
 from experiments.comparison import curves, gaps, labels
 from experiments.comparison._settings import _FOLLOWS_FROM
 from experiments.comparison.layout import is_number
+from experiments.comparison.left_out import LeftOut
 from experiments.comparison.names import Names
 from experiments.comparison.runs import check_config_key, complete
 from experiments.record.records import Run
@@ -75,12 +77,32 @@ def unmask(run: Run) -> Run:
     return run.original if isinstance(run, TunedRun) else run
 
 
+def count_early_failures(runs: Sequence[Run], unusable: Sequence[str]) -> dict[Path, int]:
+    """Count, for the folder of each run, the other seeds of its config that failed before their first evaluation."""
+    compared = set(map(_name_seed, runs))
+    failed: dict[str, set[str]] = defaultdict(set)
+    for note in unusable:
+        if isinstance(note, LeftOut) and note.run is not None and note.run.config and _has_failed(note.run):
+            failed[dump(extract_setting(note.run.config))].add(_name_seed(note.run))
+    if not failed:
+        return {}
+    settings = [dump(extract_setting(run.config)) for run in runs]
+    for run, setting in zip(runs, settings):
+        failed[setting].discard(_name_seed(run))  # it was run again
+    return {run.folder: len(failed[setting] & compared) for run, setting in zip(runs, settings)}
+
+
 def keep_best(
-    runs: list[Run], keys: Sequence[str], shown: Collection[str], criterion: Criterion, names: Names
+    runs: list[Run],
+    keys: Sequence[str],
+    shown: Collection[str],
+    criterion: Criterion,
+    names: Names,
+    early_failures: Mapping[Path, int],
 ) -> tuple[list[Run], list[str]]:
     """Return the runs with the best values of `keys` among those that differ in nothing else, and a note.
 
-    `shown` are the keys of the table's rows and columns.
+    `shown` are the keys of the table's rows and columns. `early_failures` comes from `count_early_failures`.
     """
     keys = list(dict.fromkeys(keys))
     _check_keys(keys, runs)
@@ -101,7 +123,7 @@ def keep_best(
     rules = {}
     for grid in grids.values():
         points = list(grid.values())
-        best, metric, caveats = _choose(points, criterion)
+        best, metric, caveats = _choose(points, criterion, early_failures)
         if len(points) > 1:
             rules[names.title(metric)] = None
             caveats += _describe_grid(points, best, keys, names)
@@ -178,7 +200,9 @@ def _has_failed(run: Run) -> bool:
     return run.status["status"] in ("diverged", "failed")
 
 
-def _choose(points: Sequence[_Point], criterion: Criterion) -> tuple[_Point, str, list[str]]:
+def _choose(
+    points: Sequence[_Point], criterion: Criterion, early_failures: Mapping[Path, int]
+) -> tuple[_Point, str, list[str]]:
     """Return the best point, the metric whose final values were compared, and caveats."""
     if len(points) == 1:
         return points[0], criterion.metric, []
@@ -186,8 +210,13 @@ def _choose(points: Sequence[_Point], criterion: Criterion) -> tuple[_Point, str
     if not finished:
         furthest = max(points, key=lambda point: (-fmean(map(_has_failed, point)), point[0].columns.count))
         return furthest, criterion.metric, ["no run of the grid has finished, so the values shown are not tuned"]
-    fewest_failures = min(fmean(map(_has_failed, point)) for point in finished)
-    candidates = [point for point in finished if fmean(map(_has_failed, point)) == fewest_failures]
+
+    def share_failed(point: _Point) -> float:
+        early = early_failures.get(point[0].folder, 0)
+        return (sum(map(_has_failed, point)) + early) / (len(point) + early)
+
+    fewest_failures = min(map(share_failed, finished))
+    candidates = [point for point in finished if share_failed(point) == fewest_failures]
     seeds = [set(map(_name_seed, complete(point))) for point in candidates]
     shared = set.intersection(*seeds)
     metric = _prefer_validation(criterion.metric, [run for point in candidates for run in complete(point)])

@@ -17,7 +17,7 @@ from experiments.comparison._caveats import describe_caveats
 from experiments.comparison._heatmap import draw_heatmap
 from experiments.comparison._hidden import HiddenSettings
 from experiments.comparison._orienting import merge_directions, orient
-from experiments.comparison._tuned import Criterion, keep_best, unmask
+from experiments.comparison._tuned import Criterion, count_early_failures, keep_best, unmask
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
 from experiments.comparison.frame import encode_parquet
@@ -316,6 +316,7 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     selected, selection_notes = selection.selected(all_runs, options.where or {}, chosen)
     unique, duplicate_notes = selection.without_duplicates(selected)
     first_notes = [*merge_unusable(unusable), *graph_notes, *selection_notes, *duplicate_notes]
+    early_failures = count_early_failures(unique, unusable) if options.tuned is not None else {}
     bookkeeping = len(first_notes)
     first_notes += selection.describe_merged_graphs(selected)
     first_notes += versions.describe_versions(unique)
@@ -350,7 +351,9 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
             options, choose_measures(options, xs, complete(unique), unique, percent_metrics), directions
         )
         shown = [*(by or []), *keys]
-        unique, tuning_notes = keep_best(unique, keys_of(options.tuned), shown, criterion, Names(user_names))
+        unique, tuning_notes = keep_best(
+            unique, keys_of(options.tuned), shown, criterion, Names(user_names), early_failures
+        )
         first_notes += tuning_notes
         chosen |= labels.choices(unique)
     layout = arrange(unique, by, keys, chosen, Names(user_names))

@@ -6,6 +6,7 @@ from typing import Self
 
 from experiments.comparison.marks import join_labels
 from experiments.record.files import printable
+from experiments.record.records import Run
 
 
 class LeftOut(str):
@@ -13,14 +14,16 @@ class LeftOut(str):
 
     folder: str
     verdict: str
+    run: Run | None = None  # if its record can be read, but has no evaluation
 
     @classmethod
-    def of(cls, folder: object, reason: object, status: str = "") -> Self:
+    def of(cls, folder: object, reason: object, status: str = "", *, run: Run | None = None) -> Self:
         """Build the note on the run in `folder`."""
         verdict = printable(f"{status}, left out: {reason}" if status else f"left out: {reason}")
         note = cls(f"{printable(folder)}: {verdict}")
         note.folder = printable(folder)
         note.verdict = verdict
+        note.run = run
         return note
 
 

@@ -77,7 +77,7 @@ def find(runs: str | Path | Sequence[str | Path]) -> tuple[list[Run], list[str]]
                 if isinstance(run, str):
                     notes.append(run)
                 elif not run.columns:
-                    notes.append(LeftOut.of(run.folder, "no evaluation on record"))
+                    notes.append(LeftOut.of(run.folder, "no evaluation on record", run=run))
                 else:
                     found[run.folder] = run
             continue
@@ -96,7 +96,7 @@ def find(runs: str | Path | Sequence[str | Path]) -> tuple[list[Run], list[str]]
             if run.columns and run.config:
                 found[resolved] = run
             else:
-                notes.append(LeftOut.of(path, run.reason or "no evaluation on record", run.status["status"]))
+                notes.append(LeftOut.of(path, run.reason or "no evaluation on record", run.status["status"], run=run))
     if not found:
         names = ", ".join(map(str, folders))
         raise ValueError(

@@ -87,6 +87,8 @@ def make_sheet(
         legend[0] += f" over {min(counts)} runs"
     if any(cell.text == MISSING for _, block in blocks for line in block.values() for cell in line):
         legend.append(f"{MISSING}: there are no runs for this cell")
+    if len({any(row.marked for row in column.values()) for column in cells.values()}) > 1:
+        legend.append("a column has no * if its costs are equal, or if every tested method would get one")
     bold_legend = list(legend)
     if any(cell.bold for _, block in blocks for line in block.values() for cell in line):
         bold_legend.append(

@@ -15,6 +15,7 @@ give the same table again without the records.
 | local | 82.7 ± 3.8 | -2.3 [-3.8, -0.9] |
 """
 
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -24,7 +25,10 @@ from experiments.comparison import curves, marks
 from experiments.comparison import runs as selection
 from experiments.comparison.statistics import Stat, subtract
 from experiments.comparison.table import markdown
+from experiments.record._directions import Directions
 from experiments.record.keys import higher_is_better
+
+_log = logging.getLogger(__name__)
 
 # entry → metric or cost → seed → final value, None if the run diverged
 Scores = Mapping[str, Mapping[str, Mapping[str, float | None]]]
@@ -85,20 +89,25 @@ def read_scores(
     return scores
 
 
-def rank_entries(scores: Scores, metric: str, *, baseline: str | None = None, scale: float = 1.0) -> list[Standing]:
+def rank_entries(
+    scores: Scores, metric: str, *, baseline: str | None = None, scale: float = 1.0, maximize: bool | None = None
+) -> list[Standing]:
     """Rank the entries from the best mean to the worst. Entries with a diverged run come last.
 
     Args:
         scores: entry → key → seed → final value, see `read_scores`. Every key but the metric counts as a cost.
-        metric: the key to rank by. Its name says whether higher is better, see `higher_is_better`.
+        metric: the key to rank by.
         baseline: the entry that differences refer to; by default the best.
         scale: a factor for the metric, such as 100 for per cent.
+        maximize: whether higher is better. By default, the name of the metric decides, see `higher_is_better`.
     """
     if not scores or any(metric not in columns for columns in scores.values()):
         raise ValueError(f"metric must be a key in the scores of every entry, got {metric!r}")
     if baseline is not None and baseline not in scores:
         raise ValueError(f"baseline must be one of the entries ({', '.join(scores)}), got {baseline!r}")
-    grows = higher_is_better(metric)
+    grows = higher_is_better(metric) if maximize is None else maximize
+    if maximize is None and Directions().describe_guess(metric):
+        _log.warning("The ranking by %s assumes maximize=%s. Pass this argument to declare it.", metric, grows)
     values = {name: _summarize(columns[metric], scale) for name, columns in scores.items()}
 
     def sort_key(name: str) -> tuple[bool, float]:

@@ -13,7 +13,7 @@ Style = tuple[str, Any]
 _PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#000000", "#E69F00", "#56B4E9", "#332288", "#999933")
 _SPARE = ("#882255", "#44AA99", "#AA4499", "#777777")
 _DASHES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
-_SPARE_MARKERS = "dH+1234"
+_SPARE_MARKERS = "dH<>pXP"  # closed shapes, as a line hides the others. The commonest methods have none of these.
 MARKER_STYLE: dict[str, Any] = {"markersize": 4.5, "markerfacecolor": "none"}  # hollow, so that none hides another
 # How the label of a method starts: with the name of its config, of its class, or in its paper. The first match counts.
 _METHODS = {
@@ -40,6 +40,12 @@ _MARKERS = {
     r"diloco": ">",
     r"sparseloco": "h",
     r"local[-_ ]?sgd": "p",
+    # Graphs, for figures of one method
+    r"ring": "o",
+    r"torus": "s",
+    r"complete": "^",
+    r"solo": "v",
+    r"exponential": "D",
 }
 
 
@@ -99,7 +105,7 @@ def assign_markers(labels: Iterable[str], keys: Mapping[str, tuple[str, str]] | 
     """Return a marker for each label, so that curves can be told apart in grey print and where they coincide.
 
     A marker follows from the method's name before any renaming, which `keys` has as in `assign_styles`. If two curves of a
-    figure would get the same marker, the later one in the alphabet takes a free one.
+    figure would get the same marker, a well-known one keeps it, or else the first in the alphabet.
 
     >>> assign_markers(["dpsgd", "choco"])
     {'dpsgd': 'o', 'choco': 's'}
@@ -109,9 +115,10 @@ def assign_markers(labels: Iterable[str], keys: Mapping[str, tuple[str, str]] | 
     for label, name in names.items():
         digest = zlib.crc32(name.partition(" ")[0].encode(errors="replace"))
         wanted[label] = _look_up(name, _MARKERS) or _SPARE_MARKERS[digest % len(_SPARE_MARKERS)]
-    free = cycle(sorted([*_MARKERS.values(), *_SPARE_MARKERS], key=lambda marker: marker in wanted.values()))
+    shapes = dict.fromkeys([*_MARKERS.values(), *_SPARE_MARKERS])
+    free = cycle(sorted(shapes, key=lambda marker: marker in wanted.values()))
     markers: dict[str, str] = {}
-    for label in sorted(names, key=names.__getitem__):
+    for label in sorted(names, key=lambda label: (not _look_up(names[label], _MARKERS), names[label])):
         markers[label] = next(free) if wanted[label] in markers.values() else wanted[label]
     return {label: markers[label] for label in names}
 

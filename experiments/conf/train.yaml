@@ -146,7 +146,8 @@ hydra:
       evaluate_workers  false: only the averaged model is evaluated during the run. The workers' models are evaluated at the end
       evaluate_train    true: also evaluate the models on all training samples, which gives train_loss and the other metrics
                         train_…. A number: on a fixed random sample of this size
-      evaluate_with     FILE.py:NAME, a function of (model, task) that returns further metrics by name, such as a gradient norm
+      evaluate_with     FILE.py:NAME, a function of (model, task) that returns further metrics by name, such as a gradient norm.
+                        next(task.blocks(task.train, 2000)) gives inputs and targets, for task.loss(model(inputs), targets)
       higher_is_better  metrics of your own that should be high, as in higher_is_better=[fit,reward]. lower_is_better names those
                         that should be low. Without either, words such as accuracy or loss in the name decide
       validation        the fraction of the training samples that is held out for the metrics val_…, which tune then optimises

@@ -50,8 +50,9 @@ def read_direction(key: str) -> tuple[bool, bool]:
     name = strip_statistic(key)
     for part in (name.rsplit("/", 1)[-1], name):
         words = re.sub(r"(?<=[a-z]{2})(?=[A-Z])|[ -]", "_", part).lower()
-        if _LOWER.search(words):  # error_detection_f1 has the form of loss_dice, so neither is clear
-            return False, not (is_accuracy_like(part) or _DOUBTFUL.search(_LOWER.sub("", words)))
+        if lower := _LOWER.search(words):  # error_detection_f1 has the form of loss_dice, so neither is clear
+            is_mixed = is_accuracy_like(part) or _HIGHER.search(words, lower.end())
+            return False, not (is_mixed or _DOUBTFUL.search(_LOWER.sub("", words)))
         if _DOUBTFUL.search(_HIGHER.sub("", words)):
             break
         if _HIGHER.search(words):

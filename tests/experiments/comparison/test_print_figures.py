@@ -106,6 +106,14 @@ def test_a_method_keeps_its_marker_in_any_company_and_under_any_name():
     assert len(set(assign_markers([f"dpsgd {k}" for k in range(12)]).values())) == 12
 
 
+def test_unknown_labels_get_distinct_markers_that_a_line_does_not_hide():
+    from matplotlib.lines import Line2D
+
+    markers = assign_markers([*"abcdefghijk", "gradient_tracking"])
+    assert len(set(markers.values()) & set(Line2D.filled_markers)) == 12
+    assert assign_markers(["gradient_tracking"]).items() <= markers.items()
+
+
 @pytest.mark.parametrize("limits", [(57, 175), (0.91, 0.97), (1.1, 95), (2e-7, 9e-6), (3, 8e5), (2.1e6, 2.9e6)])
 def test_a_logarithmic_axis_is_labelled_over_its_whole_range(limits):
     panel = make_figure(3.3, 2).add_subplot(yscale="log", ylim=limits)

@@ -165,3 +165,23 @@ def test_what_follows_from_a_tuned_key_does_not_split_the_grid(tmp_path):
 def test_keys_that_cannot_be_tuned_are_refused(grid, options, message):
     with pytest.raises(ValueError, match=message):
         compare(grid, **options)
+
+
+def test_a_failure_before_the_first_evaluation_counts_until_the_seed_is_run_again(tmp_path):
+    write_point(tmp_path, 0.1, 0.7, 0.7)
+    write_point(tmp_path, 0.2, 0.9)
+    header = writing.make_header(tuned(0.2, seed=1), choices={})
+    writing.Writer(tmp_path / "early", header, planned=10).finish("failed")
+    assert choose(tmp_path)[0] == 0.1
+    assert choose(tmp_path, where={"seed": 0})[0] == 0.2
+    write_point(tmp_path, 0.2, 0.9, 0.9)
+    assert choose(tmp_path)[0] == 0.2
+
+
+def test_the_legend_explains_a_column_without_asterisks(tmp_path):
+    for n, accuracy in ((4, 0.5), (8, 0.9)):
+        write_point(tmp_path, 1, 0.5, 0.51, 0.52, n=n)
+        write_point(tmp_path, 2, accuracy, accuracy + 0.02, accuracy + 0.01, n=n)
+    options = {"x": "megabytes", "by": RATE, "columns": "n", "figure": False}
+    assert "a column has no *" in compare(tmp_path, **options).table()
+    assert "a column has no *" not in compare(tmp_path, where={"n": 4}, **options).table()

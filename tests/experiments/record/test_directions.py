@@ -7,6 +7,7 @@ import pytest
 
 from experiments import tune
 from experiments.compare import compare, main
+from experiments.comparison.standings import rank_entries
 from experiments.comparison.table import best
 from experiments.jobs.job import objective
 from experiments.planning.pilot import Target, pilot
@@ -26,6 +27,7 @@ FIT = "eval/average/fit"
         ("valAcc accuracy/class_0 f1_macro recall@10 explained_variance val_r2", True, True),
         ("top1_error DiceLoss rmse mape perplexity bits_per_character cross_entropy suboptimality", False, True),
         ("loss_dice accuracy_drop neg_log_loss sharpness acceleration", False, False),
+        ("distance_correlation error_recall_class_0", False, False),
         ("heatmap", True, False),
     ],
 )
@@ -33,6 +35,14 @@ def test_words_count_anywhere_in_a_name(names, grows, is_clear):
     for name in names.split():
         assert Directions().grows(f"eval/mean/{name}") == grows, name
         assert bool(Directions().describe_guess(f"eval/mean/{name}")) != is_clear, name
+
+
+def test_standings_take_a_direction_or_name_the_assumed_one(caplog):
+    scores = {"low": {"fit": {"0": 0.1}}, "high": {"fit": {"0": 0.9}}}
+    assert rank_entries(scores, "fit", maximize=True)[0].name == "high"
+    assert not caplog.text
+    assert rank_entries(scores, "fit")[0].name == "low"
+    assert "assumes maximize=False" in caplog.text
 
 
 def write_runs(folder, *declared, seeds=range(3), status="done"):
