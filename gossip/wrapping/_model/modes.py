@@ -6,6 +6,7 @@ Such a layer expects its weights to change only in training mode. Otherwise `eva
 
 import contextlib
 import functools
+import inspect
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar, cast
 
@@ -18,11 +19,12 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 @contextlib.contextmanager
 def training_mode(*models: nn.Module | None) -> Iterator[None]:
     """Within this context, the layers with their own `train` are in training mode. Then each module gets its mode back."""
-    modes = {module: module.training for model in models if model is not None for module in model.modules()}
+    modules = [module for model in models if model is not None for module in model.modules()]
+    modes = {module: module.training for module in modules if hasattr(module, "training")}  # `jit.freeze` removes it
     try:
         for module in modes:
             if not module.training and type(module).train is not nn.Module.train:
-                module.train()
+                _set_mode(module, True)
         yield
     finally:
         for module, was_training in modes.items():  # Parents come first, as they also switch their children.
@@ -31,7 +33,17 @@ def training_mode(*models: nn.Module | None) -> Iterator[None]:
             if module in models and not was_training:  # as in a script, which reaches no layer's own `eval`
                 module.eval()
             else:
-                module.train(was_training)
+                _set_mode(module, was_training)
+
+
+def _set_mode(module: nn.Module, training: bool) -> None:
+    """A user's `train` may require the mode, or take none."""
+    if inspect.signature(module.train).parameters:
+        module.train(training)
+    elif training:
+        module.train()
+    else:
+        module.eval()
 
 
 @contextlib.contextmanager

@@ -106,3 +106,27 @@ def test_submodules_keep_modes_that_differ_from_their_parents():
     with optimizer.average_model():
         assert (model.training, model.dropout.training) == (False, True)
     assert (model.training, model.dropout.training) == (False, True)
+
+
+class RequiresMode(nn.Module):
+    def train(self, mode):
+        return super().train(mode)
+
+
+class TakesNoMode(nn.Module):
+    def train(self):
+        return super().train()
+
+    def eval(self):
+        return super().train(False)
+
+
+@pytest.mark.usefixtures("path")
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_modules_with_another_signature_of_train_or_without_a_mode_are_accepted():
+    model, optimizer = merging.build()
+    model.first = RequiresMode().eval()
+    model.second = TakesNoMode().eval()
+    model.frozen = torch.jit.freeze(torch.jit.script(nn.ReLU().eval()))
+    with optimizer.average_model():
+        assert (model.training, model.first.training, model.second.training) == (True, False, False)
