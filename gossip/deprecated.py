@@ -41,7 +41,7 @@ MOVED: dict[str, list[str]] = {
     "gossip.clocks.asynchronous.server": ["gossip.clocks.asynchronous.run"],
     "gossip.clocks.asynchronous.timing": ["gossip.clocks.asynchronous.events"],
     "gossip.clocks.asynchronous.waves": ["gossip.clocks.asynchronous.run"],
-    "gossip.clocks.live.exchanges": ["gossip.wrapping._model.changes", "gossip.clocks.live.clock"],
+    "gossip.clocks.live.exchanges": ["gossip.clocks.live.clock"],
     "gossip.clocks.live.last_rounds": ["gossip.clocks.live.edge"],
     "gossip.compress.codes": ["gossip.compress.coding.codes"],
     "gossip.compress.entropy": ["gossip.compress.range_coded", "gossip.compress.coding.range_coder"],
