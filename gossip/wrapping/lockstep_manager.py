@@ -299,8 +299,8 @@ class LockstepManager(Manager):
         run = self.run
         self.refuse_inside_average("finish()")
         self.refuse_inside_join("finish()")
-        if self.epochs.on_finish is not None:
-            self.epochs.on_finish()
+        if self.epochs.report_leaving is not None:
+            self.epochs.report_leaving()
         if run.algorithm.averages_all:  # its anchors can follow loaded weights only when no average is in flight
             self.complete_exchange()
         self.accept_writes()

@@ -216,6 +216,9 @@ def _fails(rank, size, store, handler, skips):
         if handler == "finishes":
             with contextlib.suppress(gossip.PeerError):
                 optimizer.finish()
+        elif handler == "averages":
+            with contextlib.suppress(gossip.PeerError):
+                average(optimizer)
         elif handler == "lingers":
             time.sleep(3 * leaving.UNWINDING_SECONDS)
             gossip.disconnect()
@@ -224,7 +227,9 @@ def _fails(rank, size, store, handler, skips):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("handler", "skips"), [("exits", False), ("lingers", True), ("finishes", False)])
+@pytest.mark.parametrize(
+    ("handler", "skips"), [("exits", False), ("lingers", True), ("finishes", False), ("averages", False)]
+)
 def test_rank_that_fails_makes_the_loops_of_the_others_raise(tmp_path, handler, skips):
     for outcome in launch(_fails, 3, tmp_path, handler, skips)[::2]:
         assert "PeerError" in outcome.error

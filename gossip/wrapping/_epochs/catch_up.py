@@ -241,7 +241,7 @@ class CatchUp:
                 member.transport._on_next_use = functools.partial(_confirm_leaving, store, prefix)
             else:
                 self._report.start(store, _name_report(prefix, transport.rank))
-                self.managers[0].epochs.on_finish = self._report.send
+                self.managers[0].epochs.report_leaving = self._report.send
         finally:
             self._close_epoch(transport)
 

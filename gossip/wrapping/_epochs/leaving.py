@@ -36,7 +36,7 @@ class LeavingReport:
         threading.Thread(target=self._watch, name="gossip leaving", daemon=True).start()
 
     def send(self) -> None:
-        """Report at once. The script's thread calls this when it finishes."""
+        """Report at once. The script's thread calls this before it waits for the others."""
         self._publish(FAILED if self._has_error() else CONTINUES)
 
     def _watch(self) -> None:
