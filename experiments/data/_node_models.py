@@ -62,8 +62,8 @@ class ModelCall(NamedTuple):
         """Read the call from the signature of the model's forward."""
         parameters = inspect.signature(model.forward).parameters
         names = list(parameters)
-        if isinstance(model, import_pyg("nn").Sequential):  # its forward may take only *args
-            names = list(model.signature.param_dict)
+        if declared := getattr(getattr(model, "signature", None), "param_dict", None):  # PyG's Sequential takes *args
+            names = list(declared)
             parameters = {name: inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in names}
         if _takes_data(list(parameters.values())):
             return ModelCall(True, {name: name for name in inputs.node_fields | inputs.edge_fields})
