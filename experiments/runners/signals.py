@@ -8,9 +8,8 @@ from collections.abc import Callable, Iterator
 
 # Slurm sends SIGTERM or SIGUSR1, and a closed terminal sends SIGHUP. Windows has only SIGTERM.
 ENDING = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name))
-_WAIT_FOR_SUBMITIT = (
-    5.0  # seconds; some clusters announce a preemption with SIGTERM, and send submitit's signal just after
-)
+# Some clusters announce a preemption with SIGTERM, and send submitit's signal just after.
+_WAIT_FOR_SUBMITIT = 5.0  # seconds
 
 
 def make_interrupt(number: int) -> KeyboardInterrupt:

@@ -47,6 +47,8 @@ class SignalRelay(Callback):
     on_sanity_check_start = on_train_start
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        if 0 <= trainer.max_steps <= trainer.global_step:  # The data may end here at some ranks only.
+            return
         if trainer.is_last_batch:  # A resume from here skips the epoch's end, so this is only for epochs of one step.
             may_save = batch_idx < trainer.accumulate_grad_batches
         else:

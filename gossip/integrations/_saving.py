@@ -15,7 +15,7 @@ from gossip.network.transports.transport import Transport
 def check_steps(optimizer: Wrapped) -> None:
     """Raise `ValueError` at all ranks if workers in lockstep are at different steps. Every rank must call it."""
     if optimizer.clock == "lockstep":
-        check_equal_steps(optimizer.transport.gather(optimizer.steps, "save: compare steps"))
+        check_equal_steps(optimizer.transport.gather(optimizer.steps, "save, which every rank must call"))
 
 
 class DeferredSignals:
@@ -41,6 +41,8 @@ class DeferredSignals:
                         signal.signal(number, self.note)
         self._sigterm = Sigterm(chain=False)
         self._sigterm.grace = threading.TIMEOUT_MAX  # The frameworks leave the deadline to the launcher.
+        if signal.SIGTERM not in self.handlers:  # The script wants the default action, or none.
+            self._sigterm.close()
         self.restart_poll()
 
     def note(self, number: int, frame: FrameType | None = None) -> None:

@@ -121,7 +121,7 @@ class PreparedOptimizer(AcceleratedOptimizer):
         self._log_every = log_every
         self._uneven = False  # inside `join` or a live `until`, where workers take different numbers of steps
         self.saving = False  # during save_state, which would store rank 0's state for all
-        self._average_for_hooks = contextlib.ExitStack()  # open while save_state calls its hooks
+        self._average_for_hooks: contextlib.ExitStack | None = None  # while save_state calls its hooks
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
         """Take a local step and exchange, unless gradients are being accumulated."""
@@ -153,7 +153,16 @@ class PreparedOptimizer(AcceleratedOptimizer):
 
     def _end_save(self) -> None:
         self.saving = False
-        self._average_for_hooks.close()
+        self._leave_average()
+
+    def _enter_average(self) -> None:
+        self._average_for_hooks = contextlib.ExitStack()
+        self._average_for_hooks.enter_context(self.average_model())
+
+    def _leave_average(self) -> None:
+        if self._average_for_hooks is not None:
+            self._average_for_hooks.close()
+            self._average_for_hooks = None
 
     @shadowable
     def mean_steps(self) -> int:
@@ -222,7 +231,12 @@ class PreparedOptimizer(AcceleratedOptimizer):
 
     def metrics(self) -> dict[str, float]:
         """Return the mean bytes sent and seconds waited per worker, and the consensus distance."""
-        return metrics_of(self.training.optimizer)
+        is_in_hook = self._average_for_hooks is not None
+        self._leave_average()  # The distance needs the worker's own weights.
+        metrics = metrics_of(self.training.optimizer)
+        if is_in_hook:
+            self._enter_average()
+        return metrics
 
     def finish(self) -> None:
         """End the training: every worker gets the averaged model. Call it again after copying a moving average into it."""
@@ -231,7 +245,7 @@ class PreparedOptimizer(AcceleratedOptimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's state, or an empty dict during `save_state`."""
-        self._average_for_hooks.close()
+        self._leave_average()
         return {} if self.saving else super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -288,7 +302,7 @@ class _Checkpoints:
             with contextlib.suppress(OSError):  # An empty folder would pass for the newest checkpoint.
                 Path(folder).rmdir()
             raise
-        self.optimizer._average_for_hooks.enter_context(self.optimizer.average_model())
+        self.optimizer._enter_average()
         weights[self.index] = self.optimizer.training.kept(self.model.state_dict())
 
     def _meet(self) -> None:

@@ -41,6 +41,7 @@ def check_own_hooks(folder, hooks_first):
     from gossip.integrations.accelerate import prepare
 
     def write(models, weights, path):
+        assert optimizer.metrics()["gossip/consensus_distance"] > 0
         saved.extend([models[0].weight.item(), weights.pop()["weight"].item()])
 
     def read(models, path):
@@ -124,7 +125,7 @@ def check_incomplete_folder(folder):
     assert signal.getsignal(signal.SIGTERM) == handler
 
 
-def fit(folder, callbacks=(), path=None, batches=3):
+def fit(folder, callbacks=(), path=None, batches=3, **options):
     """Train for two epochs, and return the trainer and the final weight."""
     import lightning
 
@@ -150,6 +151,7 @@ def fit(folder, callbacks=(), path=None, batches=3):
         num_sanity_val_steps=0,
         default_root_dir=folder,
         callbacks=list(callbacks),
+        **options,
         **dict.fromkeys(["logger", "enable_progress_bar", "enable_model_summary"], False),
     )
     trainer.fit(module, DataLoader(range(batches * ref.SIZE)), DataLoader(range(3 * ref.SIZE)), ckpt_path=path)
@@ -190,6 +192,24 @@ def check_sigterm_at_one_rank(folder):
     assert signal.getsignal(signal.SIGTERM) == handler
 
 
+def check_default_action_stays(folder):
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    handlers = set()
+    callback = LambdaCallback(
+        on_train_start=lambda *_: signal.signal(signal.SIGTERM, signal.SIG_DFL),
+        on_before_backward=lambda *_: handlers.add(signal.getsignal(signal.SIGTERM)),
+    )
+    fit(folder, [callback])
+    assert handlers == {signal.SIG_DFL}
+
+
+def check_uneven_data(folder):
+    with mock.patch("gossip.membership.sigterm.CHECK_EVERY", 0):
+        _, weight = fit(folder, batches=3 + ref.rank(), max_steps=3, limit_val_batches=0)
+    assert weight == 3
+
+
 def check_polls_are_rare(folder):
     with (
         mock.patch("gossip.membership.sigterm.time", mock.Mock(time, monotonic=lambda: 0.0)),
@@ -208,5 +228,7 @@ TRAINER = {"incomplete folder": check_incomplete_folder}
 LIGHTNING = {
     "finished fit": check_finished_fit,
     "SIGTERM at one rank": check_sigterm_at_one_rank,
+    "default action stays": check_default_action_stays,
+    "max_steps ends uneven data": check_uneven_data,
     "polls are rare": check_polls_are_rare,
 }
