@@ -1,6 +1,6 @@
 """Keeps a task's model as the user gave it, until a run audits it."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -10,10 +10,9 @@ from experiments.data.starts import ModelFactory
 from gossip.oracle._audit.comparison import Comparison
 from gossip.oracle._audit.isolation import TENSOR_HOOKS
 from gossip.oracle._audit.verdict import TOO_LARGE, Verdict, is_large, judge
-from gossip.oracle._closures import deep_copy
-from gossip.oracle.replica import copied
 
 _BUILT_IN = {f"experiments.data.{name}" for name in ("models", "llama", "graph_models", "recommender", "tasks.beer")}
+_OURS = "experiments.", "gossip."
 _MODULE_HOOKS = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
 NO_ORIGINAL = Verdict("skipped", "the task was pickled without the original of its model")
 
@@ -31,16 +30,12 @@ class Original:
         self.loss = loss
         self._seed = seed
         self._verdict: Verdict | None = None
-        self._exemption = _find_exemption(given, built, loss)
-        self._take_in: Callable[..., Any] = copied
+        source = _unwrap(given)
+        self._exemption = _find_exemption(source, built, loss)
         self._model: nn.Module | None = None
         self._factory: ModelFactory | None = None
-        copier = next((part for part in _unwrap(given) if getattr(part, "func", None) in (deep_copy, copied)), None)
-        if isinstance(given, nn.Module):
-            self._model = given
-        elif copier is not None and _is_complete(copier.args[0], built):  # `maker` has wrapped the user's object
-            self._model = copier.args[0]
-            self._take_in = copier.func
+        if isinstance(source, nn.Module) and (source is given or _is_complete(source, built)):
+            self._model = source
         else:
             self._factory = ModelFactory(given)
             if self._exemption is None:  # a forced audit builds it again, so that other runs need not hold it
@@ -52,15 +47,15 @@ class Original:
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_model": None, "loss": None}  # pickle would drop the hooks that the audit looks for
 
-    def audit(self, compare: Callable[..., Comparison], is_forced: bool) -> Verdict:
-        """Return the verdict of the comparison `compare(model, take_in=…)`."""
+    def audit(self, compare: Callable[[nn.Module], Comparison], is_forced: bool) -> Verdict:
+        """Return the verdict of the comparison `compare(model)`."""
         if self._verdict is not None:
             return self._verdict
         if self._exemption is not None and not is_forced:
             return self._exemption
         if self._model is None and self._factory is None:
             return NO_ORIGINAL
-        verdict = judge(lambda: compare(self._load(), take_in=self._take_in), is_forced)
+        verdict = judge(lambda: compare(self._load()), is_forced)
         if verdict is not TOO_LARGE:
             self._verdict = verdict
             self._model = None
@@ -73,11 +68,12 @@ class Original:
         return self._factory.draw(self._seed)
 
 
-def _unwrap(given: Any) -> Iterator[Any]:
-    """Yield a factory and those inside it. Our wrappers are partials that take the inner factory as their first argument."""
-    yield given
-    if isinstance(given, partial):
-        yield from _unwrap(given.args[0] if given.args and callable(given.args[0]) else given.func)
+def _unwrap(given: Any) -> Any:
+    """Return the model or function inside our wrappers, which are partials that take it as their first argument."""
+    while isinstance(given, partial):
+        is_wrapper = _is_known(given.func, _OURS) and given.args and callable(given.args[0])
+        given = given.args[0] if is_wrapper else given.func
+    return given
 
 
 def _is_complete(model: nn.Module, built: nn.Module) -> bool:
@@ -85,12 +81,10 @@ def _is_complete(model: nn.Module, built: nn.Module) -> bool:
     return type(model) is type(built) and not any(map(nn.parameter.is_lazy, model.parameters()))
 
 
-def _find_exemption(given: Any, built: nn.Module, loss: Any) -> Verdict | None:
+def _find_exemption(source: Any, built: nn.Module, loss: Any) -> Verdict | None:
     """Return why this model is audited only on request, or None."""
-    *wrappers, source = _unwrap(given)
     is_object = isinstance(source, nn.Module)
-    has_our_wrappers = all(_is_known(wrapper.func) for wrapper in wrappers)
-    if not is_object and has_our_wrappers and getattr(source, "__module__", None) in _BUILT_IN:
+    if not is_object and getattr(source, "__module__", None) in _BUILT_IN:
         return Verdict("skipped", "the model is built in")
     if (loss is None or _is_known(loss)) and _has_known_layers(source if is_object else built):
         return Verdict("skipped", "the model has only built-in layers, without hooks")
@@ -107,5 +101,5 @@ def _has_known_layers(model: nn.Module) -> bool:
     return not any(getattr(p, table) for p in model.parameters() for table in TENSOR_HOOKS)
 
 
-def _is_known(code: Any) -> bool:
-    return str(getattr(code, "__module__", "")).startswith(("torch.nn.", "torch._C", "experiments.", "gossip."))
+def _is_known(code: Any, packages: tuple[str, ...] = ("torch.nn.", "torch._C", *_OURS)) -> bool:
+    return str(getattr(code, "__module__", "")).startswith(packages)

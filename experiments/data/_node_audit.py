@@ -19,8 +19,8 @@ class NodeComparison(Comparison):
     Only the first worker is tested, and on its own subgraph, because a plain copy may have cached that graph.
     """
 
-    def __init__(self, task: Any, model: nn.Module, **options: Any) -> None:
-        super().__init__(model, functional.cross_entropy, (None, None), task.dtype, **options)
+    def __init__(self, task: Any, model: nn.Module) -> None:
+        super().__init__(model, functional.cross_entropy, (None, None), task.dtype)
         labelled = [i for i, view in enumerate(task.views) if len(view.y)]
         chosen = [labelled[worker % len(labelled)] for worker in WORKERS]
         self._task = small = copy.copy(task)

@@ -57,12 +57,23 @@ def test_built_in_and_large_models_are_audited_only_on_request(monkeypatch):
         run("mlp", audit="always")
 
 
+def test_factory_that_takes_a_plain_backbone_is_audited():
+    factory = partial(lambda backbone: nn.Sequential(backbone, Annealed()), nn.Linear(8, 3))
+    assert read(run(factory)).startswith("failed")
+
+
 def test_error_in_the_audit_does_not_end_the_run(monkeypatch):
     monkeypatch.setattr(comparison, "clone", lambda *_: 1 / 0)
     result = run(build(Logging))
     assert read(result).startswith("skipped")
     assert "ZeroDivisionError" in read(result)
     assert records.read(result.folder).complete
+
+
+def test_audit_that_cannot_finish_says_so(monkeypatch, caplog):
+    monkeypatch.setattr(comparison, "clone", lambda *_: 1 / 0)
+    list(gossip.simulate(own.of(build(Logging), (X, Y), (X, Y), 2), gossip.DPSGD(), graphs.complete(2), 1))
+    assert "was not audited" in caplog.text
 
 
 def test_simulate_warns_of_a_hook_however_the_task_got_its_model(caplog):

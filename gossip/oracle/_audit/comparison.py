@@ -3,7 +3,7 @@
 import copy
 import random
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
 
@@ -31,20 +31,16 @@ class Differs(Exception):
 class Comparison:
     """Compares an `Oracle` with plain copies of a model. A task without an oracle overrides the public methods.
 
-    Args:
-        model, loss: the user's own objects, which are only read.
-        take_in: how the simulator copies the user's model.
+    `model` and `loss` are the user's own objects, which are only read.
     """
 
-    def __init__(
-        self, model: nn.Module, loss: Loss, batch: Batch, dtype: torch.dtype, take_in: Callable[..., Any] = copied
-    ) -> None:
+    def __init__(self, model: nn.Module, loss: Loss, batch: Batch, dtype: torch.dtype) -> None:
         self.model = model
         self.loss = loss
         self.batch = batch
         self.dtype = dtype
         self.reachable = list_reachable((model, loss))
-        self._take_in = take_in
+        self._trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._parts = _cut(batch)
 
     def get_batch(self, worker: int, step: int) -> Batch:
@@ -104,10 +100,6 @@ class Comparison:
                 raise Differs(f"Its {stage[0]} differ. {cause}")
 
     @cached_property
-    def _trained(self) -> dict[str, Tensor]:
-        return {name: p for name, p in self.model.named_parameters() if p.requires_grad}
-
-    @cached_property
     def _start_and_direction(self) -> tuple[Tensor, Tensor]:
         start = torch.cat([p.detach().to("cpu", self.dtype).flatten() for p in self._trained.values()])
         return start, torch.empty_like(start).uniform_(-0.01, 0.01, generator=torch.Generator().manual_seed(0))
@@ -157,7 +149,7 @@ class Comparison:
                 self._refuse_original(value)
                 if not value.isfinite():
                     raise ValueError("the loss is not finite at the audit's weights")
-                value.backward()
+                _backward(model, value)
                 gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
                 trace.add(("gradients", worker, step), gradients)
                 trace.add(("weights", worker, step), parameters)
@@ -175,20 +167,13 @@ class Comparison:
 
     def _refuse_original(self, value: Tensor) -> None:
         """Raise `Differs` if a copy's loss depends on the user's own parameters, a fault that both sides would have."""
-        names = {id(p): name for name, p in self._trained.items()}
-        pending: list[Any] = [value.grad_fn]
-        seen = {None}
-        while pending:
-            node = pending.pop()
-            if node in seen:
-                continue
-            seen.add(node)
-            if name := names.get(id(getattr(node, "variable", None))):
+        gradients = torch.autograd.grad(value, list(self._trained.values()), retain_graph=True, allow_unused=True)
+        for name, gradient in zip(self._trained, gradients):
+            if gradient is not None:
                 raise Differs(
                     f"{name_layer(self.model, name.rpartition('.')[0])} is used through a global variable or a weak "
                     "reference, which leads to your own model and not to a worker's. Reach it through self in forward"
                 )
-            pending.extend(following for following, _ in node.next_functions)
 
     def _simulate(self, watches: bool = False) -> Trace:
         trace = Trace()
@@ -196,7 +181,7 @@ class Comparison:
         if watches:
             trace.watch(model)
         with restoring_globals(self.reachable):
-            simulator = self.start_simulation(self._take_in(model), loss, self._make_row(0, 0))
+            simulator = self.start_simulation(copied(model), loss, self._make_row(0, 0))
             self.simulate_test(simulator, self._make_row(0, 0), 0)  # as a run does; it may leave a cache behind
             trace.pending.clear()
             for step in STEPS:
@@ -226,6 +211,20 @@ class Comparison:
             return explain(model, before, self._simulate(watches=True).find_layer(plain, stage), parameter)
         except Exception:  # the difference stands, even if the model does not bear inspection
             return f"{name_layer(self.model, parameter.rpartition('.')[0])} is affected. Keep all state in buffers"
+
+
+def _backward(model: nn.Module, value: Tensor) -> None:
+    """Backpropagate. A copy that reaches into its last step has missed a reset, and so will the simulator's copies."""
+    try:
+        value.backward()
+    except RuntimeError as error:
+        if "through the graph a second time" not in str(error):
+            raise
+        keepers = (path for path, layer in model.named_modules() if any(t.grad_fn for t in tensors(vars(layer))))
+        raise Differs(
+            f"{name_layer(model, next(keepers, ''))} keeps its state from the last step. Reset it in forward through "
+            "self, as a reset in your loop or through a list of instances does not reach the workers' copies"
+        ) from error
 
 
 def copy_to_cpu(batch: Any) -> Any:

@@ -20,6 +20,7 @@ from gossip.oracle._audit.isolation import restoring_globals
 log = logging.getLogger(__name__)
 
 LARGEST = 1 << 27  # bytes of a model's tensors, which the audit holds several times
+_NO_LOOP = "no plain loop on the CPU could be compared"
 
 
 class Verdict(NamedTuple):
@@ -40,7 +41,7 @@ def audit_task(task: Any, audit: bool | str) -> Verdict:
     verdict = audit_model(audit != "auto") if audit_model else Verdict("skipped", "the task computes its own gradients")
     if verdict.status == "failed":
         log.warning(Caveat(verdict.reason, "the simulated model differs from a plain loop"))
-    elif verdict.status == "skipped" and audit != "auto":
+    elif verdict.status == "skipped" and (audit != "auto" or verdict.reason.startswith(_NO_LOOP)):
         log.warning("The model was not audited: %s.", verdict.reason)
     return verdict
 
@@ -68,7 +69,7 @@ def judge(prepare: Callable[[], Comparison], is_forced: bool) -> Verdict:
         return Verdict("failed", text)
     except Exception as error:
         text = str(error).strip().partition("\n")[0]
-        return Verdict("skipped", f"no plain loop on the CPU could be compared ({type(error).__name__}: {text:.300})")
+        return Verdict("skipped", f"{_NO_LOOP} ({type(error).__name__}: {text:.300})")
     return Verdict("passed", "two workers' gradients in two steps, and their test outputs, equal those of a plain loop")
 
 

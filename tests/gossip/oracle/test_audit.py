@@ -14,6 +14,7 @@ from torch.nn import functional
 
 from gossip import rng
 from gossip.oracle import gradients, replica
+from gossip.oracle._audit import comparison
 from gossip.oracle._audit.comparison import Comparison
 from gossip.oracle._audit.verdict import judge
 from gossip.testing import LawViolation, check_model
@@ -106,6 +107,23 @@ class Global(nn.Module):
         return x * (1 + NOISE.random() / Global.calls)
 
 
+class Registered(nn.Linear):
+    """Is reset through a list of instances, as the neurons of snnTorch are."""
+
+    instances = weakref.WeakSet()
+
+    def __init__(self):
+        super().__init__(8, 8)
+        self.register_buffer("potential", torch.zeros(()))
+        self.instances.add(self)
+
+    def forward(self, x):
+        for layer in self.instances:
+            layer.potential = torch.zeros(())
+        self.potential = self.potential + super().forward(x).mean()
+        return x * self.potential
+
+
 class Branch(nn.Module):
     def __init__(self):
         super().__init__()
@@ -139,6 +157,7 @@ class WholeBatch(nn.Module):
         (Replacing, "changes 'code'"),
         (TiedByView, "is the first to differ"),
         (Weak, "is used through a global variable or a weak reference"),
+        (Registered, "keeps its state from the last step"),
         (Global, "is the first to differ"),
     ],
 )
@@ -155,10 +174,10 @@ def test_sound_model_passes(layer):
 
 
 def test_reference_does_not_share_a_fault_of_the_simulators_copies(monkeypatch):
-    for module in (gradients, replica):
+    for module in (comparison, gradients, replica):
         monkeypatch.setattr(module, "copied", lambda model, *_, **__: copy.deepcopy(model))
     model = build(Branch)
-    verdict = judge(lambda: Comparison(model, functional.cross_entropy, (X, Y), torch.float32, copy.deepcopy), False)
+    verdict = judge(lambda: Comparison(model, functional.cross_entropy, (X, Y), torch.float32), False)
     assert verdict.status == "failed"
     assert "Its gradients differ" in verdict.reason
     assert all(p.grad is None for p in model.parameters())
