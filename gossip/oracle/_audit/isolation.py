@@ -78,17 +78,17 @@ def clone(root: Any, reachable: list[Any]) -> Any:
     result = copy.deepcopy(root, memo)
     for cell in cells:
         for contents in _list_children(cell):
-            memo[id(cell)].cell_contents = _copy_or_share(contents, memo)
+            memo[id(cell)].cell_contents = copy.deepcopy(contents, memo)
     for function in functions:
         for name in ("__defaults__", "__kwdefaults__", "__dict__"):
-            setattr(memo[id(function)], name, _copy_or_share(getattr(function, name), memo))
+            setattr(memo[id(function)], name, copy.deepcopy(getattr(function, name), memo))
     for tensor in tensors:
         new = memo[id(tensor)]
-        vars(new).update(_copy_or_share(vars(tensor), memo))
+        vars(new).update(copy.deepcopy(vars(tensor), memo))
         for table, register in TENSOR_HOOKS.items():
             for hook in (getattr(tensor, table) or {}).values():
                 if new.requires_grad:
-                    getattr(new, register)(_copy_or_share(hook, memo))
+                    getattr(new, register)(copy.deepcopy(hook, memo))
     return result
 
 
@@ -101,16 +101,6 @@ def _clone_tensor(tensor: Tensor, memo: dict[int, Any]) -> Tensor:
     if isinstance(tensor, nn.Parameter):
         return nn.Parameter(data, tensor.requires_grad)
     return data.requires_grad_(tensor.requires_grad and tensor.is_leaf)
-
-
-def _copy_or_share(item: Any, memo: dict[int, Any]) -> Any:
-    known = len(memo)
-    try:
-        return copy.deepcopy(item, memo)
-    except Exception:  # a closure may hold anything, such as a lock
-        while len(memo) > known:  # these copies may be incomplete
-            memo.popitem()
-        return item
 
 
 @contextlib.contextmanager

@@ -1,8 +1,8 @@
 """The audit finds the models that the simulator does not reproduce, names the cause, and leaves no trace."""
 
 import copy
+import queue
 import random
-import threading
 import weakref
 from functools import partial
 
@@ -196,10 +196,18 @@ def test_model_that_never_repeats_is_not_blamed_on_the_simulator():
         check_model(model, X, Y)
 
 
+def test_hook_does_not_write_to_an_object_that_cannot_be_copied():
+    model, written = build(nn.ReLU), queue.Queue()
+    model.register_forward_hook(lambda *_: written.put(1))
+    with pytest.raises(ValueError, match="was not checked"):
+        check_model(model, X, Y)
+    assert written.empty()
+
+
 def test_audit_changes_no_object_and_no_generator():
     model = nn.Sequential(nn.ReLU(inplace=True), nn.BatchNorm1d(8), Noisy(), Global(), build(Teacher)).eval()
-    seen, lock = [], threading.Lock()
-    model.register_forward_hook(lambda *_: seen.append(lock.locked()))
+    seen = []
+    model.register_forward_hook(lambda *_: seen.append(1))
 
     def read():
         values = [t.tolist() for t in (X, torch.get_rng_state(), *model.state_dict().values())]
