@@ -80,6 +80,7 @@ Choose what to measure
 Choose the output
   format=latex             The format of the table: text (the default), markdown, latex, csv, or parquet, which writes a file.
   names='{dpsgd: D-PSGD}'  Renames rows, columns, config keys and metrics, and shows them in this order. Names are plain text.
+                           A metric needs its prefix, as in names='{eval/train_loss: training loss}'.
   percent=true             Prints accuracies in percent. target= remains a fraction.
   out=figure.pdf           The figure's file: .png, .svg or .pdf, or null for none (default: compare.png in the first folder).
   width=3.3                The figure's width in inches. One column of a paper is about 3.3 inches wide.

@@ -134,7 +134,7 @@ def keep_best(
     note = f"each setting has its best {' and '.join(map(names.key, keys))}, by the {rule}"
     failed = sum(map(_has_failed, runs))
     failures = f", of which {failed} diverged or failed" if failed else ""
-    return kept, [f"{note} ({len(kept)} runs kept out of {len(runs)}{failures})"]
+    return kept, [f"{note} ({len(kept)} kept out of {len(runs)} runs{failures})"]
 
 
 def _check_keys(keys: Sequence[str], runs: list[Run]) -> None:

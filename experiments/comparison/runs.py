@@ -377,6 +377,8 @@ def metric(key: str, finished: list[Run], runs: list[Run]) -> str:
     if key not in keys:
         others = sorted({run.status["status"] for run in runs if key in run.columns})
         hint = f" Only runs that are {', '.join(others)} have it." if others else _suggest_keys(key, keys)
+        if not others and key.rpartition("/")[2].startswith("train_"):
+            hint = f" Metrics on the training samples need runs with evaluate_train=true.{hint}"
         raise ValueError(f"No {'finished ' if others else ''}run has {key!r}.{hint} The runs have: {', '.join(keys)}.")
     return key
 

@@ -185,3 +185,8 @@ def test_the_legend_explains_a_column_without_asterisks(tmp_path):
     options = {"x": "megabytes", "by": RATE, "columns": "n", "figure": False}
     assert "a column has no *" in compare(tmp_path, **options).table()
     assert "a column has no *" not in compare(tmp_path, where={"n": 4}, **options).table()
+
+
+def test_a_missing_training_loss_names_the_option_that_records_it(grid):
+    with pytest.raises(ValueError, match="evaluate_train=true"):
+        choose(grid, y="train_loss")
