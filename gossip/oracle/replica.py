@@ -69,6 +69,8 @@ class Slots:
     The table itself may be in a plain attribute, which is state too once a pass changes a scalar beside it.
     """
 
+    _tables: Mapping[str, tuple[nn.Module, str]] = {}  # for a task that was pickled before 0.11.0
+
     def __init__(self, model: nn.Module) -> None:
         self.modules = dict(model.named_modules())
         self._custom = {path for path, m in self.modules.items() if not type(m).__module__.startswith("torch.nn.")}
@@ -123,6 +125,8 @@ class Replica:
 
     A model that overrides `train` or `eval` enters evaluation mode only within `at`, once it has a worker's parameters.
     """
+
+    _switches: bool = False  # for a task that was pickled before 0.11.0
 
     def __init__(self, model: nn.Module, training: bool = True) -> None:
         self.module = copied(model, model.parameters())
