@@ -31,7 +31,7 @@ from experiments.jobs.job import run as run_job
 from experiments.jobs.notes import TuneAdvice, find_option_notes
 from experiments.record import _agent, records, tracking
 from experiments.record._catching import listen
-from experiments.record._graph_tasks import describe_graph_samples, describe_nodes
+from experiments.record._graph_tasks import describe_graph_samples, describe_node_model, describe_nodes
 from experiments.record._phases import time_job
 from experiments.record.data_files import watch_data_folders
 from experiments.record.described import describe_object, hash_tensors
@@ -261,9 +261,14 @@ def _build_named_task(config: RunConfig, model: Any, partition: Any) -> Any:
     }
     if unknown := sorted(parts.keys() - config["task"].keys()):
         raise ValueError(f"This task takes no {unknown[0]}. Leave out that argument, or choose another task.")
+    if "partition" in parts and (config["topology"] or {}).get("split_by") == "partition":
+        raise ValueError(
+            'graph="quotient" cannot follow a partition that is a function. Pass the partition by name, or build '
+            "task = Nodes(data, n, partition=…) and pass graph=task.topology."
+        )
     with watch_data_folders(config):
         task = instantiate(config["task"], _partial_=True)(**parts)
-    config["task"] |= describe_object(parts)
+    config["task"] |= describe_object(parts) | describe_node_model(task, model)
     if "partition" in parts:
         config["partition"] = config["task"]["partition"]
     return task
@@ -288,7 +293,7 @@ def _build_task(config: RunConfig, model: Any, train: Any, test: Any, partition:
         "kind": "experiments.data.tasks.own.of",
         "model": describe_object(model),
         **_hash_samples(task),
-        **describe_graph_samples(task),
+        **describe_graph_samples(task, model),
         **describe_object({key: value for key, value in data.items() if key != "num_workers"}),  # it changes no result
         **common,
     }

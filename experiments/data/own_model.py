@@ -71,9 +71,10 @@ def maker(
 def _list_unset_channels(make: Callable[..., Any]) -> list[str]:
     """List which of `in_channels` and `out_channels` need a value. A config holds −1 for such a parameter."""
     parameters = inspect.signature(make).parameters
-    given = make.keywords if isinstance(make, partial) else {}
+    declared = inspect.signature(make.func).parameters if isinstance(make, partial) else parameters
+    empty = inspect.Parameter.empty
     names = [name for name in ("in_channels", "out_channels") if name in parameters]
-    return [name for name in names if parameters[name].default is inspect.Parameter.empty or given.get(name) == -1]
+    return [name for name in names if declared[name].default is empty and parameters[name].default in (empty, -1)]
 
 
 def _warn_of_replaced(make: partial[Any], from_task: dict[str, int]) -> None:

@@ -5,6 +5,9 @@ import hashlib
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
+from torch import nn
+
+from experiments.data._graph_batches import count_node_features
 from experiments.data.supervised.sources import Stream, spread
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.nodes import Nodes
@@ -22,7 +25,11 @@ def describe_nodes(task: object) -> dict[str, Any]:
     if not isinstance(task, Nodes) or task._options is None:
         return {}
     content = task._options | {"seed": task._seed, "halo": task.halo, "dtype": str(task.dtype)}
-    content["network"] = f"{type(task.model).__name__} {_hash_model(task)[:8]}"
+    weights = None
+    if task._draws_model:
+        with contextlib.suppress(Exception):  # a factory need not work twice; the layers then describe the model
+            weights = hash_tensors(task.draw_initial(0))
+    content["network"] = _describe_network(task.model, weights)
     graph = task.whole, task._fields.get(None), task.partition.labels, task._train_nodes, task._validation_nodes
     content["graph"] = hash_tensors(*tensors(graph))
     if (parts := content.pop("parts")) is not None:
@@ -30,20 +37,30 @@ def describe_nodes(task: object) -> dict[str, Any]:
     return {CONTENT: content}
 
 
-def _hash_model(task: Nodes) -> str:
-    """Hash the layers with their settings and code, and the weights that a factory draws for one fixed seed."""
-    parts: list[object] = [[tuple(p.shape), p.requires_grad] for p in task.model.parameters()]
-    for name, layer in task.model.named_modules():
+def describe_node_model(task: object, model: object) -> dict[str, Any]:
+    """Return the config entry for a named node task that was given a `model` without a name, and otherwise {}."""
+    if isinstance(task, Nodes) and _is_nameless(model):
+        return {CONTENT: {"network": _describe_network(task.model)}}
+    return {}
+
+
+def _is_nameless(model: object) -> bool:
+    """Return whether a model is a module or a local function, whose description omits PyG's settings or the classes used."""
+    function = getattr(model, "func", model)
+    return isinstance(model, nn.Module) or "<" in getattr(function, "__qualname__", "")
+
+
+def _describe_network(model: nn.Module, weights: str | None = None) -> str:
+    """Return the class with a hash of the layers, their settings and code, and of the digest `weights`."""
+    parts: list[object] = [[tuple(p.shape), p.requires_grad] for p in model.parameters()]
+    for name, layer in model.named_modules():
         settings = {key: value for key, value in vars(layer).items() if key[0] != "_" and _is_setting(value)}
         settings.pop("seed", None)
         parts += [name, type(layer).__name__, describe_object(settings)]
         package = type(layer).__module__
         if is_user_code(package) and "torch_geometric" not in package and hasattr(layer.forward, "__code__"):
             parts.append(bytecode_of(layer.forward.__code__))
-    if task._draws_model:
-        with contextlib.suppress(Exception):  # a factory need not work twice; the layers then describe the model
-            parts.append(hash_tensors(task.draw_initial(0)))
-    return _hash(parts)
+    return f"{type(model).__name__} {_hash([*parts, weights])[:8]}"
 
 
 def _is_setting(value: object) -> bool:
@@ -52,11 +69,18 @@ def _is_setting(value: object) -> bool:
     return isinstance(value, (*SCALARS, FunctionType, BuiltinFunctionType))
 
 
-def describe_graph_samples(task: Supervised) -> dict[str, Any]:
-    """Return the config entry with a hash of batches that are objects, as PyG's are, or {} for batches of plain tensors."""
+def describe_graph_samples(task: Supervised, model: object) -> dict[str, Any]:
+    """Return the config entry with hashes of batches that are objects, as PyG's are, and of a graph model, or {}."""
     first = task.train.first(1)
-    if len(tensors(first, objects=True)) == len(tensors(first)):
-        return {}
+    content = {}
+    if len(tensors(first, objects=True)) != len(tensors(first)):
+        content["graphs"] = _hash_graphs(task)
+    if count_node_features(first[0]) is not None and (content or _is_nameless(model)):
+        content["network"] = _describe_network(task.oracle.model)
+    return {CONTENT: content} if content else {}
+
+
+def _hash_graphs(task: Supervised) -> str:
     digests = []
     for samples in (task.train, task.test):
         if isinstance(samples, Stream):
@@ -65,7 +89,7 @@ def describe_graph_samples(task: Supervised) -> dict[str, Any]:
             batches = samples.subset(spread(samples.size or 0, _PROBED)).blocks(16)
         for batch in batches:  # sorted, as the order of a PyG batch's fields may differ between processes
             digests += sorted(hash_tensors(each) for each in tensors(batch, objects=True))
-    return {CONTENT: {"graphs": _hash(digests)}}
+    return _hash(digests)
 
 
 def _hash(plain: object) -> str:

@@ -38,7 +38,7 @@ def describe_object(value: Any) -> Any:
         return {"kind": "graphs.Topology", "edges": value.messages, "digest": value.digest[:16]}
     if isinstance(value, torch.nn.Module):
         layers = " ".join(repr(value).split())[:2000]
-        tensors = [*value.parameters(), *value.buffers()]
+        tensors = [each for each in (*value.parameters(), *value.buffers()) if not torch.nn.parameter.is_lazy(each)]
         return {"kind": _find_import_path(type(value)), "layers": layers, "digest": hash_tensors(*tensors)}
     if isinstance(value, torch.Tensor | np.ndarray):
         return {"kind": _find_import_path(type(value)), "shape": list(value.shape), "digest": hash_tensors(value)}

@@ -34,6 +34,7 @@ from experiments.record._metric_options import build_metric_options
 from experiments.record.data_files import watch_data_folders
 from experiments.record.effective import is_simulated_live
 from experiments.record.files import resolve_latest
+from experiments.record.settings import CONTENT
 from experiments.record.upgrade import FORMER_EAGER_BYTES
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live
@@ -157,8 +158,9 @@ def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any
     `saved`, which defaults to the resumed one.
     """
     if task is None:
+        node = {key: value for key, value in config["task"].items() if key != CONTENT}
         with watch_data_folders(config):
-            task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
+            task = instantiate(OmegaConf.create({"task": node}).task)  # errors name the key
     if is_peft_model(model_of(task)):
         task = fit_to_checkpoint(task, saved or _read_resume_checkpoint(config.get("resume")))
     if task.n != config["n"]:

@@ -3,12 +3,14 @@
 import inspect
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from experiments.data._graph_batches import build_with_shapes, count_node_features
 from experiments.data.models import seeded
 from experiments.data.own_model import attribute, maker, source
 from experiments.data.partition import iid
@@ -82,7 +84,7 @@ def of(
         run["loss"] = functional.cross_entropy
     classes: set[int] = set()
     outputs = 1
-    node_features = _count_node_features(x)
+    node_features = count_node_features(x)
     if isinstance(y, Tensor) and isinstance(test_y, Tensor):
         may_be_sequence = collate_fn is not None and node_features is None
         is_label_column = default_loss and not y.is_floating_point() and y.shape[1:] == (1,) and not may_be_sequence
@@ -99,8 +101,10 @@ def of(
     if len(inputs) == len(test_inputs) == 1:
         run["scale"] = run.get("scale", scale(inputs[0], test_inputs[0]))
     shape = inputs[0].shape[1:] if inputs else ()
-    if not isinstance(model, nn.Module):
+    if not isinstance(model, nn.Module) or any(map(nn.parameter.is_lazy, model.parameters())):
         model = maker(model, shape, outputs, node_features=node_features)
+        if node_features is not None:
+            model = partial(build_with_shapes, model, x)
     task = Supervised(model, train, test, partition, n, **run)
     first = task.prepared(cloned(task.train.first()), 0, 0)
     for batch, kind in ((first, ""), (next(task.blocks(task.test, 8)), "test ")):
@@ -109,16 +113,6 @@ def of(
         trial.refuse_misfit(task.loss, task.metrics)
     task.about = "\n".join(filter(None, [_describe(task), task.about]))
     return task
-
-
-def _count_node_features(inputs: Any) -> int | None:
-    """Return the features per node if the inputs are a PyG batch or (x, edge_index, …), and otherwise None."""
-    if isinstance(getattr(inputs, "num_node_features", None), int):
-        return inputs.num_node_features
-    match inputs:
-        case (Tensor(shape=(_, features)), Tensor(shape=(2, _), dtype=torch.int64), *_):
-            return features
-    return None
 
 
 def _are_probabilities(targets: Any, test_targets: Any) -> bool:

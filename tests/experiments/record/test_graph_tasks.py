@@ -10,6 +10,7 @@ import graphs
 from experiments import notebook
 from experiments.data.graph_models import gcn, sage
 from experiments.data.models import seeded
+from experiments.data.own_model import maker
 from experiments.data.partition import dirichlet
 from experiments.data.supervised import intake
 from experiments.data.tasks.named_graphs import load
@@ -20,6 +21,7 @@ from experiments.record.data_traits import get_traits
 from experiments.record.described import describe_object
 from experiments.record.identity import compute_identity
 from experiments.record.settings import find_differences
+from experiments.runners.building import task_of
 from graphs.pyg import import_pyg
 from tests.support.configs import config
 
@@ -27,9 +29,9 @@ pyg = import_pyg()
 
 
 class Pooled(torch.nn.Module):
-    def __init__(self, in_channels, out_channels):
+    def __init__(self, in_channels, out_channels, layer=pyg.nn.GraphConv):
         super().__init__()
-        self.conv = pyg.nn.GraphConv(in_channels, out_channels)
+        self.conv = layer(in_channels, out_channels)
 
     def forward(self, batch):
         return pyg.nn.global_mean_pool(self.conv(batch.x, batch.edge_index), batch.batch)
@@ -40,11 +42,11 @@ def on_nodes(variant, seed=0, **options):
     return experiments.run(task, seed=seed, folder=None, progress=False, **options)
 
 
-def on_graphs(variant, shape=(1,), **options):
+def on_graphs(variant, shape=(1,), model=Pooled, **options):
     edges = (graphs.ring, graphs.star)[variant](5).edge_index
     samples = [pyg.data.Data(torch.full((5, 3), k / 9), edges, y=torch.full(shape, k % 2)) for k in range(12)]
     options |= {"n": 2, "batch": 4, "folder": None, "progress": False}
-    return experiments.run(Pooled, samples, samples, collate_fn=pyg.data.Batch.from_data_list, **options)
+    return experiments.run(model, samples, samples, collate_fn=pyg.data.Batch.from_data_list, **options)
 
 
 def test_identity_covers_model_data_and_split_but_not_the_seed():
@@ -110,10 +112,43 @@ def test_compare_has_a_row_for_each_experiment(run):
 def test_run_that_was_stored_without_a_description_resumes(run, monkeypatch, capsys):
     with monkeypatch.context() as patch:
         for name in ("describe_nodes", "describe_graph_samples"):
-            patch.setattr(notebook, name, lambda task: {})
+            patch.setattr(notebook, name, lambda *_: {})
         stored = run(0, rounds=2, checkpoint_every=2)
     assert torch.equal(run(0, rounds=4, resume=str(stored.folder)).models, run(0, rounds=4).models)
     assert "other settings" not in "".join(capsys.readouterr())
+
+
+def on_karate(model=None, **options):
+    return experiments.run(model, task="karate", n=2, folder=None, progress=False, **options)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_list", [False, True])
+def test_closures_over_different_layers_are_different_experiments(is_list):
+    def run(layer, seed):
+        if is_list:
+            return on_graphs(0, model=lambda: Pooled(3, 2, layer), seed=seed, rounds=1)
+        return on_karate(lambda: layer(34, 4), seed=seed, rounds=1)
+
+    runs = [run(layer, seed) for seed, layer in enumerate([pyg.nn.GCNConv, pyg.nn.GCNConv, pyg.nn.SAGEConv])]
+    assert len(experiments.compare(runs).rows) == 2
+
+
+def test_lazy_model_of_small_graphs_gets_its_shapes_and_the_users_module_stays_lazy():
+    module = Pooled(-1, 2)
+    for model in (module, lambda: Pooled(-1, 2)):
+        assert on_graphs(0, model=model, rounds=1).models.shape == (2, 14)
+    assert torch.nn.parameter.is_lazy(module.conv.lin_rel.weight)
+
+
+def test_named_task_takes_a_lazy_module_and_can_be_built_from_its_record():
+    stored = on_karate(pyg.nn.GCNConv(-1, 4), rounds=1).config
+    assert task_of({**stored, "task": {**stored["task"], "model": "experiments.data.graph_models.gcn"}}).n == 2
+
+
+def test_quotient_of_another_partition_than_the_tasks_is_refused():
+    with pytest.raises(ValueError, match="graph=task.topology"):
+        on_karate(partition=partial(dirichlet, alpha=9), graph="quotient", **{"task.split_by": "partition"})
 
 
 def test_resuming_with_other_graphs_warns(capsys):
@@ -138,3 +173,10 @@ def test_missing_targets_get_their_own_label_and_leave_the_deciles_alone():
         return intake.labels_of(intake.source(samples, "train", pyg.data.Batch.from_data_list)).tolist()
 
     assert read([torch.nan, *range(20)]) == [-1, *(k // 2 for k in range(20))]
+
+
+def test_channels_with_a_default_of_minus_one_keep_it():
+    def net(inputs, out_channels=-1):
+        return torch.nn.Linear(inputs, 11 + out_channels)
+
+    assert maker(partial(net, out_channels=-1), (4,), 3)().out_features == 10  # a config repeats the defaults
