@@ -1,6 +1,7 @@
 """The checkpoints that each release wrote continue to the models at which that release ended, see `runs.py`."""
 
 import json
+import re
 import shutil
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ def stored(tmp_path_factory):
     folders = {release: tmp_path_factory.mktemp(f"release-{release}") for release in RELEASES}
     for release, folder in folders.items():
         extract(Path(__file__).with_name(runs.ARCHIVES[release]), folder)
-        assert torch.load(folder / "dpsgd.pt")["version"] == int(runs.ARCHIVES[release].removeprefix("version-")[0])
+        assert torch.load(folder / "dpsgd.pt")["version"] == int(re.search(r"\d+", runs.ARCHIVES[release])[0])
     return folders
 
 
