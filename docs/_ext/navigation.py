@@ -23,8 +23,8 @@ CHILDREN = {
     "generated/options": "generated/commands reference/configuration reference/support",
     "reference/datasets": "reference/input-files reference/models reference/records reference/formats "
     "reference/glossary",
-    "results/benchmark": "results/published results/race results/compressors results/performance results/robustness "
-    "results/planner reference/related-libraries",
+    "results/benchmark": "results/gallery results/published results/race results/compressors results/performance "
+    "results/robustness results/planner reference/related-libraries",
     "development/contributing": "development/architecture changelog",
 }
 REDIRECTS = {
