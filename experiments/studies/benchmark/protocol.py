@@ -232,7 +232,6 @@ SCENARIOS = {
             "compressed_allreduce": "accumulate=5",
             "diloco": "local_steps=5 overlap=5",
             "dpsgd": "local_steps=3 overlap=3",
-            "adpsgd": "clock.eager_bytes=65536",  # it pays for the handshake here, like the other entries
             "choco": "local_steps=2 overlap=2",
             "demuon": "accumulate=3",
         },
