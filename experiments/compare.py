@@ -53,6 +53,7 @@ Choose what to compare
   y=eval/mean/accuracy     The metrics. The default is the accuracy of the averaged model, or that of the workers' own models
                            if a method is personalized. Config keys, as in y=optimizer.lr, give a table of their values.
                            Short names such as accuracy, loss and suboptimality are metrics of the averaged model.
+                           y=consensus is short for consensus/distance.
                            y=train_loss needs runs with evaluate_train=true. train/loss is each worker's own last batch.
   by=algorithm,topology    The config keys that group runs into rows. By default, each setting has its row. One note names
                            the settings in which the rows differ and which their labels do not show.
@@ -81,6 +82,7 @@ Choose the output
   format=latex             The format of the table: text (the default), markdown, latex, csv, or parquet, which writes a file.
   names='{dpsgd: D-PSGD}'  Renames rows, columns, config keys and metrics, and shows them in this order. Names are plain text.
                            A metric needs its prefix, as in names='{eval/train_loss: training loss}'.
+                           Put a name in double quotes if it contains a comma.
   percent=true             Prints accuracies in percent. target= remains a fraction.
   out=figure.pdf           The figure's file: .png, .svg or .pdf, or null for none (default: compare.png in the first folder).
   width=3.3                The figure's width in inches. One column of a paper is about 3.3 inches wide.

@@ -90,8 +90,8 @@ over=…         The search space. Each option gets a list, uniform(…) or logu
 trials=18      The number of configurations per method. sampler=even tries every combination of the lists, even if these
                are more.
 sampler=even   even spreads the trials evenly over the ranges. local starts from the values that you give and changes one
-               option at a time, which suits many options and few trials. optuna chooses each trial from the results of
-               earlier ones (pip install '.[tune]' in the clone).
+               option at a time, which suits many options and few trials, but finds only an optimum nearby.
+               optuna chooses each trial from the results of earlier ones (pip install '.[tune]' in the clone).
 halving=true   Successive halving: all configurations train briefly, then the best third train three times as long, and so
                on. With halving=false or sampler=local, every trial has the full length.
 metric=…       The objective. The default is the accuracy of the averaged model, or its first metric if it has no accuracy.

@@ -186,7 +186,9 @@ def simulate(
     """Run an algorithm with all workers in this process and yield a `Record` every `every` rounds, and at the end.
 
     Args:
-        task: a `Task`, or a function (x (m, d), workers (m,), step) → gradients (m, d), which then needs `x0`.
+        task: a `Task`, or a function (x (m, d), workers (m,), step) → gradients (m, d), which then needs `x0`. With hundreds
+            of workers, let it reuse its result, as in `torch.sub(x, targets, out=buffer)`, because glibc takes every block
+            above 32 MB from the system anew.
         mixing: a schedule, a mixing matrix, or a topology (which then mixes by its default weights).
         x0: the initial parameters, (d,) for all workers or (n, d). None takes the task's. Half precision becomes float32.
         local_steps: the number of local steps per round, or a function of the round and the models (n, d) that returns this
