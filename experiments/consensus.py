@@ -5,7 +5,6 @@ gossip-sgd consensus algorithm=dpsgd,adpsgd,choco compressor=topk compressor.rat
 
 import contextlib
 import math
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -21,6 +20,7 @@ from tqdm import tqdm
 
 from experiments._consensus_report import format_table, save_figure
 from experiments._consensus_rows import analyse
+from experiments._overrides import read_group, read_key
 from experiments.config import unused
 from experiments.config.command_line import format_error, normalize_option
 from experiments.config.extending import overrides_of_jobs
@@ -141,10 +141,6 @@ def _list_jobs(overrides: Sequence[str]) -> list[tuple[str, ...]]:
         return overrides_of_jobs(words, loader) or [tuple(overrides)]
 
 
-def _get_group(override: str) -> str:
-    return re.split("[./=@]", override.lstrip("+~"))[0]
-
-
 def _remove_foreign_options(jobs: Sequence[tuple[str, ...]]) -> Iterator[list[str]]:
     """Yield each job without the ++ options that only other jobs take. An option that none takes stays an error."""
     foreign = [set(remove_foreign_options(compose_cached(job), CONF)) for job in jobs]
@@ -197,7 +193,7 @@ def _has_task(config: RunConfig) -> bool:
 
 def _describe_training_options(overrides: Sequence[str], config: RunConfig) -> Iterator[str]:
     training_keys = config.keys() - _GRAPH_KEYS - _METHOD_KEYS - _OTHER_KEYS
-    if ignored := [override for override in overrides if _get_group(override) in training_keys]:
+    if ignored := [override for override in overrides if read_group(override) in training_keys]:
         yield f"nothing is trained, so these options have no effect: {' '.join(ignored)}"
 
 
@@ -218,9 +214,9 @@ def _make_labels(config: RunConfig, setup: Setup, varied: Sequence[str]) -> tupl
     method, graph, *_ = list_facts(config, setup.algorithm.get_gamma())
     shown = {"recipe", "algorithm", "algorithm.gamma", "compressor", "compressor.ratio", "topology", "n"}
     for override in varied:
-        group = _get_group(override)
+        group = read_group(override)
         is_unused = group == "compressor" and setup.algorithm.get_compressor() is None
-        if override.lstrip("+").partition("=")[0] not in shown and not is_unused:
+        if read_key(override) not in shown and not is_unused:
             (graph if group in _GRAPH_KEYS else method).append(override)
     return printable(", ".join(graph)), printable(", ".join(method))
 

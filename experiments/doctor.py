@@ -16,6 +16,7 @@ import torch.cuda.nccl
 
 import gossip
 import graphs
+from experiments._overrides import split_override
 from experiments.runners.outcome import under_torchrun
 from gossip import devices, rng
 from gossip.network.transports.addresses import address_of_host_name, addresses, host_identity, is_loopback
@@ -135,7 +136,7 @@ def parsed(arguments: Sequence[str]) -> dict[str, str]:
     """Parse and validate `key=value` arguments, and add the defaults. This avoids Hydra, which a cluster may lack."""
     options = dict(DEFAULTS)
     for argument in arguments:
-        key, _, value = argument.partition("=")
+        key, value = split_override(argument)
         if key not in DEFAULTS:
             raise ValueError(
                 f"{argument} is not an option of doctor. Choose from {', '.join(DEFAULTS)}, written key=value."

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from experiments._overrides import strip_plus
 from experiments.config import command_line
 from experiments.config.options import parse_count, replace_config_dir, split_options
 from experiments.record.files import printable
@@ -124,7 +125,7 @@ def _export_folder(
     verdict = run.compare_loss(weights) if worker is None else ""
     model.load_state_dict(weights)
     names = [table.get("tokenizer"), library_model.name_tokenizer(task_config)]
-    if any(override.lstrip("+").startswith(("task.tokenizer=", "task.model", "task.path=")) for override in options):
+    if any(strip_plus(override).startswith(("task.tokenizer=", "task.model", "task.path=")) for override in options):
         names.reverse()  # the overrides take precedence over the checkpoint
     name = tokenizer or None
     if name is None and takes_tokens:

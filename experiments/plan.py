@@ -16,6 +16,7 @@ import torch
 import yaml
 from hydra.utils import instantiate
 
+from experiments._overrides import read_key, strip_plus
 from experiments.config.cost_file import exchange_seconds
 from experiments.config.options import parse_count, parse_number, run_command, split_options
 from experiments.planning.candidates import Candidate
@@ -80,14 +81,14 @@ def _make_plan(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     if link_overrides is None:
         return
     folder.mkdir(parents=True, exist_ok=True)  # fail now rather than after a search that takes minutes
-    cost_overrides = [*link_overrides, *(override for override in options if override.lstrip("+").startswith("cost"))]
-    options = [override for override in (*options, *link_overrides) if not override.lstrip("+").startswith("cost")]
+    cost_overrides = [*link_overrides, *(override for override in options if read_key(override).startswith("cost"))]
+    options = [override for override in (*options, *link_overrides) if not read_key(override).startswith("cost")]
     cost_config: Any = Candidate("", "", (*options, *cost_overrides)).config()["cost"]
     cost = instantiate(cost_config)
     exchange = exchange_seconds(cost_config["path"]) if "cost=file" in cost_overrides else {}
     if isinstance(cost.links, RoutedLinks):
         cost_overrides = fix_network(cost.links, cost_overrides, folder)
-        options = [override for override in options if not override.lstrip("+").startswith(("topology=", "topology."))]
+        options = [override for override in options if not strip_plus(override).startswith(("topology=", "topology."))]
     result = plan(options, cost, target, local_steps=local_steps, seeds=seeds, exchange=exchange, say=say)
     say(f"\n{result}\n")
     if result.best.seconds == math.inf:

@@ -168,6 +168,7 @@ def test_gossip_subpackages_respect_layer_order():
 # Inside experiments a folder or a module imports from those further up in this list, and from itself. `config` comes after
 # `runners`, because it resolves lengths and budgets by building the run.
 LAYERS = (
+    "_overrides",
     "deprecated",
     "run_config",
     "data",
@@ -199,6 +200,47 @@ def test_experiments_subpackages_respect_layer_order():
     assert upward_imports({path: imports(path) for path in FILES["experiments"]}) == []
     planted = {ROOT / "experiments/record/keys.py": {"experiments.runners.setup", "experiments.data.picture"}}
     assert upward_imports(planted) == ["keys.py imports runners"]
+
+
+def find_override_parsers(tree: ast.AST) -> list[str]:
+    """The calls that cut a text at = or strip the prefix of an override."""
+    found = []
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Attribute(attr=method), args=[ast.Constant(value=str(text)), *_]):
+                cuts = re.fullmatch("r?(partition|split|find|index)", method) and re.fullmatch(r"=|\[.*=.*\]", text)
+                strips = method in ("strip", "lstrip", "removeprefix") and re.fullmatch("-*[+~][-+~]*", text)
+                if cuts or strips:
+                    found.append(ast.unparse(node))
+    return found
+
+
+def test_overrides_have_one_reader():
+    found = {
+        f"{path.relative_to(ROOT / 'experiments')}: {call}"
+        for path in FILES["experiments"]
+        if path.name != "_overrides.py"
+        for call in find_override_parsers(parsed(path))
+    }
+    assert found == {
+        # Flags, and the options of compare, which does not use Hydra
+        "config/command_line.py: argument.partition('=')",
+        "config/options.py: argument.partition('=')",
+        "compare.py: argument.partition('=')",
+        # Labels and numbers
+        "comparison/_heatmap.py: label.rpartition('=')",
+        "comparison/names.py: word.partition('=')",
+        "comparison/names.py: text.strip().casefold().rpartition('=')",
+        "comparison/tex.py: m[1].strip('+')",
+        "data/tasks/table.py: cell.lstrip('+-')",
+        # The identity of stored jobs, which keeps a single +
+        "config/extending.py: override.removeprefix('++')",
+        "config/extending.py: str(override).removeprefix('++')",
+        # It runs before our packages may be imported.
+        "entry/gossip_sgd/__main__.py: option.partition('=')",
+    }
+    for planted in ("text.partition('=')", "text.split('=', 1)", "text.lstrip('+~')", "re.split('[./=]', text)"):
+        assert find_override_parsers(ast.parse(f"key = {planted}[0]")) == [planted]
 
 
 def test_engines_do_not_use_isinstance_on_algorithms():

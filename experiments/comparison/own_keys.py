@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
+from experiments._overrides import strip_plus
 from experiments.comparison import labels
 from experiments.comparison.options import Keys, Options, keys_of
 from experiments.comparison.versions import with_key
@@ -22,7 +23,7 @@ def accept_hydra_keys(runs: list[Run], options: Options) -> tuple[list[Run], Opt
     groups = {group for run in runs for group in run.header.get("choices", {})}
 
     def rename(key: str) -> str:
-        name = key.lstrip("+")
+        name = strip_plus(key)
         return name.replace("/", ".") if name in groups else name
 
     def rename_all(keys: Keys | None) -> list[str] | None:

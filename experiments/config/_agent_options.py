@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
+from experiments._overrides import is_override, read_key
 from experiments.config import schema
 from experiments.config._parameters import format_parameter
 from experiments.config.options import compose_cached, replace_config_dir
@@ -56,7 +57,7 @@ def apply_parameters(arguments: Sequence[str]) -> list[str]:
 
 
 def _key_of(argument: str) -> str:
-    return argument.lstrip("+-").partition("=")[0].replace("/", ".")
+    return read_key(argument.lstrip("-")).replace("/", ".")
 
 
 def _add_prefix(prefix: str, key: str) -> str:
@@ -76,7 +77,7 @@ def _is_valid(words: Sequence[str]) -> bool:
 
 def _list_options(words: Sequence[str]) -> tuple[str, ...]:
     """Return the arguments that decide which options the config has."""
-    options = [word for word in replace_config_dir(words) if "=" in word or word.startswith("~")]
+    options = [word for word in replace_config_dir(words) if is_override(word)]
     return tuple(word for word in options if not re.match(r"\+*hydra[./](?!searchpath=|job\.config_name=)", word))
 
 

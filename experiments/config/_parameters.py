@@ -8,6 +8,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
+from experiments._overrides import split_override
 from experiments.record.settings import format_override
 
 
@@ -34,7 +35,7 @@ def expand_nested(argument: str) -> list[str]:
     >>> expand_nested("optimizer={'lr': 0.05, 'nesterov': True}"), expand_nested("names={a: 1}")
     (['optimizer.lr=0.05', 'optimizer.nesterov=true'], ['names={a: 1}'])
     """
-    key, _, text = argument.partition("=")
+    key, text = split_override(argument)
     if not re.match(r"""\{\s*['"]""", text):
         return [argument]
     try:

@@ -17,7 +17,9 @@ from typing import Any, NamedTuple
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
+from omegaconf import DictConfig, OmegaConf
 
+from experiments._overrides import is_override, read_key, read_path, read_value, strip_plus
 from experiments.config import epochs, extending
 from experiments.run_config import GROUPS
 
@@ -28,6 +30,7 @@ IN_ORDER = "in_order"  # 0.9.0
 NAME_RESETS_MODEL = "name_resets_model"  # before 0.9.0
 RULES = (CURRENT, IN_ORDER, NAME_RESETS_MODEL)
 _MODEL = "task.model"
+_MAPPING = re.compile(r"(\w+\()*\{")  # also in choice(…)
 _LENGTHS = (*epochs.ALTERNATIVES, ("budget", "tokens", "epochs", "rounds"))
 
 
@@ -41,12 +44,12 @@ class Option(NamedTuple):
     @property
     def key(self) -> str:
         """The dotted key, without a prefix such as +."""
-        return self.text.partition("=")[0].lstrip("+~").replace("/", ".")
+        return read_path(self.text)
 
     @property
     def value(self) -> str:
         """The value, without quotes and escapes."""
-        return self.text.partition("=")[2].strip("'\"").replace("\\", "")
+        return read_value(self.text).strip("'\"").replace("\\", "")
 
 
 class Arranged(NamedTuple):
@@ -124,13 +127,29 @@ def arrange_job(definition: Mapping[str, Any], overrides: Sequence[str]) -> Arra
 
 def reset_model(overrides: Sequence[str]) -> list[str]:
     """Remove the options of a model that precede the last `task.model=NAME`."""
-    last = max((k for k, text in enumerate(overrides) if text.lstrip("+").startswith(f"{_MODEL}=")), default=0)
+    last = max((k for k, text in enumerate(overrides) if read_key(text) == _MODEL), default=0)
     return [text for k, text in enumerate(overrides) if k >= last or not Option(text).key.startswith(f"{_MODEL}.")]
+
+
+def read_grid(config: DictConfig) -> dict[str, Any]:
+    """Return the values of each axis of a config's grid, unresolved."""
+    sweeper: Any = OmegaConf.to_container(config.hydra.sweeper)
+    return sweeper.get("params") or {}
+
+
+def replaces_axis(overrides: Iterable[str], key: str, values: object) -> bool:
+    """Return whether an override sets the option of a grid's axis in some spelling. Mappings do not, as Hydra merges them.
+
+    >>> [replaces_axis([text], "task/model", "mlp,cnn") for text in ("++task.model=mlp", "task.model={hidden:8}")]
+    [True, False]
+    """
+    rivals = [read_value(text) for text in overrides if read_path(text) == read_path(key)]
+    return not _MAPPING.match(str(values)) and any(not _MAPPING.match(value) for value in rivals)
 
 
 def describe_unused(option: Option, reason: str) -> str:
     """Say that an option of a recipe file is left out."""
-    return f"{option.text.lstrip('+')} of recipe={option.file} is not used, because {reason}."
+    return f"{strip_plus(option.text)} of recipe={option.file} is not used, because {reason}."
 
 
 def _find_swept_keys(overrides: Iterable[str]) -> Collection[str]:
@@ -146,8 +165,8 @@ def _find_swept_keys(overrides: Iterable[str]) -> Collection[str]:
 
 def _competes(typed: Option, later: Option) -> bool:
     """Return whether a file's option sets the same thing as an earlier, typed one, or a part of it, or what contains it."""
-    is_override = "=" in typed.text or typed.text.startswith("~")  # and not the value of a flag
-    if typed.file or not later.file or not is_override or typed.key == "recipe":
+    is_flag_value = not is_override(typed.text)
+    if typed.file or not later.file or is_flag_value or typed.key == "recipe":
         return False
     if typed.key == later.key or any({typed.key, later.key} <= set(keys) for keys in _LENGTHS):
         return True

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments._overrides import read_spelling
 from experiments.config import _precedence, command_line
 from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged, Option
 from experiments.config.schema import CONF
@@ -42,6 +43,21 @@ def find_rules(folder: Path) -> str:
     return IN_ORDER if min(formats, default=0) >= _FORMAT_OF_IN_ORDER else NAME_RESETS_MODEL
 
 
+def merges_spellings(folder: Path) -> bool:
+    """Return whether an override replaces a grid's axis in any spelling. A sweep from before 0.11.0 keeps its jobs."""
+    definition = records.read_sweep_definition(folder) if folder.is_dir() else {}
+    return not definition or bool(definition.get("merges_spellings"))
+
+
+def drop_respelled_axes(config: DictConfig) -> None:
+    """Remove the axes of a config's grid that the command sets in another spelling, because Hydra would run both."""
+    task: Any = OmegaConf.to_container(config.hydra.overrides.task)
+    for key, values in _precedence.read_grid(config).items():
+        if key not in map(read_spelling, task) and _precedence.replaces_axis(task, key, values):
+            with flag_override(config.hydra.sweeper.params, ["struct", "readonly"], False):
+                del config.hydra.sweeper.params[key]
+
+
 def retranslate(command: Command | None, rules: str, config: DictConfig) -> Command | None:
     """Translate a command under `rules`, and put the result into the config from which the sweeper takes its overrides."""
     if command is None or rules == CURRENT:
@@ -56,11 +72,12 @@ def retranslate(command: Command | None, rules: str, config: DictConfig) -> Comm
     return Command(command.arguments, former, differs=applied != command.translated.overrides)
 
 
-def protect_grid(command: Command | None, params: Mapping[str, Any], config: DictConfig) -> None:
-    """Remove the options of a recipe file that would give all jobs of a config's grid, `params`, the same value.
+def protect_grid(command: Command | None, config: DictConfig) -> None:
+    """Remove the options of a recipe file that would give all jobs of a config's grid the same value.
 
     An override with exactly the grid's key takes the place of that axis in Hydra, so it stays, with a warning.
     """
+    params = _precedence.read_grid(config)
     grid = [Option(f"{key}={values}") for key, values in params.items()]
     swept = _precedence._find_swept_keys(axis.text for axis in grid)
     axes = {axis.key: axis.text for axis in grid if axis.key in swept}
@@ -69,7 +86,7 @@ def protect_grid(command: Command | None, params: Mapping[str, Any], config: Dic
     kept = []
     for option in map(Option, task):
         if option.key in axes and option.key in files:
-            if option.text.partition("=")[0] not in params:
+            if read_spelling(option.text) not in params:
                 continue
             warnings.warn(
                 f"The grid's {axes[option.key]} is replaced by {option.text} of recipe={files[option.key]}. To sweep it, "

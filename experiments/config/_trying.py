@@ -11,6 +11,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException, MissingConfigException
 from omegaconf import OmegaConf
 
+from experiments._overrides import read_key, read_value, strip_plus
 from experiments.config import _hints, hydra_support, own_files, schema
 
 MOST_JOBS = 8  # of a sweep that are composed for a hint
@@ -47,7 +48,7 @@ def _compose(overrides: Sequence[str]) -> Any:
 
 def is_sweep(arguments: Sequence[str]) -> bool:
     """Return whether overrides with several values make a sweep without -m, because `hydra.mode` is MULTIRUN."""
-    modes = [argument.partition("=")[2] for argument in arguments if _get_key(argument) == "hydra.mode"]
+    modes = [read_value(argument) for argument in arguments if read_key(argument) == "hydra.mode"]
     if modes:
         return modes[-1].upper() == "MULTIRUN"
     candidates = (
@@ -65,9 +66,9 @@ def suggest(override: str, arguments: Sequence[str], expand: Expand) -> str:
 
     `expand` returns the overrides that one stands for, such as those in a recipe file.
     """
-    key = _get_key(override)
-    value = (_list_values(override) or [override])[0].partition("=")[2]
-    jobs = _compose_jobs([argument for argument in arguments if _get_key(argument) != key], expand)
+    key = read_key(override)
+    value = read_value((_list_values(override) or [override])[0])
+    jobs = _compose_jobs([argument for argument in arguments if read_key(argument) != key], expand)
     merged: dict[str, Any] = {}
     for _, config in reversed(jobs):
         for name, node in config.items():
@@ -80,9 +81,9 @@ def suggest(override: str, arguments: Sequence[str], expand: Expand) -> str:
         works = [try_composing([*job, f"{candidate}={value}"]) is not None for job, _ in jobs]
         if not any(works):
             return None
-        return candidate if all(works) else f"++{candidate.lstrip('+')}"
+        return candidate if all(works) else f"++{strip_plus(candidate)}"
 
-    return _hints.suggest_option(key, merged, check, [_get_key(argument) for argument in arguments])
+    return _hints.suggest_option(key, merged, check, [read_key(argument) for argument in arguments])
 
 
 def _compose_jobs(arguments: Sequence[str], expand: Expand) -> list[tuple[list[str], dict[str, Any]]]:
@@ -104,13 +105,9 @@ def _compose_jobs(arguments: Sequence[str], expand: Expand) -> list[tuple[list[s
     return jobs
 
 
-def _get_key(override: str) -> str:
-    return override.partition("=")[0].lstrip("+")
-
-
 def _is_choice(override: str) -> bool:
     """Return whether an override may choose config files."""
-    key = _get_key(override)
+    key = read_key(override)
     is_own_group = override.startswith("+") and key not in schema.KEYS and "." not in key
     sources = ("hydra.searchpath", schema.CONFIG_NAME, "task.model")
     return is_own_group or "/" in key or key in (*schema.GROUPS, *sources)

@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments._overrides import read_key
 from experiments.config import optional_compressor, resuming
 from experiments.config.former_defaults import DEFAULT_ROUNDS
 from experiments.config.helper_keys import resolve_without_helpers
@@ -63,7 +64,7 @@ def fit_to_budget(
         stretches: whether to scale a new run's schedule even if no length was set, as a sweep started by 0.4.0 does.
     """
     has_length = config.rounds != DEFAULT_ROUNDS or config.epochs is not None or config.tokens is not None
-    has_length = has_length or any(override.lstrip("+").partition("=")[0] == "rounds" for override in given)
+    has_length = has_length or any(read_key(override) == "rounds" for override in given)
     previous = _read_previous_config(config, folder)
     was_stretched = _was_stretched(previous.get("fitted") or {})
     scalable = _ScalableConfig(config, task, stretches=has_length or was_stretched or (stretches and not previous))

@@ -23,6 +23,7 @@ from omegaconf.errors import (
     OmegaConfBaseException,
 )
 
+from experiments._overrides import read_group, read_spelling, read_target, read_value, split_override, strip_plus
 from experiments.config import _precedence, _recipe_file, _trying, hydra_support, own_files, schema
 from experiments.config._parameters import expand_nested
 from experiments.config._precedence import Arranged, Option
@@ -184,7 +185,7 @@ def keep_recipe_optimizer(options: Sequence[str], conf: Path) -> list[str]:
     >>> keep_recipe_optimizer(["study=benchmark", "recipe=demuon"], schema.CONF)
     ['optimizer=muon_batched']
     """
-    chosen = {key.lstrip("+~"): value for key, _, value in (option.partition("=") for option in options)}
+    chosen = {read_target(option): read_value(option) for option in options}
     files = {group: {path.stem: path for path in (conf / group).glob("*.yaml")} for group in ("study", "recipe")}
     if "optimizer" in chosen or any(chosen.get(group) not in paths for group, paths in files.items()):
         return []
@@ -220,7 +221,7 @@ def is_recipe_file(value: object) -> bool:
 
 def _expand_recipes(argument: str, conf: Path, check_keys: bool) -> list[Option]:
     """Expand `recipe=FILE.yaml` to the overrides in the file. A sweep over several recipes is checked, but not expanded."""
-    value = argument.removeprefix("recipe=")
+    value = read_value(argument)
     names = [value] if os.path.isfile(value) else [name.strip("'\"") for name in value.split(",")]
     if not any(map(is_recipe_file, names)):
         return [Option(argument)]
@@ -240,7 +241,7 @@ def _expand_recipes(argument: str, conf: Path, check_keys: bool) -> list[Option]
 
 def _expand_for_hint(override: str) -> list[str]:
     """Return the overrides in a recipe file, or any other override alone."""
-    key, _, value = override.partition("=")
+    key, value = split_override(override)
     file = value.strip("'\"")
     options = _recipe_file.read_options(file) if key == "recipe" and is_recipe_file(file) else [Option(override)]
     return [normalize_option(option.text, schema.CONF) for option in options]
@@ -255,9 +256,9 @@ def normalize_option(word: str, conf: Path) -> str:
     'clip=null,1.0'
     """
     flag = re.fullmatch(r"--([a-z_]+(?:[./][\w.]+)?=.*)", word, re.DOTALL)
-    if flag and re.split("[./=]", flag[1])[0] in schema.KEYS:
+    if flag and read_group(flag[1]) in schema.KEYS:
         word = flag[1]
-    key, _, value = word.partition("=")
+    key, value = split_override(word)
     if "." in key and (conf / key.replace(".", "/")).is_dir() and re.fullmatch(r"[\w,]+", value):
         return f"{key.replace('.', '/')}={value}"
     return word if key in schema.GROUPS else re.sub("(?<=[=,])None(?=,|$)", "null", word)
@@ -268,23 +269,23 @@ def _check_flag(argument: str) -> None:
         flags = [flag for action in hydra_support.make_parser()._actions for flag in action.option_strings]
     except (ImportError, AttributeError):  # Hydra then rejects an unknown flag itself, with a longer message
         return
-    if not any(flag.startswith(argument.partition("=")[0]) for flag in flags):
+    if not any(flag.startswith(read_spelling(argument)) for flag in flags):
         raise SystemExit(
             f"error: {argument} is not a known flag. Options are written key=value, such as seed=1. --help lists them."
         )
 
 
 def _check_syntax(override: str) -> None:
-    key, _, value = override.partition("=")
+    key, value = split_override(override)
     if not key:
         raise SystemExit(
             f"error: {override} has no key. Options are written key=value, such as seed=1. --help lists them."
         )
-    if key[0] == "+" and key.lstrip("+") in schema.GROUPS:
+    if key[0] == "+" and strip_plus(key) in schema.GROUPS:
         raise SystemExit(
-            f"error: {override} adds a second choice to a config group, which takes only one. Write {override.lstrip('+')}"
+            f"error: {override} adds a second choice to a config group, which takes only one. Write {strip_plus(override)}"
         )
-    if re.search(r"(^|,)0\d", value) and key.lstrip("+") in INTEGER_KEYS:
+    if re.search(r"(^|,)0\d", value) and strip_plus(key) in INTEGER_KEYS:
         raise SystemExit(f"error: {override} has an integer with a leading zero. Remove the zero.")
     if (value == "null" or value[:1] in ("[", "{")) and key in schema.GROUPS:
         raise SystemExit(
@@ -294,8 +295,8 @@ def _check_syntax(override: str) -> None:
 
 def _check_key_spelling(override: str, overrides: Sequence[str], conf: Path) -> None:
     """Reject a key that resembles a built-in one. Any other may be a group in Hydra's store, which only the loader knows."""
-    top = re.split("[./@=]", override.lstrip("+"))[0]
-    if top in SYNONYMS and override.startswith("+"):
+    top = read_group(override)
+    if override.startswith("~") or (top in SYNONYMS and override.startswith("+")):
         return
     if top.isidentifier() and top not in (*schema.KEYS, "hydra") and schema.suggest_key(top, conf):
         raise SystemExit(f"error: {_explain_unknown_key(override, overrides)}")
@@ -303,7 +304,7 @@ def _check_key_spelling(override: str, overrides: Sequence[str], conf: Path) -> 
 
 def _explain_unknown_key(override: str, overrides: Sequence[str]) -> str:
     """Return the error for an override that begins with an unknown top-level key."""
-    key, _, value = override.lstrip("+").partition("=")
+    key, value = split_override(strip_plus(override))
     top = re.split("[./@]", key)[0]
     others = [each for each in overrides if each != override]
     if missing := _trying.find_missing_choice(others):  # without it, there is no config to take a hint from
@@ -400,7 +401,7 @@ def explain_hydra_error(error: Exception, overrides: Sequence[str] | None = None
         group, _, name = str(error.missing_cfg_file).rpartition("/")
         return f"{group}={name}: there is no such choice. {schema.suggest_name(name, error.options)}"
     if isinstance(error, OverrideParseException):
-        key, _, value = str(error.override).partition("=")
+        key, value = split_override(str(error.override))
         return (
             f"{error.override} cannot be read. Options are written key=value, with quotes around lists, "
             f"'task.model.hidden=[64,32]', and two pairs of quotes around text with special characters: '{key}=\"{value}\"'"
@@ -456,7 +457,7 @@ def name_recipe_file(arguments: Sequence[str]) -> list[str]:
 
     The path would otherwise be lost when `translate_arguments` expands the file.
     """
-    files = [argument.removeprefix("recipe=").strip("'\"") for argument in arguments if argument.startswith("recipe=")]
+    files = [read_value(argument).strip("'\"") for argument in arguments if argument.startswith("recipe=")]
     if files and is_recipe_file(files[-1]) and os.path.isfile(files[-1]):
         return [settings.format_override(f"++hydra.runtime.choices.{RECIPE_FILE}", files[-1])]
     return []
@@ -475,7 +476,7 @@ def prepare_console() -> None:
 @contextlib.contextmanager
 def _tolerate_closed_pipe(arguments: Sequence[str]) -> Iterator[None]:
     """Print Hydra's help or config with `say`, so that a reader such as `head` may stop early."""
-    flags = {argument.partition("=")[0] for argument in arguments}
+    flags = {read_spelling(argument) for argument in arguments}
     if flags.isdisjoint({"-h", "--help", "--hydra-help", "-c", "--cfg"}):
         yield
         return

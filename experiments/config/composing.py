@@ -17,6 +17,7 @@ from hydra.errors import HydraException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments._overrides import read_spelling, split_override, strip_plus
 from experiments.config import _precedence, command_line, epochs, own_files, reusing
 from experiments.config.loading import Loader
 from experiments.config.schema import CONF
@@ -108,8 +109,8 @@ class Composer(Loader):
 
     def read_grid(self, master_config: DictConfig, choice: str) -> dict[str, Any]:
         """Return the grid (`hydra.sweeper.params`) that a choice such as `study=demo` results in, or {} for other overrides."""
-        key, _, name = choice.partition("=")
-        group = key.lstrip("+")
+        key, name = split_override(choice)
+        group = strip_plus(key)
         self._update_search_path(master_config, [])
         has_no_grid = group != "study" and os.path.exists(CONF / group / f"{name}.yaml")
         if has_no_grid or command_line.is_recipe_file(name) or not self.repository.config_exists(f"{group}/{name}"):
@@ -117,7 +118,7 @@ class Composer(Loader):
         given: Any = OmegaConf.to_container(master_config.hydra.overrides)
         overrides = [
             *given["hydra"],
-            *(override for override in given["task"] if override.partition("=")[0] != key),
+            *(override for override in given["task"] if read_spelling(override) != key),
             choice,
         ]
         try:

@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from experiments._overrides import read_key
 from experiments.data.lengths import convert_to_steps, round_up_steps
 from experiments.data.protocols import Task
 from experiments.run_config import RunConfig
@@ -29,9 +30,7 @@ def find_overruled(given: Sequence[str]) -> list[str]:
     >>> find_overruled(["warmup_steps=100", "warmup_epochs=1", "budget=simulated:5"])
     ['warmup_tokens', 'warmup_steps']
     """
-    position = {
-        override.lstrip("+-").partition("=")[0]: k for k, override in enumerate(given) if not override.endswith("=null")
-    }
+    position = {read_key(override.lstrip("-")): k for k, override in enumerate(given) if not override.endswith("=null")}
     last = {
         name: max(position.get(alternative, -1) for alternative in group)
         for group in ALTERNATIVES

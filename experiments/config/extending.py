@@ -16,6 +16,7 @@ from hydra.core.config_loader import ConfigLoader
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
+from experiments._overrides import read_target
 from experiments.record import records
 from experiments.record.data_files import digest_files
 from experiments.record.files import parse_json_object, read_regular_file
@@ -56,11 +57,11 @@ def overrides_of_jobs(overrides: Sequence[str], loader: ConfigLoader | None = No
     plain, grids = split_grids(overrides)
     jobs = _cartesian_product(plain, loader)
     for choice, grid in grids.items():
-        keys = set(map(_get_key, grid))
+        keys = set(map(read_target, grid))
         points = _cartesian_product(grid, loader)
         expanded: list[tuple[str, ...]] = []
         for job in jobs:
-            rest = [override for override in job if _get_key(override) not in keys]
+            rest = [override for override in job if read_target(override) not in keys]
             expanded += [(*point, *rest) for point in points] if choice in job else [job]
         jobs = list(dict.fromkeys(expanded))
     return jobs
@@ -113,7 +114,7 @@ def find_moved_files(folder: Path, overrides: Sequence[str], loader: ConfigLoade
             for old in sorted((_read_overrides(job) or frozenset()) - checked):
                 checked.add(old)
                 for override in current_overrides:
-                    if _get_key(override) == _get_key(old) and _names_same_data(override, header):
+                    if read_target(override) == read_target(old) and _names_same_data(override, header):
                         moved[old] = override
                         break
     return moved
@@ -121,7 +122,7 @@ def find_moved_files(folder: Path, overrides: Sequence[str], loader: ConfigLoade
 
 def _names_same_data(override: str, header: Mapping[str, Any]) -> bool:
     """Return whether an override names the data that a recorded run had under the same key."""
-    key = _get_key(override)
+    key = read_target(override)
     stored = read_origin(header).files
     keys = [each for each in stored if f"{each}.".startswith(f"{key}.")]
     if not keys:
@@ -158,13 +159,9 @@ def find_added_options(
     >>> find_added_options(["n=4", "rounds=9", "batch=8,16", "seed=0,1"], ["n=4", "seed=0"])
     ['rounds=9']
     """
-    known = set(map(_get_key, former))
-    new = [override for override in overrides if _get_key(override) not in known and override not in FORMER_DEFAULTS]
+    known = set(map(read_target, former))
+    new = [override for override in overrides if read_target(override) not in known and override not in FORMER_DEFAULTS]
     return [override for override in new if len(identify_jobs([override], loader)) == 1]
-
-
-def _get_key(override: str) -> str:
-    return override.lstrip("+~").partition("=")[0]
 
 
 def find_jobs(folder: Path, overrides: Sequence[str], loader: ConfigLoader | None = None) -> dict[Path, int]:
@@ -178,7 +175,7 @@ def find_jobs(folder: Path, overrides: Sequence[str], loader: ConfigLoader | Non
         """Map each job's overrides, restricted to `keys`, to its number, or to None if several jobs match."""
         numbers: dict[frozenset[str], int | None] = {}
         for number, job_overrides in enumerate(all_jobs):
-            part = frozenset(override for override in job_overrides if _get_key(override) in keys)
+            part = frozenset(override for override in job_overrides if read_target(override) in keys)
             numbers[part] = None if part in numbers else number
         return numbers
 
@@ -194,7 +191,7 @@ def find_jobs(folder: Path, overrides: Sequence[str], loader: ConfigLoader | Non
         job_overrides = _replace_moved_files(job_overrides, moved)
         number = exact.get(job_overrides)
         if number is None:
-            number = numbers_by(frozenset(map(_get_key, job_overrides))).get(job_overrides)
+            number = numbers_by(frozenset(map(read_target, job_overrides))).get(job_overrides)
         if number is not None:
             job_numbers[path] = number
     return job_numbers

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, cast
 
 from omegaconf import DictConfig, flag_override
 
+from experiments._overrides import read_key, read_target
 from experiments.config import optional_compressor, own_files
 from experiments.record.effective import IDENTITY, class_of, is_simulated_live
 from experiments.record.upgrade import (
@@ -194,7 +195,7 @@ def keep_idle_counts(
     """
     if "count_idle" not in config:
         return
-    if any(override.lstrip("+").partition("=")[0] == "count_idle" for override in overrides):
+    if any(read_key(override) == "count_idle" for override in overrides):
         return
     if any(map(counted_idle_workers, read_stored())):
         with flag_override(config, "readonly", False):
@@ -223,7 +224,7 @@ def restore_defaults(config: RunConfig, names: Iterable[str], overrides: Iterabl
     >>> [restore_defaults(config, ["schedule_seed_0"], words)["schedule"]["seed"] for words in ([], ["schedule.seed=3"])]
     [0, 3]
     """
-    overridden = {override.lstrip("+~").partition("=")[0] for override in overrides}
+    overridden = {read_target(override) for override in overrides}
     overridden |= {key.partition(".")[0] for key in overridden}
     for name in names:
         if overridden.isdisjoint(FORMER_DEFAULTS[name].options):

@@ -6,6 +6,7 @@ from typing import Any
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
+from experiments._overrides import read_key
 from experiments.config.schema import CONF, CONFIG_NAME
 from experiments.record.settings import format_override
 
@@ -24,7 +25,7 @@ def list_given(
             given += recipes.get(str(OverridesParser.create().parse_override(override).value()), [override])
         else:
             given.append(override)
-    given = [override for override in given if override.lstrip("+").partition("=")[0] not in removed]
+    given = [override for override in given if read_key(override) not in removed]
     paths = [f"{each.schema}://{each.path}" for each in hydra_config.runtime.config_sources if _is_from_user(each)]
     if paths:
         given.append(format_override("hydra.searchpath", paths))

@@ -8,17 +8,22 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from experiments._overrides import read_path, read_target
 from experiments.config import extending
+from experiments.config._precedence import read_grid, replaces_axis
 
 
-def find_grids(config: DictConfig, overrides: Sequence[str], loader: Any) -> list[str]:
+def find_grids(
+    config: DictConfig, overrides: Sequence[str], loader: Any, *, merges_spellings: bool = False
+) -> list[str]:
     """Return the grids of the config files that only some jobs of a sweep use, as entries `CHOICE -> OVERRIDE`.
 
-    Keys that the command line sets are omitted. `loader` is a `Composer`.
+    Keys that the command line sets are omitted. With `merges_spellings`, `task.model` and `task/model` are one key.
+    `loader` is a `Composer`.
     """
     command_overrides = _list_overrides(config)
-    command_keys = {_get_key(override) for override in command_overrides}
-    shared = _read_params(config)
+    command_keys = {read_target(override) for override in command_overrides}
+    shared = read_grid(config)
     pending = list(overrides)
     seen = set(command_overrides)  # Hydra has applied the single choices of the command line
     entries = []
@@ -28,7 +33,9 @@ def find_grids(config: DictConfig, overrides: Sequence[str], loader: Any) -> lis
                 continue
             seen.add(choice)
             for key, values in loader.read_grid(config, choice).items():
-                if _get_key(key) not in command_keys and shared.get(key) != values:
+                if merges_spellings and replaces_axis(command_overrides, key, values):
+                    continue
+                if read_target(key) not in command_keys and shared.get(key) != values:
                     entries.append(f"{choice} -> {key}={values}")
                     pending.append(f"{key}={values}")
     return entries
@@ -36,18 +43,9 @@ def find_grids(config: DictConfig, overrides: Sequence[str], loader: Any) -> lis
 
 def describe_unused_grid(config: DictConfig, ignored: Sequence[str] = ()) -> str:
     """Format a config's grid as overrides, without the keys that the command line sets or that are in `ignored`."""
-    omitted = {_get_key(override) for override in (*_list_overrides(config), *ignored)}
-    return " ".join(f"{key}={values}" for key, values in _read_params(config).items() if _get_key(key) not in omitted)
-
-
-def _read_params(config: DictConfig) -> dict[str, Any]:
-    sweeper: Any = OmegaConf.to_container(config.hydra.sweeper)
-    return sweeper.get("params") or {}
+    omitted = {read_path(override) for override in (*_list_overrides(config), *ignored)}
+    return " ".join(f"{key}={values}" for key, values in read_grid(config).items() if read_path(key) not in omitted)
 
 
 def _list_overrides(config: DictConfig) -> Any:
     return OmegaConf.to_container(config.hydra.overrides.task)
-
-
-def _get_key(override: str) -> str:
-    return override.lstrip("+~").partition("=")[0]

@@ -12,6 +12,7 @@ from hydra.errors import ConfigCompositionException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from experiments._overrides import read_value, strip_plus
 from experiments.config import _hints, own_configs, own_files, schema
 from experiments.config.helper_keys import HELPERS, find_references
 from experiments.config.schema import CONF
@@ -100,7 +101,7 @@ class Loader(ConfigLoaderImpl):
                 f"{name}/{choice}.yaml has no effect, because its options go under the key {name}, to which nothing "
                 "refers. To apply them at the top level, begin the file with the line '# @package _global_'."
             )
-        matching = [override for override in overrides if override.lstrip("+").startswith((f"{name}=", f"{name}."))]
+        matching = [override for override in overrides if strip_plus(override).startswith((f"{name}=", f"{name}."))]
         place = " ".join(matching) or name
         if files:
             place = f"In {files[-1]}"
@@ -112,7 +113,7 @@ class Loader(ConfigLoaderImpl):
 
 
 def _find_primary(config_name: str | None, overrides: list[str]) -> str | None:
-    names = [override.partition("=")[2] for override in overrides if override.startswith(f"{schema.CONFIG_NAME}=")]
+    names = [read_value(override) for override in overrides if override.startswith(f"{schema.CONFIG_NAME}=")]
     return names[-1].strip("'\"") if names else config_name
 
 

@@ -16,6 +16,7 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
+from experiments._overrides import split_override
 from experiments.config import command_line, hydra_support, own_files, reusing, schema
 from experiments.config.resolving import resolve_config
 from experiments.config.schema import CONF
@@ -120,7 +121,7 @@ def split_options(words: Sequence[str], defaults: Mapping[str, str]) -> tuple[di
     command_options = dict(defaults)
     train_options = []
     for argument in replace_config_dir(words):
-        key, _, value = argument.partition("=")
+        key, value = split_override(argument)
         if key not in defaults:
             train_options.append(argument)
         elif value:

@@ -23,6 +23,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments._overrides import read_key, read_value, split_override
 from experiments.data import histograms
 from experiments.run_config import resolve_target
 
@@ -80,7 +81,7 @@ def list_model_options(name: str) -> list[str]:
 
 def choose_model(overrides: Sequence[str]) -> list[str]:
     """Replace the last `task.model=NAME` by the choice `task/model=NAME` if other overrides set arguments of a user's model."""
-    keys = [override.partition("=")[0].lstrip("+") for override in overrides]
+    keys = [read_key(override) for override in overrides]
     if "task.model" not in keys or not any(key.startswith("task.model.") for key in keys):
         return list(overrides)
     last = max(index for index, key in enumerate(keys) if key == "task.model")
@@ -102,7 +103,7 @@ def choose_model(overrides: Sequence[str]) -> list[str]:
     for index, (key, override) in enumerate(zip(keys, overrides)):
         is_replaced = key in ("task.model", MODEL) or (key.startswith("task.model.") and key.split(".")[2] in replaced)
         if index == last:
-            chosen.append(f"{MODEL}={override.partition('=')[2]}")
+            chosen.append(f"{MODEL}={read_value(override)}")
         elif index > last or not is_replaced:
             chosen.append(override)
     return chosen
@@ -110,7 +111,7 @@ def choose_model(overrides: Sequence[str]) -> list[str]:
 
 def admit_model_options(config: DictConfig, overrides: Sequence[str]) -> None:
     """Give a user's model that a config file has named its options, if `overrides` set one of them."""
-    if any(override.lstrip("+").startswith("task.model.") for override in overrides):
+    if any(read_key(override).startswith("task.model.") for override in overrides):
         name = OmegaConf.select(config, "task.model", throw_on_resolution_failure=False)
         if is_own_model(name) and (node := _make_model_node(name)):
             with flag_override(config, "struct", False):
@@ -190,7 +191,7 @@ def list_options(group: str) -> set[str]:
 
 def _find_choices(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
     for argument in arguments:
-        group, _, value = argument.partition("=")
+        group, value = split_override(argument)
         if group == MODEL and re.search("[.:]", value):
             yield from ((group, text) for text in _list_values(argument) if is_own_model(text))
         elif group in LINKED and ".py" in value:

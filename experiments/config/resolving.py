@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from omegaconf import BooleanNode, DictConfig, OmegaConf, ValidationError, flag_override
 
+from experiments._overrides import read_key
 from experiments.config import epochs, former_defaults, optional_compressor, own_code
 from experiments.config.helper_keys import resolve_without_helpers
 from experiments.config.schema import CONF, KEYS, check_config, remove_replaced_options
@@ -108,7 +109,7 @@ def _complete_config(config: RunConfig, objects: Mapping[str, Any] | None) -> Ru
 
 def _count_file_workers(config: DictConfig, given: Sequence[str]) -> int | None:
     """Return the number of workers in the topology's file, or None if there is no such file or `n` is set another way."""
-    keys = {override.lstrip("+").partition("=")[0] for override in given}
+    keys = {read_key(override) for override in given}
     if OmegaConf.select(config, "topology._target_") != "graphs.from_file" or keys & {"n", "topology.n"}:
         return None
     from graphs.io.files import count_workers  # here, as it imports torch, which --help does not need

@@ -5,6 +5,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from experiments._overrides import read_key, read_spelling
 from experiments.record import records
 from experiments.record.settings import format_override
 
@@ -30,8 +31,8 @@ def add_restart_options(words: Sequence[str]) -> list[str]:
         options += [format_override("resume", str(folder)), "resume_average=false"]
     elif is_rank_zero and (folder / records.METRICS).exists():
         os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
-    replaced = {option.partition("=")[0] for option in options}
-    return [*options, *(argument for argument in words if argument.lstrip("+").partition("=")[0] not in replaced)]
+    replaced = {read_spelling(option) for option in options}
+    return [*options, *(argument for argument in words if read_key(argument) not in replaced)]
 
 
 def _has_checkpoint(folder: Path) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
+from experiments._overrides import read_key
 from experiments.config import former_defaults, restarts, resumed_data
 from experiments.record import records
 from experiments.record.advice import advise_options
@@ -86,7 +87,7 @@ def _keep_statistics(config: RunConfig, record: records.Run) -> RunConfig:
     if former is config:
         return config
     stored = record.header.get("config", {})
-    given = [text for text in record.status.get("overrides", ()) if text.lstrip("+").startswith("task.standardise=")]
+    given = [text for text in record.status.get("overrides", ()) if read_key(text) == "task.standardise"]
     kept_before = given and "=[" in given[-1] and stored.get("task", {}).get("standardise") is True
     if not kept_before and not former_defaults._ignored_statistics(stored):
         return config

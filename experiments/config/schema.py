@@ -13,6 +13,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import MISSING, DictConfig, OmegaConf, flag_override
 from omegaconf.errors import ValidationError
 
+from experiments._overrides import read_key, read_spelling
 from experiments.config import _annotations, epochs, own_files, undeclared
 from experiments.config.resolvers import register_resolvers
 from experiments.record import keys
@@ -165,7 +166,7 @@ def admit_optimizer_options(config: DictConfig, overrides: Sequence[str]) -> Non
 
     The files cannot list them, because `+optimizer.momentum=0.9` would then be an error.
     """
-    keys = [override.partition("=")[0] for override in overrides]
+    keys = [read_spelling(override) for override in overrides]
     names = [key.removeprefix("optimizer.") for key in keys if key.startswith("optimizer.") and f"+{key}" not in keys]
     node = OmegaConf.select(config, "optimizer", throw_on_resolution_failure=False) if names else None
     if not isinstance(node, DictConfig) or not str(node.get("_target_")).startswith("torch.optim."):
@@ -200,7 +201,7 @@ def remove_replaced_options(config: DictConfig, given: Sequence[str], conf: Path
     An example is a study's `task.model.hidden` with `task/model=cnn`. Returns each removed key with the override that replaced
     its choice. An option that `given` sets itself stays, so that validation rejects it.
     """
-    overrides = {override.lstrip("+").partition("=")[0]: override for override in given}
+    overrides = {read_key(override): override for override in given}
     removed = {}
     for group in (*GROUPS, *NESTED_GROUPS):
         override = overrides.get(group) or overrides.get(group.partition("/")[0])

@@ -18,6 +18,7 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 from omegaconf.errors import OmegaConfBaseException
 from tqdm import tqdm
 
+from experiments._overrides import read_key, read_spelling
 from experiments.config import (
     _sweep_precedence,
     command_line,
@@ -94,11 +95,14 @@ class Sweep(Callback):
         loader = hydra.config_loader = _make_loader(hydra.config_loader)
         rules = _sweep_precedence.find_rules(folder)
         command = _sweep_precedence.retranslate(Sweep._command, rules, config)
-        params = to_unresolved(config.hydra.sweeper).get("params") or {}
         if rules == CURRENT:
-            _sweep_precedence.protect_grid(command, params, config)
+            _sweep_precedence.protect_grid(command, config)
+        merges_spellings = _sweep_precedence.merges_spellings(folder)
+        if merges_spellings:
+            _sweep_precedence.drop_respelled_axes(config)
+        params = to_unresolved(config.hydra.sweeper).get("params") or {}
         task = to_unresolved(config.hydra.overrides.task)
-        keys = {override.partition("=")[0].lstrip("+") for override in task}
+        keys = set(map(read_spelling if merges_spellings else read_key, task))
         overrides = task + [f"{k}={v}" for k, v in params.items() if k not in keys]
         is_grid = "BasicSweeper" in config.hydra.sweeper._target_  # other sweepers choose values during the sweep
         if is_grid and (intervals := [o for o in overrides if "=interval(" in o]):
@@ -137,6 +141,7 @@ class Sweep(Callback):
         definition["recipes"] = _read_recipes(overrides, loader)
         definition["mappings"] = precedence.get("mappings", [])
         definition["precedence"] = rules
+        definition["merges_spellings"] = merges_spellings
         jobs = extending.overrides_of_jobs(order, loader) if definition["recipes"] else []
         _sweep_precedence.report(command, definition, jobs)
         definition["former_defaults"] = _find_former_defaults(folder, previous_definition)
@@ -206,7 +211,10 @@ def _find_swept_grids(
 
     `previous_definition` is the content of sweep.json if the sweep is being continued.
     """
-    entries = grids.find_grids(config, overrides, loader) if hasattr(loader, "read_grid") else []
+    if not hasattr(loader, "read_grid"):
+        return []
+    merges = _sweep_precedence.merges_spellings(Path(config.hydra.sweep.dir))
+    entries = grids.find_grids(config, overrides, loader, merges_spellings=merges)
     if not entries:
         return []
     if not is_grid:
@@ -269,7 +277,7 @@ def _continue_sweep(
             raise ValueError(conflict_message)
     if extended and numbered:
         extending.renumber_jobs(folder, overrides, loader)
-    if config.get("measure_gap") and any(override.lstrip("+").startswith("measure_gap=") for override in added):
+    if config.get("measure_gap") and any(read_key(override) == "measure_gap" for override in added):
         warnings.warn(
             "measure_gap=true has no effect on the jobs that have finished. One more seed is enough, because compare uses its "
             "effective gap for the other seeds too.",

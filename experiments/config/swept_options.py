@@ -12,6 +12,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
+from experiments._overrides import read_spelling
 from experiments.config.options import compose_cached, replace_config_dir
 from experiments.config.schema import CONFIG_NAME, KEYS
 
@@ -55,7 +56,7 @@ def _may_be_missing(override: str, choices: dict[str, list[str]]) -> bool:
 
 
 def _mark_option(override: str, choices: dict[str, list[str]], sources: Sequence[str]) -> str:
-    key = override.partition("=")[0]
+    key = read_spelling(override)
     fixed = [*sources, *(f"{group}={names[0]}" for group, names in choices.items() if len(names) == 1)]
     swept = []
     for group, names in choices.items():

@@ -9,6 +9,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
+from experiments._overrides import read_key
 from experiments.config import optional_compressor, own_files, undeclared
 from experiments.config.clipping import describe_clipping
 from experiments.config.schema import CONF
@@ -64,7 +65,7 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
 
 def list_keys(overrides: Sequence[str]) -> set[str]:
     """Return the keys that these overrides set."""
-    return {override.lstrip("+").partition("=")[0] for override in overrides}
+    return {read_key(override) for override in overrides}
 
 
 def _list_groups(overrides: Sequence[str]) -> set[str]:
@@ -134,7 +135,7 @@ def describe_unused_graph(config: Mapping[str, Any], overrides: Sequence[str]) -
 
 def describe_ignored_options(config: RunConfig, overrides: Sequence[str]) -> list[str]:
     """Return notes on options that do not reach the user's classes."""
-    keys = [override.lstrip("+").partition("=")[0] for override in overrides]
+    keys = [read_key(override) for override in overrides]
     notes = [*undeclared.describe_undeclared(config), undeclared.describe_unused_optimizer(config, keys)]
     return [note for note in notes if note]
 

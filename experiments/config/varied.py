@@ -6,6 +6,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
+from experiments._overrides import read_key
 from experiments.config import _precedence, extending
 
 
@@ -53,7 +54,7 @@ def _find_varied_in_recipe(file: str, recipes: Any, applied: Mapping[str, str], 
 
 def _index_by_key(overrides: Sequence[str]) -> dict[str, str]:
     """Map each key to its last override."""
-    return {override.partition("=")[0].lstrip("+"): override for override in overrides}
+    return {read_key(override): override for override in overrides}
 
 
 def _is_sweep(parser: OverridesParser, override: str) -> bool:

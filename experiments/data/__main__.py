@@ -14,6 +14,7 @@ from pathlib import Path
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
+from experiments._overrides import read_spelling
 from experiments.config import command_line
 from experiments.config.options import make_config, parse_number, split_options
 from experiments.config.schema import suggest_name
@@ -64,7 +65,7 @@ def main(arguments: Sequence[str]) -> int:
         return 0
 
     def act() -> None:
-        if {"text", "dataset", "tokenizer"} & {argument.partition("=")[0] for argument in arguments}:
+        if {"text", "dataset", "tokenizer"} & {read_spelling(argument) for argument in arguments}:
             _tokenise(*split_options(arguments, TOKENISING))
             return
         options, overrides = split_options(arguments, DEFAULTS)
@@ -79,7 +80,7 @@ def _tokenise(options: Mapping[str, str], unknown: Sequence[str]) -> None:
 
     if unknown:
         raise ValueError(
-            f"Unknown option {unknown[0]} for tokenising. {suggest_name(unknown[0].partition('=')[0], options)}"
+            f"Unknown option {unknown[0]} for tokenising. {suggest_name(read_spelling(unknown[0]), options)}"
         )
     dataset_options = {name: options[name] for name in OF_DATASET if options[name]}
     if bool(options["text"]) == bool(options["dataset"]) or not (options["tokenizer"] and options["out"]):

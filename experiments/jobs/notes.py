@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from experiments._overrides import is_override, read_value
 from experiments.config import schema, unused
 from experiments.config.command_line import is_recipe_file
 from experiments.config.network import describe_unshared_lines
@@ -64,7 +65,7 @@ def find_notes(
     config: RunConfig, setup: Setup, overrides: Sequence[str], advice: TuneAdvice | None = None
 ) -> Iterator[Note]:
     """Yield the notes on a run's settings. `overrides` are those that the user has given, or their keys."""
-    recipes = [override.removeprefix("recipe=") for override in overrides if override.startswith("recipe=")]
+    recipes = [read_value(override) for override in overrides if override.startswith("recipe=")]
     if recipes and is_recipe_file(config.get("recipe")):  # a sweep names the file, not the recipe that it builds on
         config = {**config, "recipe": recipes[-1]}
     texts = [
@@ -205,7 +206,7 @@ def _describe_untuned(config: RunConfig, overrides: Sequence[str], untuned: tune
 
 def _make_tune_arguments(config: RunConfig, setup: Setup, overrides: Sequence[str], keys: list[str]) -> tuple[str, ...]:
     """Return the arguments with which `gossip-sgd tune` searches `keys`, or () if the overrides do not describe the run."""
-    if not overrides or not all("=" in override or override.startswith("~") for override in overrides):
+    if not overrides or not all(is_override(override) for override in overrides):
         return ()
     rates = "1e-4,0.1"
     if "matrices" in config["optimizer"]:  # a factor of two rates

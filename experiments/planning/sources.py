@@ -9,6 +9,7 @@ import yaml
 
 import gossip
 import graphs
+from experiments._overrides import read_key
 from experiments.config.cost_file import format_cost_file
 from experiments.planning.candidates import Candidate
 from experiments.planning.processor import measured
@@ -72,7 +73,7 @@ def fix_network(links: RoutedLinks, costs: Sequence[str], folder: Path) -> list[
     rows = zip(*(column.tolist() for column in (lines.source, lines.target, lines.latency, lines.bandwidth)))
     text = "".join(",".join(map(repr, row)) + "\n" for row in rows)
     path.write_text(f"source,target,latency (s),bandwidth (B/s)\n{text}", encoding="utf-8")
-    overrides = [override for override in costs if not override.lstrip("+").startswith("cost.links.")]
+    overrides = [override for override in costs if not read_key(override).startswith("cost.links.")]
     overrides.append(format_override("cost.links.path", str(path)))
     if lines.topology.directed:
         overrides.append("+cost.links.both_ways=false")

@@ -12,6 +12,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
+from experiments._overrides import read_key, read_spelling, read_value
 from experiments.config import own_files, schema
 from experiments.planning.sources import NETWORKS
 from experiments.record.user_code import _FUNCTION_KEYS
@@ -50,7 +51,7 @@ def _classify(override: str) -> str:
         return "code"
     added = match[1]
     group = match[2].replace(".", "/")
-    text = override.partition("=")[2]
+    text = read_value(override)
     if "/" in match[2] or (len(group) < 100 and (CONF / group).is_dir()):
         shipped = {path.relative_to(CONF).as_posix() for path in CONF.rglob("*.yaml")}
         built_in = not added and f"{group}/{text}.yaml" in shipped and text not in LOADERS.get(group, ())
@@ -105,7 +106,7 @@ def _refers_only_to_user_files(overrides: Sequence[str], folder: Path) -> bool:
     """Return whether every override that runs code refers to something defined in one of the user's files."""
     for override in overrides:
         if override == "task=python":
-            paths = [option for option in overrides if option.lstrip("+").startswith("task.path=")]
+            paths = [option for option in overrides if read_key(option) == "task.path"]
             if not paths or not all(
                 _defines(_parse_string_value(option), {"train", "test"}, folder) for option in paths
             ):
@@ -116,7 +117,7 @@ def _refers_only_to_user_files(overrides: Sequence[str], folder: Path) -> bool:
 
 
 def _refers_to_user_code(override: str, overrides: Sequence[str], folder: Path) -> bool:
-    key = override.partition("=")[0]
+    key = read_spelling(override)
     if key == "task.path":
         return "task=python" in overrides  # the caller checks the path together with task=python
     file, _, name = _parse_string_value(override).rpartition(":")

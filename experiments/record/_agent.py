@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from experiments._overrides import strip_plus
 from experiments.record.settings import flatten_config
 from experiments.run_config import GROUPS
 
@@ -43,7 +44,7 @@ def read_parameters() -> dict[str, Any]:
 
 def read_values() -> dict[str, Any]:
     """Return the agent's parameters by the dotted keys of the options that they set."""
-    return {key.lstrip("+"): value for key, value in flatten_config(read_parameters()).items()}
+    return {strip_plus(key): value for key, value in flatten_config(read_parameters()).items()}
 
 
 def find_differences(config: Mapping[str, Any], choices: Mapping[str, str]) -> dict[str, Any]:

@@ -4,6 +4,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from experiments._overrides import split_override, strip_plus
 from experiments.record.effective import GRAPH, IDENTITY, class_of, drop_unused_parts, is_derived
 from experiments.record.files import printable
 from experiments.record.identity import Origin, compute_identity, find_origin, replace_options
@@ -102,7 +103,7 @@ def _name_parts(used: Mapping[str, Any]) -> list[str]:
 
 def _name_option(override: str, config: Mapping[str, Any], used: Mapping[str, Any]) -> str:
     """Format a varied override for a run's name. Return "" if the name already shows its value."""
-    key, _, value = override.lstrip("+").partition("=")
+    key, value = split_override(strip_plus(override))
     part = key.replace("/", ".").partition(".")[0]
     if part in (*GRAPH, "compressor") and used.get(part) != config.get(part):
         return f"({key}={value} unused)"

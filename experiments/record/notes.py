@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from experiments._overrides import read_spelling, read_value
 from experiments.record.files import printable
 
 log = logging.getLogger(__name__)
@@ -164,7 +165,7 @@ def merge_notes(jobs: Sequence[JobNotes]) -> list[Note]:
     for index, job in enumerate(jobs):
         for note in job.notes:
             if note.kind != NO_GRAPH or not is_graph_used:
-                keys = (argument.partition("=")[0] for argument in note.tune[1:])
+                keys = (read_spelling(argument) for argument in note.tune[1:])
                 concerned[note._replace(tune=(*note.tune[:1], *keys))][index] = note
     merged = []
     for note, by_job in concerned.items():
@@ -182,16 +183,16 @@ def merge_notes(jobs: Sequence[JobNotes]) -> list[Note]:
 def _join_values(overrides: Iterable[str]) -> str:
     """Join overrides of one key into a sweep, such as "n=2,4"."""
     first, *rest = dict.fromkeys(overrides)
-    return ",".join([first, *(override.partition("=")[2] for override in rest)])
+    return ",".join([first, *(read_value(override) for override in rest)])
 
 
 def _name_jobs(jobs: Sequence[Sequence[str]], others: Sequence[Sequence[str]]) -> str:
     """Name some jobs by as few overrides as tell them from the `others`."""
 
     def select(group: Sequence[Sequence[str]], keys: Sequence[str]) -> dict[str, None]:
-        return dict.fromkeys(" ".join(each for each in job if each.partition("=")[0] in keys) for job in group)
+        return dict.fromkeys(" ".join(each for each in job if read_spelling(each) in keys) for job in group)
 
-    keys = list(dict.fromkeys(override.partition("=")[0] for job in jobs for override in job))
+    keys = list(dict.fromkeys(read_spelling(override) for job in jobs for override in job))
     for key in keys[::-1]:
         fewer = [each for each in keys if each != key]
         if select(jobs, fewer).keys().isdisjoint(select(others, fewer)):

@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from experiments import train
+from experiments._overrides import read_spelling
 from experiments.config import options
 from experiments.studies import command, compared, sweep
 
@@ -35,8 +36,8 @@ def override(defaults: Sequence[str], overrides: Sequence[str]) -> list[str]:
     >>> override(["topology=ring", "seed=0,1"], ["seed=7"])
     ['topology=ring', 'seed=7']
     """
-    overridden = {argument.partition("=")[0] for argument in overrides}
-    kept = [argument for argument in defaults if argument.partition("=")[0] not in overridden]
+    overridden = {read_spelling(argument) for argument in overrides}
+    kept = [argument for argument in defaults if read_spelling(argument) not in overridden]
     return [*kept, *overrides]
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
+from experiments._overrides import read_key
 from experiments.config import _precedence, command_line
 from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged
 from experiments.config.options import compose_cached, raise_as_value_error
@@ -99,7 +100,7 @@ def find_repeats(configs: Mapping[str, Mapping[str, Any]], spaces: Mapping[str, 
 
 
 def _get_group(option: str) -> str:
-    return re.split("[=./]", option.lstrip("+"))[0]
+    return re.split("[./]", read_key(option))[0]
 
 
 def _count_begun(methods: Methods, trials: Sequence[Sequence[str]]) -> int:

@@ -5,6 +5,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from experiments._overrides import read_value
 from experiments.comparison.marks import join_labels
 from experiments.record._search import UNEQUAL
 from experiments.tuning import ranges
@@ -92,7 +93,7 @@ class Plan(NamedTuple):
     def _describe_option(self, key: str) -> str:
         values = self.space[key]
         if isinstance(values, list):
-            return f"{key}: {join_labels([words({key: value})[0].partition('=')[2] for value in values])}"
+            return f"{key}: {join_labels([read_value(words({key: value})[0]) for value in values])}"
         if tried := self.list_values(key):
             return f"{key}: {len(tried)} values from {min(tried):g} to {max(tried):g}"
         return f"{key}: from {values[0]:g} to {values[1]:g}"

@@ -10,6 +10,7 @@ from pathlib import Path
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
+from experiments._overrides import read_key, strip_plus
 from experiments.record._directions import HIGHER, LOWER
 from experiments.record._search import Search
 from experiments.record.settings import format_override
@@ -86,8 +87,8 @@ class Recipes:
         return self._find_method(options)
 
     def _find_method(self, options: Sequence[str]) -> list[str]:
-        by_key: Mapping[str, str] = {option.partition("=")[0].lstrip("+"): option for option in options}
-        return sorted(option.lstrip("+") for key, option in by_key.items() if key not in self._ignored)
+        by_key: Mapping[str, str] = {read_key(option): option for option in options}
+        return sorted(strip_plus(option) for key, option in by_key.items() if key not in self._ignored)
 
 
 def _name_file(name: str) -> str:

@@ -12,6 +12,7 @@ from hydra.errors import HydraException, InstantiationException
 from omegaconf.errors import OmegaConfBaseException
 
 import gossip
+from experiments._overrides import read_key
 from experiments.config.command_line import format_error
 from experiments.config.options import compose_cached, make_config
 from experiments.config.resolving import resolve_nominal
@@ -105,7 +106,7 @@ def identify_trial(options: Sequence[str], rounds: int | None, seeds: Sequence[i
     except (ValueError, OSError, HydraException, OmegaConfBaseException):  # the trial reports it
         return make_key(arguments, [], arguments)
     # A budget stretches the schedule if `rounds` is given, even at its default.
-    has_rounds = rounds is not None or any(option.lstrip("+").startswith("rounds=") for option in options)
+    has_rounds = rounds is not None or any(read_key(option) == "rounds" for option in options)
     identity = [*measure, has_rounds]
     metric = str(measure[0]) if configs and measure else ""
     if is_of_extreme_worker(metric) and Directions.read(configs[0]).grows(metric) != is_accuracy_like(metric):

@@ -35,6 +35,7 @@ from typing import NamedTuple
 
 import torch
 
+from experiments._overrides import read_target, read_value
 from experiments.comparison.standings import format_standings, rank_entries
 from experiments.config.options import make_config, parse_count, split_options
 from experiments.record.keys import higher_is_better
@@ -197,7 +198,7 @@ def _check_entries(name: str, request: Request) -> None:
 
 def _read_own_entry(given: Mapping[str, str], options: Sequence[str]) -> Entry | None:
     """Return the user's method as an entry, or None if the options select neither an algorithm nor a recipe."""
-    methods = [option.partition("=")[2] for option in options if option.startswith(("algorithm=", "recipe="))]
+    methods = [read_value(option) for option in options if option.startswith(("algorithm=", "recipe="))]
     if not methods:
         if given["over"] or given["name"]:
             raise ValueError(
@@ -222,7 +223,7 @@ def _load_rivals(name: str, request: Request) -> list[Result]:
     options = [option for option in request.own.options if option != _ALL_GRADIENTS]
     if SCENARIOS[name].tunes_workers:  # every entry may end with an average here, if it pays for it
         options = [option for option in options if option not in ("final_average=timed", "final_average=false")]
-    keys = [option.lstrip("+~").partition("=")[0] for option in options]
+    keys = [read_target(option) for option in options]
     changed = [key for key in [*keys, *request.own.over] if key.partition(".")[0] not in FREE] + list(request.counts)
     if changed:
         print(f"note: {changed[0]} belongs to the protocol, so the stored results of the other methods are left out.")

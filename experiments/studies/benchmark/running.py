@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from experiments._overrides import read_key, read_target
 from experiments.comparison.standings import read_scores
 from experiments.config.options import make_config
 from experiments.jobs import job
@@ -47,7 +48,9 @@ def list_shared_options(scenario: Scenario, key: str, common: Sequence[str]) -> 
     if key != CEILING:
         return options
     kept = [
-        option for option in options if not _key_of(option).startswith("cost") or _key_of(option) == "cost.work.seconds"
+        option
+        for option in options
+        if not read_target(option).startswith("cost") or read_target(option) == "cost.work.seconds"
     ]
     return [*kept, "cost.links.latency=0", "cost.links.nic=inf"]
 
@@ -103,10 +106,6 @@ def _can_take_interval(options: Sequence[str]) -> bool:
     return clock_of(config) is None and check_parts(config).algorithm.steps_locally
 
 
-def _key_of(option: str) -> str:
-    return option.partition("=")[0].lstrip("+~")
-
-
 def merge_options(options: Sequence[str]) -> list[str]:
     """Merge overrides so that each key keeps its last value. Changing a config group drops its earlier overrides.
 
@@ -117,7 +116,7 @@ def merge_options(options: Sequence[str]) -> list[str]:
     """
     merged: dict[str, str] = {}
     for option in options:
-        key = option.partition("=")[0].lstrip("+")
+        key = read_key(option)
         earlier = merged.get(key, option)
         if earlier != option:
             merged = {other: override for other, override in merged.items() if not other.startswith(f"{key}.")}
@@ -162,7 +161,7 @@ def _needs_charging(options: Sequence[str]) -> bool:
 
     The options of other methods stay as they are, so that their stored trials remain valid.
     """
-    if _key_of(_ALL_GRADIENTS) in map(_key_of, options):
+    if read_target(_ALL_GRADIENTS) in map(read_target, options):
         return False
     objects: dict[str, Any] = {}
     config = make_config(options, objects)
@@ -178,7 +177,7 @@ def _format_command(scenario: Scenario, result: Result) -> str:
     """Return the command that repeats the reported runs of a stored entry."""
     seeds = ",".join(next(iter(result.scores.values())))
     shared = [option for option in list_shared_options(scenario, result.key, ()) if option != "progress=false"]
-    last = {_key_of(option): option for option in [*shared, *result.options]}
+    last = {read_target(option): option for option in [*shared, *result.options]}
     return shlex.join(["gossip-sgd", "train", "-m", *last.values(), f"seed={seeds}"])
 
 

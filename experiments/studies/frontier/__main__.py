@@ -25,6 +25,7 @@ out=FOLDER      The folder for the trials, records and results (default: runs/fr
 from collections.abc import Sequence
 from pathlib import Path
 
+from experiments._overrides import read_spelling, read_value
 from experiments.config.options import make_config, parse_count, split_options
 from experiments.record.settings import find_differences
 from experiments.runners.building import build
@@ -58,9 +59,7 @@ def main(words: list[str]) -> None:
     benchmark = BENCHMARKS[arguments["benchmark"]]
     splits = parse_choices("split", arguments["split"], benchmark.splits)
     jobs = parse_count("jobs", arguments["jobs"], "2", least=0)
-    method = next(
-        (option.partition("=")[2] for option in options if option.startswith(("algorithm=", "recipe="))), None
-    )
+    method = next((read_value(option) for option in options if option.startswith(("algorithm=", "recipe="))), None)
     if method is None and (arguments["tune"] or arguments["name"]):
         raise ValueError("tune=… and name=… cannot be used without algorithm=…, because they describe a custom method.")
     if method is not None and arguments["only"]:
@@ -116,7 +115,7 @@ def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[s
     ]
     if abs(custom["rounds"] * custom["local_steps"] - protocol["rounds"]) >= custom["local_steps"]:
         changed.append("rounds")
-    overridden = [option.partition("=")[0] for option in entry.options]
+    overridden = [read_spelling(option) for option in entry.options]
     changed.sort(
         key=lambda key: key not in overridden
     )  # `rounds=48` also changes `epochs`, which the user has not named
