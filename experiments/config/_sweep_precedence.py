@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments._overrides import read_spelling
+from experiments._overrides import read_spelling, read_value, strip_plus
 from experiments.config import _precedence, command_line
 from experiments.config._precedence import CURRENT, IN_ORDER, NAME_RESETS_MODEL, Arranged, Option
 from experiments.config.schema import CONF
@@ -50,12 +50,19 @@ def merges_spellings(folder: Path) -> bool:
 
 
 def drop_respelled_axes(config: DictConfig) -> None:
-    """Remove the axes of a config's grid that the command sets in another spelling, because Hydra would run both."""
+    """Remove the axes of a config's grid that the command sets in another spelling, because Hydra would run both.
+
+    An override without a prefix takes the axis's + or ++, as only the grid may have added that key.
+    """
     task: Any = OmegaConf.to_container(config.hydra.overrides.task)
     for key, values in _precedence.read_grid(config).items():
         if key not in map(read_spelling, task) and _precedence.replaces_axis(task, key, values):
             with flag_override(config.hydra.sweeper.params, ["struct", "readonly"], False):
                 del config.hydra.sweeper.params[key]
+            for index, text in enumerate(task):
+                if read_spelling(text) == strip_plus(key):
+                    with flag_override(config.hydra.overrides.task, "readonly", False):
+                        config.hydra.overrides.task[index] = f"{key}={read_value(text)}"
 
 
 def retranslate(command: Command | None, rules: str, config: DictConfig) -> Command | None:

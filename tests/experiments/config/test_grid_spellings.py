@@ -35,6 +35,7 @@ def sweep(here, tmp_path, monkeypatch):  # noqa: F811
         ("seed: 1,2", "study=a ++seed=3", [3]),
         ("++seed: 1,2", "study=a seed=3,4", [3, 4]),
         ("++seed: 1,2", "study=a ++seed=3", [3]),
+        ("+k: 1,2", "study=a k=3,4 seed=${k}", [3, 4]),
         ("task.model: mlp,cnn", "study=a task.model=mlp", [0]),
         ("task.model: mlp,cnn", "study=a,b task/model=mlp", [0, 0]),
     ],
