@@ -231,7 +231,7 @@ class _SaveOnSigterm(JITCheckpointCallback):
         else:
             self.trainer._save_checkpoint(self.trainer.model, trial=None)
         handler = self._signals.handlers.get(signal.SIGTERM)
-        if handler is not None and handler != self.jit_manager._sigterm_handler:  # the script's own
+        if handler is not None and getattr(handler, "__self__", None) is not self.jit_manager:  # the script's own
             handler(signal.SIGTERM, None)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

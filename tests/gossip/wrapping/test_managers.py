@@ -82,6 +82,8 @@ def test_only_their_own_module_reads_private_names_of_optimizers_and_managers():
         if ast.unparse(node.value).removesuffix("(optimizer)").endswith(("optimizer", "manager"))
     }
     assert found == {
+        "accelerate.py: _end_save",  # of PreparedOptimizer, which that module defines
+        "accelerate.py: _enter_average",
         "base.py: _manager",
         "base.py: _state_manager",
         "lightning.py: _step_supports_amp_scaling",
