@@ -122,11 +122,11 @@ def test_gradient_tracking_on_a_ring_learns_cora_as_one_worker_does():
 
 
 @pytest.mark.data
-def test_guide_states_the_accuracy_of_dpsgd_under_metis():
+def test_guide_states_the_accuracy_of_adpsgd_under_metis():
     outside.require("cora")
-    command = "task=cora task.halo=0 rounds=50 optimizer=adam optimizer.lr=0.1 n=4 task.split_by=metis"
-    mean = sum(last_row(f"{command} seed={seed}")["eval/average/accuracy"] for seed in (0, 1)) / 2
-    printed = printed_row("../how-to/pytorch-geometric", "Compare methods under two splits", "D-PSGD")
+    command = "study=cora_split algorithm=adpsgd optimizer.lr=0.1 task.split_by=metis"
+    mean = sum(last_row(f"{command} seed={seed}")["eval/average/accuracy"] for seed in range(16000, 16005)) / 5
+    printed = printed_row("../how-to/pytorch-geometric", "Compare methods under two splits", "AD-PSGD")
     assert mean == pytest.approx(printed["METIS"], abs=0.015)
 
 
