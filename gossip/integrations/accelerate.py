@@ -287,12 +287,17 @@ class _Checkpoints:
         first = accelerator.register_save_state_pre_hook(self._show_average)
         accelerator._save_model_state_pre_hook.move_to_end(first.id, last=False)
         accelerator.register_save_state_pre_hook(self._hide_optimizer)
-        first = accelerator.register_load_state_pre_hook(self._begin)
+        first = accelerator.register_load_state_pre_hook(self._before_load)
         accelerator._load_model_state_pre_hook.move_to_end(first.id, last=False)
 
     def _begin(self, models: list[nn.Module], folder: str) -> None:
         self.optimizer._end_save()
         self.file = Path(folder, f"gossip_{self.index}.pt" if self.index else "gossip.pt")
+
+    def _before_load(self, models: list[nn.Module], folder: str) -> None:
+        self._begin(models, folder)
+        if advice := _describe_incomplete(Path(folder)):
+            get_manager(self.optimizer.training.optimizer).row.warn_once(advice)
 
     def _show_average(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
         self._begin(models, folder)
@@ -334,3 +339,15 @@ class _Checkpoints:
 
     def load_state_dict(self, _: dict[str, Any]) -> None:
         self.optimizer.load_workers(self.file)
+
+
+def _describe_incomplete(folder: Path) -> str:
+    """Name the newest whole checkpoint beside a folder that a killed `save_state` has left. Otherwise return ""."""
+    last_file = "custom_checkpoint_0.pkl"  # Accelerate writes registered objects last.
+    if (folder / last_file).exists():
+        return ""
+    whole_folders = [file.parent for file in folder.parent.glob("*/gossip*.pt") if file.with_name(last_file).exists()]
+    if not whole_folders:
+        return ""
+    newest = max(whole_folders, key=lambda each: (each / last_file).stat().st_mtime)
+    return f"{folder} is not a whole checkpoint of a gossip run. If its save was killed, move it away, and resume from {newest}."
