@@ -159,7 +159,7 @@ def test_command_tabulates_and_plots_rounds_and_bytes(capsys, monkeypatch):
     assert adpsgd[2:5] == ["0.0798", "exact", "84"]
     for row in (dpsgd, adpsgd):
         assert 0.8 < int(row[5]) / int(row[4]) <= 1
-        assert float(row[6]) == pytest.approx(int(row[4]) * 2 * 50 * 4 / 1e6)  # two models in float32 per round
+        assert float(row[6]) == pytest.approx(int(row[5]) * 2 * 50 * 4 / 1e6)  # two models in float32 per round
     assert other_graph[0] == "florentine, 15 workers"
     assert "AllReduce has no consensus rate" in text
     assert "have no effect: batch=8" in text
