@@ -151,10 +151,11 @@ def _copy_model(task: Task, x: Tensor, buffers: Buffers) -> nn.Module | Tensor:
     layout = layout_of(task)
     if model is None or layout is None:
         return x.detach().clone()
-    module = copied(model, shared=()).eval()
+    module = copied(model, shared=())
     module.zero_grad()
     assign(module, buffers)
     with torch.no_grad():
         for name, values in layout.views(x).items():
             module.get_parameter(name).copy_(values)
+    module.eval()  # last, as a layer may merge or cache its weights
     return module
