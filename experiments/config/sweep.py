@@ -30,7 +30,7 @@ from experiments.config import (
     secret,
     varied,
 )
-from experiments.config._precedence import CURRENT
+from experiments.config._precedence import CURRENT, read_grid
 from experiments.config._shared_compressor import drop_note_if_used, list_used_compressors
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
@@ -100,7 +100,7 @@ class Sweep(Callback):
         merges_spellings = _sweep_precedence.merges_spellings(folder)
         if merges_spellings:
             _sweep_precedence.drop_respelled_axes(config)
-        params = to_unresolved(config.hydra.sweeper).get("params") or {}
+        params = read_grid(config)
         task = to_unresolved(config.hydra.overrides.task)
         keys = set(map(read_spelling if merges_spellings else read_key, task))
         overrides = task + [f"{k}={v}" for k, v in params.items() if k not in keys]

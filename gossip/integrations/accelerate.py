@@ -290,17 +290,17 @@ class _Checkpoints:
         first = accelerator.register_load_state_pre_hook(self._before_load)
         accelerator._load_model_state_pre_hook.move_to_end(first.id, last=False)
 
-    def _begin(self, models: list[nn.Module], folder: str) -> None:
+    def _begin(self, folder: str) -> None:
         self.optimizer._end_save()
         self.file = Path(folder, f"gossip_{self.index}.pt" if self.index else "gossip.pt")
 
     def _before_load(self, models: list[nn.Module], folder: str) -> None:
-        self._begin(models, folder)
+        self._begin(folder)
         if advice := _describe_incomplete(Path(folder)):
             get_manager(self.optimizer.training.optimizer).row.warn_once(advice)
 
     def _show_average(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
-        self._begin(models, folder)
+        self._begin(folder)
         try:
             self._meet()
         except Exception:
