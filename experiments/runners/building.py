@@ -38,6 +38,7 @@ from experiments.record.settings import CONTENT
 from experiments.record.upgrade import FORMER_EAGER_BYTES
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live
+from experiments.runners.checkpointing import keep_gradient_path
 from experiments.runners.data_progress import with_progress
 from experiments.runners.devices import select_device
 from experiments.runners.interval import count_steps
@@ -387,6 +388,7 @@ def _compile_gradients(task: Task, config: RunConfig) -> None:
     """Compile the task's gradient computation if the config asks for it. "auto" skips tasks without a model."""
     if config["compile"] and supports(task, HasOracle):
         task.oracle.compile(cast("Compile", config["compile"]), count_steps(config) * task.oracle.accumulate)
+        keep_gradient_path(task.oracle, config, _read_resume_checkpoint(config.get("resume")))
     elif config["compile"] is True:
         raise ValueError(
             f"compile=true needs a torch model, but task={type(task).__name__} has no model. Remove compile=true."

@@ -1,5 +1,6 @@
 """The fields that `gossip-sgd train` saves besides the workers' state: model buffers and a description of the run."""
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -7,7 +8,7 @@ from torch import Tensor
 
 from experiments.data.export_inputs import describe_inputs
 from experiments.data.library_model import describe_library_model
-from experiments.data.protocols import Task, layout_of, model_of
+from experiments.data.protocols import HasOracle, Task, layout_of, model_of, supports
 from experiments.record.settings import extract_identity
 from experiments.run_config import RunConfig
 from experiments.runners.data_progress import saved_stages
@@ -17,8 +18,11 @@ from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.schema import explain_load_errors
 from gossip.oracle.average_model import EstimatesStatistics, average_buffers
 from gossip.oracle.buffers import WorkerBuffers, buffers_of, portable
+from gossip.oracle.gradients import Oracle
 from gossip.oracle.replica import copied
 from gossip.state.layout import Layout
+
+log = logging.getLogger(__name__)
 
 
 def gather_buffers(buffers: WorkerBuffers, net: Any, workers: Tensor) -> dict[str, Any]:
@@ -89,7 +93,20 @@ def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
         "attackers": attackers,
         "personalized": setup.algorithm.personalizes,
     }
+    if config.get("compile") and supports(setup.task, HasOracle):
+        fields["compiled"] = setup.task.oracle._is_compiled
     return fields | saved_stages(setup.task) | library_fields
+
+
+def keep_gradient_path(oracle: Oracle, config: RunConfig, saved: Mapping[str, Any]) -> None:
+    """Let a resumed run compile its gradients if and only if the saved run did, unless the option `compile` has changed."""
+    if (saved.get("run") or {}).get("compile") != config["compile"]:
+        return
+    if "compiled" in saved:
+        log.info("gradients are %scompiled, as in the resumed run", "" if saved["compiled"] else "not ")
+        oracle.compile(bool(saved["compiled"]))
+    else:
+        oracle._may_compile_loop = False
 
 
 def _describe_layout(task: Task) -> dict[str, Any]:

@@ -42,7 +42,10 @@ Version 9 added to `loop` the batches without a step as a fourth number of `epoc
 pass, the random states that rebuild it, and pending gradients. Without these, each step of the epoch counts as one used batch.
 Its buffers are averaged as in `average_model`, whereas earlier versions keep their rules (see `average.py`).
 
-Version 10 has the same fields. `gossip.save` and `gossip.load` put layers that merge weights in `eval()` into training mode.
+Version 10 added `compiled` to the command's runs with `compile`: whether the first process compiles its gradients. Without it,
+the loop over workers stays uncompiled.
+
+Since version 10, `gossip.save` and `gossip.load` put layers that merge weights in `eval()` into training mode.
 Earlier versions hold the weights of the mode that the model had, and are loaded in the mode that it has.
 """
 

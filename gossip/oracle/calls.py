@@ -94,6 +94,12 @@ def logits(outputs: Any) -> Any:
     return outputs if found is None else widened(found)
 
 
+def call_module(module: Callable[..., Any], inputs: Any) -> Any:
+    """Run a forward pass, see `arguments`."""
+    args, kwargs = arguments(inputs)
+    return module(*args, **kwargs)
+
+
 def widened(outputs: Any) -> Any:
     """Cast a bfloat16 tensor to float32, in which losses and metrics are computed. Return anything else unchanged."""
     return outputs.float() if isinstance(outputs, Tensor) and outputs.dtype == torch.bfloat16 else outputs

@@ -43,9 +43,7 @@ class Compiled:
         self.rows = rows
         self._most = len(x)
         self._kind = _kind(x, *batch)
-        # torch compiles one code object for at most eight shapes. A sweep may need more, so the code object is copied.
-        function = FunctionType(gradients.__code__.replace(), gradients.__globals__, closure=gradients.__closure__)
-        self._call = torch.compile(function, fullgraph=True, dynamic=False)
+        self._call = compile_copy(gradients)
 
     def fits(self, x: Tensor, *batch: Tensor) -> bool:
         """Return whether the compiled function supports this number of workers and these shapes, dtypes and devices."""
@@ -61,6 +59,18 @@ class Compiled:
                 grads, losses[block] = self._call(self.layout.views(x[block]), inputs[block], targets[block])
             copy_all(self.layout.pieces(g[block]), list(grads.values()))
         return losses
+
+
+def compile_copy(function: FunctionType) -> Callable[..., Any]:
+    """Compile a copy of a function. torch compiles one code object for at most eight shapes, and a sweep may need more."""
+    copy = FunctionType(function.__code__.replace(), function.__globals__, closure=function.__closure__)
+    return torch.compile(copy, fullgraph=True, dynamic=False)
+
+
+def explain_failure(error: Exception) -> str:
+    """Return the reason why compiling has failed, in one line."""
+    reason = " ".join(str(error).strip().splitlines()[:2])  # the first line may only name the backend
+    return f"torch.compile failed ({type(error).__name__}: {reason})"
 
 
 def fastest(

@@ -17,10 +17,11 @@ from torch.func import grad_and_value, vmap
 from gossip import rng
 from gossip._once import is_first_mention
 from gossip.oracle import modules, paths
+from gossip.oracle._compiled_loop import MANY_SHAPES, SHAPES, CompiledLoop, find_obstacle
 from gossip.oracle._modes import CopyOnUse, has_custom_switch
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.calls import Batch, Loss, cloned, default_loss, logits, mapped, signature, take, tensors
-from gossip.oracle.compiled import Compile, Compiled, fastest
+from gossip.oracle.compiled import Compile, Compiled, explain_failure, fastest, seconds
 from gossip.oracle.criteria import refuse_unless_mean
 from gossip.oracle.dense import BLANK, SQUARED, Dense
 from gossip.oracle.halving import Halving
@@ -79,9 +80,11 @@ class Oracle:
         clip: scale the gradient of each example to at most this norm before the mean, as DP-SGD does (Abadi et al. 2016, arXiv
             1607.00133); takes the memory of a model per example.
         compile: True compiles the gradient computation, which needs a C++ compiler. Gradients with a closed form compile in a
-            second (`gossip.oracle.kernel`), and others use `torch.compile`. "auto" compiles only if that saves time over `steps`
-            calls. Compiled gradients equal eager ones up to rounding (1e-6 in float32), so "auto" may change the last digits of a
-            run.
+            second (`gossip.oracle.kernel`), and others use `torch.compile`. With running statistics, mixed precision, several
+            inputs, `accumulate` or convolutions on a CPU, the workers take turns in one compiled model, for up to three shapes of
+            batches. A model with dropout, or that does not compile to one graph, stays uncompiled, and the reason is given.
+            "auto" compiles only if that may save time over `steps` calls, and keeps what it measures to be faster. Compiled
+            gradients equal eager ones up to rounding, so "auto" may change the last digits of a step.
         steps: the expected number of calls, for compile="auto".
         precision: "bf16" runs the forward passes in mixed precision, as `torch.autocast` does. Parameters, gradients and losses
             stay float32. On an accelerator, all workers stay in one batched pass (`gossip.oracle.precision`). A CPU runs them one
@@ -106,6 +109,8 @@ class Oracle:
 
     gradient_path: GradientPath | None = None
     _fallback: GradientPath | None = None  # set once vmap has failed, so that it is not tried again
+    _compiled_loop: CompiledLoop | None = None
+    _may_compile_loop: bool = True  # False in a resumed run that began before loops were compiled
 
     def __init__(
         self,
@@ -175,6 +180,8 @@ class Oracle:
         if self._looped.autocast != PRECISIONS[precision]:
             self._looped.autocast = PRECISIONS[precision]
             vars(self).pop("_vmapped", None)
+            if self._compiled_loop is not None:
+                self._compiled_loop = CompiledLoop(self._looped)
 
     def compile(self, compile: Compile = True, steps: int | None = None) -> None:
         """Request compilation at the next call. `compile` and `steps` have the same meaning as in the constructor."""
@@ -187,6 +194,8 @@ class Oracle:
             )
         self._wanted = compile
         self._steps = steps
+        self._may_compile_loop = True
+        self._compiled_loop = None
         self._compiled = None
         if self._dense is not None:
             self._dense.kernel = None
@@ -386,6 +395,8 @@ class Oracle:
         if batches and self.clip is None and self._dense is None:
             self._ensure_profile(x[0], batches[0])
             path = self._choose_path(x, None, workers, shapes=len(rows_by_shape))
+            if self._wanted and path.name == "loop" and len(rows_by_shape) > SHAPES:
+                self._stay_eager(MANY_SHAPES.capitalize())
             if path.name == "loop" and not self._wanted:
                 g = self._gradient_buffer(x)
                 losses = self._loop_gradients(x, batches, keys, ids)
@@ -467,11 +478,15 @@ class Oracle:
         if not len(x):
             return g, x.new_empty(0, *self._objective.shape)
         path = self._choose_path(x, batch, workers)
+        if self._wanted:
+            if path == paths.CLOSED_FORM:
+                self._compile_dense(x, *batch)
+            else:
+                self._compile(x, batch, workers)
+            g = self._gradient_buffer(x)
+            path = self._choose_path(x, batch, workers)
         if path in (paths.CLOSED_FORM, paths.COMPILED_CLOSED_FORM):
             assert self._dense is not None
-            if self._wanted:
-                self._compile_dense(x, *batch)
-                path = self._choose_path(x, batch, workers)
             losses = self._closed_form_gradients(self._dense, x, batch, g)
             if self.accumulate > 1:
                 counts = torch.ones_like(batch[1]) if self._dense.loss in SQUARED else batch[1] != BLANK
@@ -481,11 +496,6 @@ class Oracle:
             losses = self._compiled(x, *batch, g)
         else:
             path, losses = self._autograd_gradients(path, x, batch, keys, _worker_ids(workers, len(x)))
-            if self._wanted:
-                self._compile(x, batch, path)
-                if self._compiled is not None:
-                    path = paths.COMPILED
-                    losses = self._compiled(x, *batch, g)
         self._report_path(path, len(x))
         return g, losses
 
@@ -504,6 +514,8 @@ class Oracle:
                     return paths.COMPILED
             if self._profile is None:
                 self._ensure_profile(x[0], take(batch, 0))
+        if self._compiled_loop is not None:
+            return paths.COMPILED_LOOP
         if self._fallback is not None:
             return self._fallback
         if reason := self._find_reason_to_loop(self.buffers.of(_worker_ids(workers, len(x)))):
@@ -577,6 +589,14 @@ class Oracle:
     ) -> tuple[GradientPath, Tensor]:
         """Compute gradients under vmap or in the loop. Return the path taken, which is the loop if vmap fails, and the losses."""
         error_text = None
+        if path == paths.COMPILED_LOOP:
+            batches = [take(batch, i) for i in range(len(x))]
+            try:
+                return path, self._loop_gradients(x, batches, keys, workers, self._compiled_loop)
+            except Exception as error:  # a new shape or state is compiled anew, which can fail in any way
+                log.warning("From now on, gradients are not compiled: %s.", explain_failure(error))
+                self._compiled_loop = None
+            path = self._choose_path(x, batch, torch.tensor(workers))
         if path == paths.VMAP:
             try:
                 return path, self._vmap_gradients(x, batch, keys, workers)
@@ -621,15 +641,20 @@ class Oracle:
         return losses
 
     def _loop_gradients(
-        self, x: Tensor, batches: Sequence[Batch], keys: Tensor | None, workers: Sequence[int]
+        self,
+        x: Tensor,
+        batches: Sequence[Batch],
+        keys: Tensor | None,
+        workers: Sequence[int],
+        loop: Looped | None = None,
     ) -> Tensor:
-        """Compute gradients one worker at a time, and return the losses."""
+        """Compute gradients one worker at a time, by default uncompiled, and return the losses."""
         assert self._profile is not None
         seeds = [None] * len(x) if keys is None else keys.tolist()
         # `.data` gives each batch its own version counter, so that an in-place operation does not disturb another thread's pass.
         detached = [mapped(lambda t: t.data, batch) for batch in batches]
         jobs = list(map(Job, x.detach(), self._g, detached, seeds, self.buffers.of(workers)))
-        losses, buffers = zip(*self._looped.gradients(self._objective, jobs, self._profile))
+        losses, buffers = zip(*(loop or self._looped).gradients(self._objective, jobs, self._profile))
         self.buffers.update(workers, buffers)
         return torch.stack(losses).to(x.dtype)
 
@@ -658,30 +683,48 @@ class Oracle:
             self._stay_eager(str(reason))
         self._wanted = False
 
-    def _compile(self, x: Tensor, batch: Batch, path: GradientPath) -> None:
-        """Compile for batches of this shape, if supported and worthwhile. `path` is how this batch was just computed."""
-        if not self._is_plain(batch) or self.buffers.statistics:
-            self._stay_eager("The model has running statistics, several inputs or mixed precision")
+    def _compile(self, x: Tensor, batch: Batch, workers: Tensor | None) -> None:
+        """Compile the batched pass or else the loop, if that is supported and worthwhile. The trials change no worker."""
+        assert self._profile is not None
+        if obstacle := find_obstacle(self._profile):
+            self._stay_eager(obstacle)
             return
-        if self.accumulate > 1:
-            self._stay_eager("Only networks of linear layers are compiled with accumulate")
-            return
-        if path.name == "loop" or self.draws:
-            self._stay_eager("The model runs in a loop over workers, or has dropout")
-            return
-        loss = partial(self._vmapped.loss_of_row, self._objective)
+        ids = _worker_ids(workers, len(x))
+
+        def eager(rows: int) -> Tensor:
+            self._gradient_buffer(x[:rows])
+            path = self._choose_path(x, batch, workers)
+            with self.buffers.unchanged():
+                return self._autograd_gradients(path, x[:rows], cloned(take(batch, slice(rows))), None, ids[:rows])[1]
+
+        few = min(len(x), torch.get_num_threads())
+        eager(few)  # shows whether vmap accepts the model
+        is_batched = self._choose_path(x, batch, workers) == paths.VMAP
         steps = self._steps if self._wanted == "auto" else None
+        loss = partial(self._vmapped.loss_of_row, self._objective)
 
         def gradients(params: Any, inputs: Tensor, targets: Tensor) -> Any:
             return vmap(grad_and_value(loss))(params, inputs, targets)
 
-        eager = partial(self._vmap_gradients, x, batch, None, range(len(x)))
         try:
-            self._compiled = fastest(gradients, eager, self.layout, (x, *batch), steps)
+            if is_batched and self._is_plain(batch) and not self.buffers.statistics and self.accumulate == 1:
+                self._compiled = fastest(gradients, partial(eager, len(x)), self.layout, (x, *batch), steps)
+            elif not self._may_compile_loop:
+                self._stay_eager("The resumed run began before 0.11.0, which was the first to compile this model")
+            else:
+                rows = len(x) if is_batched else few
+                uncompiled = seconds(partial(eager, rows)) * len(x) / rows
+                job = Job(x[0].detach(), self._g[0], take(batch, 0), None, self.buffers[ids[0]])
+                loop = CompiledLoop(self._looped)
+                if loop.is_worthwhile(self._objective, job, self._profile, len(x), uncompiled, steps):
+                    self._compiled_loop = loop
         except Exception as error:  # torch's compiler can raise any type of exception
-            reason = " ".join(str(error).strip().splitlines()[:2])  # the first line may only name the backend
-            self._stay_eager(f"torch.compile failed ({type(error).__name__}: {reason})")
+            self._stay_eager(explain_failure(error))
         self._wanted = False
+
+    @property
+    def _is_compiled(self) -> bool:
+        return bool(self._compiled or self._compiled_loop or (self._dense and self._dense.kernel))
 
     def _stay_eager(self, reason: str) -> None:
         """Give up compiling and report the reason: as a warning with compile=True, and in the log with compile="auto"."""

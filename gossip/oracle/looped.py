@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gossip import rng
 from gossip.devices import copy_all
 from gossip.oracle._folding import folded
-from gossip.oracle.calls import Batch, arguments, cloned, widened
+from gossip.oracle.calls import Batch, call_module, cloned, widened
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.objective import Objective, Traced
 from gossip.oracle.replica import Buffers, Replica, stamp
@@ -200,7 +200,7 @@ class Looped:
             replica = self._replica(0, training=False)
             rng.seed_torch(seed, x.device)
             with torch.enable_grad(), replica.holding(buffers), self._at_copy(replica, x):
-                traced = loss.trace(partial(_call, replica.module), *cloned(batch))
+                traced = loss.trace(partial(call_module, replica.module), *cloned(batch))
                 pairs = zip(_backward(traced.value, replica.parameters), replica.parameters)
                 grads = [(torch.zeros_like(p) if g is None else g.to_dense()).flatten() for g, p in pairs]
             return traced._replace(value=traced.value.detach()), torch.cat(grads).detach()
@@ -236,7 +236,7 @@ class Looped:
         if job.key is not None:
             rng.seed_torch(job.key, job.x.device)
         with torch.enable_grad(), replica.holding(job.buffers) as written, replica.at(self.layout.pieces(job.x)):
-            value = loss(partial(self._forward, replica), *job.batch)
+            value = self._compute_loss(replica, loss, job)
             pieces = self.layout.pieces(job.g)
             with _streaming([(replica.parameters[i], pieces[i]) for i in self._large]):
                 grads = backward(value.sum() if loss.weighed else value, replica.parameters)
@@ -300,11 +300,17 @@ class Looped:
             raise RuntimeError("only some forward passes draw random numbers")
         return results
 
+    def _compute_loss(self, replica: Replica, loss: Objective, job: Job) -> Tensor:
+        return loss(partial(self._forward, replica), *job.batch)
+
+    def _call(self, replica: Replica, inputs: Any) -> Any:
+        return call_module(replica.module, inputs)
+
     def _forward(self, replica: Replica, inputs: Any) -> Any:
         if self.autocast is None:
-            return _call(replica.module, inputs)
+            return self._call(replica, inputs)
         with torch.autocast(self.layout.device.type, self.autocast):
-            return widened(_call(replica.module, inputs))
+            return widened(self._call(replica, inputs))
 
     def _fork_rng(self, enabled: bool = True) -> contextlib.AbstractContextManager[Any]:
         device = self.layout.device
@@ -338,11 +344,6 @@ class Looped:
             self._replicas = before
             self._channels_last = True
             raise
-
-
-def _call(module: nn.Module, inputs: Any) -> Any:
-    args, kwargs = arguments(inputs)
-    return module(*args, **kwargs)
 
 
 def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]:

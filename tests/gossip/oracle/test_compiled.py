@@ -122,7 +122,7 @@ def test_fallback_to_eager_warns_once(monkeypatch):
     loops = nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 2, 3), nn.Flatten(), nn.Linear(8, 3))
     for module, reason in (
         (model, r"torch.compile failed \(RuntimeError: no linker more\)"),
-        (loops, "The model runs in a loop"),
+        (loops, r"torch.compile failed \(RuntimeError: no linker more\)"),
     ):
         batch[0] = Layout.of(module).flatten(module).repeat(M, 1)
         oracle = Oracle(module, F.cross_entropy, compile=True)
