@@ -30,8 +30,8 @@ def choose_donors(view: View, candidates: Collection[int]) -> dict[int, int]:
     load = Counter[int]()
     for newcomer in view.newcomers:
         neighbours: set[int] = set()
-        for round in view.schedule.rounds:
-            targets, sources, _ = entries(view.schedule(round))
+        for W in view.schedule._build_rounds():
+            targets, sources, _ = entries(W)
             ranks = sources[targets == view.workers.index(newcomer)].tolist()
             neighbours |= {view.workers[rank] for rank in ranks}
         eligible = (neighbours & set(candidates)) or candidates

@@ -76,9 +76,9 @@ def links_of(schedule: Schedule, faults: Faults, topology: Topology | None = Non
     """
     n = schedule.n
     static = schedule.static
-    pairs = []
-    for round in [0] if static else schedule.rounds:
-        targets, sources, _ = entries(schedule(round))
+    pairs = [] if schedule._links is None else [schedule._links.edge_index]
+    for W in schedule._build_rounds(1 if static or pairs else None):
+        targets, sources, _ = entries(W)
         pairs.append(torch.stack((sources, targets)))
     if topology is not None and topology.n == n:
         pairs.append(topology.edge_index)
@@ -112,6 +112,8 @@ def _remove_absent(schedule: Schedule, workers: tuple[int, ...]) -> Schedule:
         return schedule
     make = partial(_stochastic_complement, schedule, workers)
     restricted = Schedule(len(workers), make, schedule.period, schedule.horizon, sweep=schedule.sweep)
+    joins_all = schedule._links is not None and schedule._links.messages == schedule.n * (schedule.n - 1)
+    restricted._by_design(schedule._only_averages, graphs.complete(len(workers)) if joins_all else None)
     if restricted.contractive or schedule.static:
         return restricted
     return graphs.matchings(graphs.complete(len(workers)))
@@ -180,7 +182,7 @@ def _cut_links(schedule: Schedule, workers: tuple[int, ...], cut: CutLinks, algo
     bypasses = schedule.doubly_stochastic and not (schedule.symmetric or _uses_push_sum(algorithm))
     return Schedule(
         n, partial(_cut_round, schedule, codes, bypasses), schedule.period, schedule.horizon, None, schedule.sweep
-    )
+    )._by_design(schedule._only_averages)
 
 
 def _cut_round(schedule: Schedule, codes: Tensor, bypasses: bool, round: int) -> Tensor:

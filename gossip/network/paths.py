@@ -197,8 +197,8 @@ def paths_of(schedule: Schedule) -> Paths:
     """Return the `Paths` of the graph that has every edge of any of the schedule's `rounds`."""
     n = schedule.n
     codes = np.empty(0, dtype=np.int64)
-    for round in schedule.rounds:
-        target, source, _ = entries(schedule(round))
+    for W in schedule._build_rounds():
+        target, source, _ = entries(W)
         codes = np.union1d(codes, (source * n + target).numpy())
     return _paths_along(n, codes.tobytes())
 

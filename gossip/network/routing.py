@@ -306,7 +306,7 @@ def out_degree(schedule: Schedule) -> int:
     >>> out_degree(graphs.as_schedule(graphs.ring(5, directed=True)))
     1
     """
-    senders = (_edge_list(schedule(k), schedule.n)[1] for k in schedule.rounds)
+    senders = (_edge_list(W, schedule.n)[1] for W in schedule._build_rounds())
     return max((int(np.bincount(each, minlength=1).max()) for each in senders), default=0)
 
 
@@ -317,5 +317,5 @@ def in_degree(schedule: Schedule) -> int:
     >>> in_degree(graphs.as_schedule(graphs.star(5))), in_degree(graphs.one_peer_exponential(8))
     (4, 1)
     """
-    receivers = (_edge_list(schedule(k), schedule.n)[0] for k in schedule.rounds)
+    receivers = (_edge_list(W, schedule.n)[0] for W in schedule._build_rounds())
     return max((int(np.bincount(each, minlength=1).max()) for each in receivers), default=0)

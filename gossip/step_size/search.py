@@ -72,6 +72,9 @@ def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) ->
     compressor: Any = plain.compressor
     trial = surrogate_of(compressor, d)
 
+    if is_trial_long(compressor, schedule.n, d):
+        log.warning("The search for γ on %d workers can take minutes. To skip it, give gamma a number.", schedule.n)
+
     def is_stable(gamma: float) -> bool:
         tried = dataclasses.replace(plain, compressor=trial.compressor, gamma=gamma)
         return _stable(tried, schedule, trial.size, trial.rounds, trial.rounds)
@@ -103,6 +106,12 @@ def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) ->
     return Probe(float(f"{min(1.0, SAFETY * low):.2g}"), float(f"{low:.2g}"))
 
 
+def is_trial_long(compressor: Any, n: int, d: int) -> bool:
+    """Return whether there are so many workers that even a short trial takes seconds."""
+    trial = surrogate_of(compressor, d)
+    return n > 256 and n * trial.size * trial.short > 10**8
+
+
 def _remedy(algorithm: Any, d: int) -> str:
     """Return advice for the case that gossip is unstable with every γ."""
     compressor = algorithm.compressor
@@ -120,8 +129,8 @@ def _remedy(algorithm: Any, d: int) -> str:
 def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) -> bool:
     """Return whether gossip without gradients diverges at the algorithm's γ, in one short trial for models of d parameters.
 
-    The command runs this check before training. Because it may take seconds, `gossip.simulate` and `gossip.wrap` run it only once
-    the workers drift apart, to choose the advice in their warning.
+    The command runs this check before training, unless hundreds of workers make it long. Because it may take seconds,
+    `gossip.simulate` and `gossip.wrap` run it only once the workers drift apart, to choose the advice in their warning.
 
     Args:
         algorithm: one with the fields `compressor` and `gamma`.

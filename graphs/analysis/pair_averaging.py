@@ -140,8 +140,8 @@ def union_graph(schedule: Schedule) -> Topology:
     """Return the graph with the edges of all `schedule.rounds`, which is all that exchanges in pairs use of a schedule."""
     n = schedule.n
     keys = []
-    for k in schedule.rounds:
-        targets, sources, weights = entries(schedule(k))
+    for W in schedule._build_rounds():
+        targets, sources, weights = entries(W)
         keys.append((sources * n + targets)[(sources != targets) & (weights != 0)])
     edges = torch.cat(keys).unique()
     return Topology(n, torch.stack((edges // n, edges % n)))

@@ -73,7 +73,7 @@ def layout(topology: Topology) -> np.ndarray:
 
 
 def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = None) -> Any:
-    """Draw the graph: workers as dots, messages as lines whose width is their weight, arrows for one-way messages.
+    """Draw the graph: workers as dots, messages as lines whose width is their weight, arrows for up to 500 one-way messages.
 
     Args:
         mixing: a `Topology`, or a matrix W, whose non-zero entries are the edges.
@@ -106,11 +106,12 @@ def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = No
     from matplotlib.patches import FancyArrowPatch
 
     paired = np.array([(b, a) in edges for a, b in zip(i.tolist(), j.tolist())], dtype=bool)
-    two_way = paired & (i < j)
+    has_arrows = (~paired).sum() <= 500  # more heads would cover each other, and each takes milliseconds
+    as_lines = np.where(paired, i < j, not has_arrows)
     sparsity = float(np.clip(60 / max(1, len(weight)), 0.35, 1.0))
     widest = (2.7 if paired.all() else 1.5) * min(1.0, (50 / n) ** 0.5)
     for sign, colour, style in ((1, GREY, "solid"), (-1, RED, "dashed")):
-        chosen = two_way & (np.sign(weight) == sign)
+        chosen = as_lines & (np.sign(weight) == sign)
         lines = np.stack([positions[i[chosen]], positions[j[chosen]]], 1)
         widths = 0.3 + widest * np.abs(weight[chosen]) / max(max_weight, 1e-12)
         ax.add_collection(
@@ -118,7 +119,7 @@ def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = No
                 list(lines), linewidths=widths, colors=colour, linestyles=style, zorder=1, alpha=0.4 + 0.6 * sparsity
             )
         )
-    if (~paired).any():
+    if has_arrows:
         for a, b, w in zip(i[~paired], j[~paired], weight[~paired]):
             arrow = FancyArrowPatch(
                 tuple(positions[a]),

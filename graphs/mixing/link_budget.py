@@ -1,6 +1,8 @@
 """MATCHA: random matchings under a communication budget that favour important links (Wang et al. 2019, arXiv 1905.09435)."""
 
+import logging
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -15,6 +17,8 @@ from graphs.streams import stream_of_round
 from graphs.topology import Topology, undirected
 
 __all__ = ["Matcha", "matcha", "matcha_plan"]
+
+log = logging.getLogger(__name__)
 
 
 class Matcha(NamedTuple):
@@ -51,6 +55,8 @@ def matcha_plan(topology: Topology, budget: float) -> Matcha:
             f"The graph has {len(topology.components)} components. MATCHA needs a connected graph. Add edges."
         )
     n = topology.n
+    if n > 512 or topology.messages > 10_000:
+        log.warning("MATCHA's plan for %d workers and %d links can take minutes.", n, topology.messages // 2)
     matchings = _split_into_matchings(topology)
     if not matchings:
         return Matcha([], np.empty(0), 0.0, 0.0)
@@ -85,11 +91,11 @@ def matcha_plan(topology: Topology, budget: float) -> Matcha:
             best_p = max(best_p, p, key=lambda p: np.linalg.eigvalsh(np.tensordot(p, L, 1))[1])
         p = best_p.round(6)  # eigensolvers differ in the last digits, and all machines must draw the same matchings
     mean = np.tensordot(p, L, 1)
-    variance = np.tensordot(p * (1 - p), L, 1)
+    second_moment = _make_second_moment(L, p)
     J = np.full((n, n), 1 / n)
 
     def rho(alpha: float) -> float:
-        return float(np.linalg.eigvalsh(_second_moment(mean, variance, alpha) - J).max())
+        return float(np.linalg.eigvalsh(second_moment(alpha) - J).max())
 
     lambda_max = float(np.linalg.eigvalsh(mean)[-1])
     best: Any = minimize_scalar(rho, bounds=(0, 2 / lambda_max), method="bounded", options={"xatol": 1e-10})
@@ -106,8 +112,11 @@ def _laplacians(matchings: list[np.ndarray], n: int) -> np.ndarray:
     return L
 
 
-def _second_moment(mean: np.ndarray, variance: np.ndarray, alpha: float) -> np.ndarray:
-    return np.eye(len(mean)) - 2 * alpha * mean + alpha**2 * (mean @ mean + 2 * variance)
+def _make_second_moment(L: np.ndarray, p: np.ndarray) -> Callable[[float], np.ndarray]:
+    """Return E[W²] as a function of α."""
+    mean = np.tensordot(p, L, 1)
+    square = mean @ mean + 2 * np.tensordot(p * (1 - p), L, 1)
+    return lambda alpha: np.eye(len(mean)) - 2 * alpha * mean + alpha**2 * square
 
 
 def _split_into_matchings(topology: Topology) -> list[np.ndarray]:
@@ -178,5 +187,5 @@ def _matcha_round(n: int, plan: Matcha, seed: int, k: int) -> Tensor:
 
 def _matcha_moment(n: int, plan: Matcha) -> Tensor:
     L = _laplacians(plan.matchings, n)
-    second = _second_moment(np.tensordot(plan.p, L, 1), np.tensordot(plan.p * (1 - plan.p), L, 1), plan.alpha)
+    second = _make_second_moment(L, plan.p)(plan.alpha)
     return centred(torch.from_numpy(second))

@@ -87,7 +87,7 @@ def pairwise(topology: Topology, seed: int = 0) -> Schedule:
     horizon = max(64, math.ceil(len(edges) * (math.log(len(edges) + 1) + 5)))
     make = partial(_pairwise_round, topology.n, edges, seed)
     moment = MomentMap(_pairwise_moment, topology)
-    return Schedule(topology.n, make, None, horizon, moment)
+    return Schedule(topology.n, make, None, horizon, moment)._by_design(only_averages=True, links=topology)
 
 
 def _pairwise_round(n: int, edges: np.ndarray, seed: int, k: int) -> Tensor:
@@ -126,12 +126,15 @@ def participation(topology: Topology, count: int, seed: int = 0) -> Schedule:
     horizon = max(64, math.ceil((math.log(len(edges) + 1) + 5) / (frequency or 1)))
     moment = partial(_participation_moment, n, count) if len(edges) == n * (n - 1) // 2 else None
     period = 1 if count == n else None
-    return Schedule(n, partial(_participation_round, n, edges, count, seed), period, horizon, moment)
+    make = partial(_participation_round, n, edges, count, seed)
+    return Schedule(n, make, period, horizon, moment)._by_design(only_averages=True, links=topology)
 
 
 def _participation_round(n: int, edges: np.ndarray, count: int, seed: int, k: int) -> Tensor:
     present = np.zeros(n, dtype=bool)
     present[stream_of_round(seed, k).permutation(n)[:count]] = True
+    if len(edges) == n * (n - 1) // 2:  # a complete graph has too many edges to search
+        edges = present.nonzero()[0][np.stack(np.triu_indices(count, 1), 1)]
     pairs = edges[present[edges].all(1)]
     degree = np.bincount(pairs.ravel(), minlength=n)
     return from_edge_weights(pairs, torch.from_numpy(1 / (1 + degree[pairs].max(1, initial=0))), n)

@@ -1,11 +1,14 @@
 """`Schedule`: the mixing matrix W as a pure function of the round, with its period and its computed properties."""
 
 import hashlib
+import logging
 import operator
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any
+from itertools import chain
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -14,7 +17,7 @@ from torch import Tensor
 from graphs._solo import Solo
 from graphs.copies import MatrixCopies
 from graphs.mixing.given_weights import can_mix, given, warn_of_unused_weights
-from graphs.mixing.weights import metropolis, uniform
+from graphs.mixing.weights import lazy, metropolis, uniform
 from graphs.numbers import whole
 from graphs.properties import (
     Incompatible,
@@ -31,6 +34,9 @@ from graphs.topology import Topology
 
 __all__ = ["Schedule", "as_schedule", "cycle", "static"]
 
+log = logging.getLogger(__name__)
+
+SLOW = 20.0  # the seconds from which a look at all rounds is announced
 CACHED = 64  # the number of matrices that a schedule without a period caches
 
 
@@ -63,6 +69,9 @@ class Schedule:
     moment: Callable[[], Tensor] | None = field(default=None, repr=False)
     sweep: int = 1
     _matrices: dict[int, Tensor] = field(default_factory=dict, repr=False, kw_only=True)
+    # What `_by_design` declares. These are no fields, so `dataclasses.replace` forgets them.
+    _only_averages = False
+    _links = cast("Topology | None", None)
 
     def __post_init__(self) -> None:
         if self.period is not None:
@@ -101,6 +110,26 @@ class Schedule:
         """The rounds that the properties examine: one period, or the first `horizon`."""
         return range(self.horizon if self.period is None else self.period)
 
+    def _by_design(self, only_averages: bool, links: Topology | None = None) -> "Schedule":
+        """Declare what a new random schedule guarantees, so that checks need not build its whole horizon. Return it.
+
+        Args:
+            only_averages: every W is symmetric, doubly stochastic and nonnegative, with a positive diagonal.
+            links: the graph of the edges that it uses in the long run.
+        """
+        if self.period is None:
+            vars(self).update(_only_averages=only_averages, _links=links)
+        return self
+
+    def _build_rounds(self, count: int | None = None) -> Iterator[Tensor]:
+        """Yield the matrices of `rounds`, or of the first `count` of them. Warn early if all will take long."""
+        rounds = self.rounds[:count]
+        began = time.perf_counter()
+        for k in rounds:
+            if k == 2 * CACHED and (seconds := (time.perf_counter() - began) * len(rounds) / k) > SLOW:
+                log.warning("Examining all %d rounds of the schedule may take %.0f s.", len(rounds), seconds)
+            yield self(k)
+
     @cached_property
     def digest(self) -> str:
         """A hash of the mixing matrices of `rounds` (at most the first 256), for checking whether two schedules are equal.
@@ -131,7 +160,8 @@ class Schedule:
             elif name == "contractive":
                 problem, _ = self._explain_no_contraction()
             else:
-                violations = (offence(self(k), name, f"W({k})") for k in self.rounds)
+                matrices = self._build_rounds(CACHED if self._only_averages else None)
+                violations = (offence(W, name, f"W({k})") for k, W in enumerate(matrices))
                 problem = next(filter(None, violations), None)
             self._offences[name] = problem
         return self._offences[name]
@@ -181,7 +211,8 @@ class Schedule:
 
     def map(self, change: Callable[[Tensor], Tensor]) -> "Schedule":
         """Return a schedule with the same period in which each round's W is replaced by `change(W)`."""
-        return Schedule(self.n, partial(_mapped, self, change), self.period, self.horizon, sweep=self.sweep)
+        changed = Schedule(self.n, partial(_mapped, self, change), self.period, self.horizon, sweep=self.sweep)
+        return changed._by_design(self._only_averages, self._links) if change is lazy else changed
 
     def product(self, rounds: int | None = None, first: int = 0) -> Tensor:
         """Return the dense product W(first + rounds − 1) ⋯ W(first), the combined effect of consecutive rounds.
@@ -224,6 +255,17 @@ class Schedule:
         _, is_disconnected = self._explain_no_contraction()
         return is_disconnected
 
+    def _connects(self, union: Any) -> bool:
+        """Return whether the schedule connects all workers, given the `union` of the rounds that were examined."""
+        if self._links is not None:
+            return self._links.connected
+        later = map(self, range(self.horizon, 0 if self.period else 1024))  # a random schedule may use a link rarely
+        for W in chain(self._build_rounds(None if self._only_averages else 0), later):
+            if strongly_connected(union):
+                break
+            union = union + without_rounding(csr(W))
+        return strongly_connected(union)
+
     def _explain_no_contraction(self) -> tuple[str | None, bool]:
         """Return why repeating the period does not lead to consensus (None if it does), and whether it is disconnected."""
         if self.n == 1:
@@ -234,13 +276,8 @@ class Schedule:
             rate = slem(self.product() if len(self.rounds) > 1 else self(0))
             problem = f"the second largest modulus over {_format_rounds(self.rounds)} is {rate:.10g}, not below 1"
             return (None if rate < 1 else problem), False
-        patterns = [without_rounding(csr(self(k))).sign() for k in self.rounds]
-        union = sum(patterns[1:], patterns[0])
-        k = self.horizon
-        while self.period is None and k < 1024 and not strongly_connected(union):
-            union = union + without_rounding(csr(self(k)))  # a random schedule may use a link rarely
-            k += 1
-        if not strongly_connected(union):
+        patterns = [without_rounding(csr(W)).sign() for W in self._build_rounds(1 if self._only_averages else None)]
+        if not self._connects(sum(patterns[1:], patterns[0])):
             return f"the union of {_format_rounds(self.rounds)} does not connect the {self.n} workers", True
         if all(bool((pattern.diagonal() > 0).all()) for pattern in patterns):
             return None, False

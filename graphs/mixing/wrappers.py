@@ -30,7 +30,8 @@ def every(rounds: int, schedule: Any) -> Schedule:
     inner = as_schedule(schedule)
     period = None if inner.period is None else tau * inner.period
     make = partial(_every_round, tau, inner, _identity(inner.n))
-    return Schedule(inner.n, make, period, tau * inner.horizon, inner.moment, tau * inner.sweep)
+    sparser = Schedule(inner.n, make, period, tau * inner.horizon, inner.moment, tau * inner.sweep)
+    return sparser._by_design(inner._only_averages, inner._links)
 
 
 def _identity(n: int) -> Tensor:
@@ -59,7 +60,8 @@ def shuffled(schedule: Any, seed: int = 0) -> Schedule:
     stream(seed)  # raises if the seed is invalid
     make = partial(_shuffled_round, inner, sweep, seed)
     moment = partial(_shuffled_moment, inner, sweep)
-    return Schedule(inner.n, make, None, max(inner.horizon, 4 * sweep), moment if inner.period else None, sweep)
+    permuted = Schedule(inner.n, make, None, max(inner.horizon, 4 * sweep), moment if inner.period else None, sweep)
+    return permuted._by_design(inner._only_averages)
 
 
 def _shuffled_round(inner: Schedule, sweep: int, seed: int, k: int) -> Tensor:
@@ -102,7 +104,7 @@ def drop(p: float, schedule: Any, seed: int = 0, sender: bool = False) -> Schedu
     # The horizon should be long enough to contain a dropped message.
     messages = max(1, len(entries(inner(0))[0]) - inner.n)
     horizon = max(inner.horizon, min(1024, math.ceil(5 / (p * messages))))
-    return Schedule(inner.n, make, None, horizon, moment, sweep)
+    return Schedule(inner.n, make, None, horizon, moment, sweep)._by_design(inner._only_averages, inner._links)
 
 
 def _drop_round(p: float, inner: Schedule, seed: int, sender: bool, k: int) -> Tensor:
