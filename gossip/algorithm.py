@@ -206,6 +206,7 @@ class Algorithm(ABC):
     mixes: ClassVar[tuple[str, ...]] = ()
     lends: ClassVar[bool] = False
     averages_all: ClassVar[bool] = False
+    _has_one_collective: ClassVar[bool] = False  # if any of its messages is a ring all-reduce, all are
     averages_gradients: ClassVar[bool] = False
     personalizes: ClassVar[bool] = False
     adapts_gamma: ClassVar[bool] = False

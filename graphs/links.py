@@ -152,6 +152,11 @@ class Links:
             sizes += [len(t) for t in (send, receive) if isinstance(t, np.ndarray)]
         return min(sizes, default=None)
 
+    @property
+    def _bandwidths(self) -> Any:
+        """The bandwidth of `tables`, or less of it that shows whether it is symmetric, and finite anywhere."""
+        return self.tables[1]
+
     @cached_property
     def tables(self) -> tuple[Any, Any]:
         """Latency and bandwidth, each one float for all links or an (n, n) array."""

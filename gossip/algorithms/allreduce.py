@@ -85,6 +85,7 @@ class AllReduce(Algorithm):
     by: str = "ring"
     message_dtype: MessageDtype = field(default=None, kw_only=True)
 
+    _has_one_collective = True
     lends = True
     requires = frozenset()
     averages_all = True

@@ -148,6 +148,7 @@ class DiLoCo(Algorithm):
     compressor: Compressor = field(default=Identity(), kw_only=True)
     beta: float = field(default=0.9, kw_only=True)
 
+    _has_one_collective = True
     requires = frozenset()
     compression_is_optional = True
     lends = True

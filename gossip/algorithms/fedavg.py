@@ -3,7 +3,7 @@
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -148,7 +148,7 @@ class FedAvg(Algorithm):
         net.follow(_transfer_matrix(receivers, (SERVER,), (1.0,), net.n))
         net.mix(state.x)  # x_i ← x for i in the next S
         # The optimizer's or model's buffers may be mixed afterwards. They need one matrix that combines both hops.
-        net.follow(_transfer_matrix(receivers, senders, weights, net.n))
+        net._follow_if_used(partial(_transfer_matrix, receivers, senders, weights, net.n))
         return state
 
     def _draw(self, state: State, net: Network, round: int) -> tuple[int, ...]:

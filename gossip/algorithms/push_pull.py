@@ -11,11 +11,13 @@ from gossip.algorithm import Algorithm, Gradient, conditional_flag
 from gossip.algorithms.gradient_tracking import State
 from gossip.devices import upload
 from gossip.network.network import Network
+from gossip.network.routing import RoutingPlan
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible, Schedule, slem
 from graphs.analysis.pair_averaging import union_graph
-from graphs.properties import checked, offence
+from graphs.properties import checked, entries, matrix, offence
 
+_FEW = 64  # more simulated workers mix by sparse products, whose memory follows the edges
 _Matrix = tuple[tuple[float, ...], ...]
 
 
@@ -31,7 +33,7 @@ class PushPull(Algorithm):
 
     By default, R is the run's W if its rows sum to one, and otherwise `graphs.pull` of its edges. Likewise, C is W or
     `graphs.push` of its edges. An irregular directed topology needs no weights, and gets these two. With a doubly stochastic W
-    the method is `GradientTracking`. Otherwise a worker holds the messages of all its neighbours at once. A message is two
+    the method is `GradientTracking`. Otherwise a real worker holds the messages of all its neighbours at once. A message is two
     models. It does not support overlap.
 
     Args:
@@ -120,6 +122,11 @@ class PushPull(Algorithm):
         if matrices is None:
             net.receive(state.x, state.y)
             return state
+        if net.n > _FEW and type(net) is Network and net.placement.alone and type(self).send is PushPull.send:
+            net.receive(state.x, state.y, scale=0.0)  # only ends the exchange, as the messages are these very rows
+            for z, M in zip((state.x, state.y), matrices):
+                RoutingPlan(M, net.placement).local.add(z, z)  # z ← M z
+            return state
         for z, received, M in zip((state.x, state.y), net.receive_each(), matrices):
             self_weights, weights = (upload(part, z.device, z.dtype) for part in net._select_weights(M))
             z.mul_(self_weights)
@@ -130,7 +137,7 @@ class PushPull(Algorithm):
 
 @lru_cache(8)  # a schedule returns the same tensors in every period
 def _find_matrices(W: Tensor, pull: _Matrix | None, push: _Matrix | None) -> tuple[Tensor, Tensor] | None:
-    """Return the dense R and C of a round, or None if both are W."""
+    """Return the R and C of a round, or None if both are W."""
     if pull is None and push is None and offence(W, "doubly_stochastic") is None:
         return None
     return _make_stochastic(W, pull, axis=1), _make_stochastic(W, push, axis=0)
@@ -138,10 +145,14 @@ def _find_matrices(W: Tensor, pull: _Matrix | None, push: _Matrix | None) -> tup
 
 def _make_stochastic(W: Tensor, given: _Matrix | None, axis: int) -> Tensor:
     """Return weights on the edges of W that sum to one along `axis`."""
-    edges = (W.to_dense() != 0).fill_diagonal_(True).double()
     if given is not None:
+        edges = (W.to_dense() != 0).fill_diagonal_(True).double()
         kept = edges * edges.new_tensor(given)
         return kept + torch.diag(1 - kept.sum(axis))
     if offence(W, "row_stochastic" if axis else "column_stochastic") is None:
-        return W.to_dense()
-    return edges / edges.sum(axis, keepdim=True)
+        return W
+    rows, columns, weights = entries(W)
+    is_edge = (rows != columns) & (weights != 0)
+    rows, columns = (torch.cat((ends[is_edge], torch.arange(len(W)))) for ends in (rows, columns))
+    sharing = rows if axis else columns
+    return matrix(rows, columns, 1 / sharing.bincount().double()[sharing], len(W))

@@ -14,6 +14,7 @@ from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible, Schedule
 from graphs.numbers import NUMBER
+from graphs.properties import entries
 
 
 @dataclass(frozen=True)
@@ -80,9 +81,9 @@ class RobustGossip(Algorithm):
                 )
         if self.is_mean:
             return
-        for k in schedule.rounds:
-            W = schedule(k).to_dense()
-            degree = (W - torch.diag(W.diagonal())).count_nonzero(dim=1)
+        for k, W in enumerate(schedule._build_rounds()):
+            rows, columns, weights = entries(W)
+            degree = rows[(rows != columns) & (weights != 0)].bincount(minlength=schedule.n)
             f = self._per_worker(self.byzantine, torch.arange(schedule.n))
             too_few_honest = (degree <= 2 * f) & (f > 0)
             if too_few_honest.any():

@@ -48,7 +48,7 @@ class MessageQueues:
         self._traffic = Traffic(links.lines, 0.0) if isinstance(links, RoutedLinks) else None
         self._queues_links = queues_links and self._traffic is None
         has_cards = min(*self._send_rates, *self._receive_rates) < math.inf
-        has_bandwidth = bool(np.isfinite(links.tables[1]).any())
+        has_bandwidth = bool(np.isfinite(links._bandwidths).any())
         self.has_queues = has_cards or self._traffic is not None or (self._queues_links and has_bandwidth)
         self.left_at = 0.0  # when the latest message has left its sender
         self._paths: dict[tuple[int, int], _Path] = {}

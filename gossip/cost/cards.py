@@ -50,3 +50,18 @@ class Cards:
         result = np.empty(len(begin) + 1)
         result[np.take_along_axis(self.place, order, 1)] = end
         return result[:-1]
+
+
+class UnevenCards:
+    """`Cards` in groups of similar numbers of messages, so that a hub does not widen the table of all other cards."""
+
+    def __init__(self, card: np.ndarray, rate: np.ndarray, links: Links) -> None:
+        magnitude = np.log2(np.bincount(card)[card]).astype(int)
+        groups = [np.flatnonzero(magnitude == each) for each in np.unique(magnitude)]
+        self._groups = [(messages, Cards(card[messages], rate[messages], links)) for messages in groups]
+
+    def __call__(self, begin: np.ndarray, bytes: np.ndarray, busy: np.ndarray) -> np.ndarray:
+        end = np.empty(len(begin))
+        for messages, cards in self._groups:
+            end[messages] = cards(begin[messages], bytes[messages], busy)
+        return end

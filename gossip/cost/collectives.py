@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.cost._ring import time_ring
 from gossip.cost.exchange import Busy, TimedExchange, free_cards
 from gossip.cost.model import Cost
 from gossip.network.collectives import WAYS_WITHOUT_GRAPH, Transfers, plan_gather, plan_sum
@@ -29,6 +30,8 @@ class Collectives:
     On routed links, "graph" is a candidate for the fastest algorithm, and uses the physical links. On other links it is a
     candidate only if every other algorithm needs a link that is missing.
     """
+
+    _only_rings: bool = False  # whether the run is known to send no other messages
 
     def __init__(self, cost: Cost, n: int, workers: np.ndarray) -> None:
         self.cost = cost
@@ -59,10 +62,9 @@ class Collectives:
         if by == "fastest":
             by = self.fastest(round(worker_bytes.sum()), gathers)
         if by == "ring":
-            exchange = self._exchange(self.workers, np.roll(self.workers, -1))
-            for step in range(steps):
-                time = exchange(time, size, busy, with_overhead=step == 0)
-            return time
+            # Rounding decides which of a host's other messages reach its card together, so it must not change.
+            may_skip = self._only_rings or self.cost.links.hosts is None
+            return time_ring(self._exchange(self.workers, np.roll(self.workers, -1)), time, size, busy, steps, may_skip)
         if by == "graph":
             paths = paths or self.link_paths
             messages = paths.gather(worker_bytes) if gathers else paths.sum(round(worker_bytes.sum()), 1)

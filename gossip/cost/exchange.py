@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from gossip.cost.cards import Cards
+from gossip.cost.cards import Cards, UnevenCards
 from gossip.cost.lines import Bookings, Routes
 from gossip.cost.model import Cost
 from graphs.routed_links import RoutedLinks
@@ -50,7 +50,8 @@ class TimedExchange:
             rates = sends[self.source[self.outside]], receives[self.target[self.outside]]
             if self.outside.all():
                 self.outside = slice(None)  # which selects without a copy
-            self.cards = Cards(np.concatenate((source_card, target_card)), np.concatenate(rates), self.links)
+            kind = UnevenCards if counts.max() > 256 else Cards
+            self.cards = kind(np.concatenate((source_card, target_card)), np.concatenate(rates), self.links)
         if isinstance(self.links, RoutedLinks) and len(source):
             self.routes = Routes(self.links.lines, self.source, self.target, together=not self.links.handshake)
 

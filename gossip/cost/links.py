@@ -1,13 +1,18 @@
 """Links of a data centre. `Links`, and the links of a map or a file, are defined in `graphs.links`."""
 
 import math
+from functools import cached_property
+from typing import Any
 
+import numpy as np
 import torch
 
 from graphs.links import FIBRE, Links, fibre, table
 from graphs.routed_links import routed
 
 __all__ = ["FIBRE", "Links", "fibre", "routed", "table", "two_level"]
+
+_FEW = 512  # up to this number of workers, the tables are made at once
 
 
 def two_level(
@@ -33,8 +38,45 @@ def two_level(
     """
     if per_host < 1:
         raise ValueError(f"per_host must be >= 1, got {per_host}.")
-    host = torch.arange(n) // per_host
-    same_host = host[:, None] == host
-    latency = torch.full((n, n), far, dtype=torch.float64).masked_fill_(same_host, near)
-    bandwidth = torch.full((n, n), math.inf, dtype=torch.float64).masked_fill_(same_host, inside)
-    return Links(latency, bandwidth, nic=nic, hosts=tuple(host.tolist()))
+    links = _TwoLevelLinks(nic=nic, hosts=(torch.arange(n) // per_host).tolist())
+    del vars(links)["latency"], vars(links)["bandwidth"]
+    vars(links)["_levels"] = (near, far), (inside, math.inf)
+    if n <= _FEW or not (near >= 0 and far >= 0 and inside > 0):  # `Links` says what is wrong
+        return Links(links.latency, links.bandwidth, nic=nic, hosts=links.hosts)
+    return links
+
+
+class _TwoLevelLinks(Links):
+    """The links of `two_level`, which make their (n, n) tables only if these are read. A changed copy is like any `Links`."""
+
+    _levels: tuple[tuple[float, float], ...] = ()  # the latency and the bandwidth, each inside a host and between hosts
+
+    @cached_property
+    def latency(self) -> torch.Tensor:  # pyrefly: ignore[bad-override]
+        return torch.from_numpy(self._select(0, np.s_[:, None], np.s_[:]))
+
+    @cached_property
+    def bandwidth(self) -> torch.Tensor:  # pyrefly: ignore[bad-override]
+        return torch.from_numpy(self._select(1, np.s_[:, None], np.s_[:]))
+
+    @cached_property
+    def _host(self) -> np.ndarray:
+        return np.array(self.hosts)
+
+    def _select(self, quantity: int, source: Any, target: Any) -> np.ndarray:
+        inside, between = map(float, self._levels[quantity])
+        return np.where(self._host[source] == self._host[target], inside, between)
+
+    def of(self, source: np.ndarray, target: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        if not self._levels:
+            return super().of(source, target)
+        latency, bandwidth = (self._select(quantity, source, target) for quantity in (0, 1))
+        return np.where(source == target, 0.0, latency), np.where(source == target, math.inf, bandwidth)
+
+    @property
+    def n(self) -> int | None:
+        return len(self._host) if self._levels else super().n
+
+    @property
+    def _bandwidths(self) -> Any:
+        return self._select(1, 0, 1) if self._levels else super()._bandwidths

@@ -57,7 +57,7 @@ class Watch:
             self._active[len(self._pending)] = active
         log = self.net.meter.log or []
         self.net.meter.log = []
-        self._pending.append((k, self.net.plan.W, len(log), steps))
+        self._pending.append((k, self.net._last_plan.W, len(log), steps))
         sent = [self._describe(*entry) for entry in log]
         self._sent += sent
         if self._timeline.cost.average != "ring" and self.net.n > 1:
@@ -123,7 +123,7 @@ class Watch:
         total = torch.zeros(n, dtype=torch.float64).index_add_(0, edges.src, (edges.size * bits).double())
         sent = total / (8 * hops * torch.bincount(edges.src, minlength=n).clamp(min=1))  # the mean, if lengths vary
         custom_W = None
-        if edges.W is not None and edges.W is not self.net.plan.W:  # The algorithm has called `net.follow`.
+        if edges.W is not None and edges.W is not self.net._last_plan.W:  # The algorithm has called `net.follow`.
             custom_W = self._expand_matrix(edges.W)
         steps = 0 if edges.served else hops
         return Sent(sent[local_workers], steps, W=custom_W, relayed=edges.relayed)

@@ -98,6 +98,7 @@ class Network:
     used_graph = False
     used_own_links = False
     _scheduled: Tensor | None = None  # the schedule's W of this round
+    _make_followed: Callable[[], Tensor] | None = None  # see `_follow_if_used`
     _on_schedule = True  # whether `plan` was compiled from the schedule's W
     # During an average: the rows in flight, and a function that waits for their sum.
     _averaged: tuple[Tensor, Callable[[], Tensor]] | None = None
@@ -166,6 +167,9 @@ class Network:
     @property
     def plan(self) -> RoutingPlan:
         """The routing plan for the next message, which is compiled from the current W."""
+        if (make := self._make_followed) is not None:
+            self._make_followed = None
+            self.follow(make())
         if self._on_schedule:
             self.used_graph = True
         return self.__dict__["plan"]
@@ -173,6 +177,12 @@ class Network:
     @plan.setter
     def plan(self, plan: RoutingPlan) -> None:
         self.__dict__["plan"] = plan
+        self._make_followed = None
+
+    @property
+    def _last_plan(self) -> RoutingPlan:
+        """`plan`, or the one before it if that of `_follow_if_used` was never needed."""
+        return self.plan if self._make_followed is None else self.__dict__["plan"]
 
     @property
     def background(self) -> bool:
@@ -217,6 +227,10 @@ class Network:
             W = self._followed.of(W)
             self.used_own_links = True
         self._select_plan(W)
+
+    def _follow_if_used(self, make: Callable[[], Tensor]) -> None:
+        """Follow the matrix `make()`, but build it only if this round has another message."""
+        self._make_followed = make
 
     @cached_property
     def _followed(self) -> MatrixCopies:
@@ -288,10 +302,11 @@ class Network:
         return self._slots.weights
 
     def _select_weights(self, M: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the self weights (m, 1) and the neighbours' weights (m, K) in a dense matrix that is indexed like `plan.W`."""
+        """Return the self weights (m, 1) and the neighbours' weights (m, K) in a matrix that is indexed like `plan.W`."""
         rows = self.plan._position.argsort()[len(M) - self.plan.m :, None]  # other processes' workers have position −1
         columns = self._slots.neighbours
-        return M[rows, rows], M[rows, columns] * (columns >= 0)
+        local = M.index_select(0, rows[:, 0]).to_dense()
+        return local.gather(1, rows), local.gather(1, columns.clamp(min=0)) * (columns >= 0)
 
     @shadowable
     def out_neighbours(self) -> Tensor:

@@ -176,6 +176,8 @@ class LockstepRun:
         self.workers = torch.tensor(workers)[net.workers]
         self.losses: Any = torch.full((len(net.workers),), math.nan)
         self.watch = None if self.timeline is None else Watch(self.timeline, net, workers)
+        if self.timeline is not None and type(self.algorithm).__module__.startswith("gossip."):
+            self.timeline._collectives._only_rings = self.algorithm._has_one_collective and not self.options.mix_buffers
         return net
 
     # -- measurements ----------------------------------------------------------------------------------------------

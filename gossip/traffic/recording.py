@@ -69,7 +69,7 @@ class Recording:
         if self._former_log is not None:  # a timeline is observing the network too
             self._former_log.extend(self._log)
         messages = tuple(Message(edges, bits, hops, edges is plan.edges) for edges, bits, hops in self._log)
-        return Exchange(messages, None if net.plan is plan else net.plan.W)
+        return Exchange(messages, None if net._last_plan is plan else net._last_plan.W)
 
 
 class Traffic:
@@ -102,7 +102,7 @@ class Traffic:
 
     def add(self, exchange: Exchange, net: Network) -> None:
         """Record the exchange of the network's current round."""
-        routes = [message.edges.W for message in exchange.messages if message.edges.W is not net.plan.W]
+        routes = [message.edges.W for message in exchange.messages if message.edges.W is not net._last_plan.W]
         if any(W is not None for W in (exchange.route, *routes)) and not self._keeps_routes:  # as in a random walk
             self.period = None
         if not (exchange.messages and all(message.follows_schedule for message in exchange.messages)):

@@ -430,7 +430,7 @@ class EventQueue:
         a direction for at most half of the time.
         """
         if self.meet == "average":
-            bandwidth = self.cost.links.tables[1]
+            bandwidth = self.cost.links._bandwidths
             return not np.array_equal(bandwidth, np.transpose(bandwidth))
         return self.meet == "push" and not self.wait
 
