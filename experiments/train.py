@@ -123,6 +123,7 @@ def _run_command(listener: Listener) -> None:
             command_line.use_own_loader(),
             hydra_support.use_own_parser(),
             processes,
+            sweep.Sweep._closing,
         ):
             hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(main)()
     except KeyboardInterrupt as interrupt:

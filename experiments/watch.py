@@ -99,7 +99,7 @@ def picture(folder: Path, runs: Sequence[Progress], metric: str = "") -> list[st
         raise ValueError(f"No run has metric={metric}. Available metrics: {available}.")
     lines += _format_section(f"best {metric}", [(f"{run.metrics[metric]:.4g}", names[run.folder]) for run in best])
     active = [run for run in runs if run.running]
-    positions = [f"round {run.metrics.get('round', 0):g} of {run.planned or '?'}" for run in active]
+    positions = [f"round {run._round:g} of {run.planned or '?'}" for run in active]
     lines += _format_section("running", [(position, names[run.folder]) for position, run in zip(positions, active)])
     unsuccessful = [run for run in runs if not run.running and run.status != "done"]
     descriptions = [f"{names[run.folder]}: {run.reason}" if run.reason else names[run.folder] for run in unsuccessful]

@@ -35,6 +35,7 @@ from experiments.config._shared_compressor import drop_note_if_used, list_used_c
 from experiments.config.given import list_given
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
+from experiments.record._bars import SweepBar
 from experiments.record._catching import Caught
 from experiments.record.columns import Columns
 from experiments.record.corrections import REVISION, describe_corrections, find_corrections
@@ -58,6 +59,7 @@ class Sweep(Callback):
     processes: ClassVar[contextlib.ExitStack | None] = None  # ends the pool with the command; None forbids a pool
     _printed: ClassVar[Sequence[Caught]] = ()  # the warnings that the command has printed outside of its jobs
     _command: ClassVar[_sweep_precedence.Command | None] = None  # if `train` has started the sweep
+    _closing: ClassVar[contextlib.ExitStack] = contextlib.ExitStack()  # closes the bar if the command is cut short
 
     def __init__(self) -> None:
         self.bar: tqdm | None = None
@@ -159,7 +161,9 @@ class Sweep(Callback):
 
             launcher = describe_pool(config, total)
         print(f"sweep: {total or 'some'} jobs, {launcher}", flush=True)
-        self.bar = tqdm(total=total, desc="sweep", unit="run", disable=to_unresolved(config).get("progress") is False)
+        self._progress = SweepBar(folder, total, disable=to_unresolved(config).get("progress") is False)
+        self.bar = self._progress.bar
+        Sweep._closing.callback(self._progress.close)
         self.lock.enter_context(extending.fixed_shuffle())
         if swept_grids:
             from experiments.config.composing import ListSweeper  # needs the internals of Hydra
@@ -177,8 +181,7 @@ class Sweep(Callback):
                 f"{len(self._warnings)} warning(s)" if self._warnings else "",
                 progress.summarize_progress(self.ended),
             ]
-            self.bar.update()
-            self.bar.set_postfix_str(printable(", ".join(filter(None, parts))))
+            self._progress.show(len(self.ended), printable(", ".join(filter(None, parts))))
 
     def _report_files(self, run: records.Run) -> None:
         """Print a job's report on its input files, unless another job has printed the same text."""
@@ -193,8 +196,7 @@ class Sweep(Callback):
         folder = Path(config.hydra.sweep.dir)
         runs = read_jobs(folder)
         if self.bar is not None:
-            self.bar.update(len(runs) - self.bar.n)
-            self.bar.close()
+            self._progress.close(len(runs))
         self.lock.close()
         for run in runs:  # also those of other processes
             self._report_files(run)

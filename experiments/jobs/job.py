@@ -60,9 +60,11 @@ from experiments.runners.loop import Emit
 from experiments.runners.supervisor import DeathReporter
 from experiments.runners.trainer import Setup, _run_rank_with_phases, build, run_rank, train
 from gossip._caveat import Caveat
+from gossip.checkpoint.storage import verified_files
 from gossip.compress.compressor import lossless
 from gossip.network.transports.connecting import report_ready
 from gossip.oracle._audit.verdict import audit_task
+from gossip.step_size.search import is_trial_long
 
 log = logging.getLogger(__name__)
 DIVERGED = 3  # the exit code of a run that has diverged
@@ -187,7 +189,7 @@ def _run(
         deaths = DeathReporter(emit, config["rounds"])
         trajectories = launch.run_processes(
             _run_rank_with_phases,
-            (config, str(folder), keep),
+            (list(verified_files), config, str(folder), keep),
             processes,
             receive=deaths,
             timeout=config["launch"]["timeout"],
@@ -312,7 +314,7 @@ def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]
         say(text)
         return {**config, "algorithm": config["algorithm"] | {"gamma": algorithm.gamma}}
     has_gamma_and_compressor = {"gamma", "compressor"} <= config["algorithm"].keys()
-    if has_gamma_and_compressor and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
+    if has_gamma_and_compressor and not lossless(algorithm.compressor) and _is_gamma_unstable(setup, notes):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
         name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # the layout lists every layer
         advice = ", or let algorithm.gamma=auto find one" if _takes_auto(config) else ""
@@ -336,13 +338,20 @@ def _takes_auto(config: RunConfig) -> bool:
     return True
 
 
-def _is_gamma_unstable(setup: Setup) -> bool:
+def _is_gamma_unstable(setup: Setup, notes: NoteLog) -> bool:
     """Return whether gossip without gradients diverges at the algorithm's γ.
 
     Warn and return False if the trial cannot run the algorithm, for example one that needs a fixed model size.
     """
+    n = setup.schedule.n
+    d = len(setup.task.initial())
     try:
-        return gossip.gamma_is_unstable(setup.algorithm, setup.schedule, len(setup.task.initial()))
+        if is_trial_long(setup.algorithm.get_compressor(), n, d):
+            notes.add(
+                Note(f"algorithm.gamma is not checked in advance for {n} workers. If the models drift apart, lower it")
+            )
+            return False
+        return gossip.gamma_is_unstable(setup.algorithm, setup.schedule, d)
     except Exception as error:
         name = type(setup.algorithm).__name__
         log.warning(

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import sys
+import time
 from collections.abc import Callable, Sequence
 from copy import copy
 from pathlib import Path
@@ -22,7 +23,9 @@ from experiments.jobs._search_notes import OF_SEARCH, note_search
 from experiments.jobs.notes import find_graph_notes, find_result_notes, make_budget_note
 from experiments.jobs.rate import describe_job_mixing
 from experiments.record import records, spending, tracking, writing
+from experiments.record._bars import open_bar
 from experiments.record._phases import format_seconds, get_stopwatch, read_seconds, receive_phases
+from experiments.record._rounds import receive_rounds
 from experiments.record.data_traits import get_traits
 from experiments.record.divergence import Divergence
 from experiments.record.effective import with_own_mixing
@@ -42,7 +45,7 @@ from gossip.state.by_shape import bind_layout
 from gossip.state.optimizer import get_final_step
 
 log = logging.getLogger(__name__)
-_STORE_TIME_EVERY = 5.0  # the fewest seconds between two updates of the times in run.json, for a run that gets killed
+_STORE_TIME_EVERY = 2.0  # the fewest seconds between two updates of the times and the progress in run.json
 
 
 def run_with_record(
@@ -66,7 +69,8 @@ def run_with_record(
 
     Args:
         run: the training function. It passes evaluations and events, {"event": sentence, "lost": workers}, to `emit`.
-            An event may have a "warning" for the notes. {"phase": name} begins a phase of the job's stopwatch.
+            An event may have a "warning" for the notes. {"phase": name} begins a phase of the job's stopwatch, and
+            {"reached": round} reports progress between evaluations.
         begun: the evaluations of the run that is resumed.
         say: prints the task's report before the run and a summary after it.
         notes: the run's notes so far. They are stored in the record, as are those that are added during the run.
@@ -122,7 +126,8 @@ def run_with_record(
                 )
             )
             link_latest(folder)  # not before: resume=runs/latest means the run before this one
-            with tqdm(total=planned, desc=progress or "rounds", unit="round", leave=not progress, disable=quiet) as bar:
+            style = {"desc": progress or "rounds", "unit": "round", "leave": not progress, "disable": quiet}
+            with open_bar(total=planned, initial=int(writer.last.get("round", 0)), **style) as bar:
                 reporter = _Reporter(writer, tracker, bar, config, setup, mixing_header, notes)
                 result = _run_training(run, reporter, begun)
             notes._flush()
@@ -157,7 +162,7 @@ def _run_training(run: Callable[["_Reporter"], Any], reporter: "_Reporter", begu
     for evaluation in begun:
         reporter(evaluation)
     try:
-        with receive_phases(reporter.enter_phase):
+        with receive_phases(reporter.enter_phase), receive_rounds(reporter.reach):
             result = run(reporter)
     except RuntimeError as error:
         if (reason := reporter.divergence or find_divergence(error)) is None:
@@ -212,6 +217,9 @@ class _Reporter:
         self.forecast = EvaluationForecast(config, self.stopwatch, writer.last.get("round", 0))
         self.evaluation_note = make_evaluation_note(config, setup)
         self.time_line = ""
+        self._planned = config["rounds"]
+        self._reached = writer.last.get("round", 0)
+        self._first_report: tuple[int, float] | None = None  # its round and time
         self._time_stored_at = self.stopwatch.read()["total"]
         self.events: list[str] = []
         self.divergence: str | None = None  # why the run has diverged
@@ -222,6 +230,9 @@ class _Reporter:
         self.notes._flush()
         if "phase" in evaluation:
             self.enter_phase(evaluation["phase"])
+            return
+        if "reached" in evaluation:
+            self.reach(evaluation["reached"])
             return
         if "event" in evaluation:
             if evaluation["event"] in self.events:  # every survivor reports a failure, as any of them may die next
@@ -244,11 +255,23 @@ class _Reporter:
             self.tracker.log(evaluation)
             self._store_time_if_due()
         self.divergence = self.divergence or self.diverged(evaluation)
-        self.bar.update(int(evaluation["round"]) - self.bar.n)
+        self.bar.update(max(0, int(evaluation["round"]) - self.bar.n))
         shown = {k.split("/")[-1]: v for k, v in evaluation.items() if k.startswith("eval/average/")}
         self.bar.set_postfix({k: f"{v:.4g}" for k, v in shown.items()})
         if isinstance(evaluation, Evaluation) and self.forecast.dominates_after(evaluation):
             self._note_slow_evaluation()
+
+    def reach(self, round: int) -> None:
+        """Show and store a new round. The pace is measured from the first report, and so without start-up and compiling."""
+        if not self._reached < round <= self._planned:  # several processes report
+            return
+        self._reached = round
+        self.bar.update(max(0, round - self.bar.n))
+        now = time.time()
+        first_round, since = self._first_report = self._first_report or (round, now)
+        end = now + (now - since) * (self._planned - round) / (round - first_round) if round > first_round else None
+        self.writer._set_progress(round, end)
+        self._store_time_if_due()
 
     def enter_phase(self, phase: str) -> None:
         self.stopwatch.enter(phase)

@@ -42,6 +42,13 @@ class Progress:
     personalized: bool = field(default=False, kw_only=True)
     _directions: Directions = field(default_factory=Directions, kw_only=True, repr=False)
     _traits: Traits = field(default=None, kw_only=True, repr=False)
+    _reached: float = field(default=0, kw_only=True, repr=False)
+    _expected_end: float = field(default=0.0, kw_only=True, repr=False)
+
+    @property
+    def _round(self) -> float:
+        """The latest round that is known to be complete."""
+        return max(self._reached, self.metrics.get("round", 0))
 
     @property
     def running(self) -> bool:
@@ -50,7 +57,7 @@ class Progress:
     @property
     def share(self) -> float:
         """The fraction of its rounds that are done."""
-        return min(1.0, self.metrics.get("round", 0) / self.planned) if self.planned else 0.0
+        return min(1.0, self._round / self.planned) if self.planned else 0.0
 
 
 class Watcher:
@@ -118,7 +125,15 @@ def read(folder: Path) -> Progress:
         personalized=personalized,
         _directions=directions,
         _traits=traits,
+        _reached=_read_progress_field(values, "round"),
+        _expected_end=_read_progress_field(values, "expected_end"),
     )
+
+
+def _read_progress_field(status: dict[str, Any], name: str) -> float:
+    """Return a number of the `progress` in run.json, or 0 if it is missing or malformed."""
+    value = status["progress"].get(name) if isinstance(status.get("progress"), dict) else None
+    return value if isinstance(value, int | float) and 0 < value < 1e15 else 0
 
 
 def _read_header(folder: Path) -> tuple[bool, Directions, Traits]:
@@ -170,17 +185,21 @@ def remaining_seconds(runs: Sequence[Progress], waiting: int, now: float | None 
     active = [run for run in runs if run.running]
     ended = (run for run in runs if run.status in ("done", "diverged") and run.ended > run.begun > 0)
     durations = [run.ended - run.begun for run in ended]
-    begun = [run for run in active if run.share > 0 and run.ended > run.begun > 0]
-    durations = durations or [(run.ended - run.begun) / run.share for run in begun]
+    durations = durations or list(filter(None, map(_estimate_duration, active)))
     if not durations:
         return None
     mean = sum(durations) / len(durations)
-    rest = [max(0.0, _estimate_duration(run, mean) - (now - run.begun)) for run in active]
-    return (sum(rest) + waiting * mean) / max(1, len(active))
+    rest = [max(0.0, (run.begun or now) + (_estimate_duration(run) or mean) - now) for run in active] or [0.0]
+    # The last jobs cannot be shared, so some processes end earlier than the mean of all.
+    last_job = min(rest) + math.ceil(waiting / len(rest)) * mean
+    return max((sum(rest) + waiting * mean) / len(rest), last_job, *rest)
 
 
-def _estimate_duration(run: Progress, mean: float) -> float:
-    return (run.ended - run.begun) / run.share if run.share > 0 and run.ended > run.begun > 0 else mean
+def _estimate_duration(run: Progress) -> float | None:
+    if run._expected_end > run.begun > 0:
+        return run._expected_end - run.begun
+    evaluated = min(1.0, run.metrics.get("round", 0) / (run.planned or math.inf))
+    return (run.ended - run.begun) / evaluated if evaluated > 0 and run.ended > run.begun > 0 else None
 
 
 def rank_runs(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Progress]]:

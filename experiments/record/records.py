@@ -58,6 +58,7 @@ Format 10 added these fields:
 - `higher_is_better` and `lower_is_better` in the config, which `eval/best/…` and `eval/worst/…` follow. In earlier formats,
   only the end of a metric's name decided.
 - `audit` in the header: the `status` ("passed", "failed" or "skipped") and the `reason` of the comparison with a plain loop.
+- `progress` in `run.json`, until the run ends: the `round` that it has reached, and its `expected_end` as a Unix time or null.
 - `merges_spellings` in `sweep.json`: whether an override replaces an axis of a config's grid that is spelled differently, such
   as `++seed` and `seed`. If it is missing or false, the sweep began earlier and keeps those axes.
 

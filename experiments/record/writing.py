@@ -150,6 +150,10 @@ class Writer:
             with self._file():  # raises if the folder is no longer this run's
                 write_status(self.folder, self._status)
 
+    def _set_progress(self, round: int, expected_end: float | None) -> None:
+        """Set the round that the run has reached, and when it may end. They reach run.json when it is next written."""
+        self._status["progress"] = {"round": round, "expected_end": expected_end}
+
     def replace_header(self, header: Mapping[str, Any]) -> None:
         """Replace the header of the running record atomically, and keep its evaluations."""
         with self._file():  # raises if the file is no longer this run's
@@ -223,6 +227,7 @@ class Writer:
             ) from None
 
     def _save(self) -> None:
+        self._status.pop("progress", None)
         self._status.update(done=max(self._rounds, default=0), summary=self.last)
         write_status(self.folder, self._status)
 

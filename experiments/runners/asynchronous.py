@@ -15,6 +15,7 @@ from torch import Tensor
 import gossip
 from experiments.record import metrics
 from experiments.record._catching import _find_listener
+from experiments.record._rounds import reach_round
 from experiments.run_config import RunConfig
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.loop import Emit, _emit_event, _find_next_stop
@@ -69,6 +70,7 @@ class EventRun:
             transport=transport,
         )
         self.net = self.events.net
+        self.events._on_progress = reach_round
         self.queue = self.events.queue
         self.updates_per_round = self.queue._updates_per_round
         if setup.faults is not None:

@@ -379,6 +379,8 @@ class Coordinator:
             self._tasks.put(partial(self._skip_evaluations, message["rounds"], reason))
         elif kind == "event":
             self._tasks.put(partial(self._emit, {"event": message["text"]}))
+        elif kind == "reached":
+            self._tasks.put(partial(self._emit, {"reached": message["round"]}))
         elif kind == "warning":
             relay(Caught(*message["fields"]))
         elif kind == "return":

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from experiments.record._rounds import reach_round, receive_rounds
 from experiments.record.settings import refuse_another_run
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import preemption
@@ -172,7 +173,7 @@ def train_worker(
         worker.restore(*resumed)
         del resumed  # frees the second copy of the state
     try:
-        with torch.no_grad():
+        with torch.no_grad(), receive_rounds(uplink._send_round):
             worker.run()
     except Exception:
         uplink.flush(SEND_AFTER_STOP)  # the evaluations before an error belong in the record
@@ -259,6 +260,7 @@ class WorkerLoop:
             if ends_round and time.perf_counter() - last_exchange >= interval and clock.exchange():
                 last_exchange = time.perf_counter()
             self._send_checkpoint()
+            reach_round(int(self.round))
         self._send_due_snapshots()  # for the rounds that passed during the last step
         report = clock.finish(rounds=config["clock"].get("consensus"), before_rounds=self._send_unmixed_snapshot)
         if clock.left_out:

@@ -10,6 +10,7 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
+from experiments.record._rounds import reach_round
 from experiments.run_config import RunConfig
 from experiments.runners.activity import with_all_workers_counted
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
@@ -87,6 +88,10 @@ class SynchronousRun(LockstepRun):
         evaluate_every = self.config["evaluate_every"]
         self.advance_to(_find_next_stop(self.config, self.round, evaluate_every, self.poll))
         return self.round % evaluate_every == 0 or self.finished
+
+    def run_round(self) -> None:
+        super().run_round()
+        reach_round(self.round)
 
     def collect_metrics(self) -> dict[str, float]:
         """Return the algorithm's metrics and, where they apply, idle fractions and counts of skipped models and of workers."""

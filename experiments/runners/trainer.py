@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 import gossip
 from experiments.data.protocols import HasDigest, supports
 from experiments.record._phases import receive_phases
+from experiments.record._rounds import receive_rounds
 from experiments.record.data_files import watch_data_folders
 from experiments.record.settings import flatten_config, refuse_another_run
 from experiments.run_config import RunConfig, get_resume_folder
@@ -26,6 +27,7 @@ from experiments.runners.synchronous import SynchronousRun
 from gossip import checkpoint
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.schema import refuse_malformed
+from gossip.checkpoint.storage import verified_files
 from gossip.clocks._simulated_live.clock import SimulatedLive
 from graphs import Schedule
 
@@ -184,8 +186,17 @@ def run_rank(
 
 
 def _run_rank_with_phases(
-    rank: int, transport: gossip.Transport, emit: Emit, *arguments: Any, **options: Any
+    rank: int,
+    transport: gossip.Transport,
+    emit: Emit,
+    verified: Sequence[tuple[int, ...]],
+    *arguments: Any,
+    **options: Any,
 ) -> torch.Tensor | None:
-    """Call `run_rank` in a child process, and emit {"phase": name} for the stopwatch of the launcher."""
-    with receive_phases(lambda phase: emit({"phase": phase})):
+    """Call `run_rank` in a child process, and emit {"phase": name} and {"reached": round} for the launcher.
+
+    `verified` identifies the checkpoint files whose checksums the launcher has compared.
+    """
+    verified_files.extend(verified)
+    with receive_phases(lambda phase: emit({"phase": phase})), receive_rounds(lambda round: emit({"reached": round})):
         return run_rank(rank, transport, emit, *arguments, **options)

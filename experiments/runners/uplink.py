@@ -98,6 +98,9 @@ class Uplink:
         """Send a warning to the run's notes. Any thread may call this."""
         self._connection.send({"kind": "warning", "fields": list(warning)})
 
+    def _send_round(self, round: int) -> None:
+        self._connection.send({"kind": "reached", "round": round})
+
     def send_return(self, round: int, first_snapshot: int) -> None:
         """Report that this worker was restarted at a round, and from which round on it sends snapshots."""
         self._connection.send({"kind": "return", "round": round, "first_snapshot": first_snapshot})

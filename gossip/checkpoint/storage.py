@@ -2,6 +2,8 @@
 
 import contextlib
 import re
+import time
+from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,9 @@ from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refus
 from gossip.checkpoint.writer import Writer
 
 _LARGEST_INDEX = 1 << 26  # bytes; a larger file cannot be the index of a sharded checkpoint
+_TICK = 20_000_000  # nanoseconds; a file that is younger may change again without getting another time stamp
+# A resume looks into its checkpoint several times. Lazy reads skip the checksums of these files, while they stay unchanged.
+verified_files: deque[tuple[int, ...]] = deque(maxlen=4096)
 
 
 def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer | None = None) -> None:
@@ -153,6 +158,9 @@ def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
         raise FileNotFoundError(
             f"There is no checkpoint at {path}. Checkpoints are written by gossip.save, and by runs with checkpoint_every."
         )
+    status = path.stat()
+    identity = status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    is_settled = abs(time.time_ns() - status.st_ctime_ns) > _TICK
     try:
         table = archive.load(path, lazy)
     except Exception as error:
@@ -169,6 +177,10 @@ def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
             "version that wrote it."
         )
     with explain_load_errors("table"):
-        if version > 1 or "seal" in table:
+        if lazy and identity in verified_files:
+            table.pop("seal", None)
+        elif version > 1 or "seal" in table:
             refuse_unless_sealed(table, path)
+            if is_settled:
+                verified_files.append(identity)
         return upgrade_table(table)

@@ -148,6 +148,7 @@ class AsynchronousRun:
         self._events_ahead = EVENTS_AHEAD * max(8, self.graph.n)
         self._hook_rounds: list[int] = []  # the rounds before which `_hook` is still to be called, ascending
         self._hook: Callable[[int], None] | None = None
+        self._on_progress: Callable[[int], None] | None = None  # is told the complete rounds during `advance`
 
     def _list_edge_fields(self, state: State) -> frozenset[str]:
         return self.algorithm.memory
@@ -211,6 +212,7 @@ class AsynchronousRun:
     def _run_until(self, updates: float, seconds: float) -> None:
         queue = self.queue
         scheduler = self._scheduler
+        applied = queue.updates  # the queue runs ahead of this
         while True:
             while scheduler.pending < self._events_ahead and queue.updates < updates and queue.next_time <= seconds:
                 scheduler.add_events(queue.advance())
@@ -218,6 +220,9 @@ class AsynchronousRun:
                 break
             if wave := scheduler.pop_wave():
                 self._run_wave(wave)
+                if self._on_progress is not None:
+                    applied += sum(len(event.stepping) for event in wave)
+                    self._on_progress(min(applied, queue.updates) // queue._updates_per_round)
             else:
                 self.evaluate_begun()
         self.net.leave()
