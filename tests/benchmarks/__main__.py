@@ -37,6 +37,7 @@ GROUPS = (
     "large",
     "large_race",
     "live_memory",
+    "many_workers",
     "nodes",
     "peers",
     "race",

@@ -1,7 +1,8 @@
-"""One epoch of study=choco_cifar10 with recipe=choco_sign as a plain script: `python plain_cifar10.py FOLDER [tuned]`.
+"""One epoch of study=choco_cifar10 with recipe=choco_sign as a plain script: `python plain_cifar10.py FOLDER [OPTION …]`.
 
 It trains the same workers, tests the first model and then all nine, and saves a checkpoint. Its data are in memory and are
 augmented a batch at a time. `tuned` adds what makes a CPU faster: the channels-last format, and test batches that fit its cache.
+`compile` compiles the training passes, and `bf16` runs all passes in mixed precision.
 """
 
 import copy
@@ -61,22 +62,34 @@ def gossip(models, public):
             p.add_(pull, alpha=GAMMA)
 
 
-def main(folder, tuned=False):
+class Network(nn.Sequential):
+    is_mixed = False
+
+    def forward(self, x):
+        with torch.autocast("cpu", torch.bfloat16, enabled=self.is_mixed):
+            return super().forward(x).float()
+
+
+def main(folder, *options):
+    tuned = "tuned" in options
+    Network.is_mixed = "bf16" in options
     images, labels = read(folder, [f"data_batch_{k}" for k in range(1, 6)])
     tested, truth = read(folder, ["test_batch"])
     test = (tested - 120.0) / 64, truth, 32 if tuned else BATCH
     widths = [16] * 4 + [32] * 3 + [64] * 3
     head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)
-    average = nn.Sequential(convolution(3, 16), nn.ReLU(True), *map(Block, widths, widths[1:]), *head)
+    average = Network(convolution(3, 16), nn.ReLU(True), *map(Block, widths, widths[1:]), *head)
     if tuned:
         average.to(memory_format=torch.channels_last)
     models = [copy.deepcopy(average) for _ in range(WORKERS)]
     optimizers = [torch.optim.SGD(m.parameters(), 0.1, 0.9, weight_decay=1e-4, nesterov=True) for m in models]
+    trained_models = [torch.compile(model, dynamic=False) for model in models] if "compile" in options else models
     public = [torch.stack([p.detach()] * WORKERS) for p in average.parameters()]
     results = [evaluate(average, *test)]
     began = time.process_time()
-    for drawn in torch.randperm(len(images)).split(WORKERS * BATCH):
-        for model, optimizer, index in zip(models, optimizers, drawn.chunk(WORKERS)):
+    order = torch.randperm(len(images))
+    for drawn in torch.cat((order, order[: -len(order) % (WORKERS * BATCH)])).split(WORKERS * BATCH):  # full batches
+        for model, optimizer, index in zip(trained_models, optimizers, drawn.chunk(WORKERS)):
             optimizer.zero_grad()
             F.cross_entropy(model((augment(images[index]) - 120.0) / 64), labels[index]).backward()
             optimizer.step()

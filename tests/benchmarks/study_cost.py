@@ -66,7 +66,7 @@ def measure_phases(words: list[str]) -> list[dict]:
         with emulator.counting() if "device=gpu" in words else contextlib.nullcontext({}) as counts:
             yield
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-        phase |= {"seconds": round(time.process_time() - began, 2), "peak GB": round(peak / 1e9, 2)}
+        phase |= {"seconds": round(time.process_time() - began, 4), "peak GB": round(peak / 1e9, 2)}
         if counts:
             phase |= {
                 "kernels": counts["kernels"],
