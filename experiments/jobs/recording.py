@@ -126,7 +126,12 @@ def run_with_record(
                 )
             )
             link_latest(folder)  # not before: resume=runs/latest means the run before this one
-            style = {"desc": progress or "rounds", "unit": "round", "leave": not progress, "disable": quiet}
+            style = {
+                "desc": " ".join(varied) or progress or "rounds",
+                "unit": "round",
+                "leave": not progress,
+                "disable": quiet,
+            }
             with open_bar(total=planned, initial=int(writer.last.get("round", 0)), **style) as bar:
                 reporter = _Reporter(writer, tracker, bar, config, setup, mixing_header, notes)
                 result = _run_training(run, reporter, begun)

@@ -38,8 +38,8 @@ def open_bar(**options: Any) -> tqdm:
     """Return a bar in a terminal or a notebook, and otherwise one that prints plain lines."""
     if options.get("disable") or sys.stderr.isatty() or "ipykernel" in sys.modules:
         return tqdm(dynamic_ncols=True, **options)
-    layout = options.get("bar_format", "{l_bar}{bar}| {n_fmt}/{total_fmt} [{elapsed}<{remaining}{postfix}]")
-    plain = layout.replace("{l_bar}{bar}|", "{desc}: {percentage:.0f}%")
+    layout = options.get("bar_format", "{l_bar}{bar:20}| {n_fmt}/{total_fmt} [{elapsed}<{remaining}{postfix}]")
+    plain = layout.replace("{l_bar}{bar:20}|", "{desc}: {percentage:.0f}%")
     return tqdm(**options | {"file": PlainLines(), "position": 0, "bar_format": plain})
 
 
@@ -47,7 +47,7 @@ class SweepBar:
     """Shows the progress of a sweep. A thread reads it from the jobs' records, so that it works with any launcher."""
 
     def __init__(self, folder: Path, total: int | None, disable: bool) -> None:
-        layout = "{l_bar}{bar}| {unit}{postfix}]" if total else "{desc}: {unit}{postfix}]"
+        layout = "{l_bar}{bar:20}| {unit}{postfix}]" if total else "{desc}: {unit}{postfix}]"
         self.bar = open_bar(total=total, desc="sweep", unit="[", bar_format=layout, disable=disable)
         self._watcher = Watcher(folder)
         self._began = time.time()
