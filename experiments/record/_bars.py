@@ -36,7 +36,8 @@ class PlainLines:
 
 def open_bar(**options: Any) -> tqdm:
     """Return a bar in a terminal or a notebook, and otherwise one that prints plain lines."""
-    if options.get("disable") or sys.stderr.isatty() or "ipykernel" in sys.modules:
+    is_terminal = hasattr(sys.stderr, "isatty") and sys.stderr.isatty()  # a script's own logger may only write
+    if options.get("disable") or is_terminal or "ipykernel" in sys.modules:
         return tqdm(dynamic_ncols=True, **options)
     layout = options.get("bar_format", "{l_bar}{bar:20}| {n_fmt}/{total_fmt} [{elapsed}<{remaining}{postfix}]")
     plain = layout.replace("{l_bar}{bar:20}|", "{desc}: {percentage:.0f}%")

@@ -1,8 +1,10 @@
 """A long run shows where it is between its evaluations, and a large one does not repeat its checks."""
 
+import contextlib
 import os
 import re
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -64,6 +66,13 @@ def test_time_left_counts_a_last_job_whole(tmp_path):
 def test_malformed_progress_is_ignored(stored, tmp_path):
     writing.write_status(tmp_path, {"status": "running", "planned": 9, "progress": stored})
     assert (progress.read(tmp_path).share, progress.read(tmp_path)._expected_end) == (0, 0)
+
+
+def test_bar_needs_only_write_and_flush():
+    written = []
+    with contextlib.redirect_stderr(SimpleNamespace(write=written.append, flush=lambda: None)):
+        _bars.open_bar(total=2, initial=1, desc="rounds").close()
+    assert "rounds: 50% 1/2" in "".join(written)
 
 
 def test_bar_of_a_sweep_follows_a_running_job(tmp_path, capsys, monkeypatch):
