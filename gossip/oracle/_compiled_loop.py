@@ -57,6 +57,7 @@ class CompiledLoop(Looped):
         """Compile and time a job. Return whether that beats `steps` steps of `uncompiled` seconds, or True without `steps`."""
         if steps is not None and not compiled.pays(steps, uncompiled, compiled.FIRST):
             return False
+        self._refuse_unsuitable(loss, job)
         began = time.perf_counter()
         self._compare(loss, job, profile)
         text = f"compiled in {time.perf_counter() - began:.0f} s for one worker at a time"
@@ -66,6 +67,16 @@ class CompiledLoop(Looped):
         if steps is None and step > 1.5 * uncompiled:
             log.warning('The gradients were %s. compile="auto" keeps what is faster.', text)
         return steps is None or step < uncompiled
+
+    def _refuse_unsuitable(self, loss: Objective, job: Job) -> None:
+        """Raise `ValueError` if an uncompiled pass shows that the time to compile would be lost."""
+        modules = self._eager._replica(0).module.modules()
+        integers = [(m, name, value) for m in modules for name, value in vars(m).items() if type(value) is int]
+        outputs, _ = self._eager.outputs_of_job(job)
+        _refuse_inner_loss(loss, outputs, job.batch[1])
+        for module, name, value in integers:
+            if getattr(module, name) != value:  # torch would compile anew for each value
+                raise ValueError(f"each pass changes {type(module).__name__}.{name}, so make it a buffer")
 
     def _compare(self, loss: Objective, job: Job, profile: Profile) -> None:
         """Raise `ValueError` if compiling changes a job's loss, gradient or buffers by more than rounding can."""
@@ -94,10 +105,14 @@ class CompiledLoop(Looped):
         """Run the model before the loss begins to intercept torch's functions, which the compiler cannot follow."""
         inputs, targets = job.batch
         outputs = self._forward(replica, inputs)
-        has_loss = targets is None or any(not t.ndim for t in tensors(outputs, objects=True))
-        if has_loss and (loss.weighed or loss.smoothing):
-            raise ValueError("accumulate and label_smoothing need a loss that is computed outside the model")
+        _refuse_inner_loss(loss, outputs, targets)
         return loss(lambda _: outputs, inputs, targets)
 
     def _with_format_fallback(self, run: Callable[[], Any]) -> Any:
         return run()  # the eager loop has settled the format
+
+
+def _refuse_inner_loss(loss: Objective, outputs: Any, targets: Any) -> None:
+    has_loss = targets is None or any(not t.ndim for t in tensors(outputs, objects=True))
+    if has_loss and (loss.weighed or loss.smoothing):
+        raise ValueError("accumulate and label_smoothing need a loss that is computed outside the model")

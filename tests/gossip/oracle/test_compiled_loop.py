@@ -109,6 +109,27 @@ def test_other_models_run_uncompiled_with_the_reason(layer, reason):
     torch.testing.assert_close((found, oracle.buffers.held), (eager(*batch), eager.buffers.held), rtol=0, atol=0)
 
 
+class Counting(nn.Module):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return x
+
+
+class OwnLoss(nn.Module):
+    def forward(self, x):
+        return x.square().mean()
+
+
+@pytest.mark.parametrize(("layer", "reason"), [(Counting(), "Counting.calls"), (OwnLoss(), "outside the model")])
+def test_unsuitable_models_cost_no_compilation(layer, reason, graphs_made):
+    model = convolutional().append(layer)
+    with pytest.warns(UserWarning, match=reason):
+        Oracle(model, compile=True, accumulate=2)(*draw(model))
+    assert not graphs_made
+
+
 def test_compiling_ends_at_the_fourth_shape(graphs_made, caplog):
     model = convolutional()
     oracle, eager = Oracle(model, compile=True), Oracle(model)
