@@ -712,8 +712,11 @@ class Oracle:
             elif not self._may_compile_loop:
                 self._stay_eager("The resumed run began before 0.11.0, which was the first to compile this model")
             else:
-                rows = len(x) if is_batched else few
+                wanted = self._wanted
+                self._wanted = False  # an uncompiled run takes the loop for large activations
+                rows = len(x) if self._choose_path(x, batch, workers) == paths.VMAP else few
                 uncompiled = seconds(partial(eager, rows)) * len(x) / rows
+                self._wanted = wanted
                 job = Job(x[0].detach(), self._g[0], take(batch, 0), None, self.buffers[ids[0]])
                 loop = CompiledLoop(self._looped)
                 if loop.is_worthwhile(self._objective, job, self._profile, len(x), uncompiled, steps):

@@ -152,6 +152,19 @@ def test_auto_keeps_what_is_faster(steps, seconds, path, monkeypatch, graphs_mad
     assert (oracle.gradient_path.name, len(graphs_made)) == (path, bool(steps))
 
 
+def test_auto_times_the_path_of_an_uncompiled_run(monkeypatch):
+    def time_without_vmap(step):
+        monkeypatch.delattr(Oracle, "_vmap_gradients")
+        step()
+        return 100.0
+
+    monkeypatch.setattr(gradients, "LARGE", 0)
+    monkeypatch.setattr(gradients, "seconds", time_without_vmap)
+    oracle = Oracle(normalised(), compile="auto", steps=9)
+    oracle(*draw(oracle.model))
+    assert oracle.gradient_path == paths.COMPILED_LOOP
+
+
 def train(folder, **options):
     model = convolutional()
     data = torch.randn(64, 1, 4, 4), torch.randint(3, (64,))
