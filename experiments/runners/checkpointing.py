@@ -94,7 +94,8 @@ def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
         "personalized": setup.algorithm.personalizes,
     }
     if config.get("compile") and supports(setup.task, HasOracle):
-        fields["compiled"] = setup.task.oracle._is_compiled
+        oracle = setup.task.oracle  # it may not have been called yet, as for a client that FedAvg has not sampled
+        fields["compiled"] = oracle._is_compiled or (oracle._wanted is True and oracle._may_compile_loop)
     return fields | saved_stages(setup.task) | library_fields
 
 

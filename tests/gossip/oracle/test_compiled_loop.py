@@ -205,6 +205,14 @@ def test_resume_keeps_the_path_whatever_is_faster_now(before, after, path, tmp_p
 
 
 @pytest.mark.integration
+def test_checkpoint_before_the_first_gradient_keeps_compile(tmp_path, monkeypatch):
+    with monkeypatch.context() as idle:
+        idle.setattr(Oracle, "_batched_gradients", lambda self, x, *_: (0 * x, x.new_ones(len(x))))
+        first = train(tmp_path, rounds=2, compile=True, checkpoint_every=2)
+    assert read_path(train(tmp_path, rounds=4, compile=True, resume=str(first.folder))) == "compiled"
+
+
+@pytest.mark.integration
 def test_run_of_an_earlier_release_stays_uncompiled(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "gossip.oracle")
     set_times(monkeypatch, 200.0)
