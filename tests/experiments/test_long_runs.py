@@ -68,6 +68,16 @@ def test_malformed_progress_is_ignored(stored, tmp_path):
     assert (progress.read(tmp_path).share, progress.read(tmp_path)._expected_end) == (0, 0)
 
 
+def test_continued_sweep_does_not_count_jobs_that_it_repeats(tmp_path):
+    for job, status in enumerate(["done", "interrupted"]):
+        with writing.Writer(tmp_path / str(job), writing.make_header({}), 4) as record:
+            pass
+        writing.write_status(record.folder, {"status": status, "started": 1.0, "ended": 2.0})
+    bar = _bars.SweepBar(tmp_path, 2, disable=True)
+    bar._scan()
+    assert bar.bar.n == 1
+
+
 def test_bar_needs_only_write_and_flush():
     written = []
     with contextlib.redirect_stderr(SimpleNamespace(write=written.append, flush=lambda: None)):

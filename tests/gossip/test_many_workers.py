@@ -81,6 +81,16 @@ def test_all_reduce_in_a_data_centre_takes_the_closed_form(algorithm, monkeypatc
     assert (found, len(skips)) == (pytest.approx(seconds(), rel=1e-11), 3)
 
 
+def test_ring_queues_at_a_card_that_is_still_busy():
+    ring = gossip.Timeline(gossip.Cost(links=gossip.Links(nic=1e6)), N)._collectives._exchange(
+        np.arange(N), np.roll(np.arange(N), -1)
+    )
+    size = np.where(np.arange(N) == 0, 9e3, 1e3)
+    busy = np.where(np.arange(2 * N) == N + 1, 1.0, 0.0)  # worker 1 cannot receive for a second
+    found, expected = (_ring.time_ring(ring, np.zeros(N), size, busy.copy(), 2 * N, skips) for skips in (True, False))
+    np.testing.assert_allclose(found, expected, rtol=1e-11)
+
+
 def test_cards_of_a_hub_are_timed_apart(monkeypatch):
     cost = gossip.Cost(gossip.work.Exponential(0.1), gossip.Links(1e-2, nic=1e6, crowding=0.1))
     tables = count_calls(monkeypatch, Cards, "__init__")

@@ -109,6 +109,18 @@ def test_other_models_run_uncompiled_with_the_reason(layer, reason):
     torch.testing.assert_close((found, oracle.buffers.held), (eager(*batch), eager.buffers.held), rtol=0, atol=0)
 
 
+class MiscompiledNorm(nn.BatchNorm2d):
+    def forward(self, x):
+        self.running_mean.add_(float(torch.compiler.is_compiling()))
+        return x
+
+
+def test_wrong_buffers_are_noticed():
+    model = convolutional(MiscompiledNorm(2, affine=False))
+    with pytest.warns(UserWarning, match="changes the loss or buffers"):
+        Oracle(model, compile=True)(*draw(model))
+
+
 class Counting(nn.Module):
     calls = 0
 
