@@ -253,7 +253,7 @@ def _estimate_rho(schedule: Schedule) -> float:
     rounds = max(schedule.horizon, min(1024, 10**9 // schedule.n**3))
     sweeps = max(2, rounds // schedule.sweep)
     halves = torch.zeros(2, schedule.n, schedule.n, dtype=torch.float64)
-    for k in range(sweeps):
+    for k in schedule._count_to(sweeps):
         halves[k % 2] += disagreement(schedule.product(schedule.sweep, k * schedule.sweep))
     halves /= torch.tensor([sweeps - sweeps // 2, sweeps // 2])[:, None, None]
     slowest = torch.linalg.eigh(halves).eigenvectors[:, :, -1]

@@ -122,13 +122,16 @@ class Schedule:
         return self
 
     def _build_rounds(self, count: int | None = None) -> Iterator[Tensor]:
-        """Yield the matrices of `rounds`, or of the first `count` of them. Warn early if all will take long."""
-        rounds = self.rounds[:count]
+        """Yield the matrices of `rounds`, or of the first `count` of them."""
+        return map(self, self._count_to(len(self.rounds[:count])))
+
+    def _count_to(self, stop: int) -> Iterator[int]:
+        """Yield `range(stop)` for a loop over rounds. Warn early if it will take long."""
         began = time.perf_counter()
-        for k in rounds:
-            if k == 2 * CACHED and (seconds := (time.perf_counter() - began) * len(rounds) / k) > SLOW:
-                log.warning("Examining all %d rounds of the schedule may take %.0f s.", len(rounds), seconds)
-            yield self(k)
+        for k in range(stop):
+            if k == 2 * CACHED and (seconds := (time.perf_counter() - began) * stop / k) > SLOW:
+                log.warning("Examining all %d rounds of the schedule may take %.0f s.", stop, seconds)
+            yield k
 
     @cached_property
     def digest(self) -> str:

@@ -24,6 +24,7 @@ GROUPS = (
     "cluster",
     "collective_memory",
     "comparing",
+    "compiled",
     "compress",
     "cost",
     "device",

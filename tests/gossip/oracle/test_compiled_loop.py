@@ -177,6 +177,21 @@ def test_auto_times_the_path_of_an_uncompiled_run(monkeypatch):
     assert oracle.gradient_path == paths.COMPILED_LOOP
 
 
+def test_simulate_with_own_optimizer_and_compressor():
+    class OwnSign(gossip.Sign):
+        pass
+
+    def simulate(oracle):
+        algorithm = gossip.Choco(lambda parameters: torch.optim.SGD(parameters, 0.1, 0.5), OwnSign(), gamma=0.1)
+        *_, last = gossip.simulate(lambda x, *_: oracle(x, *batch)[0], algorithm, graphs.ring(M), 3, x0=x0)
+        return last.x
+
+    x0, *batch = draw(convolutional())
+    oracle = Oracle(convolutional(), compile=True)
+    torch.testing.assert_close(simulate(oracle), simulate(Oracle(convolutional())))
+    assert oracle.gradient_path == paths.COMPILED_LOOP
+
+
 def train(folder, **options):
     model = convolutional()
     data = torch.randn(64, 1, 4, 4), torch.randint(3, (64,))
