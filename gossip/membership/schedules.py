@@ -76,7 +76,7 @@ def links_of(schedule: Schedule, faults: Faults, topology: Topology | None = Non
     """
     n = schedule.n
     static = schedule.static
-    pairs = [] if schedule._links is None else [schedule._links.edge_index]
+    pairs = [] if schedule._long_run_graph is None else [schedule._long_run_graph.edge_index]
     for W in schedule._build_rounds(1 if static or pairs else None):
         targets, sources, _ = entries(W)
         pairs.append(torch.stack((sources, targets)))
@@ -112,7 +112,9 @@ def _remove_absent(schedule: Schedule, workers: tuple[int, ...]) -> Schedule:
         return schedule
     make = partial(_stochastic_complement, schedule, workers)
     restricted = Schedule(len(workers), make, schedule.period, schedule.horizon, sweep=schedule.sweep)
-    joins_all = schedule._links is not None and schedule._links.messages == schedule.n * (schedule.n - 1)
+    joins_all = schedule._long_run_graph is not None and schedule._long_run_graph.messages == schedule.n * (
+        schedule.n - 1
+    )
     restricted._by_design(schedule._only_averages, graphs.complete(len(workers)) if joins_all else None)
     if restricted.contractive or schedule.static:
         return restricted

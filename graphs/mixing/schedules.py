@@ -71,7 +71,7 @@ class Schedule:
     _matrices: dict[int, Tensor] = field(default_factory=dict, repr=False, kw_only=True)
     # What `_by_design` declares. These are no fields, so `dataclasses.replace` forgets them.
     _only_averages = False
-    _links = cast("Topology | None", None)
+    _long_run_graph = cast("Topology | None", None)
 
     def __post_init__(self) -> None:
         if self.period is not None:
@@ -118,7 +118,7 @@ class Schedule:
             links: the graph of the edges that it uses in the long run.
         """
         if self.period is None:
-            vars(self).update(_only_averages=only_averages, _links=links)
+            vars(self).update(_only_averages=only_averages, _long_run_graph=links)
         return self
 
     def _build_rounds(self, count: int | None = None) -> Iterator[Tensor]:
@@ -215,7 +215,7 @@ class Schedule:
     def map(self, change: Callable[[Tensor], Tensor]) -> "Schedule":
         """Return a schedule with the same period in which each round's W is replaced by `change(W)`."""
         changed = Schedule(self.n, partial(_mapped, self, change), self.period, self.horizon, sweep=self.sweep)
-        return changed._by_design(self._only_averages, self._links) if change is lazy else changed
+        return changed._by_design(self._only_averages, self._long_run_graph) if change is lazy else changed
 
     def product(self, rounds: int | None = None, first: int = 0) -> Tensor:
         """Return the dense product W(first + rounds − 1) ⋯ W(first), the combined effect of consecutive rounds.
@@ -260,8 +260,8 @@ class Schedule:
 
     def _connects(self, union: Any) -> bool:
         """Return whether the schedule connects all workers, given the `union` of the rounds that were examined."""
-        if self._links is not None:
-            return self._links.connected
+        if self._long_run_graph is not None:
+            return self._long_run_graph.connected
         later = map(self, range(self.horizon, 0 if self.period else 1024))  # a random schedule may use a link rarely
         for W in chain(self._build_rounds(None if self._only_averages else 0), later):
             if strongly_connected(union):

@@ -31,7 +31,7 @@ def every(rounds: int, schedule: Any) -> Schedule:
     period = None if inner.period is None else tau * inner.period
     make = partial(_every_round, tau, inner, _identity(inner.n))
     sparser = Schedule(inner.n, make, period, tau * inner.horizon, inner.moment, tau * inner.sweep)
-    return sparser._by_design(inner._only_averages, inner._links)
+    return sparser._by_design(inner._only_averages, inner._long_run_graph)
 
 
 def _identity(n: int) -> Tensor:
@@ -104,7 +104,7 @@ def drop(p: float, schedule: Any, seed: int = 0, sender: bool = False) -> Schedu
     # The horizon should be long enough to contain a dropped message.
     messages = max(1, len(entries(inner(0))[0]) - inner.n)
     horizon = max(inner.horizon, min(1024, math.ceil(5 / (p * messages))))
-    return Schedule(inner.n, make, None, horizon, moment, sweep)._by_design(inner._only_averages, inner._links)
+    return Schedule(inner.n, make, None, horizon, moment, sweep)._by_design(inner._only_averages, inner._long_run_graph)
 
 
 def _drop_round(p: float, inner: Schedule, seed: int, sender: bool, k: int) -> Tensor:
