@@ -62,7 +62,9 @@ def save_overview(by_name: Mapping[str, Topology | Schedule], schedules: Mapping
             panel.text(0.5, 0.5, "too many edges to draw", ha="center")
             panel.set_axis_off()
         else:
-            draw(graph if isinstance(graph, Topology) else mean, W=mean, ax=panel)
+            one_way = int(((mean != 0) & (mean.T == 0)).sum())
+            arrows = one_way <= 500  # more heads would cover each other, and each takes milliseconds
+            draw(graph if isinstance(graph, Topology) else mean, W=mean, ax=panel, arrows=arrows)
     figure.savefig(path, dpi=150)
 
 

@@ -72,8 +72,8 @@ def layout(topology: Topology) -> np.ndarray:
     return np.array([positions[worker] for worker in range(n)])
 
 
-def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = None) -> Any:
-    """Draw the graph: workers as dots, messages as lines whose width is their weight, arrows for up to 500 one-way messages.
+def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = None, arrows: bool = True) -> Any:
+    """Draw the graph: workers as dots, messages as lines whose width is their weight, arrows for one-way messages.
 
     Args:
         mixing: a `Topology`, or a matrix W, whose non-zero entries are the edges.
@@ -81,6 +81,7 @@ def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = No
         ax: matplotlib axes. By default a new pyplot figure is created, which a script should close with `plt.close`.
         labels: whether to show the workers' indices or names; by default, for up to 40 workers. Labels that would overlap
             are left out.
+        arrows: False draws one-way messages as lines too, which is much faster for thousands of them.
 
     Returns the matplotlib axes.
     """
@@ -106,8 +107,7 @@ def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = No
     from matplotlib.patches import FancyArrowPatch
 
     paired = np.array([(b, a) in edges for a, b in zip(i.tolist(), j.tolist())], dtype=bool)
-    has_arrows = (~paired).sum() <= 500  # more heads would cover each other, and each takes milliseconds
-    as_lines = np.where(paired, i < j, not has_arrows)
+    as_lines = np.where(paired, i < j, not arrows)
     sparsity = float(np.clip(60 / max(1, len(weight)), 0.35, 1.0))
     widest = (2.7 if paired.all() else 1.5) * min(1.0, (50 / n) ** 0.5)
     for sign, colour, style in ((1, GREY, "solid"), (-1, RED, "dashed")):
@@ -119,7 +119,7 @@ def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = No
                 list(lines), linewidths=widths, colors=colour, linestyles=style, zorder=1, alpha=0.4 + 0.6 * sparsity
             )
         )
-    if has_arrows:
+    if arrows:
         for a, b, w in zip(i[~paired], j[~paired], weight[~paired]):
             arrow = FancyArrowPatch(
                 tuple(positions[a]),

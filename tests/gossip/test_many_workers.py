@@ -173,8 +173,9 @@ def test_robust_gossip_is_checked_on_the_edges():
         gossip.RobustGossip().check(schedule)
 
 
-def test_many_one_way_edges_are_one_collection():
+def test_many_one_way_edges_are_one_collection_on_request():
     topology = graphs.exponential(100)
-    ax = graphs.draw(topology, ax=Figure().subplots())
+    assert len(graphs.draw(topology, ax=Figure().subplots()).patches) == topology.messages
+    ax = graphs.draw(topology, ax=Figure().subplots(), arrows=False)
     assert not ax.patches
     assert len(ax.collections[0].get_segments()) == topology.messages
