@@ -112,9 +112,8 @@ def _remove_absent(schedule: Schedule, workers: tuple[int, ...]) -> Schedule:
         return schedule
     make = partial(_stochastic_complement, schedule, workers)
     restricted = Schedule(len(workers), make, schedule.period, schedule.horizon, sweep=schedule.sweep)
-    joins_all = schedule._long_run_graph is not None and schedule._long_run_graph.messages == schedule.n * (
-        schedule.n - 1
-    )
+    graph = schedule._long_run_graph
+    joins_all = graph is not None and graph.messages == graph.n * (graph.n - 1)
     restricted._by_design(schedule._only_averages, graphs.complete(len(workers)) if joins_all else None)
     if restricted.contractive or schedule.static:
         return restricted

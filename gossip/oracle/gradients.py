@@ -701,13 +701,13 @@ class Oracle:
         eager(few)  # shows whether vmap accepts the model
         is_batched = self._choose_path(x, batch, workers) == paths.VMAP
         steps = self._steps if self._wanted == "auto" else None
-        loss = partial(self._vmapped.loss_of_row, self._objective)
-
-        def gradients(params: Any, inputs: Tensor, targets: Tensor) -> Any:
-            return vmap(grad_and_value(loss))(params, inputs, targets)
-
         try:
             if is_batched and self._is_plain(batch) and not self.buffers.statistics and self.accumulate == 1:
+                loss = partial(self._vmapped.loss_of_row, self._objective)
+
+                def gradients(params: Any, inputs: Tensor, targets: Tensor) -> Any:
+                    return vmap(grad_and_value(loss))(params, inputs, targets)
+
                 self._compiled = fastest(gradients, partial(eager, len(x)), self.layout, (x, *batch), steps)
             elif not self._may_compile_loop:
                 self._stay_eager("The resumed run began before 0.11.0, which was the first to compile this model")
