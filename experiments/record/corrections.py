@@ -29,6 +29,7 @@ from experiments.deprecated import (
 )
 from experiments.record.data_traits import Traits
 from experiments.record.effective import class_of
+from experiments.record.settings import CONTENT
 from experiments.record.upgrade import is_walk, may_have_batchnorm
 from experiments.record.user_code import is_user_code
 
@@ -259,6 +260,15 @@ def _may_cache_graph(config: Config) -> bool:
     return class_of(task) in ("nodes", "Nodes") and not is_built_in
 
 
+def _weighs_workers_of_node_task(config: Config) -> bool:
+    task = _get_part(config, "task")
+    algorithm = _get_part(config, "algorithm")
+    samples = algorithm.get("samples")
+    are_equal = config.get("n") == 1 or (isinstance(samples, list) and samples[1:] == samples[:-1])
+    has_nodes = class_of(task) in ("nodes", "Nodes") or "halo" in task or "halo" in _get_part(task, CONTENT)
+    return has_nodes and (_is_fedavg(config) or "samples" in algorithm) and not are_equal
+
+
 def _partitions_by_labels(config: Config) -> bool:
     return class_of(config.get("partition")) in ("dirichlet", "balanced_dirichlet", "by_label", "sorted_by_label")
 
@@ -295,6 +305,7 @@ CORRECTIONS = (
     Correction(6, "layers with closures, hooks, caches or their own train()", lambda c: True, trait=CUSTOM_LAYERS),
     Correction(6, "the cached graphs of node models", _may_cache_graph, trait=CACHED_GRAPH),
     Correction(6, "partitions by targets with missing values", _partitions_by_labels, trait=MISSING_TARGETS),
+    Correction(7, "FedAvg's weights of training nodes", _weighs_workers_of_node_task),
 )
 
 
