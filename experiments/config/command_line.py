@@ -46,7 +46,7 @@ INTEGER_KEYS = [name for name, hint in schema.TYPES.items() if hint in (int, int
 RECIPE_FILE = "recipe_file"  # a key in `hydra.runtime.choices`
 # With these arguments, the user's configs may define additional keys.
 _CUSTOM_CONFIGS = re.compile(r"^(--config-|-c[dnp]\b|hydra\.searchpath=|hydra\.job\.config_name=)|\$\{")
-_SEE_HELP = "`gossip-sgd train --help` lists the options."
+_SEE_HELP = "`gossip-sgd train --help-all` lists the options."
 DISK_ERROR = r"(?:OSError|PermissionError|FileNotFoundError): (\[Errno \d+\] .*)"
 
 
@@ -289,7 +289,8 @@ def _check_syntax(override: str) -> None:
         raise SystemExit(f"error: {override} has an integer with a leading zero. Remove the zero.")
     if (value == "null" or value[:1] in ("[", "{")) and key in schema.GROUPS:
         raise SystemExit(
-            f"error: {override} is not a valid choice. A config group takes the name of one of its files. --help lists them."
+            f"error: {override} is not a valid choice. A config group takes the name of one of its files. "
+            "`gossip-sgd train --help-all` lists them."
         )
 
 

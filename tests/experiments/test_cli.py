@@ -136,7 +136,7 @@ def test_runs_latest_links_to_newest_run_or_sweep_but_not_sweep_jobs(tmp_path):
 @pytest.mark.integration
 def test_help_prints_usage_and_writes_no_files(tmp_path):
     # In a process of its own: the choices that Hydra lists depend on what earlier tests have registered.
-    command = [sys.executable, "-m", "experiments.train", "--help"]
+    command = [sys.executable, "-m", "experiments.train", "--help-all"]
     said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=PATIENCE).stdout
     for line in (
         *(
@@ -490,7 +490,7 @@ def test_config_error_is_printed_without_traceback_and_recorded(here, tmp_path, 
         ("algorithm=choko", "there is no such choice. Did you mean choco?"),  # the others are composed first
         ("algorithm=DPSGD", "there is no such choice. Did you mean dpsgd?"),
         ("clip=off", "clip must be a number or null"),
-        ("experiment=foo", "there is no such option. `gossip-sgd train --help` lists the options."),
+        ("experiment=foo", "there is no such option. `gossip-sgd train --help-all` lists the options."),
         ("task.hiden=[4]", "there is no such option. Did you mean task.model.hidden?"),
         ("n=yes", "n must be an integer"),
         ("seed=0,1", "a single run takes one. Add -m to sweep over them"),
