@@ -410,7 +410,7 @@ def test_sweep_prints_its_launcher_and_warns_if_study_requests_another(here, tmp
     monkeypatch.setattr(job, "run", lambda config, folder, **options: writing.write_status(folder, {"status": "done"}))
     with pytest.warns(UserWarning, match="study=mine asks for hydra/launcher=mine, but this sweep uses basic"):
         here("-m", "--config-dir", "conf", *SMALL, "progress=false", "study=mine,other")
-    assert "sweep: 2 jobs, hydra/launcher=basic\n" in capsys.readouterr().out
+    assert "sweep: 2 jobs, hydra/launcher=basic (one at a time)\n" in capsys.readouterr().out
 
 
 def test_sweep_summary_finds_nested_job_folders(tmp_path):
