@@ -19,12 +19,13 @@ CHILDREN = {
     "how-to/training-loop": "how-to/port-ddp how-to/checkpoints how-to/frameworks reference/process-state",
     "how-to/cluster": "how-to/gpus",
     "tutorials/pretrained": "how-to/pretraining",
-    "tutorials/own-algorithm": "tutorials/paper-table how-to/extend reference/algorithm-interface",
+    "tutorials/own-algorithm": "tutorials/paper-table how-to/extend reference/algorithm-interface "
+    "reference/example-algorithms",
     "generated/options": "generated/commands reference/configuration reference/support",
     "reference/datasets": "reference/input-files reference/models reference/records reference/formats "
     "reference/glossary",
     "results/benchmark": "results/gallery results/published results/race results/compressors results/performance "
-    "results/robustness results/planner reference/related-libraries",
+    "results/robustness results/planner results/papers reference/related-libraries",
     "development/contributing": "development/architecture changelog",
 }
 REDIRECTS = {

@@ -1,4 +1,6 @@
-"""The first tutorial's algorithm is D-PSGD, and mistakes in a user's own classes are named."""
+"""A minimal algorithm is D-PSGD, and mistakes in a user's own classes are named."""
+
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -6,26 +8,31 @@ import torch
 import gossip
 import graphs
 from gossip.clocks.live.pair import refuse_unless_pairwise
-from tests.support.guides import blocks, page, ran
-
-TEXT = page("tutorials/first-simulation.md")
 
 
-@pytest.fixture(scope="module")
-def shown():
-    """What the last code block defines."""
-    return ran(blocks(TEXT)[-1])[0]
+@dataclass(frozen=True)
+class DPSGD(gossip.Algorithm):
+    optimizer: gossip.OptimizerFactory = gossip.sgd
+    mixes = ("x",)  # the exchange is x ← W x
+    overlaps = True  # x may change while a message is in flight
+
+    def init(self, x, net):
+        return gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state, grad):
+        state.opt.step(state.x, grad(state.x))
+        return state
 
 
-def test_live_clock_accepts_tutorial_algorithm(shown):
-    assert refuse_unless_pairwise(shown["DPSGD"]()) is None
+def test_live_clock_accepts_minimal_algorithm():
+    assert refuse_unless_pairwise(DPSGD()) is None
 
 
 @pytest.mark.parametrize("options", [{}, {"overlap": True}, {"clock": gossip.Asynchronous()}])
-def test_tutorial_algorithm_matches_builtin_dpsgd(shown, options):
+def test_minimal_algorithm_matches_builtin_dpsgd(options):
     b = torch.randn(6, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     ends = []
-    for algorithm in (shown["DPSGD"](), gossip.DPSGD()):
+    for algorithm in (DPSGD(), gossip.DPSGD()):
         (*_, last) = gossip.simulate(
             lambda x, workers, step: x - b[workers],
             algorithm,
@@ -39,8 +46,8 @@ def test_tutorial_algorithm_matches_builtin_dpsgd(shown, options):
 
 
 @pytest.mark.parametrize("name", ["compute", "receive"])
-def test_method_that_returns_no_state_raises(shown, name):
-    forgetful = type("Forgetful", (shown["DPSGD"],), {name: lambda self, state, _: None})
+def test_method_that_returns_no_state_raises(name):
+    forgetful = type("Forgetful", (DPSGD,), {name: lambda self, state, _: None})
     with pytest.raises(TypeError, match=f"Forgetful.{name} returned None"):
         list(gossip.simulate(lambda x, *_: x, forgetful(), graphs.ring(3), 1, x0=torch.zeros(1)))
 

@@ -1,4 +1,4 @@
-"""The four further examples of the tutorial on writing an algorithm. test_newcomer.py tests its first one."""
+"""The manual's example algorithms. test_newcomer.py has more tests of the first one."""
 
 import re
 from functools import cache, partial
@@ -15,9 +15,10 @@ from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.testing import check_algorithm
 from tests.support.guides import blocks, page, parse, ran
 
-TEXT = page("tutorials/own-algorithm.md")
+TEXT = page("tutorials/own-algorithm.md") + page("reference/example-algorithms.md")
 FILES = {block.argument: block.code for block in parse(TEXT) if block.directive == "file"}
 FILE_OF = {re.search(r"class (\w+)\(gossip.Algorithm", code)[1]: file for file, code in FILES.items()}
+del FILE_OF["Teleportation"]  # test_idle_workers.py tests it
 N, D = 6, 8
 B = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 START = torch.zeros(N, D, dtype=torch.float64)

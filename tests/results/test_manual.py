@@ -12,6 +12,7 @@ NOT_SIMULATED = {"race", "performance"}
 NOT_RESULTS = {
     ("benchmark", "Protocol"),
     ("benchmark", "benchmark_sgd"),  # generated from the stored scores of other tables
+    ("papers", "The experiments of CHOCO-SGD"),
     ("published", "Published results"),
     ("published", "The scripts behind this manual"),
 }
