@@ -12,7 +12,7 @@ import shutil
 import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 # A part's file is a LevelDB log of protocol buffers. It has blocks, which hold the fragments of records.
 _BLOCK = 32768
@@ -77,19 +77,29 @@ def _is_offline(part: Path) -> bool:
 
 def read_rows(part: Path) -> Iterator[dict]:
     """Yield the rows of the history in a part's file, up to the first record that is incomplete or damaged."""
-    try:
-        from google.protobuf.message import DecodeError
-        from wandb.proto.wandb_internal_pb2 import Record  # pyrefly: ignore
-    except ImportError:  # W&B has no public reader. Without rows, the next part sends the whole record.
-        return
+    with contextlib.suppress(ImportError, ValueError):  # without rows, the next part sends the whole record
+        for history in _read_messages(part, "history"):
+            yield {item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in history.item}
+
+
+def is_cut(parts: Sequence[Path]) -> bool:
+    """Return whether the latest of these parts was never closed."""
+    by_time = sorted(parts, key=lambda part: part.parent.name.removeprefix("offline-"))
+    with contextlib.suppress(ImportError):
+        return bool(parts) and not list(_read_messages(by_time[-1], "exit"))
+    return False
+
+
+def _read_messages(part: Path, kind: str) -> Iterator[Any]:
+    """Yield a part's records of one kind. W&B has no public reader, so this may raise ImportError."""
+    from google.protobuf.message import DecodeError
+    from wandb.proto.wandb_internal_pb2 import Record  # pyrefly: ignore
 
     with contextlib.suppress(OSError, ValueError, DecodeError):
         for data, _ in _read_records(part):
             record = Record.FromString(data)
-            if record.HasField("history"):
-                yield {
-                    item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in record.history.item
-                }
+            if record.HasField(kind):
+                yield getattr(record, kind)
 
 
 def _read_records(part: Path) -> Iterator[tuple[bytes, int]]:

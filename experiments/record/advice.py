@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from experiments.record.effective import is_simulated_live
@@ -144,3 +145,10 @@ def _find_choice(group: str, node: Mapping[str, Any], chosen: str | None) -> tup
 
 def _is_interpolation(default: Any) -> bool:
     return isinstance(default, str) and default.startswith("${")
+
+
+def _advise_longer_sweep(folder: Path) -> str:
+    """Return the sentence that tells how the jobs of the sweep in `folder` get more rounds."""
+    start, _, end = format_override("resume", str(folder / "JOB")).rpartition("JOB")
+    option = shlex.quote(start + "${hydra:job.num}" + end)
+    return f"To train its jobs longer from their checkpoints, run the same grid in a new folder with {option}."

@@ -409,6 +409,20 @@ def _report_failure(track: str, config: Mapping[str, Any], folder: Path, swept: 
     open_tracker(track, config, folder, swept=swept, varied=varied).finish(failed=True)
 
 
+def _complete_cut_run(track: str, folder: Path, varied: Sequence[str]) -> None:
+    """Send W&B the rest of a finished job's record, if the job was killed before it had closed its run."""
+    run_id = _stored_id(folder)
+    parts = _wandb_parts.find_parts(run_id, [folder]) if run_id else list(folder.glob("wandb/*run-2*/run-*.wandb"))
+    if not choose_mode(track) or not _wandb_parts.is_cut(parts):
+        return
+    log.info("W&B's run was not closed, and is completed from the record")
+    record = records.read(folder)
+    with open_tracker(track, record.config, folder, swept=True, header=record.header, varied=varied) as tracker:
+        for row in record.rows:
+            tracker.log(row)
+        tracker.finish(failed=not record.complete)
+
+
 def _make_labels(config: Mapping[str, Any], header: Mapping[str, Any], varied: Sequence[str]) -> dict[str, Any]:
     """Return the `group`, `tags` and `name` of a W&B run. W&B's environment variables take precedence."""
     config = with_own_mixing(config, header)

@@ -47,6 +47,8 @@ the loop over workers stays uncompiled.
 
 Since version 10, `gossip.save` and `gossip.load` put layers that merge weights in `eval()` into training mode.
 Earlier versions hold the weights of the mode that the model had, and are loaded in the mode that it has.
+
+Version 11 added `early_metrics` to the command's runs: the first values of the metrics by which divergence is judged.
 """
 
 import math
