@@ -45,7 +45,9 @@ class Contributors:
     @property
     def buffer_weights(self) -> dict[int, float]:
         """The weight of each worker's buffers, such as running statistics, in the order of the rows."""
-        return self._weigh({*self.evaluated} & {*self.trainers} or {*self.averaged})
+        counted = {*self.evaluated} & {*self.trainers} or {*self.averaged}
+        weights = self._weigh(counted)
+        return weights if any(weights.values()) else {w: float(w in counted) for w in self.workers}
 
     @property
     def data_weights(self) -> dict[int, float]:
