@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.oracle.calls import arguments, mapped
+from gossip.state._mode import set_mode
 
 
 def count_node_features(inputs: Any) -> int | None:
@@ -32,4 +33,5 @@ def build_with_shapes(make: Callable[..., nn.Module], inputs: Any, **options: An
     args, kwargs = arguments(mapped(convert, inputs, objects=True))
     with torch.no_grad():
         model.eval()(*args, **kwargs)
-    return model.train()
+    set_mode(model, True)
+    return model

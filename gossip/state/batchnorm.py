@@ -6,6 +6,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from gossip.state._mode import set_mode
+
 
 def training_norms(model: nn.Module) -> dict[str, nn.Module]:
     """Return the BatchNorm layers, by name, whose running statistics a forward pass would update in the model's current mode."""
@@ -33,7 +35,7 @@ def estimate_statistics(model: nn.Module, batches: Iterable[Any], forward: Calla
     """
     modes = {module: module.training for module in model.modules()}
     if not model.training:
-        model.train()
+        set_mode(model, True)
     momenta: dict[Any, float | None] = {norm: vars(norm)["momentum"] for norm in training_norms(model).values()}
     try:
         for norm in momenta:

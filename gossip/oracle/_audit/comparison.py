@@ -19,6 +19,7 @@ from gossip.oracle.calls import Batch, Loss, arguments, logits, mapped, scalar_l
 from gossip.oracle.gradients import Oracle
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.replica import copied
+from gossip.state._mode import set_mode
 
 WORKERS = STEPS = (0, 1)
 _SMALL_SAMPLE = 256  # elements; larger samples go in batches of two, the fewest that BatchNorm accepts
@@ -141,7 +142,7 @@ class Comparison:
                 p.data = piece.view_as(p)
         with restoring_globals(self.reachable):
             if not model.training or all(layer.training for layer in model.modules()):
-                model.train()
+                set_mode(model, True)
             for step in STEPS:
                 self._load(parameters, worker, step)
                 _seed(self.get_key(worker, step))

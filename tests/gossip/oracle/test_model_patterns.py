@@ -14,7 +14,7 @@ import experiments
 import gossip
 from experiments.comparison.versions import reconcile
 from experiments.record import records
-from gossip.oracle.calls import take, tensors
+from gossip.oracle.calls import cloned, take, tensors
 from gossip.oracle.halving import Halving
 from gossip.oracle.replica import copied
 
@@ -272,3 +272,63 @@ def test_a_block_above_the_largest_buffer_of_mps_is_halved():
         return block.start
 
     assert Halving("Predictions").run(compute, 4) == [0, 2]
+
+
+class RequiresMode(nn.Sequential):
+    def train(self, mode):
+        return super().train(mode)
+
+
+@pytest.mark.parametrize("training", [True, False])
+def test_train_may_require_its_mode(training):
+    model = RequiresMode(*build(nn.Tanh)).train(training)
+    assert_equals_plain_models(nn.Tanh, model)
+    assert gossip.testing.check_model(model, torch.randn(8, 4).double(), torch.arange(8) % 3).passed
+
+
+class Forwarding:
+    def __init__(self, **fields):
+        self.fields = fields
+
+    def __getattr__(self, name):
+        return self.fields[name]
+
+
+class Delegating:
+    def __init__(self, x):
+        self.x = x
+
+    def __getattr__(self, name):
+        return getattr(self.x, name)
+
+
+class Fields(dict):
+    x = property(lambda self: self["x"])
+
+
+class Pair(tuple):
+    x = property(lambda self: self[0])
+
+    def __new__(cls, x):
+        return super().__new__(cls, (x, None))
+
+
+@pytest.mark.parametrize("kind", [Forwarding, Delegating, Fields, Pair])
+def test_custom_batch_reaches_the_model_with_its_types(kind):
+    is_nested = kind in (Fields, Pair)
+    model = nn.Linear(4, 3)
+    model.register_forward_pre_hook(lambda _, args: args[0].parts[0].x if is_nested else args[0].x)
+    batch = kind(x=torch.randn(5, 4))
+    if is_nested:
+        batch = SimpleNamespace(parts=[batch])
+    oracle = gossip.Oracle(model, cross_entropy)
+    x = oracle.layout.flatten(model).detach()[None]
+    targets = torch.arange(5) % 3
+    assert_close(oracle.predict(x, batch)[0], model(batch))
+    assert_close(oracle.each(x, [(batch, targets)])[1][0], cross_entropy(model(batch), targets))
+
+
+def test_tensors_in_a_subclass_of_dict_are_listed_and_cloned():
+    batch = SimpleNamespace(fields=Fields(x=torch.ones(2)))
+    cloned(batch).fields.x.zero_()
+    assert_close(tensors(batch, objects=True), [torch.ones(2)])
