@@ -254,6 +254,14 @@ def _reads_latency_matrix(config: Config) -> bool:
     return bool(_get_part(_get_part(config, "cost"), "links").get("unit"))
 
 
+def _may_match_hosts_by_name(config: Config) -> bool:
+    links = _get_part(_get_part(config, "cost"), "links")
+    if "names" in links:
+        return bool(links["names"])
+    path = _get_part(config, "topology").get("path")
+    return class_of(links) == "table" and path not in (None, links.get("path"))
+
+
 def _may_cache_graph(config: Config) -> bool:
     task = _get_part(config, "task")
     is_built_in = str(_get_part(task, "model").get("_target_")).startswith("experiments.data.graph_models.")
@@ -306,6 +314,7 @@ CORRECTIONS = (
     Correction(6, "the cached graphs of node models", _may_cache_graph, trait=CACHED_GRAPH),
     Correction(6, "partitions by targets with missing values", _partitions_by_labels, trait=MISSING_TARGETS),
     Correction(7, "FedAvg's weights of training nodes", _weighs_workers_of_node_task),
+    Correction(7, "the matching of numbered hosts and of accents", _may_match_hosts_by_name),
 )
 
 
