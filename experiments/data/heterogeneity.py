@@ -14,6 +14,7 @@ from experiments.data.supervised import losses
 from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.evaluation import activations
 from experiments.data.supervised.task import Supervised
+from experiments.data.tasks.quadratic import Quadratic
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.criteria import Observer
 
@@ -40,6 +41,9 @@ def heterogeneity(task: Any, x: Tensor | None = None) -> Heterogeneity:
     >>> heterogeneity(Quadratic(torch.tensor([[1.0, 0.0], [3.0, 0.0]])))  # gradients −1 and −3
     Heterogeneity(zeta2=1.0, norm2=4.0)
     """
+    if isinstance(task, Quadratic):  # the noise is no part of ∇fᵢ
+        task = copy.copy(task)
+        task.sigma = 0.0
     x = (task.initial() if x is None else x)[None]
     mean = torch.zeros(x.shape[1], dtype=torch.float64)
     squares = 0.0
@@ -92,7 +96,7 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
         return task.gradient(x, torch.tensor([worker]), 0)[0][0].cpu().double()
     task = cast("Any", copy.copy(task))
     part = task.partition[worker]
-    first = torch.tensor([0])
+    workers = torch.tensor([worker])
     total = torch.zeros(x.shape[1], dtype=torch.float64)
     total_weight = 0.0
     size = _choose_block_size(task, len(part), limit)
@@ -100,17 +104,17 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
     if len(blocks[-1]) == 1 < size:  # BatchNorm cannot normalise a single sample
         blocks[-2:] = [torch.cat(blocks[-2:])]
     for samples in blocks:
-        task.batches = Batches([samples], None, 0)
+        task.batches = _as_full_batch(samples, task.n)
         weight = len(samples)
         if isinstance(task, Supervised) and len(blocks) > 1:
-            ((inputs, targets),) = task.each_batch(first, 0)
+            ((inputs, targets),) = task.each_batch(workers, 0)
             with Observer() as observer:
                 outputs = task.oracle.outputs(x[0], inputs)
             _, weight, is_mean = losses.weighed(task.loss, outputs, targets, observer)
             del outputs, observer  # free them before the gradient is computed
             if not is_mean and len(part) <= UNSPLIT * limit:
-                task.batches = Batches([part], None, 0)
-                return task.gradient(x, first, 0)[0][0].cpu().double()
+                task.batches = _as_full_batch(part, task.n)
+                return task.gradient(x, workers, 0)[0][0].cpu().double()
             if not is_mean:
                 warnings.warn(
                     f"ζ² uses the average gradient of blocks of {size} samples, because the loss is not known to be a mean "
@@ -118,6 +122,13 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
                     stacklevel=3,
                 )
         if weight:  # the mean over no targets is NaN
-            total += task.gradient(x, first, 0)[0][0].cpu().double() * weight
+            total += task.gradient(x, workers, 0)[0][0].cpu().double() * weight
             total_weight += weight
     return total / total_weight
+
+
+def _as_full_batch(samples: Tensor, n: int) -> Batches:
+    """Return a sampler that gives these samples to each of n workers."""
+    batches = Batches([samples], None, 0)
+    batches._rows = samples.expand(n, -1)
+    return batches

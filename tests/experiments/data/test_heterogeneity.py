@@ -46,3 +46,11 @@ def test_result_that_depends_on_the_blocks_stays_the_same_or_warns(monkeypatch, 
     assert measure(10) == whole
     with pytest.warns(UserWarning, match="blocks of 4 samples.*BatchNorm"):
         assert measure(4) != whole
+
+
+def test_each_worker_keeps_its_own_weight():
+    parts = torch.arange(120).split([10, 30, 80])
+    task = Supervised(lambda: nn.Linear(4, 50), (X, Y), (X, Y), lambda *_: parts, 3, batch=None, dtype="float64")
+    task.weigh_by_samples()
+    expected = task.gradient(task.initial().repeat(3, 1), torch.arange(3), 0)[0].var(0, correction=0).sum()
+    assert heterogeneity.heterogeneity(task).zeta2 == pytest.approx(float(expected), rel=1e-10)
