@@ -10,3 +10,6 @@ MISSING_TARGETS = "missing_targets"  # some of the targets by which the samples 
 CACHED_GRAPH = "cached_graph"  # the model of a node task has a layer with cached=True
 SELECTS_ON_TEST = "selects_on_test"  # a node task has val_ metrics, but searches choose by its test metrics
 CUSTOM_LAYERS = "custom_layers"  # the model has closures, backward hooks or its own train()
+_OWN_LOSS = "own_loss"  # the model's loss is picked from its outputs, or is not a plain mean of torch's
+_LABEL_ARGUMENT = "label_argument"  # the model computes its loss from arguments that are not named as labels
+_OF_MODELS = (CUSTOM_LAYERS, _OWN_LOSS, _LABEL_ARGUMENT)

@@ -5,13 +5,16 @@ trained: one, or several if a later release resumed it. A record without this ke
 
 The config decides whether a correction affects a run, because reading a record must not run any code that it names. Where the
 config cannot tell, as for a user-defined algorithm, the run counts as affected, unless its `data_traits` show otherwise.
-The exceptions are `CUSTOM_LAYERS` and `MISSING_TARGETS`, which count only once a run has found them.
+The exceptions are the traits of models and `MISSING_TARGETS`, which count only once a run has found them.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from experiments.data.traits import (
+    _LABEL_ARGUMENT,
+    _OF_MODELS,
+    _OWN_LOSS,
     CACHED_GRAPH,
     CHAT_TEMPLATE,
     CUSTOM_LAYERS,
@@ -59,7 +62,7 @@ class Correction(NamedTuple):
 
     def spares(self, traits: Traits) -> bool:
         """Return whether data with these traits are known to be unaffected."""
-        if self.trait in (CUSTOM_LAYERS, MISSING_TARGETS) and traits is None:  # rare, and no config rules them out
+        if self.trait in (*_OF_MODELS, MISSING_TARGETS) and traits is None:  # rare, and no config rules them out
             return True
         return self.trait is not None and traits is not None and self.trait not in traits
 
@@ -277,6 +280,10 @@ def _weighs_workers_of_node_task(config: Config) -> bool:
     return has_nodes and (_is_fedavg(config) or "samples" in algorithm) and not are_equal
 
 
+def _may_flip_labels(config: Config) -> bool:
+    return any(class_of(part) == "LabelFlip" or not _is_built_in(part) for part in _list_parts(config.get("attack")))
+
+
 def _partitions_by_labels(config: Config) -> bool:
     return class_of(config.get("partition")) in ("dirichlet", "balanced_dirichlet", "by_label", "sorted_by_label")
 
@@ -315,6 +322,8 @@ CORRECTIONS = (
     Correction(6, "partitions by targets with missing values", _partitions_by_labels, trait=MISSING_TARGETS),
     Correction(7, "FedAvg's weights of training nodes", _weighs_workers_of_node_task),
     Correction(7, "the matching of numbered hosts and of accents", _may_match_hosts_by_name),
+    Correction(7, "the test loss of models that sum or mask it", lambda c: True, trait=_OWN_LOSS),
+    Correction(7, "flipped labels among a model's arguments", _may_flip_labels, trait=_LABEL_ARGUMENT),
 )
 
 

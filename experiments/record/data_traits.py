@@ -9,7 +9,7 @@ from pathlib import PurePath
 from typing import Any
 
 from experiments.data.protocols import model_of
-from experiments.data.traits import CUSTOM_LAYERS
+from experiments.data.traits import _LABEL_ARGUMENT, _OF_MODELS, _OWN_LOSS, CUSTOM_LAYERS
 from experiments.record.effective import class_of
 from experiments.record.settings import dump
 
@@ -20,7 +20,13 @@ def get_traits(task: object) -> Traits:
     """Return the traits of a task, or None if it does not state them."""
     traits = getattr(task, "data_traits", None)
     stated = sorted(traits) if isinstance(traits, frozenset) else None
-    return [*(stated or ()), CUSTOM_LAYERS] if _has_custom_layers(task) else stated
+    of_model = {
+        CUSTOM_LAYERS: _has_custom_layers(task),
+        _OWN_LOSS: getattr(task, "_needs_rule", False),
+        _LABEL_ARGUMENT: getattr(task, "_ignores_targets", False),
+    }
+    found = [trait for trait, applies in of_model.items() if applies]
+    return [*(stated or ()), *found] if found else stated
 
 
 def _has_custom_layers(task: Any) -> bool:
@@ -39,7 +45,9 @@ def _has_custom_layers(task: Any) -> bool:
 def read_traits(headers: Sequence[Mapping[str, Any]]) -> list[Traits]:
     """Return the traits of each record. One that lacks them gets those of a record with the same code and data."""
     known = {_identify_data(each): each["data_traits"] for each in headers if each.get("data_traits") is not None}
-    custom_models = {_identify_model(each) for each in headers if CUSTOM_LAYERS in (each.get("data_traits") or ())}
+    of_models = {
+        (_identify_model(h), trait) for h in headers for trait in h.get("data_traits") or () if trait in _OF_MODELS
+    }
     result = []
     for header in headers:
         traits = header.get("data_traits")
@@ -47,10 +55,11 @@ def read_traits(headers: Sequence[Mapping[str, Any]]) -> list[Traits]:
             traits = known.get(_identify_data(header))
         if traits is None and _lacks_collate_function(header):
             traits = []
-        if custom_models and _identify_model(header) in custom_models:  # earlier releases did not look for this trait
-            traits = sorted({*(traits or ()), CUSTOM_LAYERS})
-        elif traits:
-            traits = [trait for trait in traits if trait != CUSTOM_LAYERS]
+        if traits:
+            traits = [trait for trait in traits if trait not in _OF_MODELS]
+        # Earlier releases did not look for these traits.
+        if of_models and (found := [trait for trait in _OF_MODELS if (_identify_model(header), trait) in of_models]):
+            traits = sorted({*(traits or ()), *found})
         result.append(traits)
     return result
 
