@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import torch
 
 from graphs import Schedule, Topology
+from graphs._origin import is_defined_in
 
 T = TypeVar("T")
 _IMMUTABLE = (NoneType, bool, int, float, str, bytes, torch.dtype, torch.device, Schedule, Topology)
@@ -76,4 +77,4 @@ def _is_library_code(value: Any) -> bool:
     """Return whether the value is a class or function of this library or of torch. A user's function may read mutable globals."""
     if not isinstance(value, type | FunctionType | BuiltinFunctionType) or getattr(value, "__closure__", None):
         return False
-    return (value.__module__ or "").partition(".")[0] in ("gossip", "graphs", "torch")
+    return is_defined_in(value, "gossip", "graphs", "torch")

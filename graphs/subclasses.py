@@ -6,6 +6,8 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from graphs._origin import is_defined_in
+
 # {dataclass: how many positional fields it had in the earlier releases that had fewer than it has now}
 FORMER_FIELD_COUNTS: dict[type, tuple[int, ...]] = {}
 _ADAPTERS: dict[type, list[Callable[[Any], None]]] = {}
@@ -13,7 +15,7 @@ _ADAPTERS: dict[type, list[Callable[[Any], None]]] = {}
 
 def is_built_in(cls: type) -> bool:
     """Return whether this library defines the class."""
-    return cls.__module__.partition(".")[0] in ("graphs", "gossip")
+    return is_defined_in(cls, "graphs", "gossip")
 
 
 def warn_user(message: str, category: type[Warning] = UserWarning) -> None:

@@ -12,6 +12,7 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import stationary
+from graphs._origin import is_defined_in
 from graphs.numbers import whole, within
 from graphs.properties import matrix
 from graphs.subclasses import warn_user
@@ -65,7 +66,7 @@ class Walk:
 def _is_built_in(cls: type, name: str) -> bool:
     """Return whether `cls` gets the attribute `name` from one of this library's algorithms, and not from a user's class."""
     owner = next((base for base in cls.__mro__ if name in vars(base)), object)
-    return owner.__module__.startswith("gossip.algorithms.")
+    return is_defined_in(owner, "gossip.algorithms")
 
 
 @dataclass(frozen=True)

@@ -5,22 +5,19 @@ from typing import Any
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
+from graphs._origin import is_defined_in
 
 
 def protect_gradient(algorithm: Algorithm, grad: Gradient) -> Gradient:
     """Return the `grad` for `algorithm.compute`. It makes copies, unless that method is built in and so needs none."""
-    return grad if _is_built_in(algorithm.compute) else _CopiedGradient(grad)
+    return grad if is_defined_in(algorithm.compute, "gossip") else _CopiedGradient(grad)
 
 
 def inherits_unread_gradient(algorithm: Algorithm) -> bool:
     """Return whether a user's `compute` has replaced the built-in one for which `reads_gradient = False` was declared."""
-    if _is_built_in(algorithm.compute) or algorithm.reads_gradient:
+    if is_defined_in(algorithm.compute, "gossip") or algorithm.reads_gradient:
         return False
-    return _is_built_in(next(cls for cls in type(algorithm).__mro__ if "reads_gradient" in vars(cls)))
-
-
-def _is_built_in(code: object) -> bool:
-    return (getattr(code, "__module__", None) or "").startswith("gossip.")
+    return is_defined_in(next(cls for cls in type(algorithm).__mro__ if "reads_gradient" in vars(cls)), "gossip")
 
 
 class _CopiedGradient:

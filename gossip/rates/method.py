@@ -9,6 +9,7 @@ from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.idle import has_idle_workers
 from gossip.cost.model import Cost
 from graphs import Schedule
+from graphs._origin import is_defined_in
 
 
 @dataclass(frozen=True)
@@ -106,7 +107,7 @@ def find_rate_owner(algorithm: Algorithm) -> type | None:
     for cls in type(algorithm).__mro__:
         if "rate" in vars(cls):
             return cls
-        if not cls.__module__.startswith("gossip.") and _may_change_round(cls):
+        if not is_defined_in(cls, "gossip") and _may_change_round(cls):
             break
     return None
 

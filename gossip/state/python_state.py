@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from graphs._origin import is_defined_in
+
 _SCALARS = (type(None), bool, int, float, str, np.number, np.bool_)
 _OF_TORCH = {  # attributes that torch or this library gives to any optimizer
     "defaults",
@@ -24,7 +26,7 @@ _OF_TORCH = {  # attributes that torch or this library gives to any optimizer
 
 def is_from_library(part: object) -> bool:
     """Return whether torch or this library defines an optimizer or hook, which therefore keeps all its state in buffers."""
-    return (getattr(part, "__module__", None) or "").startswith(("torch.optim.", "gossip.state."))
+    return is_defined_in(part, "torch.optim", "gossip.state")
 
 
 def capture_python_state(optimizer: Any, buffers: Container[str] = (), for_file: bool = True) -> dict[str, Any]:

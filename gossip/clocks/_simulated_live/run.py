@@ -20,6 +20,7 @@ from gossip.network.codec import MessageCodec
 from gossip.network.payload import naming
 from gossip.network.subset import SubsetNetwork
 from gossip.state import tree
+from graphs._origin import is_defined_in
 
 Action = tuple[str, int, int]  # the `link` of an event: what an end does, the end's index, and the exchange's number
 
@@ -51,7 +52,7 @@ class LiveRun(AsynchronousRun):
         self._sizes: dict[int, float] = {}  # the bytes of each end's latest message
         self._only_mixes = algorithm._only_mixes and algorithm.get_message_dtype() is None and not self._memory
         methods = algorithm.send, algorithm.receive
-        is_built_in = all(getattr(method, "__module__", "").startswith("gossip.") for method in methods)
+        is_built_in = all(is_defined_in(method, "gossip") for method in methods)
         self._reads_numbers = algorithm.follows_rounds or not is_built_in
         if queue.unsized is not None:  # the next entry of the queue depends on the message of the last
             self._events_ahead = 1
