@@ -106,6 +106,7 @@ def keep_gradient_path(oracle: Oracle, config: RunConfig, saved: Mapping[str, An
     if "compiled" in saved:
         log.info("gradients are %scompiled, as in the resumed run", "" if saved["compiled"] else "not ")
         oracle.compile(bool(saved["compiled"]))
+        oracle._was_compiled = bool(saved["compiled"])
     else:
         oracle._may_compile_loop = False
 
