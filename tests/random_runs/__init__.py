@@ -1,0 +1,1 @@
+"""Draws tiny commands at random, and checks relations between their runs that need no reference values."""
