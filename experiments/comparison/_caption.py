@@ -5,14 +5,13 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from experiments.comparison._note import Kind, as_note
 from experiments.record.files import printable
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _IN_FULL = {"at the end": "the right panel shows the final values"}
-_VERDICT = re.compile(r"significantly better \(95 %\) than")
-_ADVICE = re.compile(r"\. (?:Train|Run|Add|Repeat|Declare|See|To|x=|keep_graph=)\b.*")
 
 
 @dataclass
@@ -40,14 +39,9 @@ class Remarks:
         return suffix if suffix and self.place([label + suffix]) else ""
 
 
-def select_caveats(notes: Sequence[str], folders: Collection[str]) -> list[str]:
-    """Return the notes for a paper's readers: all but the verdicts and those that name `folders`, and without their advice.
-
-    >>> select_caveats(["one seed. Run 5 seeds", "a is significantly better (95 %) than b", "a: runs/3 is failed"], ["runs/3"])
-    ['one seed']
-    """
-    kept = [note for note in notes if not any(f": {folder} is " in note for folder in folders)]
-    return [_ADVICE.sub("", note) for note in kept if not _VERDICT.search(note)]
+def select_facts(notes: Sequence[str], *kinds: Kind) -> list[str]:
+    """Return the notes of these kinds, without their advice."""
+    return [note.fact for note in map(as_note, notes) if note.kind in kinds]
 
 
 def write_caption(parts: Iterable[str], labels: Collection[str]) -> str:

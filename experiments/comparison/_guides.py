@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
 _STEPS = ((1,), (1, 3), (1, 2, 5), (1, 1.5, 2, 3, 5, 7), (1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8))  # ticks in a decade
 _BARE_END = 0.2  # the largest share of an axis that may lie beyond its outermost label
+_TICK_DISTANCE = 0.08  # the share of an axis that separates the label of zero from the next
 _DIRECTIONS = ((0, 1), (0, -1), (1, 1), (-1, -1), (1, -1), (-1, 1), (1, 0), (-1, 0))
 
 
@@ -43,6 +44,16 @@ def _label_log_axis(axis: "Axis") -> None:
         axis.set_major_formatter("{x:g}")
     else:
         axis.set_major_formatter(ticker.LogFormatterSciNotation(minor_thresholds=(math.inf, math.inf)))
+
+
+def label_zero(panel: "Axes", floor: float, text: str) -> None:
+    """Give the place of zeros on a logarithmic y-axis its own tick, and remove the ticks near and below it."""
+    _label_log_axis(panel.yaxis)
+    top = panel.get_ylim()[1]
+    lowest = floor ** (1 - _TICK_DISTANCE) * top**_TICK_DISTANCE
+    ticks = [tick for tick in panel.get_yticks() if lowest < tick <= top]
+    panel.set_yticks([floor, *ticks], [text, *panel.yaxis.get_major_formatter().format_ticks(ticks)])
+    panel.set_yticks([], minor=True)
 
 
 def draw_slopes(panels: Sequence["Axes"], slopes: Sequence[float], at_start: bool) -> list[tuple[Any, str]]:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from experiments.comparison import gaps, labels
+from experiments.comparison._note import Note
 from experiments.comparison._settings import PROBLEM, Setting, list_settings
 from experiments.comparison.layout import Layout, Words
 from experiments.comparison.marks import join_labels
@@ -81,11 +82,9 @@ class HiddenSettings:
         note = f"the {'cells' if has_columns else 'rows'} also differ in {', '.join(facts)}"
         if self.confounded:
             where = f" at {join_labels(sorted(map(labels.joined, self.confounded)))}" if has_columns else ""
-            note += (
-                f". The rows{where} solve different problems, so no difference between them counts as significant. "
-                f"Train them with the same {join_labels([printable(key, 80) for key in self._problem_keys])}, or add such a "
-                "key to by="
-            )
+            note += f". The rows{where} solve different problems, so no difference between them counts as significant"
+            problem_keys = join_labels([printable(key, 80) for key in self._problem_keys])
+            return [Note(note, f"Train them with the same {problem_keys}, or add such a key to by=")]
         return [note]
 
     def _list_values(self, key: str) -> str:

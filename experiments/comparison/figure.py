@@ -12,7 +12,7 @@ import numpy as np
 
 from experiments.comparison import fitting, sensitivity
 from experiments.comparison._caption import Remarks
-from experiments.comparison._guides import draw_slopes, label_log_axes
+from experiments.comparison._guides import draw_slopes, label_log_axes, label_zero
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
 from experiments.comparison.styles import MARKER_STYLE, assign_markers, assign_styles
@@ -78,7 +78,7 @@ def draw(
     `caption` may take the title and the remarks.
 
     An axis is logarithmic if y spans more than two decades, or if the last x of the curves differ by a factor of 8. Then zeros of
-    y are at the lower edge, points at x = 0 are left out, and the label of the axis says so. Of more than `MANY` curves only
+    y have a tick at the lower edge, points at x = 0 are left out, and the x-label says so. Of more than `MANY` curves only
     the best and the worst few get colours. A numeric key has a colour scale and an additional panel.
 
     Returns the figure and notes: what the figure omits, and the Pareto front in words.
@@ -241,7 +241,7 @@ def draw_front(
     panel.scatter(xs, ys, facecolors=faces, edgecolors=edges, s=16, zorder=4)
     turns = []
     for names, stretch in groupby(points, key=lambda point: sorted([point.label, *point.level])):
-        leaders = " or ".join(names) if len(names) <= 3 else f"one of {len(names)} rows"
+        leaders = " or ".join(names) if len(names) <= 3 else f"a tie of {len(names)} rows"
         turns.append(f"{leaders} from {next(stretch).x:.3g}")
     more = f" and {len(turns) - 8} more changes of the leader" if len(turns) > 8 else ""
     return f"Pareto front of {axes[1]} over {axes[0]}: {', '.join(turns[:8])}{more}"
@@ -264,7 +264,7 @@ def plot_curves(
     all_y = _drawable(value for curve in curves for value in curve.y)
     ends_differ_widely = min(ends, default=0) > 0 and max(ends) > 8 * min(ends)
     x_floor = find_floor(all_x, look.xscale, ends_differ_widely)
-    y_floor = find_y_floor(all_y, metric, look.yscale)
+    y_floor = _keep_below(find_y_floor(all_y, metric, look.yscale), target)
     markers = assign_markers(styles, look.style_keys) if len(styles) > 1 and not (look.scale or look.pareto) else {}
     for panel, by_label in panels.items():
         for label, curve in by_label.items():
@@ -338,6 +338,8 @@ def finish_y_axis(
         for panel in panels:
             panel.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (2, 3)))
         remarks.append(f"dotted: target {target:g}")
+    if floor is not None and min(values) < floor:
+        label_zero(panels[0], floor, "0" if min(values) == 0 else "≤ 0")
     return remarks
 
 
@@ -349,10 +351,17 @@ def find_y_floor(values: Sequence[float], metric: str, scale: str) -> float | No
     return find_floor(values, scale, not higher_is_better(metric) and _count_decades(values) > 2)
 
 
+def _keep_below(floor: float | None, target: float | None) -> float | None:
+    """Lower the place of zeros, if necessary, so that a positive target lies above it."""
+    return min(floor, target / 2) if floor is not None and target is not None and target > 0 else floor
+
+
 def styles_of(labels: Sequence[str], look: Look) -> dict[str, tuple[Any, Any]]:
     """Return a colour and a line style for each label."""
     if look.scale is None:
-        return assign_styles(labels, look.style_keys)
+        ranks = {label: rank for rank, label in enumerate(look.style_keys)}  # the order before `names` has changed it
+        styles = assign_styles(sorted(labels, key=lambda label: ranks.get(label, 0)), look.style_keys)
+        return {label: styles[label] for label in labels}
     return sensitivity.colours(look.scale, look.style_keys)
 
 
@@ -363,14 +372,14 @@ def _drawable(values: Iterable[float]) -> list[float]:
 def find_floor(values: Sequence[float], scale: str, wanted: bool) -> float | None:
     """Return the value at which a logarithmic axis draws zeros, or None if the axis should be linear.
 
-    The value is half of the smallest positive one. With scale="auto", the axis is logarithmic only if `wanted` is true.
+    The value is clearly below all positive ones. With scale="auto", the axis is logarithmic only if `wanted` is true.
     """
     if scale not in ("auto", "linear", "log"):
         raise ValueError(f"scale {scale!r} is not one of auto, linear, log")
     positive = [v for v in values if v > 0]
     if scale == "linear" or not positive or (scale == "auto" and not wanted):
         return None
-    return min(positive) / 2
+    return min(positive) / max(2, 10 ** (min(_count_decades(positive), 100) / 10))
 
 
 def lift(values: Sequence[float], floor: float | None) -> list[float]:

@@ -6,6 +6,7 @@ from statistics import fmean
 from typing import Any
 
 from experiments.comparison import labels
+from experiments.comparison._note import Note
 from experiments.comparison.marks import join_labels
 from experiments.comparison.versions import with_key
 from experiments.deprecated import IGNORING_WEIGHTS, PLAIN_GOSSIP
@@ -106,9 +107,10 @@ def _describe_other_rates(runs: list[Run]) -> Iterator[str]:
         elif max(spectral, effective) > _NOTABLE_RATIO * min(spectral, effective) + 1e-12:
             different.append(f"{_name_run(run)} has {effective:.2g}, not {spectral:.2g}")
     if different:
-        yield f"{KEY} describes the graph, and some methods have another gap on it: {_join(different)}. See x={EFFECTIVE}"
+        fact = f"{KEY} describes the graph, and some methods have another gap on it: {_join(different)}"
+        yield Note(fact, f"See x={EFFECTIVE}")
     if unknown:
-        yield f"{KEY} describes the graph. The {EFFECTIVE} may be far from it for {_join(unknown)}. {_REMEDY}"
+        yield Note(f"{KEY} describes the graph. The {EFFECTIVE} may be far from it for {_join(unknown)}", _REMEDY)
 
 
 def _describe_doubtful_gaps(runs: list[Run]) -> Iterator[str]:

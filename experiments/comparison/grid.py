@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any
 
 from experiments.comparison import curves, gaps, labels
+from experiments.comparison._note import Note, as_note
 from experiments.comparison.curves import Curve
 from experiments.comparison.layout import Layout, Words, is_number
 from experiments.comparison.marks import join_labels
@@ -66,7 +67,7 @@ class Grid:
         }
 
     def name_graphs(self, names: Names) -> dict[Words, str]:
-        """Return the name of each column's graph if the x-axis shows a gap, and else nothing."""
+        """Return the name of each column's graph if the x-axis shows a gap. Weights and schedules tell equal graphs apart."""
         if self.axis is None or self.axis.key not in gaps.KEYS:
             return {}
         panels: dict[Words, list[Run]] = defaultdict(list)
@@ -78,9 +79,17 @@ class Grid:
                     column_of[id(run)] = headings[-1]
         found: dict[Words, dict[str, None]] = defaultdict(dict)
         for outer, runs in panels.items():
-            for (graph,), members in groups(runs, ["topology"], labels.choices(runs)).items():
+            chosen = labels.choices(runs)
+            named = groups(runs, ["topology"], chosen)
+            for key in ("weights", "schedule"):
+                for words, members in list(named.items()):
+                    variants = groups(members, [key], chosen)
+                    if len(variants) > 1 and len({column_of[id(run)] for run in members}) > 1:
+                        del named[words]
+                        named |= {(*words, *variant): same for variant, same in variants.items()}
+            for words, members in named.items():
                 for run in members:
-                    found[*outer, column_of[id(run)]][names.label(graph)] = None
+                    found[*outer, column_of[id(run)]][names.label(labels.joined(words))] = None
         return {headings: join_labels(list(graphs), most=2) for headings, graphs in found.items()}
 
     def flatten(self) -> Rows:
@@ -103,22 +112,21 @@ class Grid:
     def merge_notes(self, brief: bool = False) -> list[str]:
         """Return each note once, after the columns that have it. With `brief`, more than three columns are only counted."""
         columns_of: dict[str, dict[str, None]] = defaultdict(dict)  # fact → the columns that have it
-        notes_on: dict[str, list[str]] = defaultdict(list)
+        notes_on: dict[str, list[Note]] = defaultdict(list)
         for headings, column in self.columns.items():
-            for note in column.notes:
-                fact = note.partition("Train with evaluate_every=")[0]
-                columns_of[fact][", ".join(headings)] = None
-                notes_on[fact].append(note)
-        shared = []
-        others = []
+            for note in map(as_note, column.notes):
+                columns_of[note.fact][", ".join(headings)] = None
+                notes_on[note.fact].append(note)
+        shared: list[str] = []
+        others: list[str] = []
         for fact, columns in columns_of.items():
             note = min(notes_on[fact], key=lambda note: (len(note), note))  # it advises the most frequent evaluation
             if len(columns) == len(self.columns):
                 shared.append(note)
             elif brief and len(columns) > 3:
-                others.append(f"in {len(columns)} of {len(self.columns)} settings, {note}")
+                others.append(note.with_prefix(f"in {len(columns)} of {len(self.columns)} settings, "))
             else:
-                others.append(f"{join_labels(list(columns), separator='; ')}: {note}")
+                others.append(note.with_prefix(f"{join_labels(list(columns), separator='; ')}: "))
         return shared + others
 
     def describe_failures(self) -> dict[str, str]:

@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping
 from typing import TypeVar
 
+from experiments.comparison._note import Note
 from experiments.comparison.statistics import Stat, estimate_difference
 
 Name = TypeVar("Name")
@@ -132,16 +133,14 @@ def _rank_testable(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
 def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
     """Return notes on the rows that have few seeds, or that lack some seeds of other rows."""
     seeds = {label: frozenset(stat.sample.by_seed) for label, stat in stats.items() if stat.n}
-    notes = []
+    notes: list[str] = []
 
     def name_rows(labels: list[str]) -> str:
         return "every row" if len(labels) == len(seeds) else join_labels(labels)
 
     if single := [label for label in seeds if len(seeds[label]) == 1]:
-        notes.append(
-            f"one seed in {name_rows(single)}: significance cannot be tested with one seed, so such a row is never marked. "
-            f"Run {ENOUGH_SEEDS} seeds or more"
-        )
+        fact = "significance cannot be tested with one seed, so such a row is never marked"
+        notes.append(Note(f"one seed in {name_rows(single)}: {fact}", f"Run {ENOUGH_SEEDS} seeds or more"))
     if few := [label for label in seeds if 1 < len(seeds[label]) < ENOUGH_SEEDS]:
         notes.append(
             f"fewer than {ENOUGH_SEEDS} seeds in {name_rows(few)}: "
@@ -162,9 +161,11 @@ def describe_leading(stats: Mapping[str, Stat], metric: str, grows: bool) -> lis
         return []
     leader, *tied = find_leading(stats, grows)
     if tied:
-        return [f"{metric}: {leader} leads, but is not significantly better (95 %) than {join_labels(tied)}"]
-    others = "every other row" if all(map(is_testable, stats.values())) else "every row that can be tested"
-    return [f"{metric}: {leader} is significantly better (95 %) than {others}"]
+        verdict = f"leads, but is not significantly better (95 %) than {join_labels(tied)}"
+    else:
+        others = "every other row" if all(map(is_testable, stats.values())) else "every row that can be tested"
+        verdict = f"is significantly better (95 %) than {others}"
+    return [Note(f"{metric}: {leader} {verdict}", kind="author")]
 
 
 def join_labels(labels: list[str], most: int = 8, separator: str = ", ") -> str:

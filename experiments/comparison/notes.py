@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 
 from experiments.comparison import labels
+from experiments.comparison._note import Note
 from experiments.comparison.curves import Curve
 from experiments.comparison.marks import join_labels
 from experiments.record.live import BEFORE_FINAL_ROUNDS, FINAL_ROUNDS, MANY_SKIPPED, SKIPPED
@@ -30,7 +31,7 @@ def describe_incomplete(groups: Groups) -> list[str]:
             notes.append(f"{facts[0]}, {treatment}")
         else:
             notes.append(f"{len(facts)} incomplete runs, each {treatment}: {join_labels(facts, separator='; ')}")
-    return notes
+    return [Note(note, kind="author") for note in notes]
 
 
 def describe_mixed(groups: Groups, by: Sequence[str], chosen: labels.Choices) -> list[str]:
@@ -46,7 +47,23 @@ def describe_mixed(groups: Groups, by: Sequence[str], chosen: labels.Choices) ->
     also = [*alike, *(f"{join_labels(names)} ({text})" for text, names in others)]
     if also:
         note += f", and the same holds for {join_labels(also)}"
-    return [f"{note}. Add such a key to by=, or select one of its values with key=value."]
+    return [Note(note, "Add such a key to by=, or select one of its values with key=value.")]
+
+
+def _describe_recipes(groups: Groups) -> list[str]:
+    """Return a note on the rows of a sweep over recipes whose labels begin with the name of another method."""
+    recipes = {
+        label: {labels.text_of(run.config.get("recipe") or "") for run in runs} for label, runs in groups.items()
+    }
+    if len(set().union(*recipes.values())) < 2:
+        return []
+    facts = []
+    for label, names in recipes.items():
+        if others := sorted(
+            name for name in names if name and label.partition(" ")[0] not in name and name not in label
+        ):
+            facts.append(f"{label} is the recipe {' and '.join(others)}")
+    return [Note(join_labels(facts), "by=recipe labels the rows with their recipes")] if facts else []
 
 
 def describe_wall_time(runs: Sequence[Run], keys: Sequence[str]) -> list[str]:
@@ -55,9 +72,10 @@ def describe_wall_time(runs: Sequence[Run], keys: Sequence[str]) -> list[str]:
         return []
     fact = "seconds is the wall time that the simulation took"
     if any(run.config.get("cost") for run in runs):
-        return [f"{fact}. x=simulated gives the time under the cost model"]
+        return [Note(fact, "x=simulated gives the time under the cost model")]
     if len({run.setting for run in runs}) > 1 and all(labels.get(run.config, "launch.kind") == "here" for run in runs):
-        return [f"{fact}, with all workers in one process. To model a network, train with cost=wan and use x=simulated"]
+        advice = "To model a network, train with cost=wan and use x=simulated"
+        return [Note(f"{fact}, with all workers in one process", advice)]
     return []
 
 
@@ -65,7 +83,8 @@ def describe_missing_cost(runs: Sequence[Run], keys: Sequence[str]) -> list[str]
     """Return a note if `keys` include `simulated`, which without a cost model only the asynchronous runs have."""
     if "simulated" not in keys or all(run.config.get("cost") or "simulated" in run.columns for run in runs):
         return []
-    return ["synchronous runs have a simulated time only under a cost model. Train all runs with one, such as cost=wan"]
+    fact = "synchronous runs have a simulated time only under a cost model"
+    return [Note(fact, "Train all runs with one, such as cost=wan")]
 
 
 def describe_hidden_time(groups: Groups, keys: Sequence[str]) -> list[str]:
@@ -84,7 +103,8 @@ def describe_hidden_time(groups: Groups, keys: Sequence[str]) -> list[str]:
         return []
     order = sorted(times, key=times.__getitem__)
     span = " to ".join(f"{times[label]:.3g} s for {label}" for label in (order[0], order[-1]))
-    return [f"the rows took different times under the cost model, from {span}. x=simulated compares them by time"]
+    fact = f"the rows took different times under the cost model, from {span}"
+    return [Note(fact, "x=simulated compares them by time")]
 
 
 def find_miss(run: Run) -> str:
@@ -116,12 +136,11 @@ def describe_live_runs(groups: Groups) -> list[str]:
         skipped = sum(columns.last(SKIPPED) or 0 for columns in evaluated) / max(1, len(evaluated))
         if skipped >= MANY_SKIPPED:
             skipping.append(f"{label} ({100 * skipped:.0f} %)")
-    notes = []
+    notes: list[str] = []
     if mixed:
-        notes.append(
-            f"{join_labels(mixed)}: the last evaluation follows final gossip rounds (clock.consensus), whose bytes and seconds "
-            f"count. For the values before them, put {BEFORE_FINAL_ROUNDS} in front of a metric's key"
-        )
+        fact = "the last evaluation follows final gossip rounds (clock.consensus), whose bytes and seconds count"
+        advice = f"For the values before them, put {BEFORE_FINAL_ROUNDS} in front of a metric's key"
+        notes.append(Note(f"{join_labels(mixed)}: {fact}", advice))
     if skipping:
         notes.append(
             f"{join_labels(skipping)}: workers skipped exchanges while another was in flight, so the bytes depend on the "
@@ -151,7 +170,7 @@ def _number_long_labels(notes: Sequence[str], rows: Sequence[str]) -> list[str]:
     """
     numbers = {label: number for number, label in enumerate(rows, 1) if len(label) > _LONGEST_LABEL}
     if not numbers:
-        return list(notes)
+        return list(map(str, notes))
     label = "|".join(map(re.escape, sorted(numbers, key=len, reverse=True)))
 
     def refer(match: re.Match[str]) -> str:
@@ -159,4 +178,4 @@ def _number_long_labels(notes: Sequence[str], rows: Sequence[str]) -> list[str]:
         return f"{'rows' if len(found) > 1 else 'row'} {', '.join(found)}"
 
     listed = re.compile(f"(?:{label})(?:, (?:{label}))*")
-    return [listed.sub(refer, note) for note in notes]
+    return [listed.sub(refer, str(note)) for note in notes]

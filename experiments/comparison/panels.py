@@ -165,6 +165,7 @@ def _plot_final_values(
     floor = drawing.find_y_floor(values, metric, look.yscale)
     if is_cost and axis.is_logarithmic(look.xscale):  # a power law, such as a linear speed-up, is then a straight line
         floor = drawing.find_floor(values, look.yscale, wanted=True)
+    floor = drawing._keep_below(floor, target)
     remarks = []
     for (axes, by_method), panel in zip(curves.items(), panels):
         for method, curve in by_method.items():

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from experiments.comparison._note import Note
 from experiments.comparison.marks import join_labels
 from experiments.comparison.runs import available
 from experiments.comparison.statistics import Stat
@@ -37,4 +38,4 @@ def describe(members: Mapping[str, Sequence[Run]], metric: str) -> str:
     note = f"personalized models in {names}: no worker uses the averaged model, so its metrics are not ranked"
     if metric.startswith((f"eval/mean/{OWN_TEST}", f"eval/mean/{OWN_VALIDATION}")):
         return note
-    return f"{note}. Train with worker_tests=0.2 to test each worker on held-out samples of its local data"
+    return Note(note, "Train with worker_tests=0.2 to test each worker on held-out samples of its local data")

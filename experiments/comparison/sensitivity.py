@@ -96,7 +96,7 @@ def panel(
     for name, points in series.items():
         x, y, below, above = zip(*sorted(points))
         style = {"marker": "o", "markersize": 3, "linewidth": 1, "linestyle": dashes[name], "capsize": 2}
-        panel.errorbar(x, y, yerr=(below, above), label=name or None, **style)
+        panel.errorbar(x, y, yerr=(below, above), color=f"C{list(dashes).index(name)}", label=name or None, **style)
     if _is_logarithmic(scale):
         panel.set_xscale("log")
     crossed = [(values[label], curve.y[-1]) for label, curve in curves.items() if label in diverged and curve.y]

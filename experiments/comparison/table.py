@@ -169,7 +169,7 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
         "uncertainty": [meaning] * len(rows),
     }
     unjudged = sum(getattr(row, "_is_confounded", False) and row["runs"] > 1 for row in rows)
-    kept = ("leading", "pareto") if unjudged > 1 else ()
+    kept = ("leading", "pareto") if unjudged > 1 else getattr(rows[0], "_kept_fields", ())
     extras = {name: values for name, values in extras.items() if any(values) or name in kept}
     lines: list[list[Any]] = [["label", "runs", *(f"{titles[c]}{part}" for c in columns for part in parts), *extras]]
     for row, *ends in zip(rows, *extras.values()):

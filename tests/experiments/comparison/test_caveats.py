@@ -93,8 +93,8 @@ def test_unequal_searches_are_named_and_a_tuned_batch_size_is_judged(tmp_path):
         write(tmp_path, name, header={"search": search}, settings={"batch": count}, gain=count / 100)
     write(tmp_path, "D", settings={"batch": 1})
     assert list_notes(tmp_path, "configurations", by="algorithm") == [
-        "C: another row is the best of 18 configurations, and here the search tried only 6",
-        "D: another row is the best of 18 configurations, and here no search is recorded",
+        "C: tuned over only 6 configurations, while another row is the best of 18",
+        "D: no tuning is recorded, while another row is the best of 18 configurations",
     ]
     assert best(compare(tmp_path, by="algorithm", figure=False).rows, ACCURACY) == {0}
 
@@ -139,7 +139,7 @@ def test_the_table_of_tuned_recipes_has_the_caveats_of_searches_and_runs(tmp_pat
         "allreduce: the stress test lowered optimizer.lr from 1.7 to 0.05",
         "allreduce: the recipe was tuned with rounds=40,",
         "which the run has changed",
-        "the best of 3 configurations, and here the search tried only 1",
+        "only 1 configuration, while another row is the best of 3",
     ):
         assert notes.count(caveat) == 1, notes
     assert records.read(Path("final/single")).header["search"] == {"configurations": 3, "keys": ["optimizer.lr"]}

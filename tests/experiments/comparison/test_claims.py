@@ -182,7 +182,7 @@ def test_single_seed_is_never_significant(tmp_path):
     assert "*" not in result.table()
     assert "mathbf" not in result.table("latex")
     assert find_note(result, "one seed in every row")
-    assert find_note(result, "difference:").endswith("no difference shown: High")
+    assert find_note(result, "difference:").endswith("not significant: High")
     write_runs(tmp_path, "Leader", LEADER)
     write_runs(tmp_path, "Behind", BEHIND)
     assert bold_labels(compare(tmp_path, figure=False)) == {"Leader"}

@@ -439,7 +439,7 @@ def test_baseline_verdict_is_better_only_if_significant(tmp_path):
     error = 3.182446 * math.sqrt(0.001**2 / 3) / 2  # t(3) at 97.5 %, s = 0.001 / √3
     assert rows["Choco"]["difference"].error == pytest.approx(error, rel=1e-4)
     assert rows["Choco"]["speed-up in megabytes"].mean == pytest.approx(4 * 0.8195 / 0.815, rel=1e-4)
-    assert any(note.endswith("better: Choco; no difference shown: SGP") for note in result.notes)
+    assert any(note.endswith("better: Choco; not significant: SGP") for note in result.notes)
     with pytest.raises(ValueError, match="baseline=ring matches no row of the table. The rows are: DPSGD, Choco, SGP"):
         compare(tmp_path, baseline="ring", figure=False)
 

@@ -59,7 +59,7 @@ def test_each_cell_has_its_best_point_and_a_method_keeps_one_row(grid):
     assert len(result.figure.axes) == 1
     notes = "\n".join(result.notes)
     assert "DPSGD is significantly better" in notes
-    assert "best of 8 configurations, and here the search tried only 4" in notes
+    assert "only 4 configurations, while another row is the best of 8" in notes
     assert "of the grid" not in notes
     assert "also differ" not in notes
 

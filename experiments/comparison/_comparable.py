@@ -1,0 +1,91 @@
+"""Finds the metrics whose values cannot be compared between rows: those of different functions, or from different points."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from statistics import fmean
+
+from experiments.comparison import curves, labels
+from experiments.comparison._note import Note
+from experiments.comparison._tuned import unmask
+from experiments.comparison.hyperparameters import _has_objective
+from experiments.comparison.notes import Groups
+from experiments.comparison.options import Measures
+from experiments.comparison.runs import name_seeds
+from experiments.record.effective import class_of
+from experiments.record.keys import AVERAGED, AXES
+from experiments.record.records import Run
+from experiments.record.settings import dump
+
+_OBJECTIVE = f"{AVERAGED}objective"
+_ROUNDING = 1e-4  # the relative difference between two measurements of one function
+_EARLY = 0.8  # a row that is read before this share of the budget or the run gets a caveat
+_APART = 0.05  # rows whose shares differ by more are not judged
+
+
+def find_incomparable(groups: Groups, measures: Measures) -> tuple[dict[str, str], dict[str, list[str]]]:
+    """Return the reason for each metric that gets no verdict, and the caveats of each row."""
+    reasons = {}
+    caveats: dict[str, list[str]] = {label: [] for label in groups}
+    for key in measures.ys:
+        shares = _locate_rows(groups, key, measures)
+        furthest = max(shares.values(), default=1.0)
+        for label, share in shares.items():
+            fact = f"read at {100 * share:.0f} % of the {'budget' if measures.at else 'run'} on average"
+            if round(furthest - share, 9) > _APART:
+                reasons[key] = "the rows are read at different points"
+                fact += f", and another row at {100 * furthest:.0f} %, so the rows are not ranked"
+            elif round(share, 9) >= _EARLY:
+                continue
+            has_ended = curves.describe_early_ends({label: groups[label]}, measures.at)
+            advice = "Train longer, or lower at=" if has_ended else "Train with a smaller evaluate_every"
+            caveats[label].append(Note(fact, advice, "cells"))
+    if _OBJECTIVE in (*measures.ys, *measures.plotted) and (reason := _describe_different_objectives(groups)):
+        reasons[_OBJECTIVE] = reason
+        for texts in caveats.values():
+            texts.append(Note(f"the objective is not ranked, because {reason}", "Compare y=loss or y=train_loss"))
+    return reasons, caveats
+
+
+def _locate_rows(groups: Groups, key: str, measures: Measures) -> dict[str, float]:
+    """Return the share of the budget or the run at which each finished row is read. It is empty if all are read at the end."""
+    last = 1 if key in AXES else measures.last
+    if measures.at is None and last == 1:
+        return {}
+    shares = {}
+    for label, runs in groups.items():
+        located = (curves._locate_reading(run, key, measures.at, last) for run in runs if run.complete)
+        if known := [share for share in located if share is not None]:
+            shares[label] = fmean(known)
+    return shares
+
+
+def _describe_different_objectives(groups: Groups) -> str:
+    """Return the evidence that the rows minimize different functions, or ""."""
+    groups = {label: list(filter(_has_objective, runs)) for label, runs in groups.items()}
+    # The first model does not show a penalty if it is zero.
+    if len({frozenset(map(_name_penalty, runs)) for runs in groups.values() if runs}) > 1:
+        return "the rows have different L2 penalties"
+    # A seed fixes the first model, so equal functions have equal values and gradients there.
+    starts: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for label, seeds in name_seeds(groups).items():
+        for run, seed in zip(groups[label], seeds):
+            for key in (_OBJECTIVE, f"{AVERAGED}gradient_norm"):
+                if curves.value(run, "round", 0) == 0 and (start := curves.value(run, key, 0)) is not None:
+                    starts[seed, key][label].append(abs(start))
+    for by_row in starts.values():
+        means = list(map(fmean, by_row.values()))
+        if max(means) > (1 + _ROUNDING) * min(means):
+            return "the rows' objectives differ at round 0"
+    return ""
+
+
+def _name_penalty(run: Run) -> str:
+    """Return a text that is equal for runs with the same L2 penalty in their task and the same coupled weight decay."""
+    config = unmask(run).effective
+    penalty = [labels.get(config, "task.l2")]
+    optimizer = labels.get(config, "algorithm.optimizer") or config.get("optimizer")
+    if isinstance(optimizer, Mapping) and optimizer.get("weight_decay"):
+        name = class_of(optimizer).lower()
+        if not ("adamw" in name or "muon" in name or optimizer.get("decoupled_weight_decay")):
+            penalty += [optimizer["weight_decay"], *map(config.get, ("decay_norms", "decay_biases", "decay_also"))]
+    return dump(penalty)

@@ -1,0 +1,150 @@
+"""Rows get a verdict only if their values are read at the stated point, and belong to the same function."""
+
+import pickle
+
+import pytest
+
+from experiments.compare import compare
+from experiments.comparison.table import best
+from experiments.record import writing
+from experiments.record.live import FINAL_ROUNDS
+from tests.experiments.comparison.test_columns import ACCURACY, setting
+
+OBJECTIVE = "eval/average/objective"
+
+
+def write_method(folder, name, price=1.0, rounds=100, every=10, lead=0.0, metrics=None, **config):
+    """Write three seeds whose accuracy is `lead` plus a thousandth of the megabytes, which grow by `price` in each round."""
+    for seed in range(3):
+        header = writing.make_header(setting(seed, name) | config, choices={})
+        record = writing.Writer(folder / str(len(list(folder.glob("*")))), header, planned=rounds)
+        for k in range(0, rounds + 1, every):
+            row = {"round": k, "megabytes": price * k, ACCURACY: lead + price * k / 1000}
+            record.log(row | (metrics(k) if metrics else {}))
+        record.finish("done")
+
+
+def has_verdict(result):
+    return any("is significantly better" in note or "; better:" in note for note in result.notes)
+
+
+def list_readings(result):
+    return [note.partition(" on average")[0] for note in result.notes if ": read at" in note]
+
+
+@pytest.mark.parametrize(
+    ("options", "readings", "is_judged"),
+    [
+        ({"at": "megabytes:40"}, [], True),
+        ({"at": "megabytes:30"}, ["Dear: read at 67 % of the budget"], False),
+        ({"at": "megabytes:10"}, ["Dear: read at 0 % of the budget"], False),
+        ({"at": "megabytes:90"}, ["Dear: read at 89 % of the budget"], False),
+        ({"at": "megabytes:25"}, [], True),
+        ({"at": "megabytes:28"}, ["all rows: read at 71 % of the budget"], True),
+        ({"at": "megabytes:200"}, ["Cheap: read at 50 % of the budget"], False),
+        ({"at": "megabytes:100", "last": 2}, [], True),
+        ({"at": "megabytes:100", "last": 3}, ["Dear: read at 80 % of the budget"], False),
+        ({"at": "0"}, [], True),
+        ({"last": 5}, [], True),
+        ({"last": 11}, ["all rows: read at 55 % of the run"], True),
+    ],
+)
+def test_early_rows_get_a_caveat_and_distant_ones_no_verdict(tmp_path, options, readings, is_judged):
+    write_method(tmp_path, "Cheap", lead=0.5)
+    write_method(tmp_path, "Dear", price=2.0)
+    result = compare(tmp_path, baseline="Dear", figure=False, **options)
+    assert list_readings(result) == readings
+    assert has_verdict(result) == is_judged
+    assert ("bold:" in result.table("latex")) == is_judged
+    assert ",leading," in result.table("csv")
+
+
+def test_a_remainder_without_room_for_a_round_and_a_silent_method_keep_the_verdict(tmp_path):
+    write_method(tmp_path, "Cheap", lead=0.5)
+    write_method(tmp_path, "Dear", price=12.0, rounds=4, every=2)
+    write_method(tmp_path, "Silent", price=0.0)
+    result = compare(tmp_path, at=("megabytes", 30), figure=False)
+    assert has_verdict(result)
+    assert not list_readings(result)
+
+
+def test_last_skips_round_zero_and_unequal_windows_get_no_verdict(tmp_path):
+    write_method(tmp_path, "Cheap", rounds=40)
+    write_method(tmp_path, "Dear", price=2.0, rounds=20)
+    result = compare(tmp_path, last=4, figure=False)
+    assert [row[ACCURACY].mean for row in result.rows] == pytest.approx([0.025, 0.03])
+    assert not has_verdict(result)
+    assert ",leading,pareto," in result.table("csv")
+
+
+@pytest.mark.parametrize("at", [None, "megabytes:40"])
+def test_rounds_get_no_mark_under_a_budget(tmp_path, at):
+    for name, price, lead in (("Cheap", 1, 0.0), ("Good", 2, 0.5), ("Dear", 4, 0.0)):
+        write_method(tmp_path, name, price, 40 // price, lead=lead, budget=None if at else "megabytes:40")
+    result = compare(tmp_path, at=at, figure=False)
+    assert has_verdict(result)
+    assert "*" not in result.table()
+    assert not best(result.rows, "round")
+    assert (",pareto," in result.table("csv")) == (at is None)
+
+
+def measure(slope, norm=1.0):
+    return lambda k: {OBJECTIVE: 2 - slope * k, "eval/average/gradient_norm": norm, "eval/average/heterogeneity": 1.0}
+
+
+@pytest.mark.parametrize(
+    ("norm", "optimizer", "decay", "reason"),
+    [
+        (1 + 1e-6, "SGD", 0.0, ""),
+        (1.0, "AdamW", 0.1, ""),
+        (1.01, "SGD", 0.0, "differ at round 0"),
+        (1.0, "SGD", 0.1, "different L2 penalties"),
+    ],
+)
+def test_only_equal_objectives_are_ranked(tmp_path, norm, optimizer, decay, reason):
+    other = {"_target_": "B", "optimizer": {"_target_": f"torch.optim.{optimizer}", "weight_decay": decay}}
+    write_method(tmp_path, "A", lead=0.5, metrics=measure(0.01), objective="workers")
+    write_method(tmp_path, "B", metrics=measure(0.005, norm), objective="workers", algorithm=other)
+    result = compare(tmp_path, y="objective,accuracy", baseline="B", target=1.6, figure=False)
+    assert result.rows[0][OBJECTIVE].mean == 1
+    assert result.notes[-2].endswith(reason or "better: A")
+    assert best(result.rows, OBJECTIVE) == best(result.rows, "round to 1.6") == (set() if reason else {0})
+    assert best(result.rows, ACCURACY) == {0}
+
+
+def test_objective_remains_the_config_key_beside_a_users_metric(tmp_path):
+    write_method(tmp_path, "A", metrics=lambda k: {OBJECTIVE: 1.0}, objective="samples")
+    assert str(compare(tmp_path, y="objective").rows[0]["objective"]) == "samples"
+
+
+def test_a_constant_rate_is_not_said_to_be_cut_off(tmp_path):
+    write_method(tmp_path, "Constant", scheduler=None)
+    write_method(tmp_path, "Decaying", scheduler={"_target_": "Cosine"})
+    assert "cuts off Decaying in" in str(compare(tmp_path, by="algorithm", at="50", figure=False))
+
+
+@pytest.mark.parametrize("x", ["round", "n"])
+def test_captions_have_no_advice_and_describe_what_is_shown(tmp_path, x):
+    for n in (4, 8):
+        write_method(tmp_path, "Live", metrics=lambda k: {FINAL_ROUNDS: 3}, n=n)
+    result = compare(tmp_path, x=x, at="20", last=2, caption=True, names={"Live": "Live. To be"})
+    assert "For the values before them" in " ".join(result.notes)
+    assert {type(note) for note in result.notes} == {str}
+    for caption in result.captions.values():
+        assert "whose bytes and seconds count." in caption
+        assert "For the values" not in caption
+        assert "Train with" not in caption
+    for fact in ("cuts off", "last 2 evaluations", "at 75 %"):
+        assert fact in result.captions["table"]
+        assert (fact in result.captions["figure"]) == (x == "n")
+    assert pickle.loads(pickle.dumps(result.rows))[0]._caveats == result.rows[0]._caveats
+
+
+def test_a_note_names_the_recipes_that_labels_hide(tmp_path):
+    write_method(tmp_path, "sparseloco", recipe="dgc")
+    write_method(tmp_path, "choco", recipe="choco_topk")
+    result = compare(tmp_path, figure=False)
+    assert [row["label"] for row in result.rows] == ["sparseloco", "choco"]
+    assert "sparseloco is the recipe dgc. by=recipe labels the rows with their recipes" in result.notes
+    for options in ({"by": "recipe"}, {"names": {"sparseloco": "DGC"}}):
+        assert "is the recipe" not in str(compare(tmp_path, figure=False, **options))
