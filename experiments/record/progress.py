@@ -217,13 +217,13 @@ def summarize_progress(runs: Sequence[Progress]) -> str:
 
     >>> runs = [Progress(Path(str(k)), "done", 9, {"eval/average/loss": k}, (f"seed={k}",), 0, 0) for k in (1, 2)]
     >>> summarize_progress([*runs, Progress(Path("3"), "failed", 9, {}, ("seed=3",), 0, 0)])
-    '1 failed, best eval/average/loss 1: seed=1'
+    '1 failed, best 1 (eval/average/loss): seed=1'
     """
     parts = [f"{count} {status}" for status, count in Counter(run.status for run in runs).items() if status != "done"]
     metric, best = rank_runs(runs)
     if best:
         overrides = dict(zip((run.folder for run in runs), distinct_overrides(runs)))[best[0].folder]
-        parts.append(f"best {metric} {best[0].metrics[metric]:.4g}: {overrides}")
+        parts.append(f"best {best[0].metrics[metric]:.4g} ({metric}): {overrides}")
     return ", ".join(parts)
 
 

@@ -179,7 +179,7 @@ def test_sweep_skips_incompatible_jobs_and_matches_single_runs(here, tmp_path, c
     assert said.out.count(reason) == 2
     assert "sweep: 6 done, 2 incompatible" in said.out
     assert json.loads((folder / "sweep.json").read_text())["overrides"] == [*SMALL, *swept]
-    assert re.search(r"8/8 .*, 2 incompatible, best eval/average/suboptimality .*seed=", said.err)  # the bar
+    assert re.search(r"8/8 .*, 2 incompatible, best \S+ \(eval/average/suboptimality.*seed=", said.err)  # the bar
 
     def same(record):
         return [{k: v for k, v in row.items() if k not in ("seconds", "train/loss")} for row in record.rows]
