@@ -9,7 +9,6 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import experiments
-import gossip
 from experiments import train
 from experiments.config.options import make_config
 from experiments.data.heterogeneity import heterogeneity
