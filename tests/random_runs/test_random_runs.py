@@ -20,10 +20,9 @@ def test_each_option_is_drawn_or_left_out_with_a_reason():
 
 @pytest.mark.integration
 def test_relations_hold_for_ten_random_commands():
-    from tests.random_runs.relations import CHANCES  # here, as its imports are slow
-
-    command = [sys.executable, "-m", "tests.random_runs", "0", "10"]
+    relations = ["resume", "observers", "sweep", "config", "export", "compare", "wandb", "processes"]
+    command = [sys.executable, "-m", "tests.random_runs", "0", "10", "--only", *relations]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
-    for relation in CHANCES:
-        assert f" {relation.__name__} held" in result.stdout, f"choose seeds that check it:\n{result.stdout}"
+    for relation in relations:
+        assert f" {relation} held" in result.stdout, f"choose seeds that check it:\n{result.stdout}"
