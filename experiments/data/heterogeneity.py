@@ -11,12 +11,14 @@ from torch import Tensor, nn
 from experiments.data.lazy_partition import LazyBatches
 from experiments.data.protocols import HasBatches, supports
 from experiments.data.supervised import losses
+from experiments.data.supervised._own_loss import Tracer
 from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.evaluation import activations
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.quadratic import Quadratic
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.criteria import Observer
+from gossip.oracle.parts import Rule
 
 BATCH = 2048  # the maximum number of samples per gradient
 ACTIVATIONS = 2**26  # the maximum number of activations per gradient, unless a training batch has more
@@ -94,6 +96,7 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
     """
     if not supports(task, HasBatches) or isinstance(task.batches, LazyBatches):
         return task.gradient(x, torch.tensor([worker]), 0)[0][0].cpu().double()
+    rule, fits = task._loss_rule if isinstance(task, Supervised) else (None, True)
     task = cast("Any", copy.copy(task))
     part = task.partition[worker]
     workers = torch.tensor([worker])
@@ -105,12 +108,16 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
         blocks[-2:] = [torch.cat(blocks[-2:])]
     for samples in blocks:
         task.batches = _as_full_batch(samples, task.n)
-        weight = len(samples)
+        weight: float = 1 if rule is Rule.SUM else len(samples)
         if isinstance(task, Supervised) and len(blocks) > 1:
             ((inputs, targets),) = task.each_batch(workers, 0)
-            with Observer() as observer:
+            with Tracer((inputs, targets), rule) if rule else Observer() as observer:
                 outputs = task.oracle.outputs(x[0], inputs)
-            _, weight, is_mean = losses.weighed(task.loss, outputs, targets, observer)
+            if isinstance(observer, Tracer):
+                weight = float(observer.weigh(task.loss, outputs, targets)[1])
+                is_mean = fits
+            else:
+                _, weight, is_mean = losses.weighed(task.loss, outputs, targets, observer)
             del outputs, observer  # free them before the gradient is computed
             if not is_mean and len(part) <= UNSPLIT * limit:
                 task.batches = _as_full_batch(part, task.n)
@@ -124,7 +131,7 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
         if weight:  # the mean over no targets is NaN
             total += task.gradient(x, workers, 0)[0][0].cpu().double() * weight
             total_weight += weight
-    return total / total_weight
+    return total if rule is Rule.SUM else total / total_weight
 
 
 def _as_full_batch(samples: Tensor, n: int) -> Batches:

@@ -12,7 +12,7 @@ from experiments.data.partition import iid
 from experiments.data.supervised.sources import Loaded
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.text import entropy
-from tests.support import emulator, values
+from tests.support import emulator, own_losses, values
 from tests.support.accelerator import assert_equal, emulated_only, failure, launch_on_accelerator
 
 pytestmark = [pytest.mark.integration, emulated_only]
@@ -35,6 +35,8 @@ def list_cases():
     yield mlp, (images, torch.randn(48, 3)), {}
     yield partial(OwnLoss, 16, 3), ({"x": images, "labels": y}, y), {}
     yield partial(models.lstm, 3, width=4), (tokens, tokens.flip(1)), {"loss": entropy}
+    for name in ("mean", "sum", "masked"):
+        yield partial(own_losses.Words, own_losses.LOSSES[name]), own_losses.DATA, {"loss": own_losses.second}
 
 
 def compare(kind, model, data, options):
