@@ -5,6 +5,7 @@ import itertools
 import os
 import shutil
 import time
+import zipfile
 from collections import Counter
 from pathlib import Path
 
@@ -251,3 +252,42 @@ def _leaves(rank, size, store):
 @pytest.mark.integration
 def test_rank_that_leaves_on_purpose_ends_the_loops_whatever_it_calls_next(tmp_path):
     assert values(launch(_leaves, 3, tmp_path)) == [[10] * 4] * 3
+
+
+class StopTraining(Exception):
+    pass
+
+
+class BadSample(ValueError):
+    pass
+
+
+def _finishes_in_handler(rank, size, store):
+    gossip.connect(rank, size, store, timeout=NEVER)
+    steps = []
+    for error in (StopTraining(), SystemExit(0), SystemExit()):
+        optimizer = wrap(size=size, local_steps=8)
+        with contextlib.suppress(type(error)):
+            try:
+                train_until_rank_1_stops(optimizer, rank, error)
+            finally:
+                optimizer.finish()
+        steps.append(optimizer.steps)
+    gossip.disconnect()
+    return steps
+
+
+@pytest.mark.integration
+def test_rank_may_finish_while_it_handles_a_deliberate_exit(tmp_path):
+    assert values(launch(_finishes_in_handler, 2, tmp_path)) == [[10] * 3] * 2
+
+
+@pytest.mark.parametrize("error", [SystemExit(1), Exception(), KeyboardInterrupt(), BadSample(), zipfile.BadZipFile()])
+def test_other_exceptions_are_failures(error):
+    assert not leaving._is_deliberate(error)
+
+
+def test_own_exception_is_a_failure_if_nothing_catches_it(monkeypatch):
+    report = leaving.LeavingReport()
+    monkeypatch.setattr("sys.last_value", StopTraining(), raising=False)
+    assert report._has_error()

@@ -98,8 +98,8 @@ def epochs(
     the next call that waits for other ranks must be `average_model()`, `gossip.save` or the end of the body. After a `break` in
     the outer loop, that epoch is not saved, and you call `finish` yourself. If it has left both loops at once, a later call
     continues that epoch. Ranks that have used their batches by then end their loops too, once the rank that has left calls
-    `finish` or has run on for a second. If it handles an exception or has exited instead, they raise `PeerError`. So if you stop
-    one rank by an exception of your own, finish, average and save after the `except` block.
+    `finish` or has run on for a second. If it handles an error or has exited instead, they raise `PeerError`. `sys.exit(0)` is
+    no error, nor is an exception class of your own, unless its name or that of a base class ends in "Error".
 
     Args:
         batches: this worker's loader.
