@@ -88,3 +88,23 @@ def test_built_in_steps_get_no_copy():
 
     for algorithm in (gossip.DPSGD(), gossip.GradientTracking(), gossip.ADPSGD(), Inheriting()):
         assert protect_gradient(algorithm, torch.neg) is torch.neg
+
+
+class Newton(torch.optim.SGD):
+    def step(self):
+        (p,) = self.param_groups[0]["params"]
+        (curvature,) = torch.autograd.grad(p.grad, p)
+        p.data -= p.grad.data / curvature
+
+
+@pytest.mark.parametrize(("inner", "change", "expected"), [(Newton, lambda g: g, 3), (torch.optim.SGD, torch.neg, -6)])
+def test_own_compute_passes_on_or_changes_a_gradient_with_a_graph(inner, change, expected):
+    class Own(gossip.DPSGD):
+        def compute(self, state, grad):
+            return super().compute(state, lambda x: change(grad(x)))
+
+    x = torch.nn.Parameter(torch.zeros(1))
+    optimizer = gossip.wrap(inner([x], lr=1), Own(), graphs.complete(1))
+    (x.grad,) = torch.autograd.grad((x - 3).square(), x, create_graph=True)
+    optimizer.step()
+    assert x.item() == expected
