@@ -70,3 +70,29 @@ def averaged_modules(
                 local_shard(combined.get_parameter(name)).data.copy_(values)
             for name, values in own_buffers.items():
                 get_writable_view(combined.get_buffer(name)).copy_(values)
+
+
+def averaged_after_eval(
+    models: Iterable[nn.Module | None],
+    params: Iterable[Tensor],
+    transport: Transport,
+    average: Callable[[Tensor], Tensor],
+) -> contextlib.AbstractContextManager[None]:
+    """Return a context that averages what the models' own `eval()` has loaded, such as each worker's moving average.
+
+    Every rank must call it, after `params` were averaged and the models got their modes back. If these parameters differ
+    again, `eval()` has replaced them.
+    """
+    averaged = set(params)
+    modules = [module for model in models if model is not None for module in model.modules()]
+    modules = [m for m in modules if type(m).train is not nn.Module.train and not averaged.isdisjoint(m.parameters())]
+    if not modules:
+        return contextlib.nullcontext()
+    modes = [module.training for module in modules]
+    held = list(nn.ModuleList(module for module in modules if not module.training).parameters())
+    checksums = [compute_checksum(local_shard(p).data) for p in held if p in averaged and has_plain_values(p)]
+    all_modes, all_checksums = zip(*transport.gather((modes, checksums), "average_model: compare after eval()"))
+    if any(other != modes for other in all_modes) or all(other == checksums for other in all_checksums):
+        return contextlib.nullcontext()
+    skipped = [p for module in modules for p in module.parameters() if p not in averaged]
+    return averaged_modules(modules, skipped, transport, average)
