@@ -1,7 +1,9 @@
 """Makes the ranks of a framework save together: a signal is only noted until all agree on it, and a save compares their steps."""
 
+import contextlib
 import signal
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from types import FrameType
@@ -9,13 +11,42 @@ from types import FrameType
 from gossip.checkpoint.writing import check_equal_steps
 from gossip.integrations.training import Wrapped
 from gossip.membership.sigterm import SignalPoll, Sigterm
+from gossip.network.transports.bounded_store import SHORTEST_PAUSE
 from gossip.network.transports.transport import Transport
+from gossip.network.waits import pause
+
+FAILURE_PATIENCE = 1 / 15  # the part of the timeout for which a rank with an exception waits for the others
 
 
 def check_steps(optimizer: Wrapped) -> None:
     """Raise `ValueError` at all ranks if workers in lockstep are at different steps. Every rank must call it."""
     if optimizer.clock == "lockstep":
         check_equal_steps(optimizer.transport.gather(optimizer.steps, "save, which every rank must call"))
+
+
+class FailureCount:
+    """Counts this rank among those with an exception. It uses the store, as the others may be waiting in any other call."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._key = ""
+        with contextlib.suppress(RuntimeError):  # The store may have ended with another rank.
+            self._store = transport.store(f"failures/{transport._board.name}")
+            number, place = divmod(self._store.add("count", 1) - 1, transport.size)
+            self._key = f"outcome {number}"
+            if place == transport.size - 1:
+                self._store.compare_set(self._key, "", "all")
+
+    def wait_for_all(self) -> bool:
+        """Return whether every rank gets an exception soon. All get the same answer."""
+        began = time.monotonic()
+        deadline = began + FAILURE_PATIENCE * self._transport.timeout
+        with contextlib.suppress(RuntimeError):
+            while self._key:
+                if self._store.check([self._key]) or self._transport.lost() or time.monotonic() > deadline:
+                    return self._store.compare_set(self._key, "", "some") == b"all"
+                pause(began, SHORTEST_PAUSE)
+        return False
 
 
 class DeferredSignals:

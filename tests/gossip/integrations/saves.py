@@ -1,5 +1,6 @@
 """Saves that meet a script's own hooks, ranks at different places, or the remains of a failed save. All ranks run each check."""
 
+import logging
 import signal
 import time
 from unittest import mock
@@ -13,6 +14,7 @@ import graphs
 from gossip.membership.sigterm import SignalPoll
 from gossip.network.transports.transport import OutOfStep
 from tests.gossip.integrations import reference as ref
+from tests.support import until
 
 LOCAL = {"local_steps": 100}
 
@@ -77,6 +79,42 @@ def check_own_hooks(folder, hooks_first):
     assert not (folder / "apart").exists()
 
 
+def check_calls_in_hook(folder, algorithm):
+    from accelerate import Accelerator
+
+    from gossip.integrations.accelerate import prepare
+
+    def hook(*_):
+        shown = model.weight.item()
+        if ref.rank() == 0:
+            with optimizer.average_model(), pytest.raises(RuntimeError, match="inside average_model"):
+                gossip.save(folder / "own.pt", optimizer.optimizer)
+        for each in (optimizer, optimizer.optimizer):
+            model.weight.data.fill_(10 + ref.rank())
+            with each.average_model():
+                assert model.weight.item() == 11
+            assert model.weight.item() == 10 + ref.rank()
+        with pytest.raises(RuntimeError, match="inside average_model"):
+            gossip.save(folder / "own.pt", optimizer.optimizer)
+        model.load_state_dict({"weight": torch.tensor([shown + ref.rank()])})  # Rank 0's values are the average's.
+        with optimizer.average_model():
+            assert model.weight.item() == shown + 1
+        model.weight.data.fill_(shown)
+        gossip.save(folder / "own.pt", optimizer.optimizer)
+
+    accelerator = Accelerator(cpu=True)
+    model = Drift()
+    _, optimizer = prepare(accelerator, model, model.sgd, algorithm, graphs.path, **LOCAL)
+    accelerator.register_save_state_pre_hook(hook)
+    for step in range(2):
+        accelerator.save_state(folder)
+        assert model.weight.item() == step * ref.rank()
+        take_step(model, optimizer)
+    gossip.load(folder / "own.pt", optimizer.optimizer)
+    assert model.weight.item() == ref.rank()
+    optimizer.finish()
+
+
 def check_live_save_in_loop(folder):
     from accelerate import Accelerator
 
@@ -123,6 +161,41 @@ def check_incomplete_folder(folder):
     (folder / "checkpoint-10" / "trainer_state.json").write_text("{")
     train(3, str(folder / "checkpoint-10"))
     assert signal.getsignal(signal.SIGTERM) == handler
+
+
+def check_sigterm_with_saves_by_epoch(folder):
+    from transformers import TrainerCallback, TrainingArguments
+
+    from gossip.integrations.transformers import GossipTrainer
+
+    class Noisy(Drift):
+        def forward(self, labels):
+            return {"loss": super().forward()["loss"] * torch.rand(())}
+
+    def train(name, stop=None, resume=None):
+        class Preempt(TrainerCallback):
+            def on_step_begin(self, args, state, control, **kwargs):
+                if state.global_step + 1 == stop and ref.rank() == 1:
+                    signal.raise_signal(signal.SIGTERM)
+
+        options = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
+        options |= {"report_to": "none", "disable_tqdm": True, "enable_jit_checkpoint": True}
+        args = TrainingArguments(folder / name, use_cpu=True, num_train_epochs=2, **options)
+        model = Noisy()
+        data = [{"labels": 0}] * 3 * 8 * ref.SIZE
+        method = {"algorithm": gossip.DPSGD(), "graph": graphs.path, "optimizers": (model.sgd, None)}
+        trainer = GossipTrainer(model, args, train_dataset=data, eval_dataset=data, callbacks=[Preempt], **method)
+        with mock.patch.object(trainer, "save_model", wraps=trainer.save_model) as save:
+            trainer.train(resume)
+        losses = {row["step"]: row["eval_loss"] for row in trainer.state.log_history if "eval_loss" in row}
+        return save.call_count, losses, model.weight.item()
+
+    unbroken = train("unbroken")
+    with mock.patch("gossip.membership.sigterm.CHECK_EVERY", 0):
+        assert train("within", stop=2)[:2] == (1, {})
+        assert list(train("at the end", stop=3)[1]) == [3]
+    for name in ("within", "at the end"):
+        assert train(name, resume=True)[1:] == unbroken[1:], name
 
 
 def fit(folder, callbacks=(), path=None, batches=3, **options):
@@ -185,11 +258,42 @@ def check_sigterm_at_one_rank(folder):
     handler = signal.getsignal(signal.SIGTERM)
     for hook, step in {"on_before_backward": 1, "on_validation_start": 3, "on_validation_end": 3}.items():
         saver = OnExceptionCheckpoint(folder / hook)
-        with pytest.raises(SystemExit):
+        with mock.patch("gossip.integrations._saving.FAILURE_PATIENCE", 0), pytest.raises(SystemExit):
             fit(folder / hook, [LambdaCallback(**{hook: send}), saver])
         assert torch.load(saver.ckpt_path)["global_step"] == step
         assert fit(folder / hook, path=saver.ckpt_path)[1] == 6, hook
     assert signal.getsignal(signal.SIGTERM) == handler
+
+
+def check_errors(folder):
+    from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, OnExceptionCheckpoint
+
+    def fail(trainer, *_):
+        if trainer.global_step == 1:
+            until(lambda: ref.rank() == 0 or mark.exists())
+            raise ValueError("a damaged sample")
+
+    handler = signal.getsignal(signal.SIGTERM)
+    failing = LambdaCallback(on_before_backward=fail)
+    folder.mkdir(exist_ok=True)
+    for number, saver in enumerate([OnExceptionCheckpoint(folder), ModelCheckpoint(folder, save_on_exception=True)]):
+        mark = folder / f"rank 0 has left fit {number}"
+        with mock.patch("gossip.integrations._saving.FAILURE_PATIENCE", 0), pytest.raises(ValueError, match="damaged"):
+            fit(folder, [failing, saver])
+        mark.touch()
+        assert not list(folder.glob("*.ckpt"))
+        signal.signal(signal.SIGTERM, handler)
+
+    mark = folder / "rank 0 has logged its error"
+    saver = OnExceptionCheckpoint(folder)
+    with (
+        mock.patch("gossip.integrations._saving.FAILURE_PATIENCE", 1),
+        mock.patch.object(logging.getLogger("gossip"), "error", side_effect=lambda *_, **__: mark.touch()) as log,
+        pytest.raises(ValueError, match="damaged") as raised,
+    ):
+        fit(folder, [failing, saver])
+    assert log.call_args.kwargs["exc_info"] is raised.value
+    assert torch.load(saver.ckpt_path)["state_dict"]["model.weight"] == 1
 
 
 def check_default_action_stays(folder):
@@ -222,12 +326,18 @@ def check_polls_are_rare(folder):
 ACCELERATE = {
     "hooks before prepare": lambda folder: check_own_hooks(folder, hooks_first=True),
     "hooks after prepare": lambda folder: check_own_hooks(folder, hooks_first=False),
+    "calls in a hook": lambda folder: check_calls_in_hook(folder, gossip.DPSGD()),
+    "calls in a live hook": lambda folder: check_calls_in_hook(folder, gossip.ADPSGD()),
     "live save in the loop": check_live_save_in_loop,
 }
-TRAINER = {"incomplete folder": check_incomplete_folder}
+TRAINER = {
+    "incomplete folder": check_incomplete_folder,
+    "SIGTERM with saves by epoch": check_sigterm_with_saves_by_epoch,
+}
 LIGHTNING = {
     "finished fit": check_finished_fit,
     "SIGTERM at one rank": check_sigterm_at_one_rank,
+    "errors at one rank and at all": check_errors,
     "default action stays": check_default_action_stays,
     "max_steps ends uneven data": check_uneven_data,
     "polls are rare": check_polls_are_rare,
