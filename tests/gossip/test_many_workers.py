@@ -117,6 +117,10 @@ def test_two_levels_need_no_tables(clock, per_host, monkeypatch):
     assert not vars(lazy).keys() & {"latency", "bandwidth", "tables"}
     assert torch.equal(lazy.latency, dense.latency)
     assert seconds(dataclasses.replace(lazy, latency=1.0)) == seconds(dataclasses.replace(dense, latency=1.0)) > 1
+    for table in ("latency", "bandwidth"):
+        edited = gossip.two_level(20, per_host)
+        getattr(edited, table)[:] = 1.0
+        assert seconds(edited) == seconds(dataclasses.replace(dense, **{table: getattr(edited, table)})) > 1
     with pytest.raises(ValueError, match="latency must be >= 0"):
         gossip.two_level(20, far=-1)
 
