@@ -78,9 +78,9 @@ def test_continued_sweep_does_not_count_jobs_that_it_repeats(tmp_path):
     assert bar.bar.n == 1
 
 
-def test_bar_needs_only_write_and_flush():
+def test_bar_needs_only_write():
     written = []
-    with contextlib.redirect_stderr(SimpleNamespace(write=written.append, flush=lambda: None)):
+    with contextlib.redirect_stderr(SimpleNamespace(write=written.append)):
         _bars.open_bar(total=2, initial=1, desc="rounds").close()
     assert "rounds: 50% 1/2" in "".join(written)
 
