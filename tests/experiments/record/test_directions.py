@@ -28,7 +28,10 @@ FIT = "eval/average/fit"
         ("top1_error DiceLoss rmse mape perplexity bits_per_character cross_entropy suboptimality", False, True),
         ("loss_dice accuracy_drop neg_log_loss sharpness acceleration", False, False),
         ("distance_correlation error_recall_class_0", False, False),
-        ("heatmap", True, False),
+        ("dice_bce DiceCE dice_focal accuracy_disparity accuracy_range acc_forgetting", False, False),
+        ("heatmap gloss_accuracy accuracy_long_range accuracy_shortfall bce_dice", True, False),
+        ("val_local_accuracy train_accuracy balanced_accuracy average_precision", True, True),
+        ("gloss logloss bce_loss focal_loss gloss_error", False, True),
     ],
 )
 def test_words_count_anywhere_in_a_name(names, grows, is_clear):
@@ -154,3 +157,10 @@ def test_a_pilot_follows_the_declaration():
     reached = pilot(setting, Target(-1.0, FIT))
     assert 0 < reached.rounds < 40
     assert reached == pytest.approx(pilot(setting, Target(1.0, "eval/average/distance")))
+
+
+@pytest.mark.parametrize("option", ["audit", "higher_is_better"])
+def test_option_of_an_algorithm_counts_although_a_top_level_key_of_its_name_does_not(option):
+    plain = config()
+    assert compute_identity(plain | {option: "other"}) == compute_identity(plain)
+    assert compute_identity(plain | {"algorithm": plain["algorithm"] | {option: "other"}}) != compute_identity(plain)
