@@ -59,6 +59,13 @@ def test_batchnorm_run_resumed_in_other_processes_matches_uninterrupted_run(kind
     assert run("third", kind, f"resume={tmp_path}/second") == pytest.approx(run("whole", kind), abs=1e-10)
 
 
+@pytest.mark.parametrize("method", ["algorithm=dpsgd", "recipe=choco_topk", "recipe=adpsgd"])
+def test_each_worker_resumes_with_its_own_statistics_momentum_and_rate(method, run, tmp_path):
+    options = method, "optimizer=momentum", "warmup_steps=6", "audit=false"
+    run("first", *options, "rounds=3", "checkpoint_every=3")
+    assert run("second", *options, f"resume={tmp_path}/first") == pytest.approx(run("whole", *options), abs=1e-10)
+
+
 @pytest.mark.integration
 def test_resume_average_starts_all_with_the_pooled_statistics(run, tmp_path):
     run("first", "rounds=4", "checkpoint_every=4")
