@@ -350,7 +350,7 @@ def format_error(error: BaseException) -> str:
     """
     if isinstance(error, MissingMandatoryValue):
         return f"{error.full_key} is required and has no default. Pass {error.full_key}=…"
-    if "hydra:job.num" in str(error) or "hydra.job.num" in str(error):
+    if not isinstance(error, OSError) and ("hydra:job.num" in str(error) or "hydra.job.num" in str(error)):
         return (
             "hydra.job.num is only defined in a sweep, but this is a single run. Use a fixed number, or sweep with -m"
         )
