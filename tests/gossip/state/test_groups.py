@@ -1,0 +1,81 @@
+"""A factory with parameter groups gets a caveat, and one that ignores its argument is rejected."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import SGD, Adam
+from torch.optim.lr_scheduler import LambdaLR
+
+import experiments
+import gossip
+from gossip._once import forget_warnings
+from gossip.state.by_shape import ByShape
+
+X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+DATA = X, X[:, :2].argmax(1)
+
+
+def by_axes(params, kind=Adam):
+    vectors = {"params": [p for p in params if p.ndim < 2], "lr": 0.5}
+    return kind([vectors, {"params": [p for p in params if p.ndim > 1], "weight_decay": 0.3}], lr=0.03)
+
+
+def one_by_one(params):
+    return Adam([{"params": [p], "weight_decay": 0.3 * (p.ndim > 1)} for p in params], lr=0.03)
+
+
+@pytest.mark.parametrize(
+    ("factory", "warns"),
+    [(by_axes, True), (partial(by_axes, kind=SGD), True), (one_by_one, True), (lambda p: Adam([{"params": p}]), False)],
+)
+def test_several_groups_get_one_caveat(factory, warns, caplog):
+    forget_warnings()
+    for _ in range(2):
+        gossip.LocalOptimizer(factory, torch.zeros(2, 5))
+    assert caplog.text.count("decay_biases") == warns
+
+
+@pytest.mark.parametrize("wrap", [lambda f: f, partial(gossip.clipped, norm=1), lambda f: ByShape(f, f)])
+def test_factory_that_takes_the_models_own_parameters_is_rejected(wrap):
+    model = nn.Linear(2, 2)
+    with pytest.raises(ValueError, match=r"^Adam does not hold .* train nothing"):
+        gossip.LocalOptimizer(wrap(lambda _: Adam(model.parameters())), torch.zeros(2, 1))
+
+
+def test_optimizer_may_hold_views_of_its_parameters():
+    def factory(params):
+        (rows,) = params
+        view = rows.detach()
+        optimizer = SGD([view], lr=1.0)
+        optimizer.register_step_pre_hook(lambda *_: setattr(view, "grad", rows.grad))
+        return optimizer
+
+    x = torch.zeros(2, 1)
+    gossip.LocalOptimizer(factory, x).step(x, torch.ones(2, 1))
+    assert x.tolist() == [[-1], [-1]]
+
+
+def test_scheduler_may_have_an_option_for_each_group():
+    scheduler = partial(LambdaLR, lr_lambda=[lambda _: 0.5, lambda _: 1.0])
+    factory = gossip.scheduled(lambda params: Adam([{"params": params}, {"params": []}], lr=1.0), scheduler)
+    assert gossip.LocalOptimizer(factory, torch.zeros(2, 1)).lr == 0.5
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"decay_biases": False},
+        {"algorithm": "choco", "scheduler": "cosine"},
+        {"algorithm": "adpsgd", "cost": "stragglers"},
+    ],
+)
+def test_run_uses_the_group_of_the_matrices_and_records_the_caveat(options, tmp_path):
+    run = partial(
+        experiments.run, nn.Linear(4, 2), DATA, DATA, n=4, batch=4, rounds=3, progress=False, track="off", **options
+    )
+    grouped = run(optimizer=by_axes, folder=tmp_path)
+    assert torch.equal(grouped.models, run(optimizer=partial(Adam, lr=0.03, weight_decay=0.3), folder=None).models)
+    assert "parameter groups got all parameters" in str(experiments.compare(tmp_path, figure=False))
