@@ -52,9 +52,19 @@ class CompiledLoop(Looped):
         return self._compiled(replica.module, inputs)
 
     def is_worthwhile(
-        self, loss: Objective, job: Job, profile: Profile, workers: int, uncompiled: float, steps: int | None
+        self,
+        loss: Objective,
+        job: Job,
+        profile: Profile,
+        workers: int,
+        uncompiled: float,
+        steps: int | None,
+        must_win: bool,
     ) -> bool:
-        """Compile and time a job. Return whether that beats `steps` steps of `uncompiled` seconds, or True without `steps`."""
+        """Compile and time a job. Return whether that beats `steps` steps of `uncompiled` seconds.
+
+        Without `steps`, the time to compile does not count, and a slower loop is accepted too, unless it `must_win`.
+        """
         if steps is not None and not compiled.pays(steps, uncompiled, compiled.FIRST):
             return False
         self._refuse_unsuitable(loss, job)
@@ -64,9 +74,11 @@ class CompiledLoop(Looped):
         step = workers * compiled.seconds(lambda: self.gradients(loss, [job], profile)[0][0])
         text += f": a step takes {step:.2g} s, and {uncompiled:.2g} s uncompiled"
         log.info("%s", text)
-        if steps is None and step > 1.5 * uncompiled:
+        if must_win or steps is not None:
+            return step < uncompiled
+        if step > 1.5 * uncompiled:
             log.warning('The gradients were %s. compile="auto" keeps what is faster.', text)
-        return steps is None or step < uncompiled
+        return True
 
     def _refuse_unsuitable(self, loss: Objective, job: Job) -> None:
         """Raise `ValueError` if an uncompiled pass shows that the time to compile would be lost."""

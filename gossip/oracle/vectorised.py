@@ -39,6 +39,7 @@ class Vectorised:
         modules.pool_by_mean(model)
         modules.skip_padding_advice(model)
         self._training = Replica(model)
+        self._training._watched = frozenset()  # vmap raises if a worker's values are written to a shared buffer
         self._masks = Masks(layout.device)
         self._tried: set[Replica] = set()
         self._writes_batch = False

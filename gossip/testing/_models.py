@@ -16,7 +16,7 @@ def check_model(model: nn.Module, inputs: Any, targets: Any = None, *, loss: Los
 
     Two workers take two steps and a test on the CPU, beside plain copies of the model. Gradients, weights and test outputs must
     agree to a relative 1e-5. The weights move at random, so that a layer that starts at zero hides nothing. Each step takes two
-    to four of the samples, or all if the batch cannot be cut.
+    to four of the samples, or all if the batch cannot be cut, or if your own code gets its labels.
 
     Only copies run, which have their own closures and hooks. Random generators are restored, and so are the numbers, lists and
     dicts in the layers' classes and in the global variables that their methods name. Other side effects remain, such as a hook

@@ -20,6 +20,7 @@ from gossip.oracle.gradients import Oracle
 from gossip.oracle.halving import is_out_of_memory
 from gossip.oracle.replica import copied
 from gossip.state._mode import set_mode
+from graphs._origin import is_defined_in
 
 WORKERS = STEPS = (0, 1)
 _SMALL_SAMPLE = 256  # elements; larger samples go in batches of two, the fewest that BatchNorm accepts
@@ -42,7 +43,7 @@ class Comparison:
         self.dtype = dtype
         self.reachable = list_reachable((model, loss))
         self._trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        self._parts = _cut(batch)
+        self._parts = [batch] if _may_compare_labels(loss, batch) else _cut(batch)
 
     def get_batch(self, worker: int, step: int) -> Batch:
         return copy_to_cpu(self._parts[(worker + step) % len(self._parts)])
@@ -230,6 +231,15 @@ def _backward(model: nn.Module, value: Tensor) -> None:
 
 def copy_to_cpu(batch: Any) -> Any:
     return clone(batch, list_reachable(batch))
+
+
+def _may_compare_labels(loss: Loss, batch: Batch) -> bool:
+    """Return whether the user's code gets labels. In a part of the batch, it might search forever for a second class."""
+    inputs, targets = batch
+    if any(t.ndim and t.numel() == len(t) for t in tensors(inputs)):
+        return True
+    is_built_in = is_defined_in(loss, "torch", "gossip", "experiments.data")
+    return not is_built_in and any(t.shape[1:].numel() < _SMALL_SAMPLE for t in tensors(targets))
 
 
 def _cut(batch: Batch) -> list[Batch]:

@@ -3,6 +3,7 @@
 import copy
 import queue
 import random
+import sys
 import weakref
 from functools import partial
 
@@ -217,3 +218,29 @@ def test_audit_changes_no_object_and_no_generator():
     with torch.inference_mode(), pytest.raises(LawViolation, match="Global"):
         check_model(model, X, Y)
     assert read() == before
+
+
+def test_model_that_exits_only_skips_the_audit():
+    model = build(nn.ReLU)
+    model.register_forward_hook(lambda *_: sys.exit("NaN"))
+    with pytest.raises(ValueError, match=r"was not checked.*SystemExit: NaN"):
+        check_model(model, X, Y)
+
+
+def contrast(scores, labels):
+    if len(labels.unique()) == 1:
+        pytest.fail("a search for a sample of another class would never end")
+    return functional.cross_entropy(scores, labels)
+
+
+class Contrasting(nn.Linear):
+    def forward(self, x, labels):
+        return contrast(super().forward(x), labels)
+
+
+def test_users_code_gets_all_classes_of_the_batch():
+    labels = torch.arange(32) // 31
+    assert check_model(build(nn.ReLU), X, labels, loss=contrast).passed
+    assert check_model(Contrasting(8, 2), (X, labels)).passed
+    with pytest.raises(LawViolation, match="Centred"):
+        check_model(build(Centred), X, labels, loss=contrast)

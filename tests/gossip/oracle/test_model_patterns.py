@@ -332,3 +332,49 @@ def test_tensors_in_a_subclass_of_dict_are_listed_and_cloned():
     batch = SimpleNamespace(fields=Fields(x=torch.ones(2)))
     cloned(batch).fields.x.zero_()
     assert_close(tensors(batch, objects=True), [torch.ones(2)])
+
+
+class Asking(nn.Linear):
+    def __init__(self, question):
+        super().__init__(4, 4)
+        self.bias.requires_grad_(False)
+        self.question = question
+
+    def forward(self, x):
+        h = super().forward(x)
+        return 2 * h.detach() - h if self.question(self, h) else h
+
+
+QUESTIONS = {
+    "hook": lambda _, h: h.requires_grad and not h.register_hook(torch.neg),
+    "activation": lambda _, h: h.requires_grad,
+    "weight": lambda layer, _: layer.weight.requires_grad,
+    "grad_fn": lambda _, h: h.grad_fn is not None,
+    "is_leaf": lambda _, h: not h.is_leaf,
+    "frozen": lambda layer, _: layer.bias.requires_grad,
+}
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("name", QUESTIONS)
+def test_model_that_branches_on_requires_grad_gets_the_plain_gradient(name, accumulate):
+    oracle = assert_equals_plain_models(partial(Asking, QUESTIONS[name]), accumulate=accumulate)
+    assert oracle.gradient_path.name == ("vmap" if name == "frozen" else "loop")
+
+
+@pytest.mark.parametrize("part", ["model", "first layer"])
+def test_model_that_went_through_torch_compile_gets_the_plain_gradient(part):
+    torch.compiler.reset()
+    model = build(nn.Tanh)
+    if part == "model":
+        model = torch.compile(model, backend="aot_eager")
+    else:
+        model[0] = torch.compile(model[0], backend="aot_eager")
+    assert_equals_plain_models(nn.Tanh, model, sizes=(6, 5))
+
+
+def test_estimating_statistics_does_not_compile_a_model_for_each_batch():
+    graphs = []
+    oracle = gossip.Oracle(torch.compile(nn.BatchNorm1d(1), backend=lambda graph, _: graphs.append(graph) or graph))
+    assert oracle.estimate_statistics(torch.ones(2), torch.arange(4.0).view(2, 2, 1))["_orig_mod.running_mean"] == 1.5
+    assert not graphs
