@@ -23,7 +23,7 @@ X = torch.randn(90, 4, generator=torch.Generator().manual_seed(0))
 Y = X.argmax(1)
 DATA = (X[:60], Y[:60]), (X[60:], Y[60:])
 QUIET = {"n": 3, "rounds": 4, "evaluate_every": 2, "folder": None, "progress": False}
-SMALL = ["n=2", "rounds=4", "evaluate_every=2", "track=off", "progress=false"]
+SMALL = ["n=2", "rounds=4", "evaluate_every=2", "objective=samples", "track=off", "progress=false"]
 OWN = """
 import gossip, torch
 
@@ -84,17 +84,33 @@ def test_a_careless_function_does_not_change_the_training(method):
     assert len({row["eval/average/noise"] for row in measured.rows}) == 1
 
 
+class Recurrent(nn.GRU):
+    def forward(self, x):
+        return super().forward(x[None])[0][0]
+
+
+@pytest.mark.parametrize(("layer", "is_enabled"), [(Recurrent, False), (nn.Linear, True)])
+def test_only_rnns_avoid_cudnn_which_cannot_differentiate_them_in_eval_mode(layer, is_enabled):
+    def cudnn(model, task):
+        return torch.backends.cudnn.enabled
+
+    assert experiments.run(layer(4, 4), *DATA, evaluate_with=cudnn, **QUIET)["eval/average/cudnn"] == is_enabled
+    assert torch.backends.cudnn.enabled
+
+
 def check_record(folder):
     last = records.read(folder).rows[-1]
     for statistic in ("average", "mean", "best", "worst"):
         assert last[f"eval/{statistic}/fit"] == pytest.approx(-last[f"eval/{statistic}/train_loss"], 1e-5)
     assert last["eval/std/noise"] == 0
+    assert last["eval/average/objective"] == pytest.approx(last["eval/average/train_loss"], 1e-5)
 
 
 @pytest.fixture
 def measuring(tmp_path):
     (tmp_path / "own.py").write_text(OWN)
-    return [*SMALL, "evaluate_train=true", f"evaluate_with={tmp_path}/own.py:measure", "higher_is_better=fit"]
+    own = [f"evaluate_with={tmp_path}/own.py:measure", "higher_is_better=fit"]
+    return [*SMALL, "evaluate_train=true", "evaluate_objective=true", *own]
 
 
 @pytest.mark.integration

@@ -196,8 +196,8 @@ def fit(model, task):
 
 def test_own_metrics_and_their_direction_reach_the_server(server, tmp_path):
     measuring = ["task=digits", "evaluate_train=20", f"evaluate_with={__name__}.fit", "higher_is_better=[fit]"]
-    job.run(options.make_config([*SMALL, *measuring]), tmp_path / "run")
+    job.run(options.make_config([*SMALL, *measuring, "evaluate_objective=true"]), tmp_path / "run")
     sources = tmp_path / "run", f"wandb:{ENTITY}/{PROJECT}"
-    here, there = (compare(runs, y="fit,train_loss", target=-100, figure=False) for runs in sources)
+    here, there = (compare(runs, y="fit,train_loss,gradient_norm", target=-100, figure=False) for runs in sources)
     assert there.table("csv") == here.table("csv")
     assert there.rows[0]["round to -100"].mean == 0

@@ -126,6 +126,8 @@ OTHERS = [
     "attack=dissensus algorithm=robust_gossip topology=complete",
     "clip=0.1 objective=samples cost=wan",
     "nonfinite=skip",
+    "evaluate_objective=true task=python task.path=own.py objective=samples optimizer.weight_decay=0.1",
+    "evaluate_objective=true task=logistic task.data=data.svm",
     "task=python task.path=loaded.py",
     "task=python task.path=own.py buffers=mix final_average=true validation=0.2 worker_tests=0.2",
     "task=python task.path=own.py faults=rejoin",
