@@ -9,6 +9,7 @@ import pytest
 
 import graphs
 from experiments.config.options import make_config
+from experiments.record.corrections import find_corrections
 from experiments.runners.building import build
 
 CITIES = ["Rome", "New York", "Oslo", "Riga", "Cork"]
@@ -28,7 +29,7 @@ def as_cells(values, labels=None):
 @pytest.fixture
 def read_ms(tmp_path):
     def read(text, name="t.csv", unit="ms", **options):
-        (tmp_path / name).write_text(text)
+        (tmp_path / name).write_text(text, encoding="utf-8")
         return 1000 * graphs.links.table(tmp_path / name, unit=unit, bandwidth=1e7, **options).tables[0]
 
     return read
@@ -126,3 +127,35 @@ def test_the_sites_of_a_map_are_matched_in_the_same_way(tmp_path):
     nx.write_gml(nx.path_graph(["Rome", "Oslo", "Riga"]), tmp_path / "map.gml")
     links = graphs.routed(tmp_path / "map.gml", bandwidth=1e7, latency=0.01, names=["oslo", "riga", "rome"])
     assert links.lines.path(1, 2) == [1, 0, 2]
+
+
+@pytest.mark.parametrize("order", [[4, 1, 0, 3, 2], [3, 1, 4]])
+@pytest.mark.parametrize(("first", "form"), [(0, "{}"), (1, "{}.0"), (7, "{:02}")])
+def test_numbered_hosts_are_matched_by_name(read_named, first, form, order):
+    labels = [form.format(first + k) for k in range(5)]
+    found = read_named(labels, names=[str(first + k) for k in order], n=len(order), header=True)
+    np.testing.assert_allclose(found, MS[np.ix_(order, order)])
+    for other_names in (CITIES, list("65432")):
+        np.testing.assert_allclose(read_named(labels, names=other_names, n=5, header=True), MS)
+
+
+def test_accents_count_only_where_they_tell_hosts_apart(read_named):
+    found = read_named(
+        ["São Paulo", "Łódź", "Tromso", "León", "Leon"], names=["leon", "león", "tromsø", "lodz", "sao-paulo"]
+    )
+    np.testing.assert_allclose(found, MS[::-1, ::-1])
+
+
+def test_a_partial_match_goes_by_position_only_if_the_order_agrees(read_named, caplog):
+    names = ["roma", "new-york", "oslo", "riga", "cork"]
+    for workers in (names[::-1], names[:4], names[:2]):
+        with pytest.raises(ValueError, match="no worker 'Rome', and the file has no host 'roma'"):
+            read_named(CITIES, names=workers, n=len(workers))
+    np.testing.assert_allclose(read_named(CITIES, names=names), MS)
+    assert "no worker 'Rome'" in caplog.text
+
+
+@pytest.mark.parametrize("topology", ["ring", "file topology.path=t.csv", "file topology.path=other.csv"])
+def test_only_names_from_another_file_count_as_corrected(topology):
+    config = make_config(f"task=quadratic n=4 cost=links cost.links.path=t.csv topology={topology}".split())
+    assert any("hosts" in each.subject for each in find_corrections(config, 6)) == ("other" in topology)
