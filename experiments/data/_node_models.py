@@ -1,7 +1,8 @@
 """Builds and calls a user's model for node classification."""
 
+import contextlib
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -112,13 +113,26 @@ def _takes_data(parameters: list[inspect.Parameter]) -> bool:
     return False
 
 
+@contextlib.contextmanager
+def explaining_float_indices() -> Iterator[None]:
+    """Give the remedy if a model uses its features as indices."""
+    try:
+        yield
+    except (RuntimeError, IndexError) as error:
+        if "argument #1 'indices'" not in str(error) and "used as indices must be" not in str(error):
+            raise
+        raise ValueError(
+            "The model uses floats as indices. A node task converts data.x to floats, so look up ids with x.long()."
+        ) from error
+
+
 def build_model(make: Callable[[], nn.Module], sample: GraphInputs) -> nn.Module:
     """Build a model whose lazy layers have their shapes, and whose caches are empty."""
     model = make()
     if lazy := [p for p in model.parameters() if nn.parameter.is_lazy(p)]:
         call = ModelCall.of(model, sample)
         args, kwargs = call.arguments(*sample.to(lazy[0].device, lazy[0].dtype, call.keywords))
-        with torch.no_grad():
+        with torch.no_grad(), explaining_float_indices():
             model.eval()(*args, **kwargs)
     return without_cached_graph(model)
 

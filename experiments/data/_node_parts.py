@@ -3,14 +3,18 @@
 import logging
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from textwrap import shorten
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from experiments.data._node_data import get_node_fields
 from experiments.data.cut import cut
+from experiments.data.partition import Partition
 from experiments.data.supervised.task import split
+from gossip._caveat import Caveat
 from graphs import Topology
 from graphs.io.convert import join
 
@@ -47,6 +51,37 @@ def assign_nodes(
             f"The partition leaves out {missing} of {graph.n} nodes. It must assign all nodes, not only the training nodes."
         )
     return part
+
+
+def read_part(part: Any, nodes: int) -> Tensor:
+    """Return the user's assignment of the nodes as a tensor on the CPU."""
+    part = part.cpu() if isinstance(part, Tensor) else torch.tensor(np.array(part))
+    if part.shape != (nodes,) or (part != part.long()).any():
+        raise ValueError(
+            f"part must hold an integer, the worker, for each of the {nodes} nodes, got {part.dtype} of shape "
+            f"{tuple(part.shape)}."
+        )
+    return part
+
+
+def describe_left_out(left_out: Tensor, train_mask: Tensor, n: int) -> Caveat:
+    return Caveat(
+        f"no worker gets {int(left_out.sum())} of {len(left_out)} nodes, with {int(train_mask[left_out].sum())} of "
+        f"{int(train_mask.sum())} training nodes, because their part is not in 0 to {n - 1}. To use all, pass part % n",
+        "some nodes belong to no worker",
+    )
+
+
+def report_training_nodes(labels: Sequence[Tensor]) -> str:
+    """Format the table of each worker's training labels, and name the workers without any."""
+    workers = [i for i, y in enumerate(labels) if len(y)]
+    if not workers:
+        return "no worker has a training node"
+    empty = [str(i) for i, y in enumerate(labels) if not len(y)]
+    note = f"{len(empty)} of {len(labels)} workers have no training node: {shorten(', '.join(empty), 200)}"
+    joined = torch.cat(list(labels)).cpu()
+    parts = torch.arange(len(joined)).split([len(labels[i]) for i in workers])
+    return Partition(parts, joined, note if empty else "")._format_table(workers, "training nodes")
 
 
 def describe_partition(data: Any, graph: Topology, n: int, partition: PartitionFunction) -> dict[str, Any]:

@@ -130,13 +130,16 @@ class Partition(Sequence):
         With more than `rows` workers, it shows only those with extreme sizes or distances. With more than 20 labels, it shows
         only how many labels each worker has.
         """
+        return self._format_table(range(len(self)), "samples", rows)
+
+    def _format_table(self, workers: Sequence[int], noun: str, rows: int = 32) -> str:
         n = len(self)
         sizes = self.sizes
         distance = self.distance
         lines = [
-            f"{n} workers hold {int(sizes.sum())} of {len(self.labels)} samples, {int(sizes.min())} to "
+            f"{n} workers hold {int(sizes.sum())} of {len(self.labels)} {noun}, {int(sizes.min())} to "
             f"{int(sizes.max())} each; label histograms differ from the global one by {float(distance.mean()):.3f} on "
-            f"average, {float(distance.max()):.3f} at most (worker {int(distance.argmax())}; 0 means identical, "
+            f"average, {float(distance.max()):.3f} at most (worker {workers[int(distance.argmax())]}; 0 means identical, "
             "1 means no label in common)"
         ]
         if self.note:
@@ -158,7 +161,7 @@ class Partition(Sequence):
                 cells = "".join(f"{count or '·':>{width}}" for count in row)
             else:
                 cells = f"  {sum(count > 0 for count in row)}"
-            lines.append(f"{i:>6} {int(sizes[i]):>7} {float(distance[i]):>8.3f}{cells}")
+            lines.append(f"{workers[i]:>6} {int(sizes[i]):>7} {float(distance[i]):>8.3f}{cells}")
         return "\n".join(lines)
 
 

@@ -25,6 +25,7 @@ CASES = {
     "choco": (partial(gossip.Choco, compressor=gossip.TopK(0.2), gamma=0.3), {}),
     "choco, mixed": (partial(gossip.Choco, compressor=gossip.TopK(0.2), gamma=0.3), {"buffers": "mix"}),
     "fedavg, all": (partial(gossip.FedAvg, samples=(1, 4, 9)), {}),
+    "fedavg, some without samples": (partial(gossip.FedAvg, samples=(0, 4, 0)), {}),
 }
 assert_close = partial(torch.testing.assert_close, rtol=0, atol=1e-10)
 

@@ -54,7 +54,7 @@ def load(name: str) -> Any:
     if isinstance(data, Dataset) or any(getattr(data, field, None) is None for field in ("x", "y", "edge_index")):
         raise ValueError(
             f"{name} must be one PyG Data with x, y, edge_index and train_mask, got {data!r:.100}. For a data set, use "
-            "dataset[0]."
+            "dataset[0]. Without features, set data.x = torch.ones(data.num_nodes, 1)."
         )
     return data
 
@@ -103,8 +103,8 @@ def quotient(
     """
     if data is None:
         raise ValueError(
-            "topology=quotient needs a task whose data are a graph, because it connects workers whose parts share edges. Use "
-            "task=cora, or another topology."
+            "topology=quotient needs a task whose data are a graph, because it connects workers whose parts share edges, and "
+            "it reads them from task.data. Use task=cora, or another topology. For a Nodes object, pass graph=task.topology."
         )
     loaded = prepare_data(load(data)) if split_by == "partition" else load(data)
     graph = read_simple_graph(loaded)

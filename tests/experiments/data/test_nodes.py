@@ -13,7 +13,6 @@ from experiments.data.cut import cut, quotient
 from experiments.data.tasks.named_graphs import folder, load
 from experiments.data.tasks.nodes import Nodes
 from experiments.runners.building import build
-from tests.results.tables import printed_row
 from tests.results.training import last_row
 from tests.support import outside
 from tests.support.configs import config
@@ -122,12 +121,11 @@ def test_gradient_tracking_on_a_ring_learns_cora_as_one_worker_does():
 
 
 @pytest.mark.data
-def test_guide_states_the_accuracy_of_adpsgd_under_metis():
+def test_adpsgd_learns_cora_under_metis():
     outside.require("cora")
     command = "study=cora_split algorithm=adpsgd optimizer.lr=0.1 task.split_by=metis"
     mean = sum(last_row(f"{command} seed={seed}")["eval/average/accuracy"] for seed in range(16000, 16005)) / 5
-    printed = printed_row("../how-to/pytorch-geometric", "Compare methods under two splits", "AD-PSGD")
-    assert mean == pytest.approx(printed["METIS"], abs=0.015)
+    assert mean == pytest.approx(0.782, abs=0.015)
 
 
 def test_custom_graph_is_partitioned_like_a_built_in_one(tmp_path):

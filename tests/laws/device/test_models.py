@@ -49,6 +49,11 @@ def _compute_node_gradients(rank, size, store, kind):
         task.gradient(x, workers, 0)
     task.gradient(x, workers, 1)  # a second warning would be an error
     assert task._audit_model(True).status == "passed"
+    data = load("KarateClub").clone().to(kind)
+    moved = Nodes(data, n=4, device=kind)
+    torch.testing.assert_close(moved.gradient(x[:1], workers[:1], 0), task.gradient(x[:1], workers[:1], 0))
+    assert "4 workers hold 4 of 4" in Nodes(data, n=4, part=data.y, device=kind).report()
+    assert not data.x.is_cpu
 
 
 @pytest.mark.integration
