@@ -379,7 +379,8 @@ def find_floor(values: Sequence[float], scale: str, wanted: bool) -> float | Non
     positive = [v for v in values if v > 0]
     if scale == "linear" or not positive or (scale == "auto" and not wanted):
         return None
-    return min(positive) / max(2, 10 ** (min(_count_decades(positive), 100) / 10))
+    decades = min(_count_decades(positive), 100) if len(positive) < len(values) else 0
+    return min(positive) / max(2, 10 ** (decades / 10))
 
 
 def lift(values: Sequence[float], floor: float | None) -> list[float]:

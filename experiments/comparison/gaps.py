@@ -56,11 +56,11 @@ def add_to_configs(runs: list[Run], key: str = KEY) -> tuple[list[Run], list[str
         else:
             kept.append(with_key(run, key, None))
 
-    notes = []
+    notes: list[str] = []
     if unknown:
         methods = _join([_name_run(run) for run in unknown])
         folders = join_labels([str(run.folder) for run in unknown])
-        notes.append(f"{methods} ({folders}): left out: the record has no {key}{remedy}")
+        notes.append(Note(f"{methods} ({folders}): left out: the record has no {key}", _REMEDY if remedy else ""))
     if any(_round(min(values)) != _round(max(values)) for values in gaps.values()):
         drawn = "graph" if key == KEY else "graph or step times"
         notes.append(f"{key} is the mean over the seeds where each seed has its own random {drawn}")
