@@ -120,7 +120,9 @@ def epochs(
             batch that your own code has read ahead.
 
             A spare checkpoint protects an epoch from a launcher that kills its validation. It is written in the first epoch,
-            and in later ones if a validation has taken 5 s or a save takes under 1 % of an epoch.
+            and in later ones if a validation has taken 5 s or a save takes under 1 % of an epoch. It is never written with
+            FSDP2 or `on_loss="continue"`. For `run.pt` it is `run.pt.spare`, which replaces that file if the validation fails
+            or outlasts the signal by 5 s.
 
     Raises:
         PeerError: a worker is lost or has called `finish`, and the run is not elastic. Start it again to resume.
