@@ -25,6 +25,8 @@ class Tracer(Observer):
         self.denominators = Denominators()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if torch.compiler.is_compiling():  # the compiler cannot follow the weak references of `Denominators`
+            return super().__torch_function__(func, types, args, kwargs)
         with self.denominators:
             return super().__torch_function__(func, types, args, kwargs)
 

@@ -157,4 +157,9 @@ def _cut_into_samples(texts: Sequence[str], context: int) -> tuple[np.ndarray, T
 
 def entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the mean cross-entropy per token in nats, for outputs (b, T, C) and targets (b, T)."""
+    if isinstance(outputs, tuple):
+        raise ValueError(
+            "This task calls model(tokens) and expects logits, got a tuple. Use task=python with a loss that picks from it. "
+            "For nanoGPT, pass data of the form ((x, y), y), and add: def loss(outputs, y): return outputs[1]"
+        )
     return functional.cross_entropy(outputs.flatten(0, -2), targets.flatten())

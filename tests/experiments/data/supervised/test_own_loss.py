@@ -12,7 +12,7 @@ from torch.testing import assert_close
 import experiments
 import gossip
 from experiments.data import heterogeneity
-from experiments.data.tasks import own
+from experiments.data.tasks import own, text
 from experiments.record.corrections import find_corrections
 from experiments.record.data_traits import get_traits, read_traits
 from tests.support.configs import config
@@ -57,6 +57,24 @@ def test_loss_is_that_of_the_whole_set_for_any_size_of_blocks(name, form):
 def test_loss_of_samples_that_are_read_in_blocks(name, data):
     model = Words(LOSSES[name]).double()
     assert evaluate(make_task(model, data, loss=second))["loss"] == pytest.approx(model(X, Y)[1].item())
+
+
+@pytest.mark.parametrize("name", ["sum", "masked"])
+def test_loss_of_a_recurrent_model_that_also_returns_its_state(name):
+    model = nn.Sequential(nn.Embedding(7, 4), nn.LSTM(4, 7, batch_first=True)).double()
+    task = make_task(model, (X, Y), loss=lambda outputs, y: LOSSES[name](outputs[0], y))
+    assert evaluate(task)["loss"] == pytest.approx(task.loss(model(X), Y).item())
+
+
+@pytest.mark.integration
+def test_loss_that_is_compiled_without_graph_breaks():
+    model = Words(torch.compile(LOSSES["sum"], backend="eager", fullgraph=True)).double()
+    assert evaluate(make_task(model, loss=second))["loss"] == pytest.approx(LOSSES["sum"](model(X)[0], Y).item())
+
+
+def test_loss_of_text_tasks_names_the_task_that_takes_tuples():
+    with pytest.raises(ValueError, match="Use task=python"):
+        text.entropy(Words(LOSSES["mean"])(X), X)
 
 
 def test_loss_that_no_rule_combines_gets_a_caveat_if_there_are_several_blocks():
