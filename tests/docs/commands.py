@@ -44,7 +44,7 @@ def first_job(arguments: list[str]) -> list[str]:
         if not key.lstrip("+").startswith("hydra"):
             swept = override.is_sweep_override()
             kept.append(f"{key}={next(iter(override.sweep_string_iterator()))}" if swept else str(override.input_line))
-    return kept
+    return [override.replace("${hydra:job.num}", "0") for override in kept]
 
 
 def check(module: str, arguments: list[str]) -> None:
