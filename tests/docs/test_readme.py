@@ -1,4 +1,4 @@
-"""Every training command of the README ends with a model that one would show, and warns of nothing. Its results are true."""
+"""The README's commands give good models and no warnings, except at a grid's too high rates. Its results are true."""
 
 import re
 import sys
@@ -16,7 +16,7 @@ from tests.support.shown import check_records
 BLOCKS = [block for block in parse(page(README)) if block.language == "bash" and not block.directive]
 SCRIPTS = [list(commands.invocations(block.code)) for block in BLOCKS]
 SCRIPTS = [script for script in SCRIPTS if any(module == "experiments.train" for module, _ in script)]
-SWEEP, _ = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
+SWEEP, TUNING = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
 SUMMARY, TABLE, _ = blocks(page(README), "text")  # test_pages.py checks the last one
 
 
@@ -47,9 +47,19 @@ def is_repetition(script):
     ids=lambda script: " ".join(script[0][1]),
 )
 def test_the_commands_give_good_models(script, all_seeds, tmp_path, monkeypatch, capsys):
-    run(script, tmp_path, monkeypatch, *() if all_seeds else ("seed=0",))
+    rates = ["optimizer.lr=0.4,0.8"] if script is TUNING else []  # its grid goes on to rates that are too high
+    run(script, tmp_path, monkeypatch, *rates, *() if all_seeds else ("seed=0",))
     assert check_records(tmp_path)
     assert "warning" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.slow
+def test_the_best_rates_lie_inside_the_grid(tmp_path, monkeypatch, capsys):
+    run(TUNING, tmp_path, monkeypatch, "evaluate_every=300")
+    best = dict(re.findall(r"^(a?dpsgd) .* ([\d.]+)$", capsys.readouterr().out, re.MULTILINE))
+    assert "D-PSGD does best at {dpsgd}, and AD-PSGD at {adpsgd}.".format(**best) in page(README)
+    (grid,) = (word for word in TUNING[0][1] if word.startswith("optimizer.lr="))
+    assert set(best.values()) <= set(grid.split(",")[1:-1])
 
 
 def find_stale_lines(shown, printed):
@@ -104,7 +114,7 @@ def test_the_sweep_prints_the_table(tmp_path, monkeypatch, capsys):
     run(SWEEP[1:], tmp_path, monkeypatch)
     printed = capsys.readouterr().out
     assert not find_stale_cells(TABLE, printed), printed
-    assert len(printed.splitlines()) == len(TABLE.splitlines()) + 2  # who leads, and where the figure is
+    assert len(printed.splitlines()) == len(TABLE.splitlines()) + 1  # where the figure is
 
 
 def test_check_detects_stale_table_cells():
