@@ -1,4 +1,4 @@
-"""Seeded training scripts, before and after the README's diff, unbroken and preempted."""
+"""Seeded training scripts, before and after the port to `wrap` and `epochs`, unbroken and preempted."""
 
 import contextlib
 import itertools
@@ -117,7 +117,7 @@ class Script(NamedTuple):
 
 
 def train(script, seen, rank=0, size=1, algorithm=None, path=None, signal_at=None):
-    """Run a script, which has the README's diff if there is an algorithm. Append its batches to `seen`."""
+    """Run a script, which uses `wrap` and `epochs` if there is an algorithm. Append its batches to `seen`."""
     torch.manual_seed(rank)
     random.seed(rank)
     first_size = script.samples + 3 * rank * script.is_uneven
