@@ -16,7 +16,7 @@ import gossip
 from experiments import compare, export, train
 from experiments.data import __main__ as data
 from experiments.record import records
-from tests.support import launch, values
+from tests.support import configs, launch, values
 from tests.support.guides import blocks, page, ran
 
 TEXT = {name: page(f"tutorials/{name}.md") for name in ("own-data", "pretrained")}
@@ -46,6 +46,16 @@ def test_csv_tutorial_trains_and_writes_a_figure(tmp_path, monkeypatch, capsys):
     train.cli()
     assert export.main(exporting[2:]) == 0
     assert torch.load(tmp_path / "model.pt")
+
+
+@pytest.mark.parametrize(
+    ("average", "words"), [("fastest", "takes {:.0f} seconds here"), ("ring", "and {:.0f} otherwise")]
+)
+def test_stated_time_of_the_all_reduce_is_that_of_600_rounds(average, words, tmp_path):
+    options = ["recipe=allreduce", "cost=wan", f"cost.average={average}", "rounds=6", "track=off", "progress=false"]
+    train.run(configs.config(*options), tmp_path)
+    seconds = 100 * records.read(tmp_path).rows[-1]["simulated"]
+    assert words.format(seconds) in page("tutorials/three-methods.md")
 
 
 def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
