@@ -23,6 +23,6 @@ class AutogradReads(TorchFunctionMode):
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         attribute = None if torch.compiler.is_compiling() else getattr(func, "__self__", None)
-        if attribute is Tensor.requires_grad or attribute is Tensor.grad_fn or attribute is Tensor.is_leaf:
+        if any(attribute is getattr(Tensor, name) for name in ("requires_grad", "grad_fn", "is_leaf")):
             self.found |= args[0].requires_grad
         return func(*args, **(kwargs or {}))

@@ -62,8 +62,8 @@ def check_compiled_path(seconds_per_worker, is_resumed, expected, kind):
     inputs = torch.randn(4, 5, 2).to(kind)
     with (
         mock.patch.object(compiled, "compile_copy", lambda function: function),
-        mock.patch.object(compiled, "seconds", lambda _: seconds_per_worker),
-        mock.patch.object(gradients, "seconds", lambda _: 1.0),
+        mock.patch.object(compiled, "seconds", return_value=seconds_per_worker),
+        mock.patch.object(gradients, "seconds", return_value=1.0),
     ):
         oracle(torch.ones(4, 4, device=kind), inputs, inputs.argmax(2))
     assert oracle.gradient_path == expected
