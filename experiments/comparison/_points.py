@@ -2,15 +2,14 @@
 
 import contextlib
 import math
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
-from experiments.comparison._heatmap import _read_cell
+from experiments.comparison._heatmap import _name_ticks, _read_cell
+from experiments.comparison.curves import Curve
+from experiments.comparison.figure import Look
 from experiments.comparison.grid import Grid
 from experiments.comparison.panels import Panel
-
-if TYPE_CHECKING:
-    from experiments.comparison.comparison import Comparison
 
 
 class Plotted(NamedTuple):
@@ -33,42 +32,44 @@ class _Point(NamedTuple):
     panel: str = ""
 
 
-def list_points(result: "Comparison") -> list[Sequence[Any]]:
+def list_points(
+    plotted: Plotted, curves: Mapping[str, Mapping[tuple[str, str], Curve]], look: Look, grid: Grid | None
+) -> list[Sequence[Any]]:
     """Return a header and a line for each point. Long curves have all their points, and zeros stay zeros."""
-    if result.figure is None:
+    if not plotted.ys:
         raise ValueError(
             "out=FILE.csv gets the points of the figure, but y has no metric. format=csv prints the table."
         )
-    grid: Grid | None = getattr(result, "grid", None)
-    if grid is not None and result._plotted.is_heatmap:
-        return [_Point._fields, *_list_cells(grid, result._plotted)]
-    panels = grid.make_panels(result._plotted.ys) if grid else [Panel((), result.curves, result.look.fronts)]
+    if grid is not None and plotted.is_heatmap:
+        return [_Point._fields, *_list_cells(grid, plotted)]
+    panels = grid.make_panels(plotted.ys) if grid else [Panel((), curves, look.fronts)]
     categories = grid.axis.ticks if grid and grid.axis and not grid.axis.numeric else {}
-    lines: list[Sequence[Any]] = [(*_Point._fields, "front") if result.look.pareto else _Point._fields]
+    lines: list[Sequence[Any]] = [(*_Point._fields, "front") if look.pareto else _Point._fields]
     for panel in panels:
         front = {(each.label, *axes, each.x, each.y) for axes, points in panel.fronts.items() for each in points}
-        for point in _list_curves(panel, result):
+        for point in _list_curves(panel, plotted, look):
             if math.isfinite(point.y):
                 point = point._replace(x=categories.get(float(point.x), point.x))
-                lines.append((*point, point[:5] in front) if result.look.pareto else point)
+                lines.append((*point, point[:5] in front) if look.pareto else point)
     return lines
 
 
-def _list_curves(panel: Panel, result: "Comparison") -> Iterator[_Point]:
-    xs = result._plotted.xs
+def _list_curves(panel: Panel, plotted: Plotted, look: Look) -> Iterator[_Point]:
+    xs = plotted.xs
     for label, curves in panel.curves.items():
-        for metric in result._plotted.ys:
+        for metric in plotted.ys:
             for axis in xs:
                 for x, y, low, high in zip(*curves[axis, metric]):
                     yield _Point(label, axis, metric, x, y, low, high, ", ".join(panel.headings))
-            if result.look.scale is not None and (curve := curves[xs[0], metric]).y:  # the sensitivity plot
-                key, values = result.look.scale
+            if look.scale is not None and (curve := curves[xs[0], metric]).y:  # the sensitivity plot
+                key, values = look.scale
                 yield _Point(label, key, metric, values[label], curve.y[-1], curve.low[-1], curve.high[-1])
 
 
 def _list_cells(grid: Grid, plotted: Plotted) -> Iterator[_Point]:
+    ticks = _name_ticks([headings[-1] for headings in grid.columns])
     for (*outer, heading), rows in grid.cells.items():
-        x: float | str = heading.rpartition("=")[2].strip()
+        x: float | str = ticks[heading]
         with contextlib.suppress(ValueError):
             x = float(x)
         for label, row in rows.items():
