@@ -367,7 +367,7 @@ def test_model_that_went_through_torch_compile_gets_the_plain_gradient(part):
     torch.compiler.reset()
     model = build(nn.Tanh)
     if part == "model":
-        model = torch.compile(model, backend="aot_eager")
+        model = torch.compile(model, backend="aot_eager", dynamic=True)
     else:
         model[0] = torch.compile(model[0], backend="aot_eager")
     assert_equals_plain_models(nn.Tanh, model, sizes=(6, 5))
