@@ -378,3 +378,25 @@ def test_estimating_statistics_does_not_compile_a_model_for_each_batch():
     oracle = gossip.Oracle(torch.compile(nn.BatchNorm1d(1), backend=lambda graph, _: graphs.append(graph) or graph))
     assert oracle.estimate_statistics(torch.ones(2), torch.arange(4.0).view(2, 2, 1))["_orig_mod.running_mean"] == 1.5
     assert not graphs
+
+
+class Perceptron(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Linear(6, 8)
+        self.last = nn.Linear(8, 2)
+
+    def forward(self, x):
+        return self.last(self.first(x).tanh())
+
+
+@pytest.mark.integration
+def test_run_of_a_compiled_model_equals_the_uncompiled_run():
+    torch.compiler.reset()
+    model = Perceptron()
+    data = torch.randn(64, 6), torch.arange(64) % 2
+    expected, found = (
+        experiments.run(each, data, data, n=4, rounds=2, batch=8, folder=None, progress=False).models
+        for each in (model, torch.compile(model, backend="aot_eager"))
+    )
+    assert_close(found, expected)
