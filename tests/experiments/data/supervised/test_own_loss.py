@@ -142,9 +142,27 @@ def test_label_flip_reaches_the_targets_among_the_inputs(form, arrange, y):
     assert_close(found, torch.stack((honest.gradient(*at)[0][0], flipped.gradient(*at)[0][1])))
 
 
-def test_label_flip_without_effect_is_refused():
-    with pytest.raises(ValueError, match="would have no effect"):
+def test_label_flip_without_effect_gets_a_caveat():
+    with pytest.warns(UserWarning, match="may have no effect") as caught:
         make_task(Words(LOSSES["mean"]), ((X, Y), X), loss=second).flip_labels([0])
+    assert caught[0].message.args[0].caveat
+
+
+@pytest.mark.filterwarnings("ignore:attack=label_flip")
+def test_label_flip_reaches_a_loss_whose_targets_are_optional():
+    def loss(outputs, y):
+        return outputs[0].square().mean() + (0 if y is None else LOSSES["mean"](outputs[0], y))
+
+    model = Words(None)
+    honest, flipped = (make_task(model, (X, y), loss=loss) for y in (X, 6 - X))
+    at = honest.initial().repeat(2, 1), torch.arange(2), 0
+    assert_close(honest.with_flipped_labels([0, 1]).gradient(*at)[0], flipped.gradient(*at)[0])
+
+
+def test_further_input_may_have_a_dtype_that_torch_cannot_compare_with_the_targets():
+    model = Words(lambda scores, y: LOSSES["mean"](scores, y.long())).double()
+    task = make_task(model, ((X, X.to(torch.uint16)), X), loss=second)
+    assert evaluate(task)["loss"] == pytest.approx(model(X, X)[1].item())
 
 
 @pytest.mark.parametrize(
@@ -200,6 +218,11 @@ def test_error_shows_the_form_of_data_that_fits(model, wrong, form, right):
     with pytest.raises(ValueError, match=r"call was model\(int64\[8, 5\].*" + re.escape(form)):
         make_task(model(7, 7), (wrong, X))
     assert evaluate(make_task(model(7, 7), (right, X)))["loss"] > 0
+
+
+def test_failed_assertion_of_the_model_is_still_an_assertion_error():
+    with pytest.raises(AssertionError, match="The call was"):
+        make_task(TakesPair(7, 7), ((X, X), X))
 
 
 @pytest.mark.integration
