@@ -155,6 +155,12 @@ def test_a_partial_match_goes_by_position_only_if_the_order_agrees(read_named, c
     assert "no worker 'Rome'" in caplog.text
 
 
+@pytest.mark.parametrize(("host", "name"), [("Node-{}", "node{}"), ("V{}", "{}")])
+def test_series_that_count_from_0_and_from_1_go_by_position(read_named, host, name):
+    found = read_named([host.format(k + 1) for k in range(5)], names=[name.format(k) for k in range(5)])
+    np.testing.assert_allclose(found, MS)
+
+
 @pytest.mark.parametrize("topology", ["ring", "file topology.path=t.csv", "file topology.path=other.csv"])
 def test_only_names_from_another_file_count_as_corrected(topology):
     config = make_config(f"task=quadratic n=4 cost=links cost.links.path=t.csv topology={topology}".split())
