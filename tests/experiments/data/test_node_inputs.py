@@ -80,6 +80,18 @@ def test_node_ids_and_appended_rows_give_the_gradient_of_the_whole_graph(look_up
     torch.testing.assert_close(gradients(split).mean(0), gradients(whole)[0])
 
 
+class Padded(torch.nn.Linear):
+    def forward(self, x, edge_index):
+        return x.new_zeros(34, 2).index_add(0, edge_index[1], super().forward(x)[edge_index[0]])
+
+
+def test_rows_that_are_padded_to_the_whole_graph_train_with_a_caveat(caplog):
+    model = Padded(34, 2)
+    whole, split = (Nodes(club(), n, model) for n in (1, 3))
+    torch.testing.assert_close(gradients(split).mean(0), gradients(whole)[0])
+    assert caplog.text.count("Unless it only appends them") == 1
+
+
 @pytest.mark.parametrize("outside", [-1, 2, 9])
 def test_nodes_without_a_worker_get_a_caveat(outside, caplog):
     task = Nodes(club(), 2, part=torch.where(IDS < 20, IDS % 2, outside))
@@ -102,8 +114,10 @@ def test_halo_ends_when_it_stops_growing():
 
 
 def test_missing_features_are_named(caplog):
-    gradients(Nodes(club(x=torch.eye(34) / 0), 2))
+    result = run(Nodes(club(x=torch.eye(34) / 0), 2))
     assert "data.x has NaN" in caplog.text
+    assert "data.x has NaN" in str(result)
+    assert "optimizer.lr" not in str(result)
 
 
 @pytest.mark.parametrize(
