@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from gossip.oracle import paths
 from gossip.oracle._audit.evidence import TOLERANCE, Trace, explain, measure_distance, name_layer, read_state
+from gossip.oracle._audit.interruptions import time_limit
 from gossip.oracle._audit.isolation import clone, list_reachable, restoring_globals
 from gossip.oracle._inference import load
 from gossip.oracle.calls import Batch, Loss, arguments, logits, mapped, scalar_loss, take, tensors
@@ -35,6 +36,8 @@ class Comparison:
 
     `model` and `loss` are the user's own objects, which are only read.
     """
+
+    _seconds: float
 
     def __init__(self, model: nn.Module, loss: Loss, batch: Batch, dtype: torch.dtype) -> None:
         self.model = model
@@ -77,8 +80,9 @@ class Comparison:
         with load(simulator, x, simulator.buffers[worker], predicts=True) as forward:
             return forward(self.get_batch(0, 0)[0])
 
-    def run(self) -> None:
-        """Raise `Differs` if the two sides differ, and any other error if they cannot be compared."""
+    def run(self, seconds: float) -> None:
+        """Raise `Differs` if the sides differ, and another error if they cannot be compared. Each plain copy gets `seconds`."""
+        self._seconds = seconds
         try:
             expected = self._train_plainly()
         except (RuntimeError, ValueError, IndexError, AssertionError):
@@ -141,7 +145,7 @@ class Comparison:
         for p, piece in zip(parameters, self._split(self._make_row(worker, 0))):
             if users[p.data_ptr()] < 2:  # kernels round by alignment, so it gets the place that it has in the simulator
                 p.data = piece.view_as(p)
-        with restoring_globals(self.reachable):
+        with restoring_globals(self.reachable), time_limit(self._seconds):
             if not model.training or all(layer.training for layer in model.modules()):
                 set_mode(model, True)
             for step in STEPS:

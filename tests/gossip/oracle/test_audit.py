@@ -3,7 +3,9 @@
 import copy
 import queue
 import random
+import signal
 import sys
+import time
 import weakref
 from functools import partial
 
@@ -225,6 +227,38 @@ def test_model_that_exits_only_skips_the_audit():
     model.register_forward_hook(lambda *_: sys.exit("NaN"))
     with pytest.raises(ValueError, match=r"was not checked.*SystemExit: NaN"):
         check_model(model, X, Y)
+
+
+@pytest.mark.parametrize("error", [SystemExit, TimeoutError, RuntimeError])
+def test_signal_handler_still_ends_the_program(error):
+    def handler(*_):
+        raise error("signalled")
+
+    model = build(nn.ReLU)
+    model.register_forward_hook(lambda *_: signal.raise_signal(signal.SIGTERM))
+    former = signal.signal(signal.SIGTERM, handler)
+    try:
+        with pytest.raises(error, match="signalled"):
+            check_model(model, X, Y)
+        assert signal.getsignal(signal.SIGTERM) is handler
+    finally:
+        signal.signal(signal.SIGTERM, former)
+
+
+def test_endless_pass_only_skips_the_audit(monkeypatch):
+    def search(*_):
+        for _ in range(2000):
+            random.random()
+            time.sleep(0.01)
+        pytest.fail("the pass was not interrupted")
+
+    monkeypatch.setattr("gossip.oracle._audit.verdict._SECONDS", 0.1)
+    model = build(nn.ReLU)
+    before = random.getstate()
+    verdict = judge(lambda: Comparison(model, search, (X, Y), torch.float32), False)
+    assert verdict.status == "skipped"
+    assert "more than 0.1 s" in verdict.reason
+    assert random.getstate() == before
 
 
 def contrast(scores, labels):
