@@ -23,12 +23,23 @@ class IgnoredParameters(ValueError):
     """An optimizer does not hold the parameters that its factory was given."""
 
 
-def check_parameters(optimizer: Any, given: Sequence[Tensor]) -> None:
-    """Raise `IgnoredParameters` unless the optimizer holds any of the given tensors, or copies such as master weights."""
-    held = [p for group in optimizer.param_groups for p in group["params"]]
-    is_model = len(held) != len(given) and all(isinstance(p, nn.Parameter) for p in held)
-    may_be_copies = not is_model and sum(p.numel() for p in held) == sum(p.numel() for p in given)
-    if not may_be_copies and set(map(id, held)).isdisjoint(map(id, given)):
+def _make(factory: Callable[..., Any], tensors: Sequence[Tensor]) -> Any:
+    made = factory([nn.Parameter(tensor.detach().clone()) for tensor in tensors])
+    return made[0] if isinstance(made, tuple) else made
+
+
+def _get_held(optimizer: Any) -> set[Tensor]:
+    return {p for group in optimizer.param_groups for p in group.get("params", ())}
+
+
+def check_parameters(factory: Callable[..., Any], optimizer: Any, given: Sequence[Tensor]) -> None:
+    """Raise `IgnoredParameters` if the factory's optimizers hold the same tensors, whatever it is given.
+
+    Copies of the given tensors, such as master weights, are new in each call.
+    """
+    held = _get_held(optimizer)
+    may_ignore = held.isdisjoint(given) if held else is_from_library(optimizer)
+    if may_ignore and held == _get_held(_make(factory, given)):
         raise IgnoredParameters(
             f"{type(optimizer).__name__} does not hold the parameters that its factory was given, so it would train nothing. "
             f"Simulated workers do not use your model's own parameters. {_REMEDY}"
@@ -44,11 +55,7 @@ def drop_empty_groups(optimizer: Any) -> None:
 def warn_of_groups(factory: Callable[..., Any], matrix: Tensor) -> None:
     """Log a caveat if the factory makes several groups for a matrix and a vector."""
     with contextlib.suppress(Exception):  # it may accept only one tensor
-        given = [nn.Parameter(matrix.clone()), nn.Parameter(matrix[0].clone())]
-        made = factory(list(given))
-        optimizer = made[0] if isinstance(made, tuple) else made
-        check_parameters(optimizer, given)
-        if len(optimizer.param_groups) > 1:
+        if len(_make(factory, [matrix, matrix[0]]).param_groups) > 1:
             text = (
                 "The optimizer has several parameter groups, but a simulation gives it all parameters as one matrix, so one "
                 f"group's options apply to all of them, including the biases. {_REMEDY}"

@@ -57,6 +57,30 @@ def test_optimizer_may_hold_views_of_its_parameters():
     assert x.tolist() == [[-1], [-1]]
 
 
+class ShardedMasters:
+    def __init__(self, params, lists_them):
+        (self.rows,) = params
+        self.masters = [nn.Parameter(column.clone()) for column in self.rows.detach().T]
+        self.param_groups = [{"lr": 1.0, "params": self.masters} if lists_them else {"lr": 1.0}]
+        self.state = {}
+
+    def step(self):
+        for master, column, gradient in zip(self.masters, self.rows.data.T, self.rows.grad.T):
+            column.copy_(master.data.copy_(column).sub_(gradient))
+
+
+@pytest.mark.parametrize("lists_them", [True, False])
+def test_optimizer_may_hold_copies_of_other_shapes(lists_them):
+    x = torch.zeros(1, 2)
+    gossip.LocalOptimizer(partial(ShardedMasters, lists_them=lists_them), x).step(x, torch.ones(1, 2))
+    assert x.tolist() == [[-1, -1]]
+
+
+def test_factory_that_filters_out_the_rows_is_rejected():
+    with pytest.raises(ValueError, match="train nothing"):
+        gossip.LocalOptimizer(lambda params: Adam([{"params": [p for p in params if p.ndim == 1]}]), torch.zeros(2, 1))
+
+
 def test_scheduler_may_have_an_option_for_each_group():
     scheduler = partial(LambdaLR, lr_lambda=[lambda _: 0.5, lambda _: 1.0])
     factory = gossip.scheduled(lambda params: Adam([{"params": params}, {"params": []}], lr=1.0), scheduler)
