@@ -13,9 +13,9 @@ from torch.nn import functional as F
 import gossip
 from experiments.runners.checkpointing import keep_gradient_path
 from gossip.oracle import compiled, gradients, paths
-from gossip.oracle.replica import COMPARED
-from tests.support import made_once, values
-from tests.support.accelerator import assert_equal, failure, launch_on_accelerator
+from gossip.oracle.replica import COMPARED, Replica
+from tests.support import emulator, made_once, values
+from tests.support.accelerator import assert_equal, emulated_only, failure, launch_on_accelerator
 
 pytestmark = pytest.mark.integration
 
@@ -94,3 +94,17 @@ def failures(tmp_path_factory):
 @pytest.mark.parametrize("name", CASES)
 def test_statistics_and_path_on_an_accelerator(name, failures):
     assert not failures[name], failures[name]
+
+
+def count_waits(rank, size, store, kind):
+    replica = Replica(nn.Sequential(*(Norm("data", 2) for _ in range(10))).to(kind))
+    with emulator.counting() as counts:
+        for _ in range(3):
+            with replica.holding({}):
+                pass
+    return counts["waits"]
+
+
+@emulated_only
+def test_constant_buffers_cost_one_wait_per_pass(tmp_path):
+    assert values(launch_on_accelerator(count_waits, 1, tmp_path)) == [3]
