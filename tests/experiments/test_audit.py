@@ -119,12 +119,18 @@ class OnGraph(nn.Module):
         return self.head(self.conv(x, edge_index))
 
 
+class RequiresMode(OnGraph):
+    def train(self, mode):
+        super().train(mode)
+
+
 @pytest.mark.parametrize(
     ("make", "expected"),
     [
         (lambda: gcn, "skipped: the model is built in"),
         (lambda: OnGraph(Logging), "passed"),
         (lambda: OnGraph(Logging, inputs=-1), "passed"),
+        (lambda: RequiresMode(Logging), "passed"),
         (lambda: OnGraph(Masked), "'head.2' (Masked) has a hook"),
         (lambda: partial(OnGraph, Annealed), "'head.2' (Annealed) changes 'temperature'"),
     ],
