@@ -30,6 +30,7 @@ FIT = "eval/average/fit"
         ("distance_correlation error_recall_class_0", False, False),
         ("dice_bce DiceCE dice_focal accuracy_disparity accuracy_range acc_forgetting", False, False),
         ("heatmap gloss_accuracy accuracy_long_range accuracy_shortfall bce_dice", True, False),
+        ("acc_ce val_acc_bce f1_focal recall_range_50m accuracy_residual_head", True, False),
         ("val_local_accuracy train_accuracy balanced_accuracy average_precision", True, True),
         ("gloss logloss bce_loss focal_loss gloss_error", False, True),
     ],
