@@ -287,6 +287,11 @@ def test_other_exceptions_are_failures(error):
     assert not leaving._is_deliberate(error)
 
 
+def test_error_of_opencv_is_a_failure():
+    opencv_error = type("error", (Exception,), {"__module__": "cv2"})
+    assert not leaving._is_deliberate(opencv_error())
+
+
 def test_own_exception_is_a_failure_if_nothing_catches_it(monkeypatch):
     report = leaving.LeavingReport()
     monkeypatch.setattr("sys.last_value", StopTraining(), raising=False)
