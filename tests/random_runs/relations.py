@@ -63,6 +63,7 @@ def observers(overrides, rng):
     if "checkpoint_every=0" not in added:
         assert_same(base["model"], observed["model"], f"{' '.join(added)}: model", tolerance)
     assert_same(base["done"], observed["done"], "rounds")
+    assert_same(base["history"][-1]["round"], observed["history"][-1]["round"], "round of the last evaluation")
     by_round = {row["round"]: row for row in observed["history"]}
     for row in base["history"]:
         other = by_round.get(row["round"], {})
