@@ -19,21 +19,25 @@ _CHANGED_OPTIONS = {
 }
 
 
-def add_missing_keys(config: DictConfig, written: Collection[str]) -> None:
+def add_missing_keys(config: DictConfig, written: Collection[str], overrides: Collection[str] = ()) -> None:
     """Add the keys of later releases in place, with the values that keep the config's behaviour.
 
-    The keys that are `written` in the user's files stay as they are, even with the value ???.
+    The keys that are `written` in the user's files stay as they are, even with the value ???. Those that `overrides`
+    append are left to Hydra, which refuses +key=value if the key exists.
     """
     missing = [key for key in KEYS if key not in config and key not in written]
     if not missing:
         return
+    appended = {override[1:].partition("=")[0] for override in overrides if override.startswith("+")}
     stored: Any = OmegaConf.to_container(config)
     upgraded = upgrade_config({key: value for key, value in stored.items() if key not in missing})
     with flag_override(config, "struct", False):
         for key in missing:
-            if key in upgraded and (key not in GROUPS or key in OPTIONAL_GROUPS):
+            if key in upgraded and key not in appended and (key not in GROUPS or key in OPTIONAL_GROUPS):
                 config[key] = upgraded[key]
         for (group, option), later_key in _CHANGED_OPTIONS.items():
+            if f"{group}.{option}" in appended:
+                continue
             node = upgraded.get(group)
             if later_key in missing and isinstance(node, dict) and option in node:
                 config[group][option] = node[option]
