@@ -115,6 +115,36 @@ def check_calls_in_hook(folder, algorithm):
     optimizer.finish()
 
 
+def check_hook_before_first_step(folder):
+    from accelerate import Accelerator
+
+    from gossip.integrations.accelerate import prepare
+
+    def train(has_hook):
+        def hook(*_):
+            model.load_state_dict({"weight": torch.full((1, 4), 10.0 + ref.rank())})
+            with optimizer.average_model():
+                assert model.weight.tolist() == [[11] * 4]
+
+        accelerator = Accelerator(cpu=True)
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 1, bias=False)
+        sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+        choco = gossip.Choco(compressor=gossip.TopK(ratio=0.5), gamma=0.5)
+        _, optimizer = prepare(accelerator, model, sgd, choco, graphs.path)
+        if has_hook:
+            accelerator.register_save_state_pre_hook(hook)
+        accelerator.save_state(folder)
+        for _ in range(2):
+            model(torch.arange(4.0) * ref.rank()).backward()
+            optimizer.step()
+        weights = model.weight.tolist()
+        optimizer.finish()
+        return weights
+
+    assert train(has_hook=True) == train(has_hook=False)
+
+
 def check_live_save_in_loop(folder):
     from accelerate import Accelerator
 
@@ -328,6 +358,7 @@ ACCELERATE = {
     "hooks after prepare": lambda folder: check_own_hooks(folder, hooks_first=False),
     "calls in a hook": lambda folder: check_calls_in_hook(folder, gossip.DPSGD()),
     "calls in a live hook": lambda folder: check_calls_in_hook(folder, gossip.ADPSGD()),
+    "hook before the first step": check_hook_before_first_step,
     "live save in the loop": check_live_save_in_loop,
 }
 TRAINER = {
