@@ -11,6 +11,7 @@ from tests.results.tables import FOLDER
 
 PAGE = " ".join((FOLDER / "gallery.md").read_text(encoding="utf-8").split())
 SEEDS = range(16000, 16003)
+SERVER = re.search(r"train -m (study=gallery_server .*?) gossip-sgd", PAGE)[1]
 
 
 def test_page_shows_each_shipped_study():
@@ -21,13 +22,29 @@ def test_page_shows_each_shipped_study():
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "sentence", "timing"),
     [
-        ("recipe=dpsgd partition=dirichlet optimizer.lr=0.8", r"D-PSGD ends at (0\.\d+)"),
-        ("recipe=allreduce partition=dirichlet optimizer.lr=1.6", r"the others at (0\.\d+)"),
+        ("recipe=dpsgd partition=dirichlet optimizer.lr=0.8", r"D-PSGD ends at (0\.\d+)", r"takes (\S+) seconds"),
+        ("recipe=allreduce partition=dirichlet optimizer.lr=1.6", r"the others at (0\.\d+)", r"at (\S+) seconds"),
     ],
 )
-def test_training_loss_on_skewed_data_is_as_printed(options, sentence):
-    rows = ends(f"study=gallery_server evaluate_every=1000 {options}", SEEDS)
+def test_objective_on_skewed_data_is_as_printed(options, sentence, timing):
+    rows = ends(f"{SERVER} evaluate_every=1000 {options}", SEEDS)
     printed = float(re.search(sentence, PAGE)[1])
-    assert mean_of("eval/average/train_loss", rows) == pytest.approx(printed, rel=0.15)  # large rates amplify rounding
+    assert mean_of("eval/average/objective", rows) == pytest.approx(printed, rel=0.15)  # large rates amplify rounding
+    assert mean_of("simulated", rows) == pytest.approx(float(re.search(timing, PAGE)[1]), abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("options", "rate"),
+    [("partition=iid", 1.6), ("algorithm=choco", 0.8), ("algorithm=gradient_tracking", 1.6), ("optimizer.lr=3", 3)],
+)
+def test_gradient_study_has_the_rate_of_each_method_and_split(options, rate):
+    assert make_config(["study=gallery_gradient", options])["optimizer"]["lr"] == rate
+
+
+@pytest.mark.integration
+def test_gradient_study_ends_as_printed():
+    rows = ends("study=gallery_gradient evaluate_every=200", range(18000, 18010))
+    printed = float(re.search(r"(0\.\d+) for D-PSGD", PAGE)[1])
+    assert mean_of("eval/average/objective", rows) == pytest.approx(printed, rel=0.15)
