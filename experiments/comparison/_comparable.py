@@ -1,5 +1,6 @@
 """Finds the metrics whose values cannot be compared between rows: those of different functions, or from different points."""
 
+import re
 from collections import defaultdict
 from collections.abc import Mapping
 from statistics import fmean
@@ -19,7 +20,7 @@ from experiments.record.settings import dump
 _OBJECTIVE = f"{AVERAGED}objective"
 _ROUNDING = 1e-4  # the relative difference between two measurements of one function
 _EARLY = 0.8  # a row that is read before this share of the budget or the run gets a caveat
-_APART = 0.05  # rows whose shares differ by more are not judged
+READ_APART = "the rows are read at different points"
 
 
 def find_incomparable(groups: Groups, measures: Measures) -> tuple[dict[str, str], dict[str, list[str]]]:
@@ -27,12 +28,12 @@ def find_incomparable(groups: Groups, measures: Measures) -> tuple[dict[str, str
     reasons = {}
     caveats: dict[str, list[str]] = {label: [] for label in groups}
     for key in measures.ys:
-        shares = _locate_rows(groups, key, measures)
+        shares = curves._locate_groups(groups, key, measures.at, 1 if key in AXES else measures.last)
         furthest = max(shares.values(), default=1.0)
         for label, share in shares.items():
             fact = f"read at {100 * share:.0f} % of the {'budget' if measures.at else 'run'} on average"
-            if round(furthest - share, 9) > _APART:
-                reasons[key] = "the rows are read at different points"
+            if curves._are_apart(share, furthest):
+                reasons[key] = READ_APART
                 fact += f", and another row at {100 * furthest:.0f} %, so the rows are not ranked"
             elif round(share, 9) >= _EARLY:
                 continue
@@ -46,25 +47,14 @@ def find_incomparable(groups: Groups, measures: Measures) -> tuple[dict[str, str
     return reasons, caveats
 
 
-def _locate_rows(groups: Groups, key: str, measures: Measures) -> dict[str, float]:
-    """Return the share of the budget or the run at which each finished row is read. It is empty if all are read at the end."""
-    last = 1 if key in AXES else measures.last
-    if measures.at is None and last == 1:
-        return {}
-    shares = {}
-    for label, runs in groups.items():
-        located = (curves._locate_reading(run, key, measures.at, last) for run in runs if run.complete)
-        if known := [share for share in located if share is not None]:
-            shares[label] = fmean(known)
-    return shares
-
-
 def _describe_different_objectives(groups: Groups) -> str:
     """Return the evidence that the rows minimize different functions, or ""."""
     groups = {label: list(filter(_has_objective, runs)) for label, runs in groups.items()}
     # The first model does not show a penalty if it is zero.
     if len({frozenset(map(_name_penalty, runs)) for runs in groups.values() if runs}) > 1:
         return "the rows have different L2 penalties"
+    if len({frozenset(map(_name_lost_workers, runs)) for runs in groups.values() if runs}) > 1:
+        return "the rows lose different workers"
     # A seed fixes the first model, so equal functions have equal values and gradients there.
     starts: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for label, seeds in name_seeds(groups).items():
@@ -77,6 +67,10 @@ def _describe_different_objectives(groups: Groups) -> str:
         if max(means) > (1 + _ROUNDING) * min(means):
             return "the rows' objectives differ at round 0"
     return ""
+
+
+def _name_lost_workers(run: Run) -> frozenset[str]:
+    return frozenset(re.findall(r"workers? (\d[^;]*?) lost", run.status.get("reason") or ""))
 
 
 def _name_penalty(run: Run) -> str:

@@ -4,6 +4,7 @@ import pickle
 
 import pytest
 
+import experiments
 from experiments.compare import compare
 from experiments.comparison.table import best
 from experiments.record import writing
@@ -59,6 +60,15 @@ def test_early_rows_get_a_caveat_and_distant_ones_no_verdict(tmp_path, options, 
     assert ",leading," in result.table("csv")
 
 
+def test_csv_keeps_its_fields_if_only_a_later_column_loses_its_marks(tmp_path):
+    for n, price in ((4, 1.0), (8, 2.0)):
+        write_method(tmp_path, "Cheap", n=n)
+        write_method(tmp_path, "Dear", price=price, n=n)
+    result = compare(tmp_path, columns="n", at="megabytes:30", figure=False)
+    assert not has_verdict(result)
+    assert ",n = 8: leading," in result.table("csv")
+
+
 def test_a_remainder_without_room_for_a_round_and_a_silent_method_keep_the_verdict(tmp_path):
     write_method(tmp_path, "Cheap", lead=0.5)
     write_method(tmp_path, "Dear", price=12.0, rounds=4, every=2)
@@ -75,6 +85,26 @@ def test_last_skips_round_zero_and_unequal_windows_get_no_verdict(tmp_path):
     assert [row[ACCURACY].mean for row in result.rows] == pytest.approx([0.025, 0.03])
     assert not has_verdict(result)
     assert ",leading,pareto," in result.table("csv")
+
+
+@pytest.mark.parametrize("options", [{"at": "megabytes:90"}, {"last": 5}], ids=str)
+def test_costs_to_a_target_and_the_front_do_not_depend_on_where_rows_are_read(tmp_path, options):
+    write_method(tmp_path, "Cheap", lead=0.01)
+    write_method(tmp_path, "Dear", price=2.0, rounds=50)
+    result = compare(tmp_path, x="megabytes", target=0.05, plot="pareto", **options)
+    assert not has_verdict(result)
+    assert best(result.rows, "megabytes to 0.05") == {0}
+    assert f"Pareto front of {ACCURACY} over megabytes: Cheap from 0" in result.notes
+    assert "Cheap or Dear" not in str(result)
+
+
+@pytest.mark.parametrize(("budget", "is_doubted"), [(30, True), (40, False)])
+def test_tuning_says_if_a_losing_point_was_read_earlier(tmp_path, budget, is_doubted):
+    write_method(tmp_path, "A", local_steps=2)
+    write_method(tmp_path, "A", price=2.0, lead=0.005, local_steps=1)
+    result = compare(tmp_path, tuned="local_steps", at=("megabytes", budget), figure=False)
+    assert result.rows[0]["local_steps"].mean == (2 if is_doubted else 1)
+    assert ("the choice may be wrong" in str(result)) == is_doubted
 
 
 @pytest.mark.parametrize("at", [None, "megabytes:40"])
@@ -110,6 +140,13 @@ def test_only_equal_objectives_are_ranked(tmp_path, norm, optimizer, decay, reas
     assert result.notes[-2].endswith(reason or "better: A")
     assert best(result.rows, OBJECTIVE) == best(result.rows, "round to 1.6") == (set() if reason else {0})
     assert best(result.rows, ACCURACY) == {0}
+
+
+def test_objectives_over_different_survivors_are_not_ranked(tmp_path):
+    options = {"task": "quadratic", "n": 4, "rounds": 2, "evaluate_objective": True, "progress": False}
+    intact, *others = (experiments.run(faults=each, folder=tmp_path, **options) for each in ("none", "drop", "kill"))
+    results = [compare([intact, other], y="objective", by="faults", figure=False) for other in others]
+    assert ["not ranked, because the rows lose different workers" in str(each) for each in results] == [False, True]
 
 
 def test_objective_remains_the_config_key_beside_a_users_metric(tmp_path):
