@@ -5,10 +5,9 @@ defaults:
   - override /compressor: block_sign
 study: gallery_gradient
 rounds: 200
-_rates:  # by the function that splits the data
-  experiments: {data: {partition: {dirichlet: 0.8}}}
 optimizer:
-  lr: ${oc.select:_rates.${partition._target_},1.6}  # gradient tracking has its own in the folder lr
+  # 1.6 on IID data and 0.8 on a Dirichlet split. Gradient tracking has its own rate in the folder lr.
+  lr: ${gossip.unless:${oc.select:partition.alpha,null},1.6,0.8}
 evaluate_every: 20
 evaluate_objective: true
 evaluate_workers: false
