@@ -14,6 +14,12 @@ State = namedtuple("State", "x last older opt")
 COST = gossip.Cost(gossip.work.Constant(0.01))
 
 
+@pytest.fixture(autouse=True)
+def disconnected():
+    yield
+    gossip.disconnect()
+
+
 @dataclass(frozen=True)
 class Keeping(gossip.Algorithm):
     optimizer: gossip.OptimizerFactory = gossip.sgd

@@ -171,6 +171,7 @@ def test_membership_changes_do_not_leak_connections(clock, tmp_path):
 
 
 def test_elastic_api_misuse_raises_clear_errors(tmp_path, monkeypatch):
+    gossip.disconnect()  # an earlier test may have wrapped an optimizer in this process
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
 
     def wrap(**options):
