@@ -53,6 +53,8 @@ def resume(overrides, rng):
 
 def observers(overrides, rng):
     """Evaluations, audits and checkpoints do not change the training."""
+    if "the run has probably diverged" in Path("base/run.json").read_text():
+        raise Skipped("more evaluations may end a run that has exploded, as the manual states")
     base = read_result("base")
     added = [override for alternatives in OBSERVERS for override in choose(alternatives, rng)]
     if "eval/average/suboptimality" in base["history"][0] or _read_config()["evaluate_train"]:
