@@ -5,6 +5,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments._overrides import read_spelling
 from experiments.config.schema import KEYS, OPTIONAL_GROUPS
 from experiments.record.upgrade import upgrade_config
 from experiments.run_config import GROUPS
@@ -28,15 +29,15 @@ def add_missing_keys(config: DictConfig, written: Collection[str], overrides: Co
     missing = [key for key in KEYS if key not in config and key not in written]
     if not missing:
         return
-    appended = {override[1:].partition("=")[0] for override in overrides if override.startswith("+")}
+    typed = set(map(read_spelling, overrides))
     stored: Any = OmegaConf.to_container(config)
     upgraded = upgrade_config({key: value for key, value in stored.items() if key not in missing})
     with flag_override(config, "struct", False):
         for key in missing:
-            if key in upgraded and key not in appended and (key not in GROUPS or key in OPTIONAL_GROUPS):
+            if key in upgraded and f"+{key}" not in typed and (key not in GROUPS or key in OPTIONAL_GROUPS):
                 config[key] = upgraded[key]
         for (group, option), later_key in _CHANGED_OPTIONS.items():
-            if f"{group}.{option}" in appended:
+            if f"+{group}.{option}" in typed:
                 continue
             node = upgraded.get(group)
             if later_key in missing and isinstance(node, dict) and option in node:
