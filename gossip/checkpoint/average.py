@@ -60,6 +60,9 @@ def find_model_rows(table: Mapping[str, Any]) -> list[int]:
     >>> find_model_rows({"n": 4, "alive": [0, 2, 3, 5], "model_weights": [1.0, 1.0, 0.0, 1.0], "attackers": [5]})
     [0, 1]
     """
+    run = table.get("run") or {}
+    if run.get("final_average") and run.get("average_attackers") and table.get("round") == run.get("rounds"):
+        table = {**table, "attackers": ()}  # The last checkpoint has the rows from before the final average.
     contributors = _read_contributors(table)
     return contributors.find_rows(contributors.averaged)
 

@@ -44,7 +44,7 @@ def export(
     The sum is over the workers whose average the run evaluates. It leaves out lost workers, attackers, and workers that the
     algorithm does not include in its model. If `gossip-sgd train` saved the buffers of its evaluation, the export uses them.
     Otherwise the buffers are averaged as in `average_model`. Parameters that another optimizer or the training loop has changed
-    are averaged, too.
+    are averaged, too. Attackers count only at the end of a run with `final_average` and `average_attackers`.
 
     It runs in one process, without `connect`, and reads one worker at a time.
     Parameters have the dtype of the model, tied ones appear under all their names, and the shards of FSDP2 are put together.

@@ -89,6 +89,18 @@ def test_attackers_are_averaged_on_request_and_a_note_names_the_option(included,
         assert any("average_attackers=true" in note for note in make_notes(each, [])) != included
 
 
+@pytest.mark.parametrize("batchnorm", ["pool", "estimate"])
+def test_export_includes_attackers_only_after_a_final_average_with_them(batchnorm, tmp_path):
+    options = {"final_average": True, "average_attackers": True, "checkpoint_every": 3, "batchnorm": batchnorm}
+    result, (inputs, labels) = train(tmp_path, **options, **ATTACK)
+    torch.testing.assert_close(gossip.export(result.folder), dict(result.model.state_dict()))
+    loss = nn.functional.cross_entropy(result.model(inputs), labels)
+    assert loss.item() == pytest.approx(result["eval/average/loss"])
+    (earlier,) = result.folder.glob("checkpoint.*.pt")
+    honest = torch.stack([gossip.export(earlier, worker=worker)["0.weight"] for worker in (1, 3)])
+    torch.testing.assert_close(gossip.export(earlier)["0.weight"], honest.mean(0))
+
+
 def test_evaluation_leaves_out_a_model_that_awaits_its_repair(tmp_path, monkeypatch):
     def compute(self, grad, counts=True):
         original(self, grad, counts)
