@@ -1,6 +1,5 @@
 """Finds the metrics whose values cannot be compared between rows: those of different functions, or from different points."""
 
-import re
 from collections import defaultdict
 from collections.abc import Mapping
 from statistics import fmean
@@ -53,7 +52,7 @@ def _describe_different_objectives(groups: Groups) -> str:
     # The first model does not show a penalty if it is zero.
     if len({frozenset(map(_name_penalty, runs)) for runs in groups.values() if runs}) > 1:
         return "the rows have different L2 penalties"
-    if len({frozenset(map(_name_lost_workers, runs)) for runs in groups.values() if runs}) > 1:
+    if len({frozenset(map(_find_lost_workers, runs)) for runs in groups.values() if runs}) > 1:
         return "the rows lose different workers"
     # A seed fixes the first model, so equal functions have equal values and gradients there.
     starts: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
@@ -69,8 +68,8 @@ def _describe_different_objectives(groups: Groups) -> str:
     return ""
 
 
-def _name_lost_workers(run: Run) -> frozenset[str]:
-    return frozenset(re.findall(r"workers? (\d[^;]*?) lost", run.status.get("reason") or ""))
+def _find_lost_workers(run: Run) -> frozenset[int]:
+    return frozenset(worker for event in run.status.get("events", ()) for worker in event["lost"])
 
 
 def _name_penalty(run: Run) -> str:

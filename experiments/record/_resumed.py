@@ -2,7 +2,7 @@
 
 import contextlib
 import re
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,22 +12,21 @@ from experiments.record import records, workers
 def read_kept_status(status: dict[str, Any], checkpoint_round: int) -> dict[str, Any]:
     """Return the fields of a former run.json that still hold at the checkpoint."""
     kept = {key: status[key] for key in ("gradient_path", "gradients_per_step") if key in status}
-    for event in _list_events(status):
-        named = re.search(r"\bround (\d+)", event)  # an event that names no round belongs to the one before it
-        if named and int(named[1]) >= checkpoint_round:  # the resumed run repeats this round
+    for event in status.get("events") or _read_former_events(status):
+        # The resumed run repeats the checkpoint's round. An event without a round belongs to the one before it.
+        if event["round"] is not None and event["round"] >= checkpoint_round:
             break
         kept.setdefault("events", []).append(event)
     return kept
 
 
-def _list_events(status: dict[str, Any]) -> list[str]:
-    if isinstance(status.get("events"), list):
-        return [str(event) for event in status["events"]]
-    if status["status"] != "done":
-        return []
-    # Before format 11, only the reason of a finished run had them.
-    parts = re.split(r"; (?=workers? \d|warning: )", status.get("reason") or "")
-    return [part for part in parts if part.startswith("worker")]
+def _read_former_events(status: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the events of a record before format 11, where only the reason of a finished run had them."""
+    for text in re.split(r"; (?=workers? \d|warning: )", status.get("reason") or ""):
+        if status["status"] == "done" and text.startswith("worker"):
+            round = re.search(r"\bround (\d+)", text)
+            lost = re.findall(r"\d+(?=[\d, ]* lost)", text)
+            yield {"text": text, "round": int(round[1]) if round else None, "lost": list(map(int, lost))}
 
 
 def copy_worker_metrics(source: Path, folder: Path, rounds: Container[float], n: int) -> None:

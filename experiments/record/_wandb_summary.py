@@ -53,7 +53,7 @@ def summarize_status(folder: Path) -> dict[str, str]:
     stored = parse_json_object(read_regular_file(folder / records.RUN, records.MAX_BYTES[records.RUN]))
     status = {
         key: stored[key]
-        for key in ("status", "done", "planned", "overrides", "notes", "gradients_per_step")
+        for key in ("status", "done", "planned", "overrides", "notes", "events", "gradients_per_step")
         if key in stored
     }
     status["reason"] = (stored.get("reason") or "")[-_LONGEST_REASON:] or None

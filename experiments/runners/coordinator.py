@@ -216,15 +216,14 @@ class Coordinator:
         if not self._has_skipped:
             self._has_skipped = True
             text = f"some evaluations from round {rounds[0]} on are left out, as {reason}"
-            self._emit({"event": text, "warning": f"{text}. Increase evaluate_every"})
+            self._emit({"event": text, "at": rounds[0], "warning": f"{text}. Increase evaluate_every"})
 
     def _report_lost_worker(self, worker: int) -> None:
         alive = self._pending.first_rounds
         alive.pop(worker, None)
-        text = (
-            f"worker {worker} lost after round {self._last_rounds[worker]}; {len(alive)} of {self._config['n']} go on"
-        )
-        self._emit({"event": text, "lost": [worker]})
+        round = self._last_rounds[worker]
+        text = f"worker {worker} lost after round {round}; {len(alive)} of {self._config['n']} go on"
+        self._emit({"event": text, "at": round, "lost": [worker]})
         parts = remaining_subgraph(edges_of(self._setup.schedule), tuple(sorted(alive))).parts if alive else ()
         if len(parts) > 1:
             listed = ", ".join(map(str, parts))
@@ -232,7 +231,7 @@ class Coordinator:
 
     def _report_return(self, worker: int, round: int, first_snapshot: int) -> None:
         self._pending.first_rounds[worker] = first_snapshot
-        self._emit({"event": f"worker {worker} is back at round {round}"})
+        self._emit({"event": f"worker {worker} is back at round {round}", "at": round})
 
     # -- any thread ------------------------------------------------------------------------------------------------
 

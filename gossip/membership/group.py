@@ -159,6 +159,16 @@ def describe_workers(workers: list[int], verb: bool = False) -> str:
     return f"worker {ids} is" if verb else f"worker {ids}"
 
 
+class _Event(str):
+    """The description of a loss or a return, with its round for the record."""
+
+    round: int
+
+    def at(self, round: int) -> "_Event":
+        self.round = round
+        return self
+
+
 def describe_loss(lost: list[int], remaining: Subgraph, round: int, n: int) -> str:
     """Return the event of a simulation of n workers that names the failed ones, and those that their failure has disconnected."""
     text = f"{describe_workers(lost)} lost at round {round}; {len(remaining.workers)} of {n} go on"
@@ -167,9 +177,9 @@ def describe_loss(lost: list[int], remaining: Subgraph, round: int, n: int) -> s
         text += (
             f"; the graph fell into {len(remaining.parts)} parts, and {describe_workers(isolated, verb=True)} cut off"
         )
-    return text
+    return _Event(text).at(round)
 
 
 def describe_return(workers: list[int], round: int) -> str:
     """Return the event of a simulation that names the returning workers."""
-    return f"{describe_workers(workers, verb=True)} back at round {round}"
+    return _Event(f"{describe_workers(workers, verb=True)} back at round {round}").at(round)

@@ -8,6 +8,7 @@ import experiments
 from experiments.compare import compare
 from experiments.comparison.table import best
 from experiments.record import writing
+from experiments.record._wandb_summary import read_status, summarize_status
 from experiments.record.live import FINAL_ROUNDS
 from tests.experiments.comparison.test_columns import ACCURACY, setting
 
@@ -147,6 +148,8 @@ def test_objectives_over_different_survivors_are_not_ranked(tmp_path):
     intact, *others = (experiments.run(faults=each, folder=tmp_path, **options) for each in ("none", "drop", "kill"))
     results = [compare([intact, other], y="objective", by="faults", figure=False) for other in others]
     assert ["not ranked, because the rows lose different workers" in str(each) for each in results] == [False, True]
+    (event,) = read_status(summarize_status(others[1].folder))["events"]  # as compare gets it from W&B
+    assert event["lost"] == [1]
 
 
 def test_objective_remains_the_config_key_beside_a_users_metric(tmp_path):

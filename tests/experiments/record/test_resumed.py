@@ -53,18 +53,30 @@ def test_resume_names_each_loss_and_return_once(here, method):
     here(*overrides, "hydra.run.dir=whole")
     whole = read_result("whole")
     assert whole["reason"] == "worker 1 lost at round 2; 3 of 4 go on; worker 1 is back at round 4"
+    assert [(event["round"], event["lost"]) for event in whole["events"]] == [(2, [1]), (4, [])]
     interrupt(here, 6, *overrides)
     for folder in ("new", "cut"):
         here(*overrides, "resume=cut", f"hydra.run.dir={folder}")
         assert_same(whole, read_result(folder))
 
 
-@pytest.mark.parametrize(("round", "count"), [(2, 0), (3, 1), (5, 2)])
+@pytest.mark.parametrize(("round", "count"), [(2, 0), (3, 1), (5, 3)])
 def test_only_events_before_the_checkpoint_are_kept(round, count):
-    events = ["worker 1 lost at round 2; 3 of 4 go on", "worker 1 is back at round 4"]
-    format_10 = {"status": "done", "reason": "; ".join([*events, "warning: the budget was missed"])}
+    events = [
+        {"text": "workers 1, 12 lost at round 2; 14 of 16 go on", "round": 2, "lost": [1, 12]},
+        {"text": "worker 1 is back at round 4", "round": 4, "lost": []},
+        {"text": "worker 12 came back too late", "round": None, "lost": []},
+    ]
+    texts = [event["text"] for event in events]
+    format_10 = {"status": "done", "reason": "; ".join([*texts, "warning: the budget was missed"])}
     for status in ({"status": "running", "events": events}, format_10):
         assert read_kept_status(status, round).get("events", []) == events[:count]
+
+
+@pytest.mark.parametrize("events", [3, ["lost"], [{"text": "", "round": "2", "lost": []}], [{"text": "", "round": 2}]])
+def test_malformed_events_are_refused(events):
+    with pytest.raises(ValueError, match="events must be a list"):
+        records.validate_status({"status": "done", "events": events})
 
 
 @pytest.mark.integration

@@ -147,6 +147,7 @@ def test_coordinator_drops_closed_silent_and_absent_workers_but_keeps_idle_ones(
     finish(idle)
     assert run.rows()[-1]["workers"] == 1
     assert run.events()[0] == "worker 1 lost after round 1; 3 of 4 go on"
+    assert {"event": run.events()[0], "at": 1, "lost": [1]} in run.emitted
 
 
 def test_an_idle_connection_sends_heartbeats_well_within_its_timeout():
