@@ -100,6 +100,10 @@ def _gradient(task: Any, x: Tensor, worker: int, limit: int) -> Tensor:
     task = cast("Any", copy.copy(task))
     part = task.partition[worker]
     workers = torch.tensor([worker])
+    if isinstance(task, Supervised):  # All take the place of worker 0, and so share its dropout and augmentation.
+        task._weights = None if task._weights is None else task._weights[workers]
+        task._flipped = {0: task._flipped[worker]} if worker in task._flipped else {}
+        workers = torch.tensor([0])
     total = torch.zeros(x.shape[1], dtype=torch.float64)
     total_weight = 0.0
     size = _choose_block_size(task, len(part), limit)

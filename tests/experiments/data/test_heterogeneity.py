@@ -54,3 +54,11 @@ def test_each_worker_keeps_its_own_weight():
     task.weigh_by_samples()
     expected = task.gradient(task.initial().repeat(3, 1), torch.arange(3), 0)[0].var(0, correction=0).sum()
     assert heterogeneity.heterogeneity(task).zeta2 == pytest.approx(float(expected), rel=1e-10)
+
+
+def test_dropout_does_not_make_equal_data_look_different():
+    data = X[:40].repeat(3, 1), Y[:40].repeat(3)
+    model = nn.Sequential(nn.Dropout(), nn.Linear(4, 50))
+    task = Supervised(model, data, data, lambda *_: torch.arange(120).split(40), 3, dtype="float64")
+    found = heterogeneity.heterogeneity(task)
+    assert found.zeta2 < 1e-20 < found.norm2
