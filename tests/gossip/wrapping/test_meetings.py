@@ -102,6 +102,7 @@ def _preempted_before_the_last_step_of_others(rank, size, store, path):
     with mock.patch("gossip.wrapping.preemption.STORE_POLL_SECONDS", 1e12):
         assert not optimizer.preempted()
         for _ in optimizer.until(5):
+            torch.distributed.barrier()  # A late rank would find the save requested, or the steps spent, before its loop.
             if rank == 1:
                 os.kill(os.getpid(), signal.SIGTERM)
                 worker.step()
