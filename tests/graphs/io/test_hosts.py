@@ -146,13 +146,28 @@ def test_accents_count_only_where_they_tell_hosts_apart(read_named):
     np.testing.assert_allclose(found, MS[::-1, ::-1])
 
 
-def test_a_partial_match_goes_by_position_only_if_the_order_agrees(read_named, caplog):
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_partial_match_goes_by_position_with_a_caveat_if_the_order_differs(read_named, caplog, step):
     names = ["roma", "new-york", "oslo", "riga", "cork"]
-    for workers in (names[::-1], names[:4], names[:2]):
+    np.testing.assert_allclose(read_named(CITIES, names=names[::step]), MS)
+    (warning,) = (record for record in caplog.records if "no worker 'Rome'" in record.message)
+    assert bool(warning.caveat) == (step == -1)
+    for workers in (names[:4], names[:2]):
         with pytest.raises(ValueError, match="no worker 'Rome', and the file has no host 'roma'"):
             read_named(CITIES, names=workers, n=len(workers))
-    np.testing.assert_allclose(read_named(CITIES, names=names), MS)
-    assert "no worker 'Rome'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("names", "option", "ms"), [("012", "", 1), ("201", "", 2), ("201", "+cost.links.names=null", 1)]
+)
+def test_numbers_that_may_be_positions_get_a_warning_whose_remedy_works(tmp_path, caplog, names, option, ms):
+    nx.to_pandas_adjacency(nx.cycle_graph(names)).to_csv(tmp_path / "graph.csv")
+    (tmp_path / "links.csv").write_text("source,target,latency_ms\n0,1,1\n0,2,2\n1,2,3")
+    files = [f"topology.path={tmp_path}/graph.csv", f"cost.links.path={tmp_path}/links.csv"]
+    options = f"task=quadratic n=3 topology=file cost=links cost.links.bandwidth=1e7 {option}".split()
+    links = build(make_config([*options, *files])).cost.links
+    assert 1000 * float(links.latency[0, 1]) == pytest.approx(ms)
+    assert ("+cost.links.names=null" in caplog.text) == (ms == 2)
 
 
 @pytest.mark.parametrize(("host", "name"), [("Node-{}", "node{}"), ("V{}", "{}")])
