@@ -50,11 +50,10 @@ def write_caption(parts: Iterable[str], labels: Collection[str]) -> str:
     >>> write_caption(["one run each", "dpsgd: unstable", "x = 0 omitted", "one run each"], ["dpsgd", "choco"])
     'One run each. dpsgd: unstable. x = 0 omitted.'
     """
+    everyone = "|".join(["all rows", *map(re.escape, labels if len(labels) == 1 else ())])
     sentences = []
     for part in dict.fromkeys(parts):
-        part = part.replace("all rows: ", "", 1)
-        if len(labels) == 1:
-            part = part.replace(f"{next(iter(labels))}: ", "", 1)
+        part = re.sub(rf"(^|[:,] )(?:{everyone}): ", r"\1", part, count=1)
         if re.match(r"[a-z]{2,}(:? (?!=)|$)", part) and not part.startswith(tuple(labels)):
             part = part[0].upper() + part[1:]
         sentences.append(f"{printable(part, 4000).removesuffix('.')}.")

@@ -1,8 +1,9 @@
 """Finds the metrics whose values cannot be compared between rows: those of different functions, or from different points."""
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from statistics import fmean
+from typing import Any
 
 from experiments.comparison import curves, labels
 from experiments.comparison._note import Note
@@ -11,6 +12,7 @@ from experiments.comparison.hyperparameters import _has_objective
 from experiments.comparison.notes import Groups
 from experiments.comparison.options import Measures
 from experiments.comparison.runs import name_seeds
+from experiments.record._directions import is_maximized
 from experiments.record.effective import class_of
 from experiments.record.keys import AVERAGED, AXES
 from experiments.record.records import Run
@@ -22,7 +24,9 @@ _EARLY = 0.8  # a row that is read before this share of the budget or the run ge
 READ_APART = "the rows are read at different points"
 
 
-def find_incomparable(groups: Groups, measures: Measures) -> tuple[dict[str, str], dict[str, list[str]]]:
+def find_incomparable(
+    groups: Groups, measures: Measures, rows: Mapping[str, Any]
+) -> tuple[dict[str, str], dict[str, list[str]]]:
     """Return the reason for each metric that gets no verdict, and the caveats of each row."""
     reasons = {}
     caveats: dict[str, list[str]] = {label: [] for label in groups}
@@ -31,7 +35,8 @@ def find_incomparable(groups: Groups, measures: Measures) -> tuple[dict[str, str
         furthest = max(shares.values(), default=1.0)
         for label, share in shares.items():
             fact = f"read at {100 * share:.0f} % of the {'budget' if measures.at else 'run'} on average"
-            if curves._are_apart(share, furthest):
+            later = [rows[other] for other in shares if curves._are_apart(share, shares[other])]
+            if later and not _has_ended_ahead(groups[label], rows[label], later, key, measures):
                 reasons[key] = READ_APART
                 fact += f", and another row at {100 * furthest:.0f} %, so the rows are not ranked"
             elif round(share, 9) >= _EARLY:
@@ -44,6 +49,15 @@ def find_incomparable(groups: Groups, measures: Measures) -> tuple[dict[str, str
         for texts in caveats.values():
             texts.append(Note(f"the objective is not ranked, because {reason}", "Compare y=loss or y=train_loss"))
     return reasons, caveats
+
+
+def _has_ended_ahead(runs: Sequence[Run], row: Any, others: Sequence[Any], key: str, measures: Measures) -> bool:
+    """Return whether a row ended within the budget and still beats the `others`, so that its lower cost decides nothing."""
+    if measures.at is None or any(curves.end(run, measures.at) != curves.end(run) for run in runs):
+        return False
+    sign = 1 if is_maximized(key, runs) else -1
+    column = measures.name_column(key)
+    return all(sign * row[column].mean > sign * other[column].mean for other in others)
 
 
 def _describe_different_objectives(groups: Groups) -> str:

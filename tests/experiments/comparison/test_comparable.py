@@ -3,9 +3,12 @@
 import pickle
 
 import pytest
+import yaml
 
 import experiments
 from experiments.compare import compare
+from experiments.comparison._caption import write_caption
+from experiments.comparison.against import is_note
 from experiments.comparison.table import best
 from experiments.record import writing
 from experiments.record._wandb_summary import read_status, summarize_status
@@ -43,7 +46,9 @@ def list_readings(result):
         ({"at": "megabytes:90"}, ["Dear: read at 89 % of the budget"], False),
         ({"at": "megabytes:25"}, [], True),
         ({"at": "megabytes:28"}, ["all rows: read at 71 % of the budget"], True),
-        ({"at": "megabytes:200"}, ["Cheap: read at 50 % of the budget"], False),
+        ({"at": "megabytes:200"}, ["Cheap: read at 50 % of the budget"], True),
+        ({"at": "megabytes:200", "lower_is_better": "accuracy"}, ["Cheap: read at 50 % of the budget"], False),
+        ({"at": "megabytes:30", "lower_is_better": "accuracy"}, ["Dear: read at 67 % of the budget"], False),
         ({"at": "megabytes:100", "last": 2}, [], True),
         ({"at": "megabytes:100", "last": 3}, ["Dear: read at 80 % of the budget"], False),
         ({"at": "0"}, [], True),
@@ -59,6 +64,7 @@ def test_early_rows_get_a_caveat_and_distant_ones_no_verdict(tmp_path, options, 
     assert has_verdict(result) == is_judged
     assert ("bold:" in result.table("latex")) == is_judged
     assert ",leading," in result.table("csv")
+    assert sum(map(is_note, result.notes)) == 1
 
 
 def test_csv_keeps_its_fields_if_only_a_later_column_loses_its_marks(tmp_path):
@@ -188,3 +194,18 @@ def test_a_note_names_the_recipes_that_labels_hide(tmp_path):
     assert "sparseloco is the recipe dgc. by=recipe labels the rows with their recipes" in result.notes
     for options in ({"by": "recipe"}, {"names": {"sparseloco": "DGC"}}):
         assert "is the recipe" not in str(compare(tmp_path, figure=False, **options))
+
+
+@pytest.mark.parametrize("label", ["short", "long" * 11])
+def test_notes_are_plain_strings(tmp_path, label):
+    write_method(tmp_path, "A", metrics=lambda k: {"eval/average/fit": k})
+    result = compare(tmp_path, y="fit", names={"A": label, "unused": "B"}, caption=True, figure=False)
+    assert yaml.safe_load(yaml.safe_dump(result.notes)) == result.notes
+    assert "assumed to be better. Declare" in " ".join(result.notes)
+    assert "assumed to be better." in result.captions["table"]
+    assert "Declare" not in result.captions["table"]
+
+
+def test_a_caption_drops_only_whole_subjects():
+    parts = ["small rows: slow", "the data: few", "n = 4: a: short", "all rows: unstable"]
+    assert write_caption(parts, ["a"]) == "Small rows: slow. The data: few. n = 4: short. Unstable."
