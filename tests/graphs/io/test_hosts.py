@@ -146,15 +146,13 @@ def test_accents_count_only_where_they_tell_hosts_apart(read_named):
     np.testing.assert_allclose(found, MS[::-1, ::-1])
 
 
-@pytest.mark.parametrize("step", [1, -1])
-def test_a_partial_match_goes_by_position_with_a_caveat_if_the_order_differs(read_named, caplog, step):
+def test_a_partial_match_goes_by_position_only_if_the_order_agrees(read_named, caplog):
     names = ["roma", "new-york", "oslo", "riga", "cork"]
-    np.testing.assert_allclose(read_named(CITIES, names=names[::step]), MS)
-    (warning,) = (record for record in caplog.records if "no worker 'Rome'" in record.message)
-    assert bool(warning.caveat) == (step == -1)
-    for workers in (names[:4], names[:2]):
+    for workers in (names[::-1], names[:4], names[:2]):
         with pytest.raises(ValueError, match="no worker 'Rome', and the file has no host 'roma'"):
             read_named(CITIES, names=workers, n=len(workers))
+    np.testing.assert_allclose(read_named(CITIES, names=names), MS)
+    assert "no worker 'Rome'" in caplog.text
 
 
 @pytest.mark.parametrize(
