@@ -254,6 +254,8 @@ def test_unknown_keys_and_missing_runs_raise_with_suggestions(sweep):
         compare(sweep, y="eval/averge/accuracy")
     with pytest.raises(ValueError, match=r"No run has 'byts'. Did you mean bits"):
         compare(sweep, x="byts")
+    with pytest.raises(ValueError, match=r"No run has 'simulated'. It needs runs with a cost model"):
+        compare(sweep, x="simulated")
     with pytest.raises(
         ValueError, match=r"no run's config has the key 'algoritm'. Did you mean algorithm.* Keys: n, seed"
     ):
