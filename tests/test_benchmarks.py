@@ -1,8 +1,9 @@
 """What `make bench` says of its rows, and those of its measurements that depend on internals. Nothing is timed."""
 
+import pytest
 import torch
 
-from tests.benchmarks import engine, wire
+from tests.benchmarks import engine, main_job, plain_gossip, wire
 from tests.benchmarks.harness import Row, compared
 
 
@@ -24,3 +25,27 @@ def test_convolution_benchmark_variants_agree():
 def test_benchmark_stub_transport_works_with_network():
     exchange = wire.own_python(10)
     assert [int(exchange().meter.messages.sum()) for _ in range(2)] == [2, 4]
+
+
+@pytest.mark.parametrize("make", [main_job.make_logistic, main_job.make_quadratics, main_job.make_mlp])
+def test_plain_scripts_reach_the_toolkits_models(make):
+    problem = make(5, "float64", main_job.CHECKED_ROUNDS)
+    for method in main_job.METHODS:
+        main_job.check_models(problem, method)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_main_job_fails_if_a_script_does_other_work(monkeypatch, dtype):
+    monkeypatch.setattr(plain_gossip, "signs", lambda rows: rows)
+    problem = main_job.make_quadratics(5, dtype, main_job.CHECKED_ROUNDS)
+    with pytest.raises(AssertionError, match="the models of CHOCO, signs in NumPy differ"):
+        next(main_job.measure(problem, main_job.SIGNS, turns=1))
+
+
+def test_operators_per_round_leave_out_the_set_up():
+    def run(rounds):
+        x = torch.zeros(3)
+        for _ in range(rounds):
+            x = x.exp().neg()
+
+    assert main_job.count_operators(run, 10) == 2

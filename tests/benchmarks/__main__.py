@@ -38,6 +38,7 @@ GROUPS = (
     "large",
     "large_race",
     "live_memory",
+    "main_job",
     "many_workers",
     "nodes",
     "peers",
