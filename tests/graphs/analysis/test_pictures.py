@@ -229,3 +229,14 @@ def test_from_file_reads_supported_formats_and_rejects_malformed_files(tmp_path)
         np.savetxt(tmp_path / "matrix.txt", np.ones((n, n)))
         with pytest.raises(ValueError, match=rf"matrix of {n} workers.*matrix=True"):
             from_file(tmp_path / "matrix.txt")
+
+
+@pytest.mark.parametrize("dpi", [72, 300])
+def test_arrows_lie_where_matplotlibs_own_style_puts_them(dpi):
+    ax = draw(ring(5, directed=True), ax=Figure(dpi=dpi).subplots(), labels=False)
+    ax.figure.draw_without_rendering()
+    ours = [arrow.get_window_extent().extents for arrow in ax.patches]
+    for arrow in ax.patches:
+        arrow.set_connectionstyle("arc3")
+    assert len(ours) == 5
+    np.testing.assert_allclose(ours, [arrow.get_window_extent().extents for arrow in ax.patches], atol=0.05)
