@@ -72,6 +72,15 @@ def test_adpsgd_equals_its_subclass(optimizer, options):
     torch.testing.assert_close(records, general, rtol=0, atol=0, equal_nan=True)
 
 
+def test_adpsgd_charges_each_worker_as_its_subclass_does():
+    sent = []
+    for algorithm in gossip.ADPSGD(SGD), CustomADPSGD(SGD):
+        with mock.patch.object(AsynchronousRun, "advance", autospec=True, side_effect=AsynchronousRun.advance) as spy:
+            run_pairs(algorithm)
+        sent.append(spy.call_args.args[0].bits.tolist())
+    assert sent[0] == sent[1]
+
+
 def test_other_exchanges_and_steps_take_the_general_path():
     assert not run_pairs(gossip.ADPSGD(SGD, message_dtype="bfloat16"))[1]
     for options in {"reweight": True}, {"adapt_first": True}, {"wait": False}:

@@ -111,8 +111,19 @@ def test_quadratic_task_equals_its_subclass_at_any_step(make, dtype):
         assert_same_step(task, torch.arange(n), 1)
 
 
-def test_only_the_built_in_quadratic_draws_noise_ahead():
-    task = quadratic.quadratic(5, sigma=1.0)
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_quadratic_task_equals_its_subclass_in_any_layout(dtype):
+    drawn = quadratic.random_quadratic(5, 21, dtype=dtype)
+    models, optima = ((each, each.T.contiguous().T) for each in (draw_models(drawn, 5), drawn.b))
+    for x, b, h in itertools.product(models, optima, [2.0, drawn.h, drawn.h.mT, drawn.h[0].T.expand(5, -1, -1)]):
+        task = quadratic.Quadratic(b, h)
+        general = as_subclass(task).gradient(x, EVERYONE, 0)
+        torch.testing.assert_close(task.gradient(x, EVERYONE, 0), general, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("make", [quadratic.quadratic, quadratic.random_quadratic])
+def test_only_the_built_in_quadratic_draws_noise_ahead(make):
+    task = make(5, sigma=1.0)
     for each, calls in (task, 1), (as_subclass(task), 0):
         with mock.patch.object(quadratic, "_draw_noise", wraps=quadratic._draw_noise) as draw:
             each.gradient(draw_models(task, 5), EVERYONE, 0)
