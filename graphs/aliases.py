@@ -8,7 +8,7 @@ import pkgutil
 import sys
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -37,15 +37,21 @@ class Aliases:
         moved: {module: the modules that now define its names}. The module itself may be gone or still exist.
         renamed: {old dotted name: current dotted name}, for attributes of modules.
         quiet: the moved modules that give no warning.
+        relocated: {old name: current name} of modules that moved as a whole. Both give the same object, without a warning.
     """
 
     def __init__(
-        self, moved: Mapping[str, Sequence[str]], renamed: Mapping[str, str], quiet: Collection[str] = ()
+        self,
+        moved: Mapping[str, Sequence[str]],
+        renamed: Mapping[str, str],
+        quiet: Collection[str] = (),
+        relocated: Mapping[str, str] | None = None,
     ) -> None:
         self.moved = moved
         self.renamed = renamed
         self.quiet = quiet
-        self.modules = {*moved, *(name.rpartition(".")[0] for name in (*moved, *renamed))}
+        self.relocated = relocated or {}
+        self.modules = {*moved, *(name.rpartition(".")[0] for name in (*moved, *renamed, *self.relocated))}
 
     def install(self) -> None:
         """Enable the deprecated names, both in modules that are already imported and in those imported later."""
@@ -56,6 +62,9 @@ class Aliases:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None, /
     ) -> ModuleSpec | None:
+        if name in self.relocated:
+            same: Any = _SameModuleLoader(self.relocated[name])
+            return ModuleSpec(name, same, origin=name)
         if name not in self.modules:
             return None
         spec = PathFinder.find_spec(name, path)
@@ -77,7 +86,7 @@ class Aliases:
                 if module.__name__ not in self.quiet or former in self.renamed:
                     warn(former, current)
                 return pkgutil.resolve_name(":".join(current.rsplit(".", 1)))
-            if former in self.moved:
+            if former in self.moved or former in self.relocated:
                 return importlib.import_module(former)
             if fallback is not None:
                 return fallback(name)
@@ -111,6 +120,27 @@ class _ExtendingLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         self.aliases.extend(module)
+
+
+class _SameModuleLoader:
+    """Registers a relocated module under its old name too, so that patches and assignments reach the code that runs."""
+
+    def __init__(self, current: str) -> None:
+        self.current = current
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        current = importlib.import_module(self.current)
+        sys.modules[module.__name__] = current  # `import` returns this entry
+        # A thread that has waited for this import gets the placeholder.
+        vars(module)["__getattr__"] = partial(getattr, current)
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code for `python -m name`."""
+        source = f"import runpy; runpy.run_module({self.current!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, name, "exec")
 
 
 class _FormerLoader:

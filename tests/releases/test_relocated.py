@@ -1,0 +1,65 @@
+"""A module that has moved as a whole is the same object under its old path, and keeps its name in records."""
+
+import importlib
+import importlib.util
+import pickle
+import runpy
+import sys
+from unittest import mock
+
+import pytest
+
+from graphs.aliases import Aliases
+
+MODULE = """
+RATE = 1
+
+def get_rate():
+    return RATE
+
+if __name__ == "__main__":
+    print("ran")
+"""
+
+
+@pytest.fixture
+def toolkit(tmp_path, monkeypatch):
+    """A package whose module `old` is now `new`. Neither is imported yet."""
+    (tmp_path / "toolkit").mkdir()
+    (tmp_path / "toolkit/__init__.py").touch()
+    (tmp_path / "toolkit/new.py").write_text(MODULE)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", sys.meta_path[:])
+    Aliases({}, {}, relocated={"toolkit.old": "toolkit.new"}).install()
+    yield importlib.import_module("toolkit")
+    for name in ("toolkit", "toolkit.old", "toolkit.new"):
+        sys.modules.pop(name, None)
+
+
+@pytest.mark.parametrize("statement", ["import toolkit.old as old", "from toolkit import old", "old = toolkit.old"])
+def test_old_path_gives_the_same_module(toolkit, statement):
+    names = {"toolkit": toolkit}
+    exec(statement, names)
+    assert names["old"] is toolkit.new
+    assert toolkit.new.__name__ == toolkit.new.__spec__.name == "toolkit.new"
+
+
+def test_patch_through_the_old_path_reaches_the_code(toolkit):
+    with mock.patch("toolkit.old.RATE", 2):
+        assert toolkit.new.get_rate() == 2
+
+
+def test_pickle_with_the_old_path_loads(toolkit):
+    assert pickle.loads(b"ctoolkit.old\nget_rate\n.") is toolkit.new.get_rate
+
+
+def test_old_path_runs_as_a_command(toolkit, capsys):
+    runpy.run_module("toolkit.old", run_name="__main__")
+    assert capsys.readouterr().out == "ran\n"
+
+
+def test_placeholder_of_an_import_has_the_names_of_the_module(toolkit):
+    spec = importlib.util.find_spec("toolkit.old")
+    placeholder = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(placeholder)
+    assert placeholder.get_rate is toolkit.new.get_rate
