@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import os
 import random
-import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
@@ -16,7 +15,7 @@ from hydra.core.config_loader import ConfigLoader
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
-from experiments._overrides import read_target
+from experiments._overrides import read_target, split_grids
 from experiments.record import records
 from experiments.record.data_files import digest_files
 from experiments.record.files import parse_json_object, read_regular_file
@@ -65,18 +64,6 @@ def overrides_of_jobs(overrides: Sequence[str], loader: ConfigLoader | None = No
             expanded += [(*point, *rest) for point in points] if choice in job else [job]
         jobs = list(dict.fromkeys(expanded))
     return jobs
-
-
-def split_grids(overrides: Sequence[str]) -> tuple[list[str], dict[str, list[str]]]:
-    """Split overrides into those for all jobs and, by choice, those written `CHOICE -> OVERRIDE` for that choice's jobs."""
-    plain: list[str] = []
-    grids: dict[str, list[str]] = {}
-    for override in overrides:
-        if match := re.fullmatch(r"([^\s'\"]+) -> (.+)", override, re.DOTALL):
-            grids.setdefault(match[1], []).append(match[2])
-        else:
-            plain.append(override)
-    return plain, grids
 
 
 def _cartesian_product(overrides: Sequence[str], loader: ConfigLoader | None) -> list[tuple[str, ...]]:
