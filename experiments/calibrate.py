@@ -12,13 +12,13 @@ from hydra.errors import HydraException
 from omegaconf.errors import OmegaConfBaseException
 
 import gossip
-from experiments.config.command_line import format_error
+from experiments.config.cli.command_line import format_error
 from experiments.config.cost_file import format_cost_file, read, summarize_cost
 from experiments.config.options import make_config as config_of
 from experiments.config.options import parse_number, split_options
 from experiments.record.files import printable
-from experiments.runners import launch
 from experiments.runners.devices import devices_of
+from experiments.runners.processes import launch
 from experiments.runners.timing import measure, steps
 from experiments.runners.trainer import build
 from gossip.cost.measured import Measured, exchanges, links

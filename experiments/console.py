@@ -4,7 +4,7 @@ import runpy
 import sys
 
 from experiments import __version__, _startup
-from experiments.config import _completion
+from experiments.config.cli import tab_completion
 
 # subcommand: (module, summary)
 COMMANDS = {
@@ -42,8 +42,8 @@ def main() -> int:
     if name == "--version":
         print(f"gossip-sgd {__version__}")
         return 0
-    if name in _completion.FLAGS:  # the shell calls the program without a subcommand
-        if (words := _completion.complete_subcommand(sys.argv[2:], list(COMMANDS))) is not None:
+    if name in tab_completion.FLAGS:  # the shell calls the program without a subcommand
+        if (words := tab_completion.complete_subcommand(sys.argv[2:], list(COMMANDS))) is not None:
             print(*words)
             return 0
         name = "train"

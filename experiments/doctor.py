@@ -17,7 +17,7 @@ import torch.cuda.nccl
 import gossip
 import graphs
 from experiments._overrides import split_override
-from experiments.runners.outcome import under_torchrun
+from experiments.runners.processes.outcome import under_torchrun
 from gossip import devices, rng
 from gossip.network.transports.addresses import address_of_host_name, addresses, host_identity, is_loopback
 from gossip.network.transports.launchers import launcher_variables
@@ -162,8 +162,8 @@ def run(options: dict[str, str]) -> bool:
         passed = examine(transport.rank, transport, say, device)
         gossip.disconnect()
         return passed
-    from experiments.runners import launch
     from experiments.runners.devices import devices_of
+    from experiments.runners.processes import launch
 
     if options["processes"]:
         count = int(options["processes"])

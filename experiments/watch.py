@@ -16,9 +16,16 @@ from pathlib import Path
 from experiments.config.options import parse_number, run_command, split_options
 from experiments.record import records
 from experiments.record.files import printable, resolve_latest, say
-from experiments.record.progress import Progress, Watcher, distinct_overrides, is_alive, rank_runs, remaining_seconds
+from experiments.record.provenance.settings import format_override
 from experiments.record.records import read_sweep_definition
-from experiments.record.settings import format_override
+from experiments.record.reporting.progress import (
+    Progress,
+    Watcher,
+    distinct_overrides,
+    is_alive,
+    rank_runs,
+    remaining_seconds,
+)
 
 USAGE = """gossip-sgd watch [FOLDER] [option=value …]
 

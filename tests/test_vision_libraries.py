@@ -11,9 +11,8 @@ from torch import nn
 import gossip
 import graphs
 from experiments.config.options import make_config
-from experiments.data import libraries
-from experiments.data.models import seeded
-from experiments.data.own_model import maker, source
+from experiments.data.models import libraries, seeded
+from experiments.data.models.factories import maker, source
 from experiments.data.tasks.images import images
 from experiments.runners import trainer
 from experiments.runners.building import build

@@ -5,13 +5,13 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from experiments.comparison import gaps, labels
-from experiments.comparison import runs as selection
-from experiments.comparison.marks import join_labels
 from experiments.comparison.names import Names
-from experiments.record.effective import GRAPH, IDENTITY
+from experiments.comparison.selection import labels, spectral_gaps
+from experiments.comparison.selection import runs as selection
+from experiments.comparison.stats.significance import join_labels
+from experiments.record.provenance.effective import GRAPH, IDENTITY
+from experiments.record.provenance.settings import dump, extract_setting, flatten_config
 from experiments.record.records import Run
-from experiments.record.settings import dump, extract_setting, flatten_config
 
 Words = tuple[str, ...]  # the name of a row or of a column, as one label (word) for each of its config keys
 MOST_COLUMNS = 100
@@ -123,7 +123,7 @@ def _differs_only_between(groups: Sequence[Sequence[Run]], key: str) -> bool:
 
 def _ignores_key(run: Run, key: str, by: Sequence[str]) -> bool:
     """Return whether a config key does not apply to a run, because it belongs to an unused component or to another method."""
-    if key in gaps.KEYS:
+    if key in spectral_gaps.KEYS:
         return labels.has(run.config, key) and run.config[key] is None
     part = key.partition(".")[0]
     if part in GRAPH:

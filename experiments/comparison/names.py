@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+from experiments.record.evaluation.keys import AVERAGED, format_title
 from experiments.record.files import printable
-from experiments.record.keys import AVERAGED, format_title
 
 _EXAMPLE = "names='{dpsgd: D-PSGD, partition.alpha: α}'"
 _MAX_NAME_LENGTH = 120

@@ -12,8 +12,15 @@ from torch import Tensor
 from torch.nn import functional
 
 import gossip
-from experiments.data._transforms import TRIALS, Step, Transform, TransformTests, TransformTraining, load_transforms
-from experiments.data.pixel_statistics import find_pixel_statistics
+from experiments.data.transforms.custom_transforms import (
+    TRIALS,
+    Step,
+    Transform,
+    TransformTests,
+    TransformTraining,
+    load_transforms,
+)
+from experiments.data.transforms.pixel_statistics import find_pixel_statistics
 from gossip.devices import upload
 from graphs.numbers import whole
 

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from experiments.data.lazy_partition import LazyBatches
 from experiments.data.protocols import HasBatches, supports
+from experiments.data.sampling.batches import Batches
+from experiments.data.sampling.lazy_partition import LazyBatches
 from experiments.data.supervised import losses
-from experiments.data.supervised._own_loss import Tracer
-from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.evaluation import activations
+from experiments.data.supervised.own_loss import Tracer
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.quadratic import Quadratic
 from gossip.oracle.buffers import buffers_of

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from tqdm import tqdm
 
-from experiments.data import libraries
-from experiments.data.hf_splits import EXTRA, load_splits
-from experiments.data.separators import find_separators
+from experiments.data.files.text_files import FORMATS, find_format, list_names, read_head, read_pieces, sort_into_splits
+from experiments.data.files.token_files import DTYPES, MANIFEST, VERSION, list_files
+from experiments.data.models import libraries
+from experiments.data.tabular.hf_splits import EXTRA, load_splits
 from experiments.data.tasks.text import text_files
-from experiments.data.text_files import FORMATS, find_format, list_names, read_head, read_pieces, sort_into_splits
-from experiments.data.token_files import DTYPES, MANIFEST, VERSION, list_files
+from experiments.data.text.separators import find_separators
 from gossip._caveat import Caveat
 
 PIECE = 1 << 16  # characters of a text file that are read at a time

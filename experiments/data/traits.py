@@ -1,4 +1,4 @@
-"""The names that a task may list in `data_traits`. Records store them, see `experiments.record.data_traits`."""
+"""The names that a task may list in `data_traits`. Records store them, see `experiments.record.provenance.data_traits`."""
 
 MIXED_LABELS = "mixed_labels"  # the collate function hides the classes, as MixUp does
 REORDERED_BATCHES = "reordered_batches"  # the collate function sorts or shuffles its batch

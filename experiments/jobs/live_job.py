@@ -12,20 +12,21 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import gossip
-from experiments.config import restarts
-from experiments.config.command_line import format_error
-from experiments.jobs._other_ranks import Outbox
+from experiments.config.cli.command_line import format_error
+from experiments.config.resume import restarts
+from experiments.jobs.other_ranks import Outbox
 from experiments.run_config import RunConfig
-from experiments.runners import launch, live, preemption
-from experiments.runners._deterministic import deterministic_if_asked
-from experiments.runners._failure import find_divergence
-from experiments.runners.coordinator import Coordinator
 from experiments.runners.devices import devices_of
+from experiments.runners.live_clock import live_worker
+from experiments.runners.live_clock.coordinator import Coordinator
+from experiments.runners.live_clock.uplink import Address, RunEnded, Uplink
 from experiments.runners.loop import Emit
-from experiments.runners.outcome import WorkerError, under_torchrun
-from experiments.runners.supervisor import SupervisedWorker
+from experiments.runners.processes import launch, preemption
+from experiments.runners.processes.determinism import deterministic_if_asked
+from experiments.runners.processes.failures import find_divergence
+from experiments.runners.processes.outcome import WorkerError, under_torchrun
+from experiments.runners.processes.supervisor import SupervisedWorker
 from experiments.runners.trainer import Setup, agree_on_run, build
-from experiments.runners.uplink import Address, RunEnded, Uplink
 from gossip.membership.store import serve
 from gossip.network.transports.addresses import address
 from gossip.network.transports.connecting import report_ready
@@ -201,10 +202,10 @@ def _run_child_worker(
         deterministic_if_asked(config),
     ):
         if store_port is None:
-            live.train_worker(config, setup, rank, uplink, str(Path(supervised.folder, "live")), supervised)
+            live_worker.train_worker(config, setup, rank, uplink, str(Path(supervised.folder, "live")), supervised)
         else:
             store = ReconnectingStore(coordinator.host, store_port, config["launch"]["timeout"])
-            live.train_worker(config, setup, rank, uplink, store)
+            live_worker.train_worker(config, setup, rank, uplink, store)
 
 
 def _run_torchrun_worker(
@@ -219,7 +220,7 @@ def _run_torchrun_worker(
         outbox.send_with(uplink._send_warning)
         try:
             store = ReconnectingStore(coordinator.host, store_port, config["launch"]["timeout"])
-            live.train_worker(config, setup, rank, uplink, store)
+            live_worker.train_worker(config, setup, rank, uplink, store)
         except RunEnded:
             return
         except preemption.Preempted:

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from experiments.record.effective import uses_graph
 from experiments.record.graph import describe_mixing, describe_rate
+from experiments.record.provenance.effective import uses_graph
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
 from gossip.rates._stand_in import depends_on_length

@@ -15,9 +15,9 @@ from experiments.planning.pilot import Target
 from experiments.planning.report import Plan
 from experiments.planning.trust import refuse_code, remember
 from experiments.record import records
+from experiments.record.evaluation.keys import get_metric
 from experiments.record.files import parse_json_object, printable, read_regular_file
-from experiments.record.keys import get_metric
-from experiments.runners import launch
+from experiments.runners.processes import launch
 from experiments.train import run
 
 FILE = "plan.json"

@@ -11,7 +11,7 @@ from experiments.planning.found import Found, without_needless_compression
 from experiments.planning.pilot import Target, built, forget_tasks
 from experiments.planning.report import Plan
 from experiments.planning.search import Search
-from experiments.record._directions import Directions
+from experiments.record.evaluation.directions import Directions
 from gossip.accumulation import batches_per_step
 from gossip.planning.ranking import get_family
 from graphs.design.hosts import message_delays

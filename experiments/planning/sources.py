@@ -13,10 +13,10 @@ from experiments._overrides import read_key
 from experiments.config.cost_file import format_cost_file
 from experiments.planning.candidates import Candidate
 from experiments.planning.processor import measured
-from experiments.record.settings import format_override
-from experiments.runners import launch
+from experiments.record.provenance.settings import format_override
 from experiments.runners.building import build
-from experiments.runners.outcome import WorkerError
+from experiments.runners.processes import launch
+from experiments.runners.processes.outcome import WorkerError
 from experiments.runners.timing import steps
 from experiments.train import CONF
 from gossip.cost.measured import links

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from experiments.record.settings import decode
+from experiments.record.provenance.settings import decode
 
 
 class Columns(Mapping[str, NDArray[Any]]):

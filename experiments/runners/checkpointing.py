@@ -6,10 +6,10 @@ from typing import Any
 
 from torch import Tensor
 
-from experiments.data.export_inputs import describe_inputs
-from experiments.data.library_model import describe_library_model
+from experiments.data.export.preprocessing import describe_inputs
+from experiments.data.models.serialization import describe_library_model
 from experiments.data.protocols import HasOracle, Task, layout_of, model_of, supports
-from experiments.record.settings import extract_identity
+from experiments.record.provenance.settings import extract_identity
 from experiments.run_config import RunConfig
 from experiments.runners.data_progress import saved_stages
 from experiments.runners.setup import Setup

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from experiments.data.continued import ContinuedBatches, Stage
 from experiments.data.protocols import HasBatches, HasPartition, Task, batch_and_size, supports, tokens_per_step
-from experiments.data.supervised.batches import Batches
-from experiments.data.supervised.sources import Stream
-from experiments.record.effective import is_simulated_live
+from experiments.data.sampling.batches import Batches
+from experiments.data.sampling.resumed_batches import ContinuedBatches, Stage
+from experiments.data.sampling.sources import Stream
 from experiments.record.files import resolve_latest
+from experiments.record.provenance.effective import is_simulated_live
 from experiments.run_config import RunConfig
 from experiments.runners.interval import has_simulated_interval, plan_intervals
 from gossip import checkpoint

@@ -12,8 +12,8 @@ import gossip
 import graphs
 from experiments.run_config import RunConfig
 from experiments.runners.loop import Emit
+from experiments.runners.processes.supervisor import SupervisedWorker
 from experiments.runners.setup import Setup
-from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.synchronous import SynchronousRun
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.faults import Subgraph

@@ -21,7 +21,7 @@ import graphs
 from experiments.data import models
 from experiments.data.partition import iid
 from experiments.data.tasks.digits import digits
-from experiments.runners.pool import parallel_map
+from experiments.runners.processes.pool import parallel_map
 from experiments.studies import command, remembered
 from gossip import attacks
 from gossip.robust import RULES

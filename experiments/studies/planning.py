@@ -22,7 +22,7 @@ import gossip
 from experiments.planning.pilot import AROUND, Reached, Target, pilot
 from experiments.planning.planner import concluded, entries
 from experiments.planning.search import Search
-from experiments.record.identity import compute_identity
+from experiments.record.provenance.identity import compute_identity
 from experiments.run_config import RunConfig
 from experiments.studies import command
 from experiments.studies.published import designed_graphs

@@ -18,10 +18,10 @@ import torch
 
 import experiments
 from experiments.compare import Comparison
-from experiments.data import feature_skew
+from experiments.data.models.transformer import GPT
+from experiments.data.partition import feature_skew
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import shakespeare
-from experiments.data.transformer import GPT
 from experiments.result import Result
 from experiments.studies import TUNING, command, compared, remembered, titled, tuned
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 from experiments.config import optional_compressor, options
-from experiments.record.effective import IDENTITY
+from experiments.record.provenance.effective import IDENTITY
 from experiments.run_config import RunConfig
 from experiments.studies import climbed, command, remembered
 from experiments.tune import methods

@@ -4,8 +4,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from experiments.comparison.styles import assign_markers, assign_styles
-from experiments.record.keys import format_title
+from experiments.comparison.figures.styles import assign_markers, assign_styles
+from experiments.record.evaluation.keys import format_title
 from experiments.tuning.halving import Trial, words
 from experiments.tuning.ranges import Values, is_number, value_at
 from gossip._caveat import Caveat

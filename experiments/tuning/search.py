@@ -8,16 +8,16 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from experiments.config._precedence import reset_model
+from experiments.config.cli.precedence import reset_model
 from experiments.config.options import compose_cached, make_config
-from experiments.config.schema import GROUPS
-from experiments.config.swept_options import has_option
+from experiments.config.sweeps.swept_options import has_option
+from experiments.config.validation.schema import GROUPS
 from experiments.runners.building import check_parts
 from experiments.tuning import ranges, sampling
-from experiments.tuning._plan import Plan, spread_points
 from experiments.tuning.halving import Point, Trial, Tuner, lengths, words
 from experiments.tuning.local import choose_with_margin, search_locally
 from experiments.tuning.ranges import Values, is_number
+from experiments.tuning.search_plan import Plan, spread_points
 from gossip import Budget
 
 SAMPLERS = ("even", "optuna", "local")

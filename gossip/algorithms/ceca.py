@@ -11,8 +11,8 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible, Schedule
+from graphs._compat.subclasses import shadowable
 from graphs.mixing.two_state_averaging import stages
-from graphs.subclasses import shadowable
 
 
 class State(NamedTuple):

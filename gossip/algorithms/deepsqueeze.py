@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossip._compat.former_signatures import net_optional
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import compress, memory_of
-from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.step_size.limits import check_gamma, damped_rate, step_size

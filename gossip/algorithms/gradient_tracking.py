@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossip._compat.former_signatures import net_optional
 from gossip.algorithm import Gradient
-from gossip.former_signatures import net_optional
 from gossip.multi_gossip import MultiGossip
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
+from gossip._compat.former_signatures import net_optional
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Moniqua
 from gossip.devices import as_double, upload, widest
-from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd

@@ -23,8 +23,8 @@ from gossip.state.optimizer import OptimizerFactory, sgd
 from gossip.step_size.limits import check_gamma, step_size
 from gossip.step_size.pull import largest_pull
 from graphs import Incompatible, Schedule, extremes
+from graphs._compat.subclasses import shadowable
 from graphs.numbers import whole, within
-from graphs.subclasses import shadowable
 
 
 @dataclass(frozen=True)

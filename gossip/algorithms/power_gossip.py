@@ -14,7 +14,7 @@ from gossip.compress.lowrank import directions
 from gossip.network.network import Network
 from gossip.state.layout import Layout, get_matrix_shapes
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
-from graphs.subclasses import shadowable
+from graphs._compat.subclasses import shadowable
 
 
 class State(NamedTuple):

@@ -12,10 +12,10 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import stationary
+from graphs._compat.subclasses import warn_user
 from graphs._origin import is_defined_in
 from graphs.numbers import whole, within
 from graphs.properties import matrix
-from graphs.subclasses import warn_user
 
 
 class State(NamedTuple):

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossip._compat.former_signatures import net_optional
 from gossip.algorithm import Algorithm, Gradient
-from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd

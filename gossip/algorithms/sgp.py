@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossip._compat.former_signatures import net_optional
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress.rounding import MessageDtype, dtype_of
-from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 

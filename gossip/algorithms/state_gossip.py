@@ -8,8 +8,8 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient, ModelState
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from graphs._compat.subclasses import shadowable
 from graphs.numbers import whole
-from graphs.subclasses import shadowable
 
 
 @dataclass(frozen=True)

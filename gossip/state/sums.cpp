@@ -1,7 +1,7 @@
 // Several weighted sums of float32 rows in one pass over their memory. sums.py has the same in torch.
 
-#include "../multiply_add.h"
-#include "../rows.h"
+#include "../include/multiply_add.h"
+#include "../include/rows.h"
 
 struct Sum {
     Rows out, a, b;

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments import compare
-from experiments.config import schema
+from experiments.config.validation import schema
 from experiments.console import COMMANDS
 from tests.support import configs
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import yaml
 
-from experiments.record.tuned import _OTHER_TASKS
+from experiments.record.reporting.tuned_recipes import _OTHER_TASKS
 from experiments.train import CONF
 from tests.tables import table
 

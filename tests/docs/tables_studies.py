@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from experiments.comparison.statistics import subtract
+from experiments.comparison.stats.statistics import subtract
 from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import format_results, load_results, rank_results
 from tests.tables import table

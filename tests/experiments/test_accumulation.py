@@ -18,8 +18,9 @@ from experiments.data.supervised.task import Supervised
 from experiments.planning import planner
 from experiments.planning.pilot import Target
 from experiments.record import records
-from experiments.runners import launch, trainer
+from experiments.runners import trainer
 from experiments.runners.building import build
+from experiments.runners.processes import launch
 from gossip.accumulation import with_accumulation, with_label_smoothing
 
 COMMON = ["n=3", "rounds=4", "dtype=float64", "track=off", "progress=false", "evaluate_every=4", "launch.threads=1"]

@@ -11,7 +11,7 @@ import experiments
 import gossip
 import graphs
 from experiments.compare import compare
-from experiments.data.graph_models import gcn
+from experiments.data.models.graph_models import gcn
 from experiments.data.partition import iid
 from experiments.data.tasks import own
 from experiments.data.tasks.digits import digits

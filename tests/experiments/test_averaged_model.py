@@ -7,7 +7,7 @@ from torch import nn
 import experiments
 import gossip
 import graphs
-from experiments.config.unused import make_notes
+from experiments.config.validation.unused import make_notes
 from experiments.runners.building import build
 from experiments.runners.trainer import read_checkpoint, start_run
 from gossip.clocks.rounds import Rounds

@@ -9,8 +9,10 @@ import torch
 import experiments
 from experiments import train
 from experiments.comparison.comparison import compare
-from experiments.config import options, unused
-from experiments.record import names, records, settings
+from experiments.config import options
+from experiments.config.validation import unused
+from experiments.record import names, records
+from experiments.record.provenance import settings
 from experiments.runners import trainer
 from experiments.runners.building import build
 from tests.support import configs

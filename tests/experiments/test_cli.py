@@ -18,7 +18,9 @@ from omegaconf import OmegaConf
 import gossip
 import graphs
 from experiments import train
-from experiments.config import command_line, extending, schema, sweep, unused
+from experiments.config.cli import command_line
+from experiments.config.sweeps import extending, sweep
+from experiments.config.validation import schema, unused
 from experiments.jobs import job
 from experiments.record import records, writing
 from experiments.record.latest import link_latest

@@ -13,7 +13,7 @@ import graphs
 from experiments import _consensus_rows, consensus
 from experiments.compare import compare
 from experiments.config.options import make_config
-from experiments.config.schema import CONF
+from experiments.config.validation.schema import CONF
 from experiments.jobs import job
 from experiments.jobs.rate import explain_run_without_rate
 from experiments.record import records

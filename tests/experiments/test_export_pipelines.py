@@ -11,7 +11,7 @@ from PIL import Image
 
 from experiments import export, train
 from experiments.config.options import make_config
-from experiments.data import lora
+from experiments.data.models import lora
 from experiments.record import records
 from experiments.runners import checkpointing
 from experiments.runners.building import task_of

@@ -7,10 +7,10 @@ import pytest
 import torch.distributed as dist
 
 import gossip
-from experiments.config import command_line
+from experiments.config.cli import command_line
 from experiments.jobs import job, recording
 from experiments.record import records, tracking
-from experiments.runners import launch
+from experiments.runners.processes import launch
 from tests.support.configs import config
 
 

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from experiments import train
-from experiments.config.command_line import normalize_option
+from experiments.config.cli.command_line import normalize_option
 from tests.support import configs
 
 

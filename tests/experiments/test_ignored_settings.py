@@ -10,9 +10,9 @@ from omegaconf import OmegaConf, open_dict
 
 from experiments.config.own_files import find_target
 from experiments.config.resolving import resolve_config
-from experiments.config.schema import CONF
+from experiments.config.validation.schema import CONF
 from experiments.jobs import notes
-from experiments.runners import live
+from experiments.runners.live_clock import live_worker
 from experiments.runners.trainer import build, train
 from tests.support import configs
 from tests.support.live_turns import train_in_turns
@@ -115,6 +115,8 @@ def test_a_missing_note_is_caught(monkeypatch):
 
 @pytest.mark.slow
 def test_a_setting_that_live_workers_lose_is_caught(monkeypatch):
-    train_worker = live.train_worker
-    monkeypatch.setattr(live, "train_worker", lambda config, *rest: train_worker(config | {"local_steps": 1}, *rest))
+    train_worker = live_worker.train_worker
+    monkeypatch.setattr(
+        live_worker, "train_worker", lambda config, *rest: train_worker(config | {"local_steps": 1}, *rest)
+    )
     assert find_silent("adpsgd", "live", ["local_steps=2", "faults=drop"]) == ["local_steps=2"]

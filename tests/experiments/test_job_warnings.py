@@ -15,11 +15,11 @@ import pytest
 import experiments
 import gossip
 from experiments import train
-from experiments.config import sweep
+from experiments.config.sweeps import sweep
 from experiments.data.tasks.quadratic import quadratic
 from experiments.record import records
-from experiments.record._catching import MOST_PER_PLACE, keep_warnings
-from experiments.record.notes import NoteLog
+from experiments.record.diagnostics.notes import NoteLog
+from experiments.record.diagnostics.warning_capture import MOST_PER_PLACE, keep_warnings
 from tests.support import script, under_torchrun
 from tests.support.command import here  # noqa: F401
 from tests.support.configs import config
@@ -47,7 +47,7 @@ EVERYWHERE = ["on import", "raised by all", "logged by all"]
 COMMAND = """
 import multiprocessing
 from experiments import train
-from experiments.runners import pool
+from experiments.runners.processes import pool
 
 multiprocessing.current_process().daemon = False  # so that it may start processes
 pool.cores = lambda: 2

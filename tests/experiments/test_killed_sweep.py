@@ -12,7 +12,7 @@ import time
 import pytest
 
 from experiments.compare import compare
-from experiments.config import sweep
+from experiments.config.sweeps import sweep
 from experiments.record import records, workers
 from tests.experiments.test_cli import ENV, ROOT
 from tests.support import until

@@ -10,7 +10,8 @@ import pytest
 
 from experiments import watch
 from experiments.jobs import recording
-from experiments.record import _bars, _rounds, progress, records, writing
+from experiments.record import records, writing
+from experiments.record.reporting import progress, progress_bars, round_counter
 from gossip import checkpoint
 from gossip.checkpoint import storage
 
@@ -26,7 +27,7 @@ def seen(monkeypatch):
         reach(self, round)
         seen.append(progress.read(self.writer.folder))
 
-    monkeypatch.setattr(_rounds, "EVERY", 0.0)
+    monkeypatch.setattr(round_counter, "EVERY", 0.0)
     monkeypatch.setattr(recording, "_STORE_TIME_EVERY", 0.0)
     monkeypatch.setattr(recording._Reporter, "reach", reach_and_read)
     return seen
@@ -73,7 +74,7 @@ def test_continued_sweep_does_not_count_jobs_that_it_repeats(tmp_path):
         with writing.Writer(tmp_path / str(job), writing.make_header({}), 4) as record:
             pass
         writing.write_status(record.folder, {"status": status, "started": 1.0, "ended": 2.0})
-    bar = _bars.SweepBar(tmp_path, 2, disable=True)
+    bar = progress_bars.SweepBar(tmp_path, 2, disable=True)
     bar._scan()
     assert bar.bar.n == 1
 
@@ -81,16 +82,16 @@ def test_continued_sweep_does_not_count_jobs_that_it_repeats(tmp_path):
 def test_bar_needs_only_write():
     written = []
     with contextlib.redirect_stderr(SimpleNamespace(write=written.append)):
-        _bars.open_bar(total=2, initial=1, desc="rounds").close()
+        progress_bars.open_bar(total=2, initial=1, desc="rounds").close()
     assert "rounds: 50% 1/2" in "".join(written)
 
 
 def test_bar_of_a_sweep_follows_a_running_job(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(_bars, "LINE_EVERY", (0.0, 0.0))
+    monkeypatch.setattr(progress_bars, "LINE_EVERY", (0.0, 0.0))
     with writing.Writer(tmp_path / "0", writing.make_header({}), 40) as record:
         record._set_progress(20, record._status["started"] + 3630)
         record._set_time({}, store=True)
-        bar = _bars.SweepBar(tmp_path, 2, disable=False)
+        bar = progress_bars.SweepBar(tmp_path, 2, disable=False)
         bar._scan()
         bar.close()
     assert re.search(r"^sweep: 25% 0/2 \[00:..<2:00:.., round 20 of 40\]$", capsys.readouterr().err, re.MULTILINE)
@@ -98,7 +99,7 @@ def test_bar_of_a_sweep_follows_a_running_job(tmp_path, capsys, monkeypatch):
 
 @pytest.mark.integration
 def test_short_sweep_writes_one_plain_line_and_ends_its_thread(here, capsys, monkeypatch):
-    monkeypatch.setattr(_bars, "LINE_EVERY", (1e6, 1e6))
+    monkeypatch.setattr(progress_bars, "LINE_EVERY", (1e6, 1e6))
     here("-m", *SMALL, "rounds=2", "seed=0,1")
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("sweep: 100% 2/2 [")

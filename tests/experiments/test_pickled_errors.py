@@ -4,8 +4,8 @@ import pickle
 
 import pytest
 
-from experiments.runners._failure import Cause, Failure
-from experiments.runners.outcome import WorkerError
+from experiments.runners.processes.failures import Cause, Failure
+from experiments.runners.processes.outcome import WorkerError
 from gossip import CheckpointError, PeerError
 from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.network.transports._timeouts import TimeoutReason

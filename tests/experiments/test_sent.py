@@ -7,7 +7,7 @@ import os
 import pytest
 
 from experiments import calibrate, compare
-from experiments.config import sweep
+from experiments.config.sweeps import sweep
 from experiments.record import files, records, writing
 from tests.fuzz import folder as fuzzed
 from tests.fuzz.__main__ import main as command

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from experiments import tune
-from experiments.tuning import _plan, ranges, search
+from experiments.tuning import ranges, search, search_plan
 
 SMALL = ["task=quadratic", "n=2", "rounds=5", "jobs=1", "stress=false"]
 RATES = (0.003, 10.0, True)
@@ -28,7 +28,7 @@ def run_tune(folder, *words):
 @pytest.mark.parametrize("sizes", [(), (1,), (2,), (3,), (3, 3), (2, 4), (2, 3, 5)])
 def test_lists_never_leave_a_range_with_its_ends_alone(sizes, trials):
     space = {"lr": RATES} | {f"list{k}": list(range(size)) for k, size in enumerate(sizes)}
-    points = _plan.spread_points(space, trials)
+    points = search_plan.spread_points(space, trials)
     combinations = math.prod(sizes)
     if combinations == 1 or trials >= 3 * combinations:
         assert points == ranges.points(space, trials)
@@ -42,7 +42,7 @@ def test_lists_never_leave_a_range_with_its_ends_alone(sizes, trials):
 
 
 def test_every_value_of_a_list_meets_the_middle_of_the_range():
-    points = _plan.spread_points({"lr": RATES, "momentum": [0.0, 0.5, 0.9], "batch": [16, 32, 64]}, 18)
+    points = search_plan.spread_points({"lr": RATES, "momentum": [0.0, 0.5, 0.9], "batch": [16, 32, 64]}, 18)
     middle = [point for point in points if 0.04 < point["lr"] < 0.8]
     assert {point["momentum"] for point in middle} == {0.0, 0.5, 0.9}
     assert {point["batch"] for point in middle} == {16, 32, 64}
@@ -77,8 +77,8 @@ def test_plan_is_printed_before_any_trial_and_names_unequal_numbers(tmp_path, mo
 )
 def test_too_few_values_of_a_range_get_a_warning_whose_remedy_works(space, trials, warning, enough):
     def find_weaknesses(trials):
-        points = _plan.spread_points(space, trials)
-        return _plan.find_weaknesses({"all": _plan.Plan(space, points, len(points), 45, True)})
+        points = search_plan.spread_points(space, trials)
+        return search_plan.find_weaknesses({"all": search_plan.Plan(space, points, len(points), 45, True)})
 
     first, *_ = find_weaknesses(trials)
     assert first.startswith(warning)
@@ -89,8 +89,8 @@ def test_too_few_values_of_a_range_get_a_warning_whose_remedy_works(space, trial
 def test_a_range_of_two_integers_is_covered_by_both():
     space = {"local_steps": (1.0, 2.0, False), "a": [0, 1]}
     points = [{"local_steps": steps, "a": a} for steps in (1, 2) for a in (0, 1)]
-    assert _plan.find_weaknesses({"all": _plan.Plan(space, points, 4, 45, True)}) == []
-    assert _plan.find_weaknesses({"all": _plan.Plan(space, points[:3], 3, 45, True)}) != []
+    assert search_plan.find_weaknesses({"all": search_plan.Plan(space, points, 4, 45, True)}) == []
+    assert search_plan.find_weaknesses({"all": search_plan.Plan(space, points[:3], 3, 45, True)}) != []
 
 
 def test_a_stored_search_keeps_the_ends_of_its_range(tmp_path, monkeypatch):

@@ -12,8 +12,8 @@ import pytest
 import experiments
 from experiments.data.tasks.quadratic import quadratic
 from experiments.record import records, tracking
-from experiments.record._catching import keep_warnings
-from experiments.record.notes import NoteLog
+from experiments.record.diagnostics.notes import NoteLog
+from experiments.record.diagnostics.warning_capture import keep_warnings
 from gossip._once import warn_once
 
 

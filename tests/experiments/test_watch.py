@@ -6,7 +6,8 @@ import os
 import pytest
 
 from experiments import watch
-from experiments.record import lock, progress, records, writing
+from experiments.record import lock, records, writing
+from experiments.record.reporting import progress
 
 WORDS = ["n=4", "algorithm=dpsgd"]
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments import compare
-from experiments.config import sweep
+from experiments.config.sweeps import sweep
 from experiments.record import records, writing
 
 SECRET = "a-secret-of-the-environment"

@@ -12,7 +12,7 @@ from torch import nn
 
 import gossip
 import graphs
-from experiments.runners import launch
+from experiments.runners.processes import launch
 from gossip.planning import Planned, choices
 from gossip.planning.candidates import METHODS
 from gossip.planning.profile import heterogeneity, measure_heterogeneity, sketch_halves

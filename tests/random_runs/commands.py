@@ -11,11 +11,11 @@ from multiprocessing import forkserver
 
 import gossip
 from experiments import console
-from experiments.config import stored
+from experiments.config import checkpoint_config
 from experiments.jobs.job import DIVERGED
 from experiments.record import writing
-from experiments.runners import pool
 from experiments.runners.loop import TrainingLoop
+from experiments.runners.processes import pool
 from tests.random_runs.drawing import COMMON, merge
 from tests.support import PATIENCE, import_for_good
 from tests.support.cluster import hide_cluster
@@ -35,7 +35,7 @@ def prepare():
     import_for_good("tests.support.fork_server", "torch_geometric.nn", "wandb", "experiments.compare")
     for command in ("train", "compare"):  # runpy warns of a module that is imported already
         del sys.modules[f"experiments.{command}"]
-    stored._list_built_in_targets()
+    checkpoint_config._list_built_in_targets()
     writing.read_versions()
     writing.read_git_state()
     gossip.gamma_is_unstable = lambda *_: False  # this trial takes seconds, and can only add a warning

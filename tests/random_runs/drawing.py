@@ -1,6 +1,6 @@
 """The options from which commands are drawn. A value * stands for any choice of a config group that needs no file."""
 
-from experiments.config.schema import CONF
+from experiments.config.validation.schema import CONF
 
 COMMON = ["n=4", "rounds=12", "evaluate_every=3", "checkpoint_every=1000", "track=off", "progress=false"]
 NODES = "task=nodes task.data=own.py:graph"

@@ -9,8 +9,8 @@ from statistics import fmean
 import torch
 
 from experiments.data.protocols import model_of
-from experiments.record._wandb_parts import read_rows
-from experiments.record.settings import encode
+from experiments.record.provenance.settings import encode
+from experiments.record.tracking.wandb_parts import read_rows
 from experiments.runners.building import task_of
 from tests.random_runs import own
 from tests.random_runs.commands import Skipped, run, train

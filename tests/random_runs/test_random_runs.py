@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from experiments.config.schema import KEYS
+from experiments.config.validation.schema import KEYS
 from tests.random_runs import drawing
 from tests.support.guides import ROOT
 

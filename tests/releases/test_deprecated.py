@@ -13,7 +13,7 @@ import torch
 
 import gossip
 import graphs
-from experiments.deprecated import present
+from experiments._compat.deprecated import present
 from tests.support import in_threads
 
 X = torch.arange(12.0, dtype=torch.float64).view(4, 3)
@@ -40,7 +40,7 @@ def test_importing_deprecated_module_does_not_shadow_same_named_function(monkeyp
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_pickles_and_records_find_the_private_names_of_a_moved_module():
-    homes = {former: homes[0] for former, homes in graphs.deprecated.MOVED.items() if len(homes) == 1}
+    homes = {former: homes[0] for former, homes in graphs._compat.deprecated.MOVED.items() if len(homes) == 1}
     names = [(former, home, name) for former, home in homes.items() for name in vars(sys.modules[home])]
     private = [(former, home, name) for former, home, name in names if name[0] == "_" != name[1:2]]
     assert private
@@ -62,9 +62,9 @@ def test_deprecated_module_has_valid_file_attribute(package):
 
 def test_deprecated_command_warns_and_runs_its_replacement(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(sys, "argv", ["sweep", str(tmp_path)])
-    for name in ("experiments.sweep", "experiments.config.sweep"):
+    for name in ("experiments.sweep", "experiments.config.sweeps.sweep"):
         monkeypatch.delitem(sys.modules, name, raising=False)
-    with pytest.warns(DeprecationWarning, match="Use python -m experiments.config.sweep"):
+    with pytest.warns(DeprecationWarning, match="Use python -m experiments.config.sweeps.sweep"):
         runpy.run_module("experiments.sweep", run_name="__main__")
     assert "sweep: no runs" in capsys.readouterr().out
 

@@ -11,7 +11,8 @@ from experiments import export
 from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.jobs.job import run
-from experiments.record import records, upgrade
+from experiments.record import records
+from experiments.record.provenance import upgrade
 from tests.releases import former_runs
 from tests.releases.checkpoints.archive import extract
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from experiments import tune
-from experiments.config.command_line import translate_arguments
+from experiments.config.cli.command_line import translate_arguments
 from experiments.config.options import make_config
-from experiments.config.schema import CONF
-from experiments.config.sweep import read_jobs
+from experiments.config.sweeps.sweep import read_jobs
+from experiments.config.validation.schema import CONF
 from tests.releases import recipes
 from tests.releases.checkpoints.archive import extract
 from tests.support.command import here  # noqa: F401

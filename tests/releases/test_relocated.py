@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from graphs.aliases import Aliases
+from graphs._compat.aliases import Aliases
 
 MODULE = """
 RATE = 1

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from experiments import train
-from experiments.config import sweep
+from experiments.config.sweeps import sweep
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
-from experiments.runners import live
-from experiments.runners.uplink import RunEnded
+from experiments.runners.live_clock import live_worker
+from experiments.runners.live_clock.uplink import RunEnded
 from gossip.clocks.live.clock import Live
 
 TIMEOUT = 60
@@ -38,11 +38,11 @@ def train_in_turns(config, setup, turns):
             raise_if_ended=await_turn, stop_requested=False, await_checkpoint=lambda: None, incidents=lambda n: ([], [])
         )
         with contextlib.suppress(RunEnded):
-            live.train_worker(config, setup, rank, uplink, store)
+            live_worker.train_worker(config, setup, rank, uplink, store)
 
     with (
         tempfile.TemporaryDirectory() as folder,
-        mock.patch.object(live, "Live", make_clock),
+        mock.patch.object(live_worker, "Live", make_clock),
         ThreadPoolExecutor(len(ranks)) as pool,
     ):
         workers = [pool.submit(work, rank, f"{folder}/store") for rank in ranks]

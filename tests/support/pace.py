@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 import pytest
 import torch
 
-from experiments.runners import launch
-from experiments.runners.supervisor import SupervisedWorker
+from experiments.runners.processes import launch
+from experiments.runners.processes.supervisor import SupervisedWorker
 from gossip.clocks.live.clock import Live
 from tests.support import PATIENCE, until
 

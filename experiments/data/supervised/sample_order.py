@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from experiments.data.supervised.sources import BLOCK, Collate, Loaded, separated
+from experiments.data.sampling.sources import BLOCK, Collate, Loaded, separated
 from gossip.oracle.calls import Batch
 
 Select = Callable[[Batch], Tensor | None]  # a batch of b samples → its values (b, …), or None if it has none

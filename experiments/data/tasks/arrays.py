@@ -7,8 +7,8 @@ from zipfile import BadZipFile
 import numpy as np
 import torch
 
-from experiments.data import samples
-from experiments.data.paths import existing
+from experiments.data.files.paths import existing
+from experiments.data.supervised import samples
 from experiments.data.supervised.task import Supervised
 
 WHOLE = ("x", "y")

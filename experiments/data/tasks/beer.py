@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from experiments.data.download import Source
+from experiments.data.files.download import Source
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks import fashion, libsvm
 

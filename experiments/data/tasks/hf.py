@@ -29,30 +29,25 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from experiments.data import (
-    chat_template,
-    completion_notes,
-    completions,
-    hf_splits,
-    libraries,
-    models,
-    samples,
-    split_file,
-)
-from experiments.data._transforms import Transform, warn_of_thumbnails
+from experiments.data import models
 from experiments.data.augment import _find_input_shape, _Standardising, preprocessing
-from experiments.data.encoding import encode, in_blocks
-from experiments.data.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
-from experiments.data.hf_tables import read_tables
-from experiments.data.own_model import maker
-from experiments.data.partition import iid, number_groups
-from experiments.data.separators import find_separators
+from experiments.data.models import libraries
+from experiments.data.models.factories import maker
+from experiments.data.partition import iid, number_groups, split_file
+from experiments.data.supervised import samples
 from experiments.data.supervised.task import Supervised
+from experiments.data.tabular import hf_splits
+from experiments.data.tabular.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
+from experiments.data.tabular.hf_tables import read_tables
 from experiments.data.tasks.images import pixels_of
 from experiments.data.tasks.text import entropy
 from experiments.data.tasks.wikitext import next_token
-from experiments.data.text_classification import TextClassification, choose_padding
+from experiments.data.text import chat_template, completion_notes, completions
+from experiments.data.text.encoding import encode, in_blocks
+from experiments.data.text.separators import find_separators
+from experiments.data.text.text_classification import TextClassification, choose_padding
 from experiments.data.traits import CHAT_TEMPLATE, DROPPED_UNLABELLED, SPREAD_TEST_ROWS
+from experiments.data.transforms.custom_transforms import Transform, warn_of_thumbnails
 from gossip._caveat import Caveat
 from graphs.delimited import fold
 from graphs.numbers import whole

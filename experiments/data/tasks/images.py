@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from experiments.data import samples
-from experiments.data._transforms import TRIALS, warn_of_thumbnails
-from experiments.data.paths import existing
+from experiments.data.files.paths import existing
+from experiments.data.supervised import samples
 from experiments.data.supervised.task import Supervised
+from experiments.data.transforms.custom_transforms import TRIALS, warn_of_thumbnails
 from graphs import delimited
 
 Labelled = list[tuple[Path, str]]  # files with their classes

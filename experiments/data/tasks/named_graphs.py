@@ -8,10 +8,10 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-from experiments.data._node_data import check_homogeneous, prepare_data, read_simple_graph
-from experiments.data._node_parts import PartitionFunction, assign_nodes
-from experiments.data.cut import quotient as quotient_of
-from experiments.data.own_model import attribute, source
+from experiments.data.models.factories import attribute, source
+from experiments.data.partition.graph_cut import quotient as quotient_of
+from experiments.data.pyg.node_data import check_homogeneous, prepare_data, read_simple_graph
+from experiments.data.pyg.node_partition import PartitionFunction, assign_nodes
 from experiments.data.tasks.nodes import Nodes
 from gossip.cache_folder import cache_folder
 from graphs import Topology

@@ -8,17 +8,18 @@ from typing import Any
 
 import numpy as np
 
-from experiments.data import samples, split_file
-from experiments.data.first_row import (
+from experiments.data.files.paths import existing
+from experiments.data.partition import split_file
+from experiments.data.supervised import samples
+from experiments.data.supervised.task import Supervised
+from experiments.data.tabular import notation
+from experiments.data.tabular.header_detection import (
     FirstRow,
     judge_header,
     log_other_reading,
     warn_of_skipped_row,
     warn_of_unclear_header,
 )
-from experiments.data.paths import existing
-from experiments.data.supervised.task import Supervised
-from experiments.data.tasks import notation
 from experiments.data.traits import NO_HEADER
 from graphs import delimited
 from graphs.delimited.notation import clean, is_number, is_word
@@ -50,13 +51,13 @@ def csv(
     Args:
         path: delimited text, which may be compressed, or a .parquet file.
         target: the column to predict. With header=False, columns are called 0, 1, …
-        kind: classification, regression, or auto: see `experiments.data.samples.targets`.
+        kind: classification, regression, or auto: see `experiments.data.supervised.samples.targets`.
         test: the fraction of test rows, or a column that marks them with true, 1 or "test". Rows marked "val" or "validation"
             are left out, or used as the test rows if no row is marked as such.
         drop: columns that the model must not see.
         split_seed: the seed for choosing the test rows, which is independent of the run's seed.
         separator, decimal, header, encoding: see `graphs.delimited.read`; detected by default.
-        run: options of `experiments.data.samples.Samples.task`.
+        run: options of `experiments.data.supervised.samples.Samples.task`.
 
     Numbers are standardised by the training rows, and missing ones filled with their median. Text is one-hot encoded, and missing
     text is a category; columns of mostly different text (names, addresses) are left out. The report has the details.

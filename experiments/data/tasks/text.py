@@ -12,13 +12,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from experiments.data.own_model import maker
+from experiments.data.files.paths import existing
+from experiments.data.files.text_files import list_names, read_pieces, sort_into_splits
+from experiments.data.models.factories import maker
+from experiments.data.models.transformer import GPT
 from experiments.data.partition import iid
-from experiments.data.paths import existing
 from experiments.data.supervised.losses import accuracy, same
 from experiments.data.supervised.task import Supervised
-from experiments.data.text_files import list_names, read_pieces, sort_into_splits
-from experiments.data.transformer import GPT
 from gossip._caveat import Caveat
 from graphs.delimited.decoding import OPENERS
 

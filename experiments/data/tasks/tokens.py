@@ -8,18 +8,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from experiments.data.feature_skew import by_column
-from experiments.data.lazy_partition import LazyBatches, LazyPartition, Part, numbers_at
-from experiments.data.lora import Lora
-from experiments.data.own_model import maker
+from experiments.data.files.token_files import TokenFile, natural, open_corpus
+from experiments.data.models.factories import maker
+from experiments.data.models.lora import Lora
+from experiments.data.models.transformer import GPT
 from experiments.data.partition import iid, reshuffled
+from experiments.data.partition.feature_skew import by_column
 from experiments.data.protocols import HeldOut
-from experiments.data.supervised.batches import Batches
-from experiments.data.supervised.sources import Source, Tensors
+from experiments.data.sampling.batches import Batches
+from experiments.data.sampling.lazy_partition import LazyBatches, LazyPartition, Part, numbers_at
+from experiments.data.sampling.sources import Source, Tensors
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.text import entropy
-from experiments.data.token_files import TokenFile, natural, open_corpus
-from experiments.data.transformer import GPT
 from gossip import rng
 from gossip.oracle.calls import Batch, logits
 
@@ -79,7 +79,7 @@ class Tokens(Supervised):
     """Prediction of the next token of the files in a folder, with the metric `perplexity`.
 
     Args:
-        path, vocabulary, token_dtype: see `experiments.data.token_files.open_corpus`.
+        path, vocabulary, token_dtype: see `experiments.data.files.token_files.open_corpus`.
         partition: `iid`, `reshuffled`, or `by_column` with the column `source` or `file`.
         context: T, the number of tokens per sample.
         test_samples: the number of samples to evaluate from the test set and from each held-out set; None uses all. They are

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.download import Source
-from experiments.data.own_model import maker
+from experiments.data.files.download import Source
+from experiments.data.models.factories import maker
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.text import entropy, read

@@ -36,11 +36,11 @@ from typing import NamedTuple
 import torch
 
 from experiments._overrides import read_target, read_value
-from experiments.comparison.standings import format_standings, rank_entries
+from experiments.comparison.tables.standings import format_standings, rank_entries
 from experiments.config.options import make_config, parse_count, split_options
-from experiments.record.keys import higher_is_better
+from experiments.record.evaluation.keys import higher_is_better
 from experiments.runners.building import build
-from experiments.runners.pool import parallel_map
+from experiments.runners.processes.pool import parallel_map
 from experiments.studies import command, parse_choices
 from experiments.studies.benchmark.entries import CEILING, LEARNING_RATE, Entry
 from experiments.studies.benchmark.protocol import SCENARIOS, Scenario

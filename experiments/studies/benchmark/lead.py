@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from experiments.comparison.standings import rank_entries
-from experiments.comparison.statistics import subtract
+from experiments.comparison.stats.statistics import subtract
+from experiments.comparison.tables.standings import rank_entries
 from experiments.config.options import make_config, split_options
 from experiments.runners.building import build
 from experiments.runners.trainer import train

@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from experiments.comparison.standings import Standing, format_cost, format_standings, format_value, rank_entries
-from experiments.comparison.table import markdown
+from experiments.comparison.tables.standings import Standing, format_cost, format_standings, format_value, rank_entries
+from experiments.comparison.tables.table import markdown
 from experiments.studies.benchmark.entries import CEILING
 from experiments.studies.benchmark.protocol import Scenario
 from experiments.studies.benchmark.setups import COLUMNS

@@ -27,9 +27,9 @@ from pathlib import Path
 
 from experiments._overrides import read_spelling, read_value
 from experiments.config.options import make_config, parse_count, split_options
-from experiments.record.settings import find_differences
+from experiments.record.provenance.settings import find_differences
 from experiments.runners.building import build
-from experiments.runners.pool import parallel_map
+from experiments.runners.processes.pool import parallel_map
 from experiments.studies import command, parse_choices
 from experiments.studies.frontier import measuring, scores
 from experiments.studies.frontier.entries import BENCHMARKS, Benchmark, Entry

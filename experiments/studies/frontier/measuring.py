@@ -16,8 +16,8 @@ import gossip
 from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
-from experiments.record.identity import compute_identity
-from experiments.record.settings import dump, flatten_config
+from experiments.record.provenance.identity import compute_identity
+from experiments.record.provenance.settings import dump, flatten_config
 from experiments.run_config import RunConfig
 from experiments.runners.building import Setup, build, clock_of, task_of
 from experiments.runners.trainer import train

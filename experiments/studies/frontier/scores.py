@@ -10,10 +10,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from experiments.comparison.pareto import undominated
-from experiments.comparison.statistics import Stat
-from experiments.comparison.styles import assign_styles
-from experiments.comparison.table import markdown
+from experiments.comparison.figures.styles import assign_styles
+from experiments.comparison.stats.pareto import undominated
+from experiments.comparison.stats.statistics import Stat
+from experiments.comparison.tables.table import markdown
 from experiments.studies.frontier.entries import Benchmark, benchmark_of
 
 if TYPE_CHECKING:

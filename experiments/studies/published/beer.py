@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from experiments.comparison.statistics import spread
+from experiments.comparison.stats.statistics import spread
 from experiments.config.options import make_config
-from experiments.data.download import Source
+from experiments.data.files.download import Source
 from experiments.data.tasks.beer import A9A
 from experiments.data.tasks.fashion import MNIST
 from experiments.jobs import job

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from experiments.comparison.statistics import Stat
+from experiments.comparison.stats.statistics import Stat
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

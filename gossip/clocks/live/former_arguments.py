@@ -5,10 +5,10 @@ from typing import Any
 
 from torch import Tensor
 
+from gossip._compat.former_signatures import F, declare
 from gossip.algorithms import DPSGD, Choco
 from gossip.compress import Identity
-from gossip.former_signatures import F, declare
-from graphs.aliases import warn
+from graphs._compat.aliases import warn
 
 
 def algorithm_optional(init: F) -> F:

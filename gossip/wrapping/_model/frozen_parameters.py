@@ -32,7 +32,7 @@ from gossip.state import tree
 from gossip.wrapping._model.model_row import ModelRow, averages_gradients_exactly
 from gossip.wrapping._model.parameters import local_shard
 from gossip.wrapping._model.writes import Write, apply_write
-from graphs.subclasses import is_built_in
+from graphs._compat.subclasses import is_built_in
 
 Indices = set[int]  # indices of parameters in the row
 

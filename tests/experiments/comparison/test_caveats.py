@@ -10,10 +10,10 @@ import yaml
 
 from experiments import train, tune
 from experiments.compare import compare, main
-from experiments.comparison.table import best
+from experiments.comparison.tables.table import best
 from experiments.record import records, writing
-from experiments.record._search import Search, read_search
-from experiments.record.notes import Note
+from experiments.record.diagnostics.notes import Note
+from experiments.record.provenance.search_origin import Search, read_search
 from gossip._caveat import Caveat
 from tests.experiments.comparison.test_compare import config
 

@@ -9,11 +9,11 @@ import pytest
 from scipy import stats
 
 from experiments.compare import compare
-from experiments.comparison.against import match
-from experiments.comparison.page import page
-from experiments.comparison.standings import format_standings, rank_entries, read_scores
-from experiments.comparison.statistics import difference
-from experiments.comparison.table import best
+from experiments.comparison.html_page import page
+from experiments.comparison.stats.statistics import difference
+from experiments.comparison.tables.baselines import match
+from experiments.comparison.tables.standings import format_standings, rank_entries, read_scores
+from experiments.comparison.tables.table import best
 from experiments.record import writing
 from tests.experiments.comparison.test_compare import config
 

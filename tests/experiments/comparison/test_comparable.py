@@ -7,12 +7,12 @@ import yaml
 
 import experiments
 from experiments.compare import compare
-from experiments.comparison._caption import write_caption
-from experiments.comparison.against import is_note
-from experiments.comparison.table import best
+from experiments.comparison.figures.captions import write_caption
+from experiments.comparison.tables.baselines import is_note
+from experiments.comparison.tables.table import best
 from experiments.record import writing
-from experiments.record._wandb_summary import read_status, summarize_status
-from experiments.record.live import FINAL_ROUNDS
+from experiments.record.evaluation.live_metrics import FINAL_ROUNDS
+from experiments.record.wandb_summary import read_status, summarize_status
 from tests.experiments.comparison.test_columns import ACCURACY, setting
 
 OBJECTIVE = "eval/average/objective"

@@ -14,8 +14,8 @@ import pytest
 
 from experiments import compare as command
 from experiments.compare import Stat, compare
-from experiments.comparison import statistics
-from experiments.comparison.table import best, latex
+from experiments.comparison.stats import statistics
+from experiments.comparison.tables.table import best, latex
 from experiments.record import records, writing
 from tests.support import launch, values
 

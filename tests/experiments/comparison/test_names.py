@@ -10,8 +10,8 @@ import pytest
 
 from experiments import compare as command
 from experiments.compare import compare
+from experiments.comparison.html_page import page
 from experiments.comparison.names import read_names
-from experiments.comparison.page import page
 from tests.experiments.comparison.test_columns import ACCURACY, read_cells, read_data, setting, write_skews
 from tests.experiments.comparison.test_compare import write
 from tests.support import PATIENCE

@@ -7,7 +7,7 @@ import pytest
 
 import experiments
 from experiments.compare import compare, main
-from experiments.record.settings import CONTENT
+from experiments.record.provenance.settings import CONTENT
 from tests.experiments.comparison.test_columns import ACCURACY, setting
 from tests.experiments.comparison.test_comparable import write_method
 from tests.experiments.comparison.test_compare import write

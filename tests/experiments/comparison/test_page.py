@@ -13,8 +13,8 @@ from plotly.offline import get_plotlyjs
 
 import graphs
 from experiments.comparison.comparison import compare
-from experiments.comparison.page import page
-from experiments.data import picture
+from experiments.comparison.html_page import page
+from experiments.data.partition import plot
 from experiments.record import graph, workers, writing
 from experiments.record.graph import average_weights
 from tests.support import PATIENCE
@@ -109,7 +109,7 @@ def test_page_draws_valid_partitions_and_skips_invalid_ones(made):
     assert made.count('<figure class="split">') == 1
     for counts in ([[1]], [[1, -1]], [[0, 0]], [], [[1, 2], [3]], [["a", 1]], None, [[10**30, 1]]):
         with pytest.raises((ValueError, TypeError, LookupError, RuntimeError)):
-            picture.from_record({"classes": [0, 1], "counts": counts})
+            plot.from_record({"classes": [0, 1], "counts": counts})
 
 
 @pytest.mark.integration

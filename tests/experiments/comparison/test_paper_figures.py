@@ -8,7 +8,7 @@ import pytest
 
 from experiments import compare as command
 from experiments.compare import compare
-from experiments.comparison.statistics import estimate_difference
+from experiments.comparison.stats.statistics import estimate_difference
 from experiments.record import writing
 from tests.experiments.comparison.test_columns import ACCURACY, read_cells, setting
 from tests.experiments.comparison.test_compare import write

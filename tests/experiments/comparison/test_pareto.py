@@ -8,8 +8,8 @@ import pytest
 
 from experiments.compare import compare
 from experiments.comparison.curves import Curve, front
-from experiments.comparison.page import page
-from experiments.comparison.pareto import undominated
+from experiments.comparison.html_page import page
+from experiments.comparison.stats.pareto import undominated
 from tests.experiments.comparison.test_compare import config, write
 
 

@@ -8,12 +8,13 @@ import pytest
 import gossip
 from experiments import train, tune
 from experiments.compare import compare
-from experiments.comparison.page import page
-from experiments.comparison.table import best
+from experiments.comparison.html_page import page
+from experiments.comparison.tables.table import best
 from experiments.config.options import make_config
 from experiments.jobs.job import objective
-from experiments.record import progress, records, writing
-from experiments.record.personal import is_personalized
+from experiments.record import records, writing
+from experiments.record.provenance.personalization import is_personalized
+from experiments.record.reporting import progress
 
 AVERAGE, LOCAL = "eval/average/accuracy", "eval/mean/local_accuracy"
 SMALL = ["n=4", "rounds=6", "task.model=mlp", "partition=dirichlet", "track=off", "progress=false"]

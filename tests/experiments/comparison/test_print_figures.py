@@ -9,9 +9,9 @@ import pytest
 import experiments
 from experiments import compare as command
 from experiments.compare import compare
-from experiments.comparison._guides import label_log_axes
-from experiments.comparison.figure import make_figure
-from experiments.comparison.styles import assign_markers
+from experiments.comparison.figures.figure import make_figure
+from experiments.comparison.figures.guides import label_log_axes
+from experiments.comparison.figures.styles import assign_markers
 from tests.experiments.comparison.test_columns import read_cells, setting
 from tests.experiments.comparison.test_compare import write
 from tests.experiments.comparison.test_paper_figures import rise, write_run

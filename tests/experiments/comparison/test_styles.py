@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from experiments.comparison.styles import assign_styles
-from experiments.record.keys import format_title
+from experiments.comparison.figures.styles import assign_styles
+from experiments.record.evaluation.keys import format_title
 
 METHODS = ["allreduce", "dpsgd", "adpsgd", "choco_sign", "choco_topk", "powersgd", "diloco", "sparseloco", "local_sgd"]
 

@@ -7,7 +7,7 @@ import pytest
 
 from experiments import compare as command
 from experiments.compare import compare
-from experiments.comparison.page import page
+from experiments.comparison.html_page import page
 from experiments.record import records, writing
 from tests.experiments.comparison.test_columns import ACCURACY
 from tests.experiments.comparison.test_paper_figures import tuned

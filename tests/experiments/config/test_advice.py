@@ -8,7 +8,7 @@ import pytest
 from experiments import train
 from experiments.config.options import make_config
 from experiments.record import records
-from experiments.record.settings import find_differences
+from experiments.record.provenance.settings import find_differences
 
 QUIET = ["track=off", "progress=false"]
 SMALL = "task=quadratic n=4"

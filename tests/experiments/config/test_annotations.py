@@ -5,8 +5,8 @@ from typing import Literal
 
 import pytest
 
-from experiments.config._annotations import check_value
 from experiments.config.options import make_config
+from experiments.config.validation.option_types import check_value
 from experiments.runners.building import build
 
 

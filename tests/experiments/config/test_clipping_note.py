@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import gossip
-from experiments.config.clipping import describe_clipping
-from experiments.config.unused import make_notes
+from experiments.config.validation.clipping import describe_clipping
+from experiments.config.validation.unused import make_notes
 from gossip.testing.cases import Case, Run
 from tests.support import configs
 from tests.support.placed import D

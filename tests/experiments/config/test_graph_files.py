@@ -11,7 +11,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 import experiments
 import graphs
 from experiments.config.options import make_config
-from experiments.record.settings import format_override
+from experiments.record.provenance.settings import format_override
 from experiments.runners.building import build
 from graphs.__main__ import main
 from tests.graphs.mixing.test_given_weights import RING

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from experiments.config import _sweep_precedence
-from experiments.config.sweep import read_jobs
+from experiments.config.sweeps import stored_precedence
+from experiments.config.sweeps.sweep import read_jobs
 from tests.support.command import here  # noqa: F401
 
 pytestmark = pytest.mark.integration
@@ -53,7 +53,7 @@ def test_a_typed_mapping_merges_with_the_choices_of_the_axis(sweep):
 
 def test_an_earlier_sweep_keeps_its_jobs(sweep, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(_sweep_precedence, "merges_spellings", lambda folder: False)
+        patch.setattr(stored_precedence, "merges_spellings", lambda folder: False)
         assert sweep("++seed: 1,2", "study=a seed=3", "seed") == [3, 3]
     definition = json.loads(Path("out/sweep.json").read_text())
     del definition["merges_spellings"]

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from experiments import console, train
-from experiments.config import options, stored
-from experiments.config.command_line import translate_arguments
+from experiments.config import checkpoint_config, options
+from experiments.config.cli.command_line import translate_arguments
 from experiments.config.options import make_config
-from experiments.config.schema import CONF
-from experiments.config.sweep import read_jobs
-from experiments.data.own_model import maker
+from experiments.config.sweeps.sweep import read_jobs
+from experiments.config.validation.schema import CONF
+from experiments.data.models.factories import maker
 from experiments.data.protocols import model_of
 from experiments.runners.building import task_of
 from experiments.tuning import sampling
@@ -160,9 +160,9 @@ def test_an_argument_of_a_model_is_checked_and_never_ignored(caplog):
 
 def test_export_keeps_the_options_of_a_model_that_the_user_confirms():
     config = make_config([*SMALL, "task.model=own.py:mlp", "task.model.width=8"])
-    (confirmation,) = stored.apply_options(config, []).foreign
+    (confirmation,) = checkpoint_config.apply_options(config, []).foreign
     Path("own.py").write_text(f"{OWN}\n# edited")
-    changed, foreign = stored.apply_options(config, [confirmation])
+    changed, foreign = checkpoint_config.apply_options(config, [confirmation])
     assert not foreign
     assert next(model_of(task_of(changed)).parameters()).shape == (8, 64)
 
@@ -217,7 +217,7 @@ def test_a_mistake_in_a_recipe_file_gets_one_line(text, message):
 @pytest.mark.parametrize("prefix", [[], ["train"]])
 def test_tab_completion_installs_and_completes(prefix, monkeypatch, capsys):
     monkeypatch.setattr("runpy.run_module", lambda *_, **__: train.cli())
-    monkeypatch.setattr("experiments.config.command_line.handle_signals", lambda: None)
+    monkeypatch.setattr("experiments.config.cli.command_line.handle_signals", lambda: None)
 
     def call(argument, line=""):
         monkeypatch.setenv("COMP_LINE", line)

@@ -11,10 +11,10 @@ import psutil
 import pytest
 
 from experiments import train
-from experiments.config import launcher, sweep
+from experiments.config.sweeps import launcher, sweep
 from experiments.jobs import job
 from experiments.record import records, tracking, writing
-from experiments.runners import pool
+from experiments.runners.processes import pool
 from tests.experiments.record.test_tracking import parsed
 from tests.experiments.test_cli import ENV, ROOT
 from tests.support import until

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from experiments import tune
-from experiments.config.command_line import translate_arguments
+from experiments.config.cli.command_line import translate_arguments
 from experiments.config.options import make_config
-from experiments.config.schema import CONF
-from experiments.config.sweep import find_varied_overrides, read_jobs
+from experiments.config.sweeps.sweep import find_varied_overrides, read_jobs
+from experiments.config.validation.schema import CONF
 from experiments.record import records
 from tests.releases.recipes import FILES, SMALL
 from tests.support.command import here  # noqa: F401

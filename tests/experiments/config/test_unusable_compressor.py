@@ -2,8 +2,8 @@
 
 import pytest
 
-from experiments.config import unused
 from experiments.config.options import make_config
+from experiments.config.validation import unused
 from experiments.runners.building import build
 
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from experiments.data.balanced import balanced_dirichlet, sorted_by_label
+from experiments.data.partition.balanced import balanced_dirichlet, sorted_by_label
 
 LABELS = torch.arange(10).repeat(160)
 

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from experiments.config.command_line import format_error
-from experiments.data.kept import kept
+from experiments.config.cli.command_line import format_error
+from experiments.data.files.array_cache import kept
 from gossip.cache_folder import keep
 
 

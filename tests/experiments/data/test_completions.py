@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from experiments.config.options import make_config
-from experiments.data import libraries
-from experiments.data.feature_skew import by_column
+from experiments.data.models import libraries
 from experiments.data.partition import dirichlet
+from experiments.data.partition.feature_skew import by_column
 from experiments.data.tasks.hf import hf
 from experiments.runners import trainer
 from experiments.runners.building import build

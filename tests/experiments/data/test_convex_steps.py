@@ -9,9 +9,8 @@ import pytest
 import torch
 from scipy import sparse
 
-from experiments.data import rows
-from experiments.data.supervised.batches import Batches
-from experiments.data.tasks import linear, quadratic
+from experiments.data.sampling.batches import Batches
+from experiments.data.tasks import linear, linear_products, quadratic
 
 EVERYONE = torch.arange(5)
 
@@ -71,7 +70,9 @@ def test_only_built_in_classes_without_autograd_take_the_linear_shortcut():
     x = draw_models(task, 5)
     cases = (task, x, 0), (as_subclass(task), x, 1), (custom_rows, x, 1), (task, x.clone().requires_grad_(), 1)
     for each, models, calls in cases:
-        with mock.patch.object(rows.Sparse, "products", autospec=True, side_effect=rows.Sparse.products) as products:
+        with mock.patch.object(
+            linear_products.Sparse, "products", autospec=True, side_effect=linear_products.Sparse.products
+        ) as products:
             each.gradient(models, EVERYONE, 0)
         assert products.call_count == calls
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from experiments.config.options import make_config
-from experiments.data import download
+from experiments.data.files import download
 from experiments.data.tasks import beer, cifar, fashion, wikitext
 from experiments.runners.building import task_of
 from graphs import delimited

@@ -2,11 +2,11 @@
 
 import pytest
 
-from experiments.config.resumed_data import describe_lost_row
-from experiments.data import hf_splits, hf_tables
+from experiments.config.resume.resumed_data import describe_lost_row
+from experiments.data.tabular import hf_splits, hf_tables
 from experiments.data.tasks import table
 from experiments.data.tasks.hf import hf
-from experiments.record.settings import refuse_another_run
+from experiments.record.provenance.settings import refuse_another_run
 from gossip.checkpoint.schema import CheckpointError
 from tests.experiments.data.test_hf import datasets  # noqa: F401
 

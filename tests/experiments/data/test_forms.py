@@ -10,8 +10,8 @@ import torch
 
 import gossip
 import graphs
-from experiments.data import samples
-from experiments.data.feature_skew import by_column
+from experiments.data.partition.feature_skew import by_column
+from experiments.data.supervised import samples
 from experiments.data.tasks import libsvm, movielens, table
 from tests.support import forms
 

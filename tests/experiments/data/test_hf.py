@@ -12,14 +12,14 @@ from hydra.errors import InstantiationException
 from PIL import Image
 from torch import nn
 
-from experiments.config import former_defaults
 from experiments.config.options import make_config
-from experiments.data import libraries
-from experiments.data.encoding import encode
-from experiments.data.feature_skew import by_column
-from experiments.data.own_model import maker
+from experiments.config.resume import former_defaults
+from experiments.data.models import libraries
+from experiments.data.models.factories import maker
+from experiments.data.partition.feature_skew import by_column
 from experiments.data.tasks import hf
-from experiments.record.upgrade import upgrade_config
+from experiments.data.text.encoding import encode
+from experiments.record.provenance.upgrade import upgrade_config
 from experiments.runners import trainer
 from experiments.runners.building import build
 

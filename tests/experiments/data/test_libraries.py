@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from experiments.data.libraries import imported
+from experiments.data.models.libraries import imported
 
 MISMATCH = "raise RuntimeError('operator torchvision::nms does not exist')"
 LAZY = "try:\n import torchvision\nexcept RuntimeError as error:\n raise ModuleNotFoundError('no models') from error"

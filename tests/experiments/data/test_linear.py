@@ -79,7 +79,7 @@ def test_mostly_full_libsvm_file_is_dense_and_parsed_once_per_content(density, k
     calls, read, rng = [], libsvm.read, np.random.default_rng(0)
     monkeypatch.setattr(libsvm, "_CACHED", 0)
     monkeypatch.setattr(libsvm, "read", lambda path: calls.append(path) or read(path))
-    monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
+    monkeypatch.setattr("experiments.data.files.array_cache.cache_folder", lambda: tmp_path)
     for _ in range(2):
         a, y = rng.normal(size=(30, 4)) * (rng.random((30, 4)) < density), rng.normal(size=30)
         dump_svmlight_file(a, y, str(tmp_path / "data"))
@@ -146,8 +146,8 @@ def test_dense_samples_are_normalised_without_a_copy(monkeypatch):
 
 
 def test_large_cache_is_announced_when_it_is_written(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
-    monkeypatch.setattr("experiments.data.kept._ANNOUNCED", 80)
+    monkeypatch.setattr("experiments.data.files.array_cache.cache_folder", lambda: tmp_path)
+    monkeypatch.setattr("experiments.data.files.array_cache._ANNOUNCED", 80)
     for size in (9, 10, 10):
         libsvm.kept(str(size), lambda size=size: (np.zeros(size),))
     (message,) = caplog.messages

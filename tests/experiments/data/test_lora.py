@@ -14,7 +14,7 @@ import gossip
 from experiments import export, train
 from experiments.config.options import make_config
 from experiments.data import __main__ as data
-from experiments.data import adapter_folder
+from experiments.data.export import adapter_folder
 from experiments.runners.building import task_of
 from tests.support.guides import blocks, page, ran
 

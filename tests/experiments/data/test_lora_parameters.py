@@ -10,9 +10,10 @@ import experiments
 import gossip
 from experiments import export, train
 from experiments.config.options import make_config
-from experiments.data import libraries, lora
-from experiments.data.own_model import maker
-from experiments.record import identity, records
+from experiments.data.models import libraries, lora
+from experiments.data.models.factories import maker
+from experiments.record import records
+from experiments.record.provenance import identity
 from experiments.runners.building import task_of
 
 transformers = pytest.importorskip("transformers")

@@ -10,7 +10,7 @@ from torch.nn import functional
 import experiments
 import gossip
 from experiments.config.options import make_config
-from experiments.data import graph_models
+from experiments.data.models import graph_models
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
 from experiments.runners.building import build

@@ -9,13 +9,14 @@ import torch
 import graphs
 from experiments import train, tune
 from experiments.config.options import make_config
-from experiments.data import _node_parts, split_file
-from experiments.data.cut import cut
-from experiments.data.partition import dirichlet, iid, reshuffled
+from experiments.data.partition import dirichlet, iid, reshuffled, split_file
+from experiments.data.partition.graph_cut import cut
+from experiments.data.pyg import node_partition
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
 from experiments.jobs.job import objective
-from experiments.record import progress, records
+from experiments.record import records
+from experiments.record.reporting import progress
 from experiments.runners.building import build
 
 VALIDATED = """
@@ -45,7 +46,7 @@ def validated(tmp_path):
 def test_split_finds_shuffled_cliques_whose_edges_have_one_direction(method):
     order = torch.randperm(32, generator=torch.Generator().manual_seed(0))
     graph = graphs.Topology(32, order[torch.tensor(list(nx.ring_of_cliques(4, 8).edges)).T])
-    part = _node_parts.assign_nodes(None, graph, 4, method, None, 0)
+    part = node_partition.assign_nodes(None, graph, 4, method, None, 0)
     assert sorted(part[order].view(4, 8).tolist()) == [[worker] * 8 for worker in range(4)]
     assert len(Nodes(load("KarateClub"), 16, split_by=method).partition) == 16
 
@@ -95,9 +96,9 @@ def test_large_graph_gets_the_advice_before_it_is_cut(monkeypatch, caplog):
     def interrupt(graph, n):
         raise InterruptedError
 
-    monkeypatch.setattr(_node_parts, "cut", interrupt)
+    monkeypatch.setattr(node_partition, "cut", interrupt)
     with pytest.raises(InterruptedError):
-        _node_parts.assign_nodes(None, graphs.ring(100_000), 10, "spectral", None, 0)
+        node_partition.assign_nodes(None, graphs.ring(100_000), 10, "spectral", None, 0)
     assert "task.split_by=metis" in caplog.text
 
 

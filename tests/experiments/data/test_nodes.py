@@ -8,8 +8,8 @@ import torch
 from torch.nn import functional
 
 import graphs
-from experiments.data import graph_models
-from experiments.data.cut import cut, quotient
+from experiments.data.models import graph_models
+from experiments.data.partition.graph_cut import cut, quotient
 from experiments.data.tasks.named_graphs import folder, load
 from experiments.data.tasks.nodes import Nodes
 from experiments.runners.building import build

@@ -7,10 +7,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from experiments.data.balanced import balanced_dirichlet
-from experiments.data.feature_skew import by_cluster, by_column, by_time
 from experiments.data.partition import Partition, by_label, dirichlet, iid
-from experiments.data.quantity_skew import lognormal, power_law
+from experiments.data.partition.balanced import balanced_dirichlet
+from experiments.data.partition.feature_skew import by_cluster, by_column, by_time
+from experiments.data.partition.quantity_skew import lognormal, power_law
 
 SORTED = torch.arange(10).repeat_interleave(60)
 USER = {"user": torch.arange(600) % 37, "few": ["a", "b"] * 300}

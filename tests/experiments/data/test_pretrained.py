@@ -8,7 +8,7 @@ import torch
 from experiments import export, train
 from experiments.config.options import make_config
 from experiments.data import __main__ as data
-from experiments.data import pretrained
+from experiments.data.export import model_folder
 from experiments.runners.building import build
 from gossip.oracle.calls import logits
 
@@ -76,7 +76,7 @@ def test_transformers_export_rejects_an_unconvertible_model(corpus, tmp_path, mo
 
 @pytest.mark.parametrize("model", ["mine.py:Net", {"_target_": "mine.Net"}])
 def test_a_stored_config_builds_only_the_built_in_models(model):
-    assert pretrained.rebuild_task({"_target_": "experiments.data.tasks.tokens.Tokens", "model": model}) is None
+    assert model_folder.rebuild_task({"_target_": "experiments.data.tasks.tokens.Tokens", "model": model}) is None
 
 
 def exported(run, out, *words):
@@ -119,13 +119,13 @@ def test_second_export_replaces_the_first_and_preserves_user_files(corpus, tmp_p
     assert (out / "README.md").read_text() == "mine"
     assert {file.name: file.read_text() for file in (out / "former-1").iterdir()} == {"generation_config.json": "{}"}
 
-    before, convert = (out / "model.safetensors").read_bytes(), pretrained.as_gpt2
+    before, convert = (out / "model.safetensors").read_bytes(), model_folder.as_gpt2
 
     def convert_wrongly(model):
         (converted := convert(model)).lm_head.weight.data[0] += 0.1
         return converted
 
-    monkeypatch.setattr(pretrained, "as_gpt2", convert_wrongly)
+    monkeypatch.setattr(model_folder, "as_gpt2", convert_wrongly)
     assert exported(tmp_path / "run", out) == 2
     assert (out / "model.safetensors").read_bytes() == before
 

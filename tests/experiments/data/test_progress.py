@@ -9,9 +9,9 @@ import torch
 import experiments
 from experiments import train
 from experiments.config.options import make_config
-from experiments.data.continued import ContinuedBatches, Stage
 from experiments.data.partition import dirichlet, iid, reshuffled
-from experiments.data.supervised.batches import batches_of
+from experiments.data.sampling.batches import batches_of
+from experiments.data.sampling.resumed_batches import ContinuedBatches, Stage
 from experiments.data.supervised.task import Supervised
 from experiments.record import records
 from gossip import checkpoint

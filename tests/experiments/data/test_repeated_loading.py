@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from experiments.data.augment import Standardise
-from experiments.data.own_model import source
+from experiments.data.models.factories import source
 from experiments.data.tasks import fashion, named_graphs, shakespeare
 from tests.support.files import rewrite
 
@@ -37,7 +37,7 @@ def test_a_play_is_parsed_once_until_it_changes(tmp_path, monkeypatch):
 
 def test_image_cache_ignores_tensor_mutation_and_detects_file_changes(tmp_path, monkeypatch):
     monkeypatch.setattr(fashion, "LARGE", 0)
-    monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
+    monkeypatch.setattr("experiments.data.files.array_cache.cache_folder", lambda: tmp_path)
     old, new = (gzip.compress(struct.pack(">II", 0x801, 3) + values, 0) for values in (b"\1\2\3", b"\4\5\6"))
     (file := tmp_path / "images.gz").write_bytes(old)
     for _ in range(3):

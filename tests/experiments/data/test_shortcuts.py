@@ -17,7 +17,7 @@ from experiments.data.tasks import fashion
 
 def test_array_cache_is_keyed_by_content_and_returns_independent_copies(tmp_path, monkeypatch):
     monkeypatch.setattr(fashion, "LARGE", 0)
-    monkeypatch.setattr("experiments.data.kept.cache_folder", lambda: tmp_path)
+    monkeypatch.setattr("experiments.data.files.array_cache.cache_folder", lambda: tmp_path)
     file = tmp_path / "labels.gz"
     for values in ([1, 2, 3], [1, 2, 4]):  # of the same size and time
         file.write_bytes(gzip.compress(b"\0\0\x08\x01" + struct.pack(">I", 3) + bytes(values), mtime=0))

@@ -5,11 +5,10 @@ import json
 import pytest
 import torch
 
-from experiments.data import split_file
 from experiments.data.__main__ import main
 from experiments.data.heterogeneity import heterogeneity
-from experiments.data.partition import by_label, dirichlet, iid
-from experiments.data.picture import draw
+from experiments.data.partition import by_label, dirichlet, iid, split_file
+from experiments.data.partition.plot import draw
 from experiments.data.tasks.digits import digits
 from experiments.data.tasks.linear import logistic
 

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import torch
 
-from experiments.data.feature_skew import by_column
+from experiments.data.models.transformer import GPT
+from experiments.data.partition.feature_skew import by_column
 from experiments.data.tasks import movielens, shakespeare, text
-from experiments.data.transformer import GPT
 from experiments.runners.building import build
 from tests.support import configs
 

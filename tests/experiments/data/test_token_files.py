@@ -6,9 +6,9 @@ import pickle
 import numpy as np
 import pytest
 
-from experiments.data import token_files
-from experiments.data.token_files import open_corpus
-from experiments.data.token_width import are_single_bytes
+from experiments.data.files import token_files
+from experiments.data.files.token_files import open_corpus
+from experiments.data.files.token_width import are_single_bytes
 
 
 def words(count=4000, vocabulary=50257, seed=0):

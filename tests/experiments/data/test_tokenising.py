@@ -11,7 +11,7 @@ import pytest
 
 from experiments.data import __main__ as data
 from experiments.data import tokenising
-from experiments.data.token_files import open_corpus
+from experiments.data.files.token_files import open_corpus
 
 TEXTS = [f"Verse {k}: to be, or not to be.\n\nÉtude  in {k % 7} words\n" for k in range(60)]
 

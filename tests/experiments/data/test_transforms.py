@@ -12,19 +12,19 @@ from PIL import Image
 from torch import nn
 
 from experiments import export, train
+from experiments.config.checkpoint_config import apply_options
 from experiments.config.options import make_config
 from experiments.config.resolving import resolve_config
-from experiments.config.resuming import _keep_statistics
-from experiments.config.stored import apply_options
+from experiments.config.resume.resuming import _keep_statistics
 from experiments.data import models
-from experiments.data.export_inputs import _describe_images
-from experiments.data.samples import Samples
+from experiments.data.export.preprocessing import _describe_images
+from experiments.data.supervised.samples import Samples
 from experiments.data.tasks.digits import digits
 from experiments.data.tasks.images import images
 from experiments.planning.trust import with_code
 from experiments.record import records
-from experiments.record.upgrade import upgrade_config
-from experiments.record.user_code import find_user_code
+from experiments.record.provenance.upgrade import upgrade_config
+from experiments.record.provenance.user_code import find_user_code
 from tests.support import configs
 
 PIXELS = torch.randint(1, 256, (24, 3, 8, 8), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))

@@ -15,7 +15,7 @@ from experiments.planning.found import Found, without_needless_compression
 from experiments.planning.pilot import Reached, Target
 from experiments.planning.search import Search
 from experiments.planning.timed import round_seconds
-from experiments.runners import launch
+from experiments.runners.processes import launch
 from tests.support import slow_unless
 
 QUADRATIC = ("task=quadratic", "n=4", "track=off", "progress=false")

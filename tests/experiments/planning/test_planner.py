@@ -24,7 +24,7 @@ from experiments.planning.processor import busy
 from experiments.planning.report import PARTS, Plan, mixing, scaled, wrapped
 from experiments.planning.search import Search
 from experiments.planning.sources import cost_options
-from experiments.runners import launch
+from experiments.runners.processes import launch
 from tests.support import slow_unless
 
 QUADRATIC = ("task=quadratic", "n=4", "track=off", "progress=false", "optimizer.lr=0.1")
@@ -237,7 +237,7 @@ def test_plan_command_writes_a_recipe_that_train_accepts(tmp_path, capsys, monke
     assert "all-reduce" in printed
     assert "gossip.wrap(optimizer, gossip." in printed
     assert (tmp_path / "plan.png").stat().st_size > 10_000
-    from experiments.config.command_line import translate_arguments as read
+    from experiments.config.cli.command_line import translate_arguments as read
     from experiments.train import CONF
 
     options = read([f"recipe={tmp_path / 'planned.yaml'}"], CONF)

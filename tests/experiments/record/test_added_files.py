@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from experiments.config import command_line, sweep
-from experiments.config.schema import CONF
-from experiments.record import added_files
-from experiments.record.data_files import digest_files, watch_data_folders
-from experiments.record.identity import Origin, compute_identity, find_changes, find_origin, read_origin
+from experiments.config.cli import command_line
+from experiments.config.sweeps import sweep
+from experiments.config.validation.schema import CONF
+from experiments.record.provenance import added_files
+from experiments.record.provenance.data_files import digest_files, watch_data_folders
+from experiments.record.provenance.identity import Origin, compute_identity, find_changes, find_origin, read_origin
 from experiments.tuning.halving import identify_trial, measured
 from tests.support import until
 
@@ -113,10 +114,10 @@ def test_concurrent_runs_ignore_each_others_added_files():
 def test_the_watch_of_a_killed_run_ends_with_the_next_digest():
     before = digest_files(CONFIG)
     program = (
-        "import os; from experiments.record.data_files import watch_data_folders\n"
+        "import os; from experiments.record.provenance.data_files import watch_data_folders\n"
         f"with watch_data_folders({CONFIG}): open('data/a', 'w').close(); os._exit(0)"
     )
-    root = str(Path(sweep.__file__).parents[2])
+    root = str(Path(sweep.__file__).parents[3])
     subprocess.run([sys.executable, "-c", program], env=os.environ | {"PYTHONPATH": root}, check=True, timeout=600)
     assert digest_files(CONFIG) == before
     Path("data/new").touch()

@@ -7,8 +7,8 @@ import pytest
 
 from experiments.config.options import compose_cached
 from experiments.config.resolving import resolve_nominal
-from experiments.record import data_files
-from experiments.record.data_files import digest_files
+from experiments.record.provenance import data_files
+from experiments.record.provenance.data_files import digest_files
 
 
 @pytest.fixture(autouse=True)

@@ -7,13 +7,14 @@ import pytest
 
 from experiments import tune
 from experiments.compare import compare, main
-from experiments.comparison.standings import rank_entries
-from experiments.comparison.table import best
+from experiments.comparison.tables.standings import rank_entries
+from experiments.comparison.tables.table import best
 from experiments.jobs.job import objective
 from experiments.planning.pilot import Target, pilot
-from experiments.record import progress, writing
-from experiments.record._directions import Directions
-from experiments.record.identity import compute_identity
+from experiments.record import writing
+from experiments.record.evaluation.directions import Directions
+from experiments.record.provenance.identity import compute_identity
+from experiments.record.reporting import progress
 from experiments.tuning.halving import identify_trial
 from tests.support.configs import config
 

@@ -8,19 +8,19 @@ import torch
 import experiments
 import graphs
 from experiments import notebook
-from experiments.data.graph_models import gcn, sage
 from experiments.data.models import seeded
-from experiments.data.own_model import maker
+from experiments.data.models.factories import maker
+from experiments.data.models.graph_models import gcn, sage
 from experiments.data.partition import dirichlet
 from experiments.data.supervised import intake
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
-from experiments.record._graph_tasks import describe_nodes
-from experiments.record.corrections import find_corrections
-from experiments.record.data_traits import get_traits
-from experiments.record.described import describe_object
-from experiments.record.identity import compute_identity
-from experiments.record.settings import find_differences
+from experiments.record.provenance.corrections import find_corrections
+from experiments.record.provenance.data_traits import get_traits
+from experiments.record.provenance.graph_tasks import describe_nodes
+from experiments.record.provenance.identity import compute_identity
+from experiments.record.provenance.python_objects import describe_object
+from experiments.record.provenance.settings import find_differences
 from experiments.runners.building import task_of
 from graphs.pyg import import_pyg
 from tests.support.configs import config

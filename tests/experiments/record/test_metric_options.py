@@ -14,7 +14,7 @@ from experiments import train
 from experiments.config.options import make_config
 from experiments.planning.trust import with_code
 from experiments.record import records
-from experiments.record._metric_options import _share_samples
+from experiments.record.evaluation.metric_options import _share_samples
 from experiments.runners.building import build
 from tests.support.command import here  # noqa: F401
 from tests.support.configs import config

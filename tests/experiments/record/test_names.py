@@ -10,11 +10,12 @@ import torch
 import gossip
 import graphs
 from experiments.comparison.comparison import compare
-from experiments.config import options, sweep
+from experiments.config import options
+from experiments.config.sweeps import sweep
 from experiments.jobs import job
 from experiments.record import names, records, writing
-from experiments.record.described import describe_object
-from experiments.record.effective import uses_graph
+from experiments.record.provenance.effective import uses_graph
+from experiments.record.provenance.python_objects import describe_object
 
 
 def config(*words):

@@ -8,8 +8,8 @@ import warnings
 import pytest
 
 from experiments.record import records, writing
-from experiments.record._catching import Caught, keep_warnings, listen
-from experiments.record.notes import Note, NoteLog
+from experiments.record.diagnostics.notes import Note, NoteLog
+from experiments.record.diagnostics.warning_capture import Caught, keep_warnings, listen
 from gossip._caveat import Caveat
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import wandb
 
-from experiments.comparison import remote
 from experiments.comparison.comparison import compare
+from experiments.comparison.selection import wandb_runs
 from experiments.config import options
 from experiments.jobs import job
 from experiments.record import names, records, tracking
@@ -135,7 +135,7 @@ def test_a_server_that_does_not_answer_in_time_gets_no_advice_to_log_in(server):
     api = wandb.Api(timeout=1)
     server.failing = "graphql"
     with pytest.raises(ValueError, match="Check the name of the project and the connection"):
-        list(remote.read(f"wandb:{ENTITY}/{PROJECT}", api))
+        list(wandb_runs.read(f"wandb:{ENTITY}/{PROJECT}", api))
 
 
 @pytest.mark.parametrize("failing", ["file_stream", pytest.param(".", marks=pytest.mark.slow)])

@@ -15,7 +15,7 @@ from experiments.config.options import make_config
 from experiments.data.tasks.quadratic import quadratic
 from experiments.record import records, tracking, writing
 from experiments.record.graph import describe_mixing
-from experiments.record.own_mixing import MixingHeader, UsedLinks
+from experiments.record.provenance.own_mixing import MixingHeader, UsedLinks
 from experiments.runners.building import build
 from experiments.runners.loop import TrainingLoop
 from experiments.runners.synchronous import SynchronousRun

@@ -7,8 +7,9 @@ import pytest
 
 from experiments import train
 from experiments.config.options import make_config
-from experiments.jobs._model_line import describe_model_and_schedule
-from experiments.record import _phases, metrics, records
+from experiments.jobs.model_line import describe_model_and_schedule
+from experiments.record import metrics, records
+from experiments.record.reporting import phases
 from experiments.runners import loop, trainer
 
 pytestmark = pytest.mark.integration
@@ -24,7 +25,7 @@ def run(folder, *options, say=lambda text: None):
 def clock(monkeypatch):
     """A clock that only moves by the seconds of a start, a round, an evaluation or a checkpoint."""
     clock = SimpleNamespace(now=0.0, start=7, round=100, evaluation=10, checkpoint=1, interrupt_at=None)
-    monkeypatch.setattr(_phases, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+    monkeypatch.setattr(phases, "time", SimpleNamespace(perf_counter=lambda: clock.now))
 
     def charge(owner, name, price):
         function = getattr(owner, name)

@@ -12,9 +12,10 @@ import graphs
 from experiments import train
 from experiments.config.options import make_config
 from experiments.data.partition import Partition
-from experiments.data.supervised.batches import Batches, Reshuffled
+from experiments.data.sampling.batches import Batches, Reshuffled
 from experiments.data.supervised.task import Supervised
-from experiments.record import privacy, records
+from experiments.record import records
+from experiments.record.evaluation import privacy
 from gossip.privacy import epsilon
 from tests.support import script
 from tests.support.configs import config

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from experiments.record import records, workers
-from experiments.record._resumed import read_kept_status
-from experiments.record._wandb_parts import read_rows
+from experiments.record.resumed import read_kept_status
+from experiments.record.tracking.wandb_parts import read_rows
 from experiments.runners.loop import TrainingLoop
 from tests.support.folders import assert_same, read_result
 

@@ -4,7 +4,7 @@ import pytest
 
 from experiments import train
 from experiments.config.options import make_config
-from experiments.record.summary import choose_main_keys
+from experiments.record.reporting.summary import choose_main_keys
 
 ACCURACY = "eval/average/accuracy eval/average/loss eval/mean/accuracy eval/worst/accuracy consensus/distance"
 

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 import wandb
 
-from experiments.comparison import workspace
+from experiments.comparison import wandb_workspace
 from experiments.comparison.comparison import compare
 from experiments.record import tracking, workers, writing
 from gossip._once import forget_warnings
@@ -176,7 +176,7 @@ def test_runs_of_a_server_are_compared_with_those_on_disk(tmp_path, monkeypatch)
 def test_a_workspace_has_a_panel_for_each_pair_of_the_comparison(monkeypatch):
     pytest.importorskip("wandb_workspaces", reason="wandb-workspaces is not installed")
     pairs = [("round", "eval/average/accuracy"), ("round", "consensus/distance"), ("bits", "eval/average/accuracy")]
-    made = workspace.build("wandb:us/gossip", "Curves", pairs)
+    made = wandb_workspace.build("wandb:us/gossip", "Curves", pairs)
     assert (made.entity, made.project, made.name) == ("us", "gossip", "Curves")
     sent = json.loads(made._to_model().spec.model_dump_json(by_alias=True))["section"]["panelBankConfig"]["sections"]
     panels = [panel["config"] for section in sent for panel in section["panels"]]
@@ -189,15 +189,15 @@ def test_a_workspace_has_a_panel_for_each_pair_of_the_comparison(monkeypatch):
 
     monkeypatch.setattr(type(made), "save", refused)
     with pytest.raises(ValueError, match=r"^Cannot save the workspace to W&B \(403: read only\). .* `wandb login`.$"):
-        workspace.save(made)
+        wandb_workspace.save(made)
 
 
 def test_a_workspace_needs_a_project_and_its_package(monkeypatch):
     with pytest.raises(ValueError, match=r"needs a W&B project of the form .*, got 'runs/latest'"):
-        workspace.build("runs/latest", "Curves", ())
+        wandb_workspace.build("runs/latest", "Curves", ())
     monkeypatch.setitem(sys.modules, "wandb_workspaces", None)
     with pytest.raises(ValueError, match=r"pip install wandb-workspaces"):
-        workspace.build("wandb:us/gossip", "Curves", ())
+        wandb_workspace.build("wandb:us/gossip", "Curves", ())
 
 
 @pytest.mark.integration

@@ -3,8 +3,8 @@
 import pytest
 import yaml
 
-from experiments.config.schema import CONF
-from experiments.record.user_code import find_user_code, is_user_code
+from experiments.config.validation.schema import CONF
+from experiments.record.provenance.user_code import find_user_code, is_user_code
 
 
 def test_no_built_in_config_names_user_code():

@@ -20,8 +20,9 @@ import experiments
 import gossip
 import graphs
 from experiments.comparison.comparison import compare
-from experiments.config import _agent_options, command_line
-from experiments.config.schema import CONF
+from experiments.config.cli import command_line
+from experiments.config.sweeps import wandb_sweeps
+from experiments.config.validation.schema import CONF
 from experiments.record import records, tracking
 from tests.experiments.record.test_online import server  # noqa: F401  (a fixture)
 from tests.support import PATIENCE
@@ -316,4 +317,4 @@ def test_nested_parameters_become_dotted_keys():
 def test_text_keeps_its_meaning_in_hydra_or_is_quoted(choose):
     words = choose({"task.model.hidden": "[64,32]", "task.path": "données (1).csv", "clip": None, "overlap": True})
     expected = ["task.model.hidden=[64,32]", 'task.path="données (1).csv"', "clip=null", "overlap=true"]
-    assert _agent_options.apply_parameters(words) == expected
+    assert wandb_sweeps.apply_parameters(words) == expected

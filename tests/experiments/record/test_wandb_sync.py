@@ -12,11 +12,12 @@ import wandb
 import experiments
 import gossip
 import graphs
-from experiments.comparison import remote
 from experiments.comparison.comparison import compare
+from experiments.comparison.selection import wandb_runs
 from experiments.config import options
 from experiments.jobs import job
-from experiments.record import _wandb_parts, lock, records, tracking
+from experiments.record import lock, records, tracking
+from experiments.record.tracking import wandb_parts
 from tests.experiments.record.test_online import server  # noqa: F401  (a fixture)
 from tests.support import PATIENCE
 from tests.support.wandb_server import ENTITY, PROJECT
@@ -87,7 +88,7 @@ def test_rows_that_a_killed_run_has_lost_are_sent_by_the_next_part(blocks, serve
     (file,) = (tmp_path / "run").glob("wandb/offline-run-*/*.wandb")
     killed = file.read_bytes()[: blocks * 32768]  # W&B writes whole blocks
     file.write_bytes(killed)
-    assert len(list(_wandb_parts.read_rows(file))) in (range(1, 31) if blocks else [0])
+    assert len(list(wandb_parts.read_rows(file))) in (range(1, 31) if blocks else [0])
     train(tmp_path / "run", "rounds=64")
     assert b"".join(each.read_bytes() for each in (file, *file.parent.glob("*.cut"))) == killed
     sync(tmp_path)
@@ -111,7 +112,7 @@ def test_another_training_with_the_same_id_is_left_alone(resumes, tmp_path, monk
     wandb.teardown()
     assert file.read_bytes() == unfinished
     (second,) = set(tmp_path.glob("**/offline-run-*/*.wandb")) - {file}
-    assert [row["round"] for row in _wandb_parts.read_rows(second) if "round" in row] == [0, 2, 4, 6]
+    assert [row["round"] for row in wandb_parts.read_rows(second) if "round" in row] == [0, 2, 4, 6]
 
 
 def test_a_recorder_continues_its_offline_run(server, tmp_path):  # noqa: F811
@@ -175,7 +176,7 @@ def test_an_uploaded_sweep_says_what_its_records_say(server, here, tmp_path):  #
                 assert axes[f"{section}/*"] == axis
                 curve = [(row[axis], row[f"{section}/suboptimality"]) for row in stored.rows if "round" in row]
                 assert curve == [(row[axis], row["eval/average/suboptimality"]) for row in run.rows]
-    for run in remote.read(ADDRESS):
+    for run in wandb_runs.read(ADDRESS):
         if not isinstance(run, str):
             same = local[tuple(run.status["overrides"])]
             assert (run.status["status"], run.notes, set(run.columns)) == (

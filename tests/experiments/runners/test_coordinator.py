@@ -10,15 +10,15 @@ import pytest
 import torch
 
 from experiments.record import metrics
-from experiments.runners import coordinator, live, snapshots, uplink
 from experiments.runners.building import build
-from experiments.runners.connection import Connection
-from experiments.runners.coordinator import Coordinator
 from experiments.runners.evaluation import EvaluationPoint, evaluate_models, evaluate_models_in_turn
-from experiments.runners.outcome import WorkerError
-from experiments.runners.preemption import Preempted
-from experiments.runners.snapshots import WorkerStats
-from experiments.runners.uplink import HELLO, Uplink
+from experiments.runners.live_clock import coordinator, live_worker, snapshots, uplink
+from experiments.runners.live_clock.connection import Connection
+from experiments.runners.live_clock.coordinator import Coordinator
+from experiments.runners.live_clock.snapshots import WorkerStats
+from experiments.runners.live_clock.uplink import HELLO, Uplink
+from experiments.runners.processes.outcome import WorkerError
+from experiments.runners.processes.preemption import Preempted
 from gossip import checkpoint
 from gossip.checkpoint.transfer import to_plain_types
 from gossip.oracle.buffers import buffers_of
@@ -197,7 +197,7 @@ def test_the_failure_of_a_worker_ends_the_run_and_reaches_the_others(start):
 
 
 def test_after_sigterm_a_worker_saves_even_if_its_neighbour_is_stuck_in_a_step(start, tmp_path, monkeypatch):
-    monkeypatch.setattr(live, "SAVE_ALONE_AFTER", 0.1)
+    monkeypatch.setattr(live_worker, "SAVE_ALONE_AFTER", 0.1)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     config = configs.config(*LIVE, "n=2", "rounds=100000", "checkpoint_every=100000", "clock.pace=0.01")
     run, setups, stuck, released = start(2), [build(config), build(config)], threading.Event(), threading.Event()
@@ -212,7 +212,8 @@ def test_after_sigterm_a_worker_saves_even_if_its_neighbour_is_stuck_in_a_step(s
     links = [run.join(0), run.join(1)]
     with ThreadPoolExecutor(2) as pool:
         workers = [
-            pool.submit(live.train_worker, config, setups[i], i, links[i], str(tmp_path / "store")) for i in range(2)
+            pool.submit(live_worker.train_worker, config, setups[i], i, links[i], str(tmp_path / "store"))
+            for i in range(2)
         ]
         try:
             assert stuck.wait(PATIENCE)

@@ -5,9 +5,9 @@ import pickle
 import pytest
 
 import gossip
-from experiments.runners import launch
-from experiments.runners._failure import Failure, find_divergence
-from experiments.runners.replies import Reply
+from experiments.runners.processes import launch
+from experiments.runners.processes.failures import Failure, find_divergence
+from experiments.runners.processes.replies import Reply
 from gossip.network.transports._timeouts import TimeoutReason
 
 LOST = Failure.from_error(gossip.PeerError("gone"))

@@ -9,7 +9,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 import gossip
 from experiments import train
 from experiments.record import records
-from experiments.record.settings import extract_setting
+from experiments.record.provenance.settings import extract_setting
 from experiments.runners.building import build
 from experiments.runners.interval import plan_intervals
 from tests.support import configs

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from experiments.comparison.notes import describe_live_runs
+from experiments.comparison.caveats.notes import describe_live_runs
 from experiments.record.columns import Columns
-from experiments.record.summary import format_summary
+from experiments.record.reporting.summary import format_summary
 from tests.experiments.test_protocol import rows_of
 
 BEFORE = "live/before_final_rounds/"

@@ -9,11 +9,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from experiments.record.warning_lines import print_warning
-from experiments.runners import admission, pool, resources
-from experiments.runners.admission import Load, Stage
-from experiments.runners.outcome import WorkerError
-from experiments.runners.pool_worker import report_stage
+from experiments.record.diagnostics.warning_lines import print_warning
+from experiments.runners.processes import admission, pool, resources
+from experiments.runners.processes.admission import Load, Stage
+from experiments.runners.processes.outcome import WorkerError
+from experiments.runners.processes.pool_worker import report_stage
 from tests.support import until
 
 SHARED = "GOSSIP_TEST_SHARED"

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from experiments import examples, train
-from experiments.config import restarts
+from experiments.config.resume import restarts
 from experiments.record import records, tracking
 from tests.support import PATIENCE, configs, until
 from tests.support.elastic import running, torchrun

@@ -9,7 +9,7 @@ import gossip
 from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
-from experiments.record.corrections import find_corrections
+from experiments.record.provenance.corrections import find_corrections
 from experiments.runners.building import build
 from gossip.checkpoint.average import average_row
 

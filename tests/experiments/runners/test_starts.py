@@ -15,7 +15,7 @@ from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
 from experiments.record import records
 from experiments.runners.building import build
-from experiments.runners.starts import make_initial_rows
+from experiments.runners.initial_models import make_initial_rows
 from tests.support import configs
 
 SMALL = ("n=4", "dtype=float64", "task/model=logreg", "partition=iid", "track=off", "progress=false", "rounds=4")

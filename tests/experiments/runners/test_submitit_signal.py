@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from experiments.runners import preemption, signals
+from experiments.runners.processes import preemption, signals
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import torch
 import gossip
 import graphs
 from experiments import train
-from experiments.config import command_line
+from experiments.config.cli import command_line
 from experiments.record import records
 from gossip import MoniquaSGD, Network
 from gossip.network.payload import Dense

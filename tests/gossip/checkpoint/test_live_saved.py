@@ -9,7 +9,7 @@ import torch
 import gossip
 import graphs
 from experiments import train
-from experiments.config import resuming
+from experiments.config.resume import resuming
 from experiments.jobs import job
 from experiments.record import records
 from gossip.clocks.live.clock import Live

@@ -10,7 +10,7 @@ import torch
 import gossip
 import graphs
 from experiments.runners import trainer
-from experiments.runners.launch import run_processes
+from experiments.runners.processes.launch import run_processes
 from tests.support import configs, launch, until, values, variants
 
 pytestmark = pytest.mark.integration

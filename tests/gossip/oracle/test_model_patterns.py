@@ -12,7 +12,7 @@ from torch.testing import assert_close
 
 import experiments
 import gossip
-from experiments.comparison.versions import reconcile
+from experiments.comparison.selection.versions import reconcile
 from experiments.record import records
 from gossip.oracle.calls import cloned, take, tensors
 from gossip.oracle.halving import Halving

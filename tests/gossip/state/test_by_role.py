@@ -16,7 +16,7 @@ import graphs
 from experiments import train
 from experiments.config.options import make_config
 from experiments.data.models import lstm
-from experiments.data.transformer import GPT
+from experiments.data.models.transformer import GPT
 from experiments.runners.building import build
 
 MUON, ADAM = partial(Muon, lr=0.02), partial(AdamW, lr=0.001)
@@ -66,7 +66,7 @@ def test_hidden_matrices_exclude_embeddings_and_output_layer(name):
 @pytest.mark.parametrize("tied", [False, True])
 def test_the_hidden_matrices_of_a_llama_are_its_projections(tied):
     pytest.importorskip("transformers")
-    from experiments.data.llama import llama
+    from experiments.data.models.llama import llama
 
     model = llama(4, 9, layers=1, width=8, heads=2, tied=tied)
     assert gossip.hidden_matrices(model) == {name for name, _ in model.named_parameters() if "_proj" in name}

@@ -12,7 +12,7 @@ import gossip
 import graphs
 from experiments import train
 from experiments.config.options import make_config
-from experiments.config.unused import make_notes
+from experiments.config.validation.unused import make_notes
 from experiments.record import records
 from gossip import BatchedMuon
 from gossip.state import muon

@@ -9,7 +9,7 @@ import pytest
 
 import graphs
 from experiments.config.options import make_config
-from experiments.record.corrections import find_corrections
+from experiments.record.provenance.corrections import find_corrections
 from experiments.runners.building import build
 
 CITIES = ["Rome", "New York", "Oslo", "Riga", "Cork"]

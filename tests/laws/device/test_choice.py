@@ -16,8 +16,8 @@ import torch
 import gossip
 from experiments import doctor, train
 from experiments.record import records
-from experiments.runners import launch as launcher
 from experiments.runners.devices import devices_of, reserve_gpus
+from experiments.runners.processes import launch as launcher
 from tests.support import under_torchrun, until, values
 from tests.support.accelerator import assert_equal, attach, emulated_only, launch_on_accelerator, require
 from tests.support.configs import config

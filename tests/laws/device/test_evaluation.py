@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 from experiments.data import models
 from experiments.data.partition import iid
-from experiments.data.supervised.sources import Loaded
+from experiments.data.sampling.sources import Loaded
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.text import entropy
 from tests.support import emulator, own_losses, values

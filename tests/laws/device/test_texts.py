@@ -8,7 +8,7 @@ import torch
 from torch.testing import assert_close
 
 from experiments.config.options import make_config
-from experiments.data.text_classification import TAKE_4D_MASKS
+from experiments.data.text.text_classification import TAKE_4D_MASKS
 from experiments.runners.building import build
 from tests.support import made_once, values
 from tests.support.accelerator import failure, launch_on_accelerator, selected

@@ -11,7 +11,7 @@ from torch.testing import assert_close
 
 import gossip
 from experiments.data.partition import iid
-from experiments.data.supervised import _blocks
+from experiments.data.supervised import blocks
 from experiments.data.supervised.task import Supervised
 from gossip.oracle.looped import Looped
 from gossip.oracle.replica import assign
@@ -170,7 +170,7 @@ def test_models_are_loaded_once_and_samples_read_once(lazy, ahead, loads, monkey
     task.evaluate(x)
     at_copy = Looped._at_copy
     monkeypatch.setattr(Looped, "_at_copy", lambda *args: loaded.append(1) or at_copy(*args))
-    monkeypatch.setattr(_blocks, "READ_AHEAD", ahead if ahead > 1 else X[:9].nbytes)
+    monkeypatch.setattr(blocks, "READ_AHEAD", ahead if ahead > 1 else X[:9].nbytes)
     sizes.clear()
     data.reads = 0
     assert_close(task.evaluate(x)["loss"], expected)

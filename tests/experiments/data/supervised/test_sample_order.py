@@ -8,10 +8,9 @@ import torch
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
-from experiments.data import split_file
-from experiments.data.partition import by_label
+from experiments.data.partition import by_label, split_file
+from experiments.data.sampling.sources import Loaded
 from experiments.data.supervised import intake
-from experiments.data.supervised.sources import Loaded
 from experiments.data.tasks import own
 
 LABELS = torch.arange(129) % 4  # the last block has one sample

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 import experiments
 from experiments.data.partition import dirichlet
-from experiments.data.supervised import sources
+from experiments.data.sampling import sources
 from experiments.data.tasks import own
 
 QUIET = {"folder": None, "progress": False}

@@ -1,0 +1,1 @@
+"""Draws the curves, panels and heat maps of a comparison."""

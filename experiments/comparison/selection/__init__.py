@@ -1,0 +1,1 @@
+"""Finds, selects and labels the runs of a comparison."""

@@ -1,0 +1,1 @@
+"""Means, intervals and significance tests over seeds."""

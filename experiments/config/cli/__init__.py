@@ -1,0 +1,1 @@
+"""Translates the command line for Hydra, and explains its mistakes."""

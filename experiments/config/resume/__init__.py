@@ -1,0 +1,1 @@
+"""Finds a stored run, and checks that a config may continue it."""

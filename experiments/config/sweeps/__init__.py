@@ -1,0 +1,1 @@
+"""Hydra sweeps: expands the grid, runs the jobs in parallel, and continues or extends a sweep."""

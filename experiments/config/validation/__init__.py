@@ -1,0 +1,1 @@
+"""Rejects misspelt keys and wrong types, and finds options without effect."""

@@ -1,0 +1,1 @@
+"""Finds, downloads, caches and reads data files."""

@@ -1,0 +1,1 @@
+"""Adapts the data and models of PyTorch Geometric to node and graph classification."""

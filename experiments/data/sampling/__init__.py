@@ -1,0 +1,1 @@
+"""Draws each worker's batches from its samples."""

@@ -1,0 +1,1 @@
+"""Reads CSV files and the data sets of Hugging Face."""

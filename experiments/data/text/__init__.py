@@ -1,0 +1,1 @@
+"""Turns texts, prompts and chats into tokens and labels."""

@@ -1,0 +1,1 @@
+"""Standardises images, and applies a user's transforms."""

@@ -1,0 +1,1 @@
+"""Catches the warnings of a run, prints each once, and stores them."""

@@ -1,0 +1,1 @@
+"""What produced a run (config, code, data, release), and whether two runs are the same."""

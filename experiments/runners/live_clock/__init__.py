@@ -1,0 +1,1 @@
+"""The workers and the coordinator of an asynchronous run in real time."""

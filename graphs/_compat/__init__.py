@@ -1,0 +1,1 @@
+"""The import hooks and class patches that keep users' programs working, for all three packages."""
