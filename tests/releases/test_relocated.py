@@ -3,12 +3,21 @@
 import importlib
 import importlib.util
 import pickle
+import pkgutil
+import re
 import runpy
 import sys
 from unittest import mock
 
 import pytest
 
+import experiments
+import gossip
+import graphs
+from experiments._compat.deprecated import present
+from experiments._compat.relocated import get_stored_name
+from experiments.record.provenance.python_objects import describe_object
+from experiments.train import CONF
 from graphs._compat.aliases import Aliases
 
 MODULE = """
@@ -63,3 +72,23 @@ def test_placeholder_of_an_import_has_the_names_of_the_module(toolkit):
     placeholder = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(placeholder)
     assert placeholder.get_rate is toolkit.new.get_rate
+
+
+@pytest.mark.parametrize("package", [graphs, gossip, experiments], ids=lambda package: package.__name__)
+def test_each_relocated_module_imports_under_its_old_path(package):
+    for former, current in package.deprecated.RELOCATED.items():
+        assert importlib.import_module(former) is importlib.import_module(current)
+        assert sys.modules[former].__spec__.name == current
+
+
+@pytest.mark.parametrize("name", ["quantity_skew.lognormal", "llama.llama", "evonorm.EvoNorm", "partition.iid"])
+def test_relocated_code_keeps_its_name_in_records(name):
+    stored = f"experiments.data.{name}"
+    assert describe_object(pkgutil.resolve_name(stored))["kind"] == present(stored) == stored
+
+
+def test_configs_name_relocated_modules_as_records_do():
+    text = "".join(path.read_text(encoding="utf-8") for path in CONF.rglob("*.yaml"))
+    modules = set(re.findall(r"_target_: ([\w.]+)\.\w+", text))
+    assert "experiments.data.llama" in modules
+    assert set(map(get_stored_name, modules)) == modules
