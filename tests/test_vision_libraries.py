@@ -16,7 +16,7 @@ from experiments.data.models.factories import maker, source
 from experiments.data.tasks.images import images
 from experiments.runners import trainer
 from experiments.runners.building import build
-from tests.experiments.test_protocols import read_file
+from tests.support.guides import read_protocol_file
 
 torchvision = pytest.importorskip("torchvision")
 optim = pytest.importorskip("timm.optim")
@@ -118,7 +118,9 @@ def test_single_wrapped_worker_matches_plain_timm_optimizer(transport, name):
 @pytest.mark.filterwarnings("ignore:The transform `ToTensor")
 def test_the_manuals_transforms_give_the_images_of_a_plain_loop(pictures, name, version):
     file = pictures / "mine.py"
-    file.write_text(read_file("paper_transforms.py").replace("from torchvision import transforms", f"import {version}"))
+    file.write_text(
+        read_protocol_file("paper_transforms.py").replace("from torchvision import transforms", f"import {version}")
+    )
     size = 32 if name == "erase" else 64
     plain, task = (images(pictures, size, n=2, batch=4, transform=each) for each in (None, f"{file}:{name}"))
     worker, functional = torch.tensor([1]), torchvision.transforms.functional

@@ -20,7 +20,7 @@ from experiments.data.tasks.nodes import Nodes
 from experiments.record import records
 from gossip.oracle._audit import comparison, verdict
 from graphs.pyg import import_pyg
-from tests.gossip.oracle.test_audit import Annealed, Logging, Masked, X, Y, build
+from tests.support.audited_layers import Annealed, Logging, Masked, X, Y, build
 from tests.support.command import here  # noqa: F401
 
 pytestmark = pytest.mark.integration

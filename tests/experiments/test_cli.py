@@ -27,11 +27,9 @@ from experiments.record.latest import link_latest
 from experiments.runners import trainer
 from experiments.train import run
 from tests.support import NEVER, PATIENCE, configs, under_torchrun
+from tests.support.short_runs import ENV, ROOT, SMALL
 
-ROOT = Path(train.__file__).parents[1]
 CONF = ROOT / "experiments" / "conf"
-SMALL = ("n=4", "rounds=4", "evaluate_every=2", "task=quadratic", "track=off")
-ENV = {k: v for k, v in os.environ.items() if not k.startswith(("RANK", "WORLD"))} | {"OMP_NUM_THREADS": "1"}
 
 
 def python(*words, cwd, timeout=PATIENCE, env=None):

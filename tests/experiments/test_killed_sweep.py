@@ -14,8 +14,8 @@ import pytest
 from experiments.compare import compare
 from experiments.config.sweeps import sweep
 from experiments.record import records, workers
-from tests.experiments.test_cli import ENV, ROOT
 from tests.support import until
+from tests.support.short_runs import ENV, ROOT
 
 SWEEP = ("-m", "n=4", "task=quadratic", "task.sigma=0.1", "track=off", "progress=false", "hydra.sweep.dir=s")
 JOBS = ("rounds=6", "evaluate_every=2", "checkpoint_every=4", "algorithm=dpsgd,choco")

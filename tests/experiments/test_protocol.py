@@ -18,21 +18,14 @@ from experiments.config import epochs
 from experiments.config.options import make_config
 from experiments.data.supervised.held_out import hold_out
 from experiments.data.tasks import own
-from experiments.record import metrics, records
+from experiments.record import metrics
 from experiments.runners import trainer
 from experiments.runners.building import build
 from experiments.schedulers import Warmup, cosine
 from gossip.state.decay import WithoutDecay, find_exempt_parameters
 from gossip.state.optimizer import clipped
 from gossip.state.row_optimizers import RowOptimizers
-
-QUIET = ["track=off", "progress=false"]
-SMALL = ["n=3", "batch=479", "task.model=logreg", "partition=iid", *QUIET]  # 1,437 digits: a step is an epoch
-
-
-def rows_of(folder, *options):
-    train.run(make_config([*SMALL, *options]), folder)
-    return records.read(folder).rows
+from tests.support.short_runs import FULL_BATCH, rows_of
 
 
 def test_epochs_set_rounds_and_dependent_options():
@@ -43,8 +36,8 @@ def test_epochs_set_rounds_and_dependent_options():
 
 
 def test_last_of_epochs_and_rounds_overrides_wins():
-    assert make_config([*SMALL, "rounds=7", "epochs=2"])["rounds"] == 2
-    for found in (make_config([*SMALL, "epochs=2", "rounds=7"]), make_config([*SMALL, "epochs=2"], rounds=7)):
+    assert make_config([*FULL_BATCH, "rounds=7", "epochs=2"])["rounds"] == 2
+    for found in (make_config([*FULL_BATCH, "epochs=2", "rounds=7"]), make_config([*FULL_BATCH, "epochs=2"], rounds=7)):
         assert (found["rounds"], found["epochs"]) == (7, None)
 
 
@@ -121,7 +114,7 @@ def test_per_worker_scheduler_stays_at_final_lr_past_its_end(scheduler):
 @pytest.mark.integration
 @pytest.mark.parametrize("options", ["scheduler=cosine cosine_floor=0.1", "scheduler=multistep algorithm=adpsgd"])
 def test_a_run_that_is_interrupted_in_its_warm_up_resumes_exactly(tmp_path, options):
-    words = [*SMALL, "epochs=8", "warmup_epochs=3", "checkpoint_every=2", "evaluate_every=1", *options.split()]
+    words = [*FULL_BATCH, "epochs=8", "warmup_epochs=3", "checkpoint_every=2", "evaluate_every=1", *options.split()]
     words += ["optimizer=momentum", "optimizer.weight_decay=0.1", "decay_biases=false", "partition=reshuffled"]
     whole = train.run(make_config(words), tmp_path / "whole", keep=1)
 
@@ -161,7 +154,7 @@ def test_per_layer_sends_a_scale_for_each_tensor(tmp_path):
 
 
 def test_reshuffled_partition_changes_each_epoch_independently_of_placement():
-    batches, everyone = build(make_config([*SMALL, "partition=reshuffled"])).task.batches, torch.arange(3)
+    batches, everyone = build(make_config([*FULL_BATCH, "partition=reshuffled"])).task.batches, torch.arange(3)
     first, second = batches(everyone, 0), batches(everyone, 1)
     for epoch in (first, second):
         assert epoch.flatten().sort().values.tolist() == list(range(1437))
@@ -171,7 +164,7 @@ def test_reshuffled_partition_changes_each_epoch_independently_of_placement():
 
 @pytest.mark.integration
 def test_adpsgd_is_dpsgd_with_asynchronous_or_live_clock(tmp_path):
-    common = [*SMALL, "rounds=5", "cost=stragglers", "clock.wait=false"]
+    common = [*FULL_BATCH, "rounds=5", "cost=stragglers", "clock.wait=false"]
     named = train.run(make_config([*common, "algorithm=adpsgd"]), tmp_path / "a", keep=1)
     assert torch.equal(named, train.run(make_config([*common, "clock=asynchronous"]), tmp_path / "b", keep=1))
     assert make_config(["algorithm=adpsgd", "clock=swarm"])["clock"]["geometric"]
@@ -261,7 +254,14 @@ def test_final_average_equalizes_models_and_costs_one_all_reduce(tmp_path):
 
 
 def test_tune_chooses_on_the_validation_set(tmp_path):
-    words = ["over={optimizer.lr: [0.001, 1.0]}", "validation=0.1", "epochs=5", "jobs=1", f"out={tmp_path}", *SMALL]
+    words = [
+        "over={optimizer.lr: [0.001, 1.0]}",
+        "validation=0.1",
+        "epochs=5",
+        "jobs=1",
+        f"out={tmp_path}",
+        *FULL_BATCH,
+    ]
     assert tune.main(words, (said := []).append) == 0
     assert "eval/average/val_accuracy" in (tmp_path / "trials.jsonl").read_text()
     assert said[-1].endswith("y=eval/average/accuracy")

@@ -10,8 +10,8 @@ from experiments.planning.report import scaled
 from experiments.planning.sources import fix_network
 from experiments.runners.building import build
 from gossip.planning.candidates import choices
-from tests.graphs.io.test_maps import speed, write_map
 from tests.support import configs
+from tests.support.graph_files import speed, write_map
 
 
 def lines_of(*options):

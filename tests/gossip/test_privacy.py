@@ -186,7 +186,7 @@ def test_the_oracle_clips_the_gradient_of_each_example():
 
 
 def test_cli_clips_per_example_when_algorithm_batch_is_set(tmp_path):
-    from tests.experiments.runners.test_trainer import config
+    from tests.support.short_runs import config
 
     options = ("algorithm=private_sgd", "algorithm.clip=0.3", "algorithm.sigma=1.0", "task=digits", "batch=4")
     task = build(config(*options, "algorithm.batch=${batch}")).task

@@ -13,9 +13,8 @@ from experiments.jobs import job
 from gossip.clocks._simulated_live.ending import run_final_rounds
 from gossip.clocks.live import _link
 from gossip.faults import Cut, Drop, Kill
-from tests.gossip.clocks import test_simulated_live as simulated
-from tests.gossip.clocks.test_live import start, together
-from tests.support import PATIENCE, until
+from tests.support import PATIENCE, simulated_live, until
+from tests.support.live_threads import start, together
 
 CLOCKS = {
     "lockstep": {},
@@ -112,7 +111,7 @@ def test_real_and_simulated_final_rounds_suffer_the_same_faults(drop):
 
     graph, before = graphs.complete(5), start(5, 20_000)
     reports, x = together(graph, act, before, drop=drop, cut=lambda: frozenset({CUT.link}))
-    run = simulated.start(gossip.DPSGD(), graph, (CUT, Drop(drop)), no_gradient, before, final_rounds=None)
+    run = simulated_live.start(gossip.DPSGD(), graph, (CUT, Drop(drop)), no_gradient, before, final_rounds=None)
     run.queue.set_absent(frozenset({4}))
     torch.testing.assert_close(x, run_final_rounds(run))
     assert [report["final rounds"] for report in reports[:4]] == [run.final_rounds] * 4 == [7] * 4  # 2⁻⁷ < 1 %

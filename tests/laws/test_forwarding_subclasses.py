@@ -10,7 +10,7 @@ import torch
 import gossip
 import graphs
 from gossip.algorithms.random_walk import Walk
-from tests.laws import test_resting
+from tests.support import wrapped_variants
 from tests.support.placed import D, N
 from tests.support.variants import ALGORITHMS, COMPRESSORS, VARIANTS, coarse, early, schedule_for
 from tests.support.wrapped_threads import wrapped_in_threads
@@ -78,12 +78,12 @@ def test_subclass_of_an_algorithm_gives_the_results_of_its_parent(cls):
 
 @pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda cls: cls.__name__)
 def test_wrapped_subclass_gives_the_weights_of_its_parent(cls, monkeypatch):
-    variants = test_resting.VARIANTS
+    variants = wrapped_variants.VARIANTS
     parent = variants.get(f"{cls.__name__}(compressor)", variants[cls.__name__])
 
     def train(algorithm):
         monkeypatch.setitem(variants, "tried", algorithm)
-        return wrapped_in_threads(2, lambda transport: test_resting.Loop("tried", transport).train(3))
+        return wrapped_in_threads(2, lambda transport: wrapped_variants.Loop("tried", transport).train(3))
 
     assert_same(train(forwarding(parent, list_methods(cls))), train(parent))
 

@@ -11,11 +11,9 @@ import experiments
 import gossip
 import graphs
 from tests.releases.snapshot import SNAPSHOTS, config_keys, parameters
+from tests.support.released_api import OPTIONAL, REORDERED
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-# Positional parameters on which the two releases of 0.1.0 disagree. The later one stands; see the changelog.
-REORDERED = {"0.1.0-1e8ff46": {"gossip:Asynchronous", "gossip:GossipOptimizer", "gossip:Live", "gossip:Live.scale"}}
-OPTIONAL = {"accelerate", "lightning", "peft", "transformers"}  # `make test-oldest` runs without them
 
 
 def breaks(former: str, present: str) -> list[str]:

@@ -17,9 +17,9 @@ from torch.utils import data
 
 import gossip
 from gossip.wrapping._epochs import leaving
-from tests.gossip.wrapping.epochs.test_epoch_resumes import average, step, wrap
 from tests.releases.checkpoints import rates
 from tests.support import NEVER, launch, values
+from tests.support.epoch_loops import average, step, wrap
 
 
 @pytest.fixture

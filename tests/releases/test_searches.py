@@ -9,9 +9,9 @@ import pytest
 
 from experiments import tune
 from experiments.compare import compare
-from tests.experiments.comparison.test_claims import BEHIND, LEADER, write_runs
 from tests.releases import searches
 from tests.releases.checkpoints.archive import extract
+from tests.support.comparisons import BEHIND, LEADER, write_runs
 
 
 @pytest.fixture(params=["0.8.0", "0.9.0"])

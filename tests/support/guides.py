@@ -47,3 +47,11 @@ def ran(*code: str) -> tuple[dict[str, Any], list[tuple]]:
     for block in code:
         exec(block, names)
     return names, printed
+
+
+PROTOCOL_PAGES = page("how-to/protocol.md") + page("results/papers.md")
+
+
+def read_protocol_file(name):
+    """Return the text of a file that the page shows."""
+    return PROTOCOL_PAGES.partition(f"<!-- file: {name} -->\n```python\n")[2].partition("```")[0]

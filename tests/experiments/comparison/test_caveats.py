@@ -15,7 +15,7 @@ from experiments.record import records, writing
 from experiments.record.diagnostics.notes import Note
 from experiments.record.provenance.search_origin import Search, read_search
 from gossip._caveat import Caveat
-from tests.experiments.comparison.test_compare import config
+from tests.support.comparisons import config
 
 ACCURACY = "eval/average/accuracy"
 DOUBT = Note(Caveat("a long story", "a <doubt>"))

@@ -15,24 +15,9 @@ from experiments.comparison.tables.baselines import match
 from experiments.comparison.tables.standings import format_standings, rank_entries, read_scores
 from experiments.comparison.tables.table import best
 from experiments.record import writing
-from tests.experiments.comparison.test_compare import config
+from tests.support.comparisons import ACCURACY, BEHIND, LEADER, write_runs
 
-ACCURACY = "eval/average/accuracy"
-# The seeds move every setting by far more than the settings differ: only paired intervals tell them apart.
-LEADER = [0.70, 0.90, 0.80, 0.75, 0.85]
 LEVEL = [0.71, 0.88, 0.81, 0.74, 0.85]
-BEHIND = [0.69, 0.889, 0.79, 0.741, 0.84]
-
-
-def write_runs(root, name, finals, *, megabytes=1.0, first_seed=0, every=10, change=None, status="diverged"):
-    """For each final accuracy a run that climbs to it in 100 rounds; for None one that stops halfway, at 0.99."""
-    for seed, final in enumerate(finals, first_seed):
-        setting = config(seed, name) | (change(seed) if change else {})
-        record = writing.Writer(root / name / str(seed), writing.make_header(setting), planned=100)
-        for k in range(0, 51 if final is None else 101, every):
-            accuracy = 0.99 * k / 50 if final is None else final * k / 100
-            record.log({"round": k, "megabytes": megabytes * k / 100, ACCURACY: accuracy})
-        record.finish(status if final is None else "done")
 
 
 def bold_labels(result):

@@ -2,7 +2,6 @@
 
 import csv
 import io
-import json
 import math
 import re
 from types import SimpleNamespace
@@ -13,49 +12,23 @@ from experiments import compare as command
 from experiments.compare import compare
 from experiments.comparison.html_page import page
 from experiments.record import records, writing
-from tests.experiments.comparison.test_compare import config, write
-from tests.experiments.comparison.test_page import open_in_browser
-
-ACCURACY = "eval/average/accuracy"
-# A run ends at 0.8 + gain + seed/100. The winner of the hardest column is worse than every cell of the easiest.
-GAINS = {
-    "DPSGD": {1: 0.15, 0.1: 0.05, 0.01: -0.3},
-    "Tracking": {1: 0.12, 0.1: 0.1, 0.01: -0.1},
-    "Diffusion": {1: 0.1, 0.1: 0.0, 0.01: -0.2},
-}
-
-
-def setting(seed=0, algorithm="DPSGD", alpha=1, topology="ring", n=16, **options) -> dict:
-    """A config that repeats its parts as the command's does."""
-    made = config(seed, algorithm, topology, **options)
-    graph, partition = made["topology"] | {"n": n}, {"_target_": "data.dirichlet", "alpha": alpha}
-    if alpha is None:
-        partition = {"_target_": "data.iid"}
-    parts = {"topology": graph, "weights": graph, "schedule": {"_target_": "graphs.as_schedule", "mixing": graph}}
-    return made | parts | {"n": n, "partition": partition, "task": {"seed": seed, "n": n, "partition": partition}}
-
-
-def write_cell(folder, gain=0.0, seeds=(0, 1, 2), **options):
-    for seed in seeds:
-        write(folder / str(len(list(folder.glob("*")))), setting(seed, **options), gain=gain)
-
-
-def write_skews(folder, without=()):
-    for algorithm, gains in GAINS.items():
-        for alpha, gain in gains.items():
-            if (algorithm, alpha) not in without:
-                write_cell(folder, gain, algorithm=algorithm, alpha=alpha)
-    return folder
+from tests.support.comparisons import (
+    ACCURACY,
+    GAINS,
+    config,
+    open_in_browser,
+    read_cells,
+    read_data,
+    setting,
+    write,
+    write_cell,
+    write_skews,
+)
 
 
 @pytest.fixture(scope="module")
 def skews(tmp_path_factory):
     return write_skews(tmp_path_factory.mktemp("skews"))
-
-
-def read_cells(result) -> list[list[str]]:
-    """The lines of the text table, without its rules."""
-    return [re.split(r"\s{2,}", line.strip()) for line in result.table().splitlines() if "─" not in line]
 
 
 def test_methods_are_rows_and_settings_are_columns(skews):
@@ -225,11 +198,6 @@ def test_categorical_x_axis_has_a_panel_per_column(tmp_path):
     assert [axes.get_title() for axes in figure.axes] == ["n = 4", "n = 16"]
     assert [label.get_text() for label in figure.axes[1].get_xticklabels()] == ["ring", "torus"]
     assert list(figure.axes[1].lines[0].get_ydata()) == pytest.approx([0.97, 0.97])
-
-
-def read_data(made: str) -> dict:
-    (text,) = re.findall(r'<script type="application/json" id="data">(.*?)</script>', made)
-    return json.loads(text)
 
 
 def test_the_page_has_the_panels_and_the_final_values(skews):

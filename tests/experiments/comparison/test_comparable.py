@@ -10,23 +10,11 @@ from experiments.compare import compare
 from experiments.comparison.figures.captions import write_caption
 from experiments.comparison.tables.baselines import is_note
 from experiments.comparison.tables.table import best
-from experiments.record import writing
 from experiments.record.evaluation.live_metrics import FINAL_ROUNDS
 from experiments.record.wandb_summary import read_status, summarize_status
-from tests.experiments.comparison.test_columns import ACCURACY, setting
+from tests.support.comparisons import ACCURACY, write_method
 
 OBJECTIVE = "eval/average/objective"
-
-
-def write_method(folder, name, price=1.0, rounds=100, every=10, lead=0.0, metrics=None, **config):
-    """Write three seeds whose accuracy is `lead` plus a thousandth of the megabytes, which grow by `price` in each round."""
-    for seed in range(3):
-        header = writing.make_header(setting(seed, name) | config, choices={})
-        record = writing.Writer(folder / str(len(list(folder.glob("*")))), header, planned=rounds)
-        for k in range(0, rounds + 1, every):
-            row = {"round": k, "megabytes": price * k, ACCURACY: lead + price * k / 1000}
-            record.log(row | (metrics(k) if metrics else {}))
-        record.finish("done")
 
 
 def has_verdict(result):

@@ -18,34 +18,10 @@ from experiments.comparison.stats import statistics
 from experiments.comparison.tables.table import best, latex
 from experiments.record import records, writing
 from tests.support import launch, values
+from tests.support.comparisons import config, write
 
 ROOT = Path(__file__).parents[3]
 KEYS = "eval/average/accuracy,eval/mean/accuracy,eval/worst/accuracy,consensus/distance"
-
-
-def config(seed=0, algorithm="DPSGD", topology="ring", **more) -> dict:
-    settings = {"_target_": f"gossip.{algorithm}", "optimizer": {"lr": 0.1}, **more}
-    graph = {"_target_": f"graphs.{topology}", "n": 16}
-    return {"n": 16, "seed": seed, "algorithm": settings, "topology": graph, "task": {"seed": seed}, "track": "off"}
-
-
-def write(
-    folder: Path, setting: dict, rounds: int = 50, stop: int | None = None, gain=0.0, cost=1e6, choices=None, **odd
-) -> Path:
-    """A run whose accuracy climbs with the round to 0.8 + gain + seed/100, and which sends `cost` bits a round."""
-    record = writing.Writer(folder, writing.make_header(setting, choices=choices or {}), planned=rounds)
-    for k in range(0, (stop or rounds) + 1, 10):
-        reached = (0.8 + gain + setting["seed"] / 100) * k / rounds
-        row = {"round": k, "bits": cost * k, "megabytes": cost * k / 8e6, "seconds": k * (1 + setting["seed"])}
-        row |= {
-            "eval/average/accuracy": reached,
-            "eval/mean/accuracy": reached * 0.9,
-            "eval/worst/accuracy": reached / 2,
-        }
-        record.log(row | {"eval/average/loss": 2 - reached, "consensus/distance": 0.0 if k == 0 else 10 / k**3} | odd)
-    if stop is None:
-        record.finish()
-    return folder
 
 
 @pytest.fixture

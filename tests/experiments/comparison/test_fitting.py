@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from experiments.compare import compare
-from tests.experiments.comparison.test_columns import ACCURACY, write_cell, write_skews
+from tests.support.comparisons import ACCURACY, write_cell, write_skews
 
 pytestmark = pytest.mark.integration
 

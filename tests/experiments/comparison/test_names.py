@@ -12,9 +12,8 @@ from experiments import compare as command
 from experiments.compare import compare
 from experiments.comparison.html_page import page
 from experiments.comparison.names import read_names
-from tests.experiments.comparison.test_columns import ACCURACY, read_cells, read_data, setting, write_skews
-from tests.experiments.comparison.test_compare import write
 from tests.support import PATIENCE
+from tests.support.comparisons import ACCURACY, read_cells, read_data, setting, write, write_skews
 
 NAMES = {"diffusion": "D²", "tracking": "Gradient tracking", "dpsgd": "D-PSGD", "partition.alpha": "α"}
 NAMES |= {"algorithm": "Method", "eval/accuracy": "Top-1/test"}

@@ -8,10 +8,7 @@ import pytest
 import experiments
 from experiments.compare import compare, main
 from experiments.record.provenance.settings import CONTENT
-from tests.experiments.comparison.test_columns import ACCURACY, setting
-from tests.experiments.comparison.test_comparable import write_method
-from tests.experiments.comparison.test_compare import write
-from tests.experiments.comparison.test_tuned import write_point
+from tests.support.comparisons import ACCURACY, setting, write, write_method, write_point
 
 
 @pytest.fixture(scope="module")

@@ -3,10 +3,7 @@
 import base64
 import hashlib
 import json
-import os
 import re
-import shutil
-import subprocess
 
 import pytest
 from plotly.offline import get_plotlyjs
@@ -17,7 +14,7 @@ from experiments.comparison.html_page import page
 from experiments.data.partition import plot
 from experiments.record import graph, workers, writing
 from experiments.record.graph import average_weights
-from tests.support import PATIENCE
+from tests.support.comparisons import open_in_browser
 
 EVIL = "</script><script>alert(1)</script><img src=x onerror=alert(2)><b>bold</b>"
 
@@ -55,21 +52,6 @@ def test_content_security_policy_allows_only_bundled_scripts(made):
     assert re.findall(r"'sha256-([^']*)'", policy) == digests
     assert policy.startswith("default-src 'none'")
     assert not re.findall(r'(?:src|href)="(?!data:)', made.replace(get_plotlyjs(), ""))
-
-
-def open_in_browser(made: str, tmp_path) -> str:
-    """The document after its scripts have run."""
-    # On Ubuntu 24.04, AppArmor allows the sandbox of Chrome, but not that of a downloaded Chromium.
-    browser = shutil.which("google-chrome") or shutil.which("chromium")
-    if browser is None:
-        pytest.skip("needs google-chrome or chromium on PATH")
-    file = tmp_path / "page.html"
-    file.write_text(made, encoding="utf-8")
-    flags = ["--headless", "--no-first-run", "--dump-dom", f"--user-data-dir={tmp_path / 'profile'}"]
-    flags += [f"--disable-{part}" for part in ("gpu", "quic", "background-networking", "component-update", "sync")]
-    if hasattr(os, "geteuid") and os.geteuid() == 0:
-        flags.append("--no-sandbox")
-    return subprocess.check_output([browser, *flags, file.as_uri()], encoding="utf-8", timeout=PATIENCE)
 
 
 @pytest.mark.integration

@@ -9,31 +9,9 @@ import pytest
 from experiments import compare as command
 from experiments.compare import compare
 from experiments.comparison.stats.statistics import estimate_difference
-from experiments.record import writing
-from tests.experiments.comparison.test_columns import ACCURACY, read_cells, setting
-from tests.experiments.comparison.test_compare import write
+from tests.support.comparisons import ACCURACY, read_cells, rise, setting, tuned, write, write_run
 
 SEEDS = (0, 1, 2)
-
-
-def write_run(folder, config, accuracies, **fields):
-    """Write a run that is evaluated every ten rounds, and that sends one megabyte per round."""
-    header = writing.make_header(config, choices={}) | fields
-    record = writing.Writer(folder / str(len(list(folder.glob("*")))), header, planned=10 * (len(accuracies) - 1))
-    for index, accuracy in enumerate(accuracies):
-        record.log({"round": 10 * index, "megabytes": 10.0 * index, ACCURACY: accuracy})
-    record.finish()
-
-
-def rise(slope):
-    """Accuracies that grow by `slope` per round, for 50 rounds."""
-    return [slope * rounds for rounds in range(0, 51, 10)]
-
-
-def tuned(lr, **options):
-    config = setting(**options)
-    config["algorithm"]["optimizer"]["lr"] = lr
-    return config | {"optimizer": {"lr": lr}}
 
 
 def read_line(result):

@@ -10,7 +10,7 @@ from experiments.compare import compare
 from experiments.comparison.curves import Curve, front
 from experiments.comparison.html_page import page
 from experiments.comparison.stats.pareto import undominated
-from tests.experiments.comparison.test_compare import config, write
+from tests.support.comparisons import config, write
 
 
 @pytest.fixture

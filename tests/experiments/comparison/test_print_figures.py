@@ -12,10 +12,7 @@ from experiments.compare import compare
 from experiments.comparison.figures.figure import make_figure
 from experiments.comparison.figures.guides import label_log_axes
 from experiments.comparison.figures.styles import assign_markers
-from tests.experiments.comparison.test_columns import read_cells, setting
-from tests.experiments.comparison.test_compare import write
-from tests.experiments.comparison.test_paper_figures import rise, write_run
-from tests.experiments.comparison.test_tuned import RATE, write_point
+from tests.support.comparisons import RATE, read_cells, rise, setting, write, write_point, write_run
 
 
 @pytest.fixture(scope="module")

@@ -9,22 +9,7 @@ from experiments import compare as command
 from experiments.compare import compare
 from experiments.comparison.html_page import page
 from experiments.record import records, writing
-from tests.experiments.comparison.test_columns import ACCURACY
-from tests.experiments.comparison.test_paper_figures import tuned
-
-RATE = "optimizer.lr"
-
-
-def write_point(folder, lr, *seeds, validation=None, diverged=(), more=None, **options):
-    """Write a run for each of `seeds`, which is its final accuracy, or its accuracies at the rounds 10, 20, …."""
-    for seed, values in enumerate(seeds):
-        values = [0.0, *(values if isinstance(values, list) else [values])]
-        header = writing.make_header(tuned(lr, seed=seed, **options) | (more or {}), choices={})
-        record = writing.Writer(folder / str(len(list(folder.glob("*")))), header, planned=10 * (len(values) - 1))
-        for index, value in enumerate(values):
-            row = {"round": 10 * index, "megabytes": index * lr**2, ACCURACY: value, "eval/average/loss": 1 - value}
-            record.log(row | ({"eval/average/val_accuracy": validation} if validation else {}))
-        record.finish("diverged" if seed in diverged else "done")
+from tests.support.comparisons import ACCURACY, RATE, tuned, write_point
 
 
 def choose(folder, **options):

@@ -14,7 +14,7 @@ from experiments.config.options import make_config
 from experiments.record.provenance.settings import format_override
 from experiments.runners.building import build
 from graphs.__main__ import main
-from tests.graphs.mixing.test_given_weights import RING
+from tests.support.graph_files import RING
 
 
 @pytest.fixture(autouse=True)

@@ -15,9 +15,9 @@ from experiments.config.sweeps import launcher, sweep
 from experiments.jobs import job
 from experiments.record import records, tracking, writing
 from experiments.runners.processes import pool
-from tests.experiments.record.test_tracking import parsed
-from tests.experiments.test_cli import ENV, ROOT
 from tests.support import until
+from tests.support.short_runs import ENV, ROOT
+from tests.support.wandb_runs import parsed
 
 SMALL = ["-m", "task=quadratic", "task.sigma=0.5", "n=4", "rounds=4", "evaluate_every=2", "hydra.sweep.dir=s"]
 MEETING = '''

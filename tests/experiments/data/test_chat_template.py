@@ -6,7 +6,7 @@ from experiments.data.text import completions
 from experiments.data.text.chat_template import ChatTemplate, find_end_tokens
 from experiments.data.text.completion_notes import describe_sample
 from experiments.data.text.completions import Fault
-from tests.experiments.data.test_completions import save_tokenizer, say
+from tests.support.hugging_face import save_tokenizer, say
 
 transformers = pytest.importorskip("transformers")
 

@@ -13,7 +13,8 @@ from experiments.data.partition.feature_skew import by_column
 from experiments.data.tasks.hf import hf
 from experiments.runners import trainer
 from experiments.runners.building import build
-from tests.experiments.data.test_hf import RANDOM, datasets, write_rows  # noqa: F401
+from tests.support.hugging_face import RANDOM, save_tokenizer, say, write_rows
+from tests.support.hugging_face import datasets as datasets  # a fixture
 
 pytestmark = pytest.mark.usefixtures("datasets")
 
@@ -23,10 +24,6 @@ CHATML = (
 )
 # Like the templates of reasoning models, it formats the last turn in another way than earlier ones.
 THINKING = CHATML.replace("']' +", "']' + ('(think)' if loop.last and m.role == 'assistant' else '') +")
-
-
-def say(*texts):
-    return [{"role": ("user", "assistant")[k % 2], "content": text} for k, text in enumerate(texts)]
 
 
 def dolly(count=24):
@@ -46,21 +43,6 @@ def read_first_row(task):
     length = int((targets >= 0).nonzero().max()) + 1
     text = task.tokenizer.decode([*inputs[:length].tolist(), int(targets[length - 1])])
     return text, task.tokenizer.decode(targets[targets >= 0].tolist())
-
-
-def save_tokenizer(folder, template):
-    """A fast tokenizer of characters, with a begin token and the one merge ": "."""
-    import tokenizers
-    import transformers
-
-    tokens = ["<s>", "</s>", ": ", "\n", *map(chr, range(32, 127))]
-    inner = tokenizers.Tokenizer(tokenizers.models.BPE({token: k for k, token in enumerate(tokens)}, [(":", " ")]))
-    inner.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 0)])
-    inner.decoder = tokenizers.decoders.Fuse()
-    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=inner, bos_token="<s>", eos_token="</s>")
-    tokenizer.chat_template = template
-    tokenizer.save_pretrained(folder)
-    return str(folder)
 
 
 @pytest.mark.parametrize(

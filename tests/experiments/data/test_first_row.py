@@ -8,7 +8,7 @@ from experiments.data.tasks import table
 from experiments.data.tasks.hf import hf
 from experiments.record.provenance.settings import refuse_another_run
 from gossip.checkpoint.schema import CheckpointError
-from tests.experiments.data.test_hf import datasets  # noqa: F401
+from tests.support.hugging_face import datasets as datasets  # a fixture
 
 pytestmark = pytest.mark.usefixtures("datasets")
 

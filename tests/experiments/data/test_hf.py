@@ -1,6 +1,5 @@
 """task=hf and the models of other libraries, on small local data sets and without the Hub."""
 
-import json
 import sys
 from functools import partial
 from types import SimpleNamespace
@@ -22,18 +21,8 @@ from experiments.data.text.encoding import encode
 from experiments.record.provenance.upgrade import upgrade_config
 from experiments.runners import trainer
 from experiments.runners.building import build
-
-TINY = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
-RANDOM = ["task.model=transformers", "task.model.pretrained=false", *(f"+task.model.{k}={v}" for k, v in TINY.items())]
-
-
-@pytest.fixture
-def datasets(monkeypatch, tmp_path):
-    library = pytest.importorskip("datasets")
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    monkeypatch.setattr(library.config, "HF_HUB_OFFLINE", True)
-    monkeypatch.setattr(library.config, "HF_DATASETS_CACHE", tmp_path / "cache")
-    return library
+from tests.support.hugging_face import RANDOM, TINY, write_rows
+from tests.support.hugging_face import datasets as datasets  # a fixture
 
 
 @pytest.fixture
@@ -48,11 +37,6 @@ def saved(datasets, tmp_path):
     }
     datasets.DatasetDict(splits).cast_column("label", datasets.ClassLabel(2)).save_to_disk(tmp_path / "set")
     return f"task.path={tmp_path / 'set'}"
-
-
-def write_rows(path, rows):
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return str(path)
 
 
 def trained(*options):

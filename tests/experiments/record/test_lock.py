@@ -13,8 +13,8 @@ import pytest
 
 from experiments.jobs import job
 from experiments.record import lock, records, writing
-from tests.experiments.test_cli import ENV, ROOT, SMALL
 from tests.support import PATIENCE
+from tests.support.short_runs import ENV, ROOT, SMALL
 
 HOLDER = "import sys, time; from pathlib import Path; from experiments.record import lock\n"
 HOLDER += "with lock.hold(Path(sys.argv[1])): print('held', flush=True); time.sleep(3600)"

@@ -14,30 +14,13 @@ from experiments.comparison.selection import wandb_runs
 from experiments.config import options
 from experiments.jobs import job
 from experiments.record import names, records, tracking
-from tests.experiments.record.test_own_mixing import OWN
-from tests.support.wandb_server import ENTITY, PROJECT, Server
+from tests.support.own_mixing import OWN
+from tests.support.wandb_runs import server as server  # a fixture
+from tests.support.wandb_server import ENTITY, PROJECT
 
 pytestmark = pytest.mark.integration
 
 SMALL = ["task=quadratic", "n=4", "rounds=4", "evaluate_every=2", "progress=false", "track=online"]
-
-
-@pytest.fixture
-def server(monkeypatch, tmp_path):
-    """W&B reads its variables once per session, so each test has its own."""
-    wandb.teardown()
-    with Server() as served:
-        variables = {"BASE_URL": served.url, "API_KEY": "a" * 40, "ENTITY": ENTITY}
-        variables |= {f"{kind}_DIR": str(tmp_path / "home") for kind in ("CONFIG", "CACHE", "DATA")}
-        for name, value in variables.items():
-            monkeypatch.setenv(f"WANDB_{name}", value)
-        monkeypatch.setattr(
-            tracking.open_tracker, "__defaults__", (120.0, False)
-        )  # seconds to start, on a busy machine
-        os.environ.pop(tracking.OFFLINE, None)
-        yield served
-        wandb.teardown()
-        os.environ.pop(tracking.OFFLINE, None)
 
 
 def test_wandb_system_monitor_and_error_reports_are_off_in_tests(server):

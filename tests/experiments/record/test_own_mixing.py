@@ -1,7 +1,6 @@
 """A method that chooses its own W has no graph in its record, unless it uses the graph after all."""
 
 import contextlib
-from dataclasses import dataclass
 
 import pytest
 import torch
@@ -20,33 +19,9 @@ from experiments.runners.building import build
 from experiments.runners.loop import TrainingLoop
 from experiments.runners.synchronous import SynchronousRun
 from tests.support import launch, values
+from tests.support.own_mixing import OWN, Own
 
-OWN = f"algorithm={__file__}:Own"
 SMALL = ["task=quadratic", "n=4", "rounds=6", "evaluate_every=2", "track=off", "progress=false"]
-
-
-class Router:
-    def route(self, net):
-        net.follow(graphs.one_peer_exponential(net.n)(net.round))
-
-
-ROUTER = Router()
-
-
-@dataclass(frozen=True)
-class Own(gossip.DPSGD):
-    """Reaches `net.follow` through a helper object, in every round but `graph_in`."""
-
-    graph_in: int = -1
-    reader: int = -1  # a worker that reads the graph
-    nan_in: int = -1  # a seed that diverges in the first round
-
-    def send(self, state, net):
-        if net.round != self.graph_in:
-            ROUTER.route(net)
-        if self.reader in net.workers:
-            net.schedule(net.round)
-        net.send(state.x * torch.nan if net.seed == self.nan_in else state.x)
 
 
 class OnNeighbours(gossip.DPSGD):

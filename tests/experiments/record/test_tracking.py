@@ -5,7 +5,6 @@ import json
 import logging
 import os
 import socket
-import struct
 import sys
 import threading
 from pathlib import Path
@@ -19,6 +18,7 @@ from experiments.comparison.comparison import compare
 from experiments.record import tracking, workers, writing
 from gossip._once import forget_warnings
 from tests.support import PATIENCE, until
+from tests.support.wandb_runs import parsed
 from tests.support.wandb_settings import CONFINED
 
 CONFIG = {
@@ -45,31 +45,6 @@ def offline(folder: Path) -> tuple[dict, list[dict], list]:
     until(lambda: parsed(path.read_bytes())[-1])  # W&B writes the last block a moment after `finish` has returned
     run, rows, defined, _ = parsed(path.read_bytes())
     return run, rows, defined
-
-
-def parsed(data: bytes) -> tuple[dict, list[dict], list, bool]:
-    """LevelDB framing of protobufs; True once the record of the end is there."""
-    from wandb.proto import wandb_internal_pb2 as pb
-
-    at, record, ended = 7, b"", False
-    run, rows, defined = {}, [], []
-    while at + 7 <= len(data):
-        if 32768 - at % 32768 < 7:
-            at += 32768 - at % 32768
-            continue
-        _, size, kind = struct.unpack("<IHB", data[at : at + 7])
-        record, at = record + data[at + 7 : at + 7 + size], at + 7 + size
-        if kind in (1, 4):
-            found, record = pb.Record.FromString(record), b""
-            if found.WhichOneof("record_type") == "run":
-                run = {"project": found.run.project, "group": found.run.run_group, "name": found.run.display_name}
-                run["config"] = {i.key: json.loads(i.value_json) for i in found.run.config.update}
-            if found.WhichOneof("record_type") == "history":
-                rows.append({i.key or "/".join(i.nested_key): json.loads(i.value_json) for i in found.history.item})
-            if found.WhichOneof("record_type") == "metric":
-                defined.append(found.metric.name or found.metric.glob_name)
-            ended = ended or found.WhichOneof("record_type") == "exit"
-    return run, rows, defined, ended
 
 
 @pytest.fixture

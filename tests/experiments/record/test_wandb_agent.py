@@ -24,9 +24,9 @@ from experiments.config.cli import command_line
 from experiments.config.sweeps import wandb_sweeps
 from experiments.config.validation.schema import CONF
 from experiments.record import records, tracking
-from tests.experiments.record.test_online import server  # noqa: F401  (a fixture)
 from tests.support import PATIENCE
 from tests.support.guides import DOCS, ROOT
+from tests.support.wandb_runs import server as server  # a fixture
 from tests.support.wandb_server import ENTITY, PROJECT, SWEEP
 
 FILE = ROOT / "experiments" / "examples" / "wandb_sweep.yaml"
@@ -50,7 +50,7 @@ def job(recipe, **more):
 
 
 @pytest.fixture
-def sweep(server, tmp_path, monkeypatch):  # noqa: F811
+def sweep(server, tmp_path, monkeypatch):
     """The server, with the manual's sweep on it. W&B's agents leave variables behind."""
     monkeypatch.chdir(tmp_path)
     with mock.patch.dict(os.environ, WANDB_X_FILE_STREAM_TRANSMIT_INTERVAL="0.2", PYTHONPATH=str(ROOT)):
@@ -187,7 +187,7 @@ def test_an_agent_gets_the_metrics_of_a_function_and_can_stop_it(sweep, monkeypa
 
 
 @pytest.mark.integration
-def test_a_recorder_logs_to_the_open_run_that_has_the_requested_id(server, tmp_path, monkeypatch, caplog):  # noqa: F811
+def test_a_recorder_logs_to_the_open_run_that_has_the_requested_id(server, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("WANDB_RUN_ID", "trial")
     model = torch.nn.Linear(2, 1)

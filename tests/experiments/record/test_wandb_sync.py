@@ -18,8 +18,8 @@ from experiments.config import options
 from experiments.jobs import job
 from experiments.record import lock, records, tracking
 from experiments.record.tracking import wandb_parts
-from tests.experiments.record.test_online import server  # noqa: F401  (a fixture)
 from tests.support import PATIENCE
+from tests.support.wandb_runs import server as server  # a fixture
 from tests.support.wandb_server import ENTITY, PROJECT
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("server")]
@@ -60,7 +60,7 @@ def assert_whole(run, folder):
         pytest.param("offline sync online offline", marks=pytest.mark.slow),
     ],
 )
-def test_a_resumed_run_has_each_round_once(parts, server, tmp_path):  # noqa: F811
+def test_a_resumed_run_has_each_round_once(parts, server, tmp_path):
     rounds = 0
     for part in parts.split():
         if part == "sync":
@@ -73,7 +73,7 @@ def test_a_resumed_run_has_each_round_once(parts, server, tmp_path):  # noqa: F8
     assert_whole(run, tmp_path / "run")
 
 
-def test_a_part_without_new_rounds_keeps_the_summary(server, tmp_path):  # noqa: F811
+def test_a_part_without_new_rounds_keeps_the_summary(server, tmp_path):
     for _ in range(2):  # as a sweep repeats a job that was killed before its first checkpoint
         (tmp_path / "run" / records.METRICS).unlink(missing_ok=True)
         job.run(options.make_config(SMALL), tmp_path / "run")
@@ -82,7 +82,7 @@ def test_a_part_without_new_rounds_keeps_the_summary(server, tmp_path):  # noqa:
 
 
 @pytest.mark.parametrize("blocks", [0, 1])
-def test_rows_that_a_killed_run_has_lost_are_sent_by_the_next_part(blocks, server, tmp_path):  # noqa: F811
+def test_rows_that_a_killed_run_has_lost_are_sent_by_the_next_part(blocks, server, tmp_path):
     train(tmp_path / "run", "rounds=60", "checkpoint_every=60")
     wandb.teardown()
     (file,) = (tmp_path / "run").glob("wandb/offline-run-*/*.wandb")
@@ -115,7 +115,7 @@ def test_another_training_with_the_same_id_is_left_alone(resumes, tmp_path, monk
     assert [row["round"] for row in wandb_parts.read_rows(second) if "round" in row] == [0, 2, 4, 6]
 
 
-def test_a_recorder_continues_its_offline_run(server, tmp_path):  # noqa: F811
+def test_a_recorder_continues_its_offline_run(server, tmp_path):
     model = torch.nn.Linear(2, 1)
     transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
     try:
@@ -133,7 +133,7 @@ def test_a_recorder_continues_its_offline_run(server, tmp_path):  # noqa: F811
     assert_whole(*server.runs.values(), tmp_path / "run")
 
 
-def test_a_job_whose_server_fails_goes_offline_under_its_id(server, tmp_path, monkeypatch):  # noqa: F811
+def test_a_job_whose_server_fails_goes_offline_under_its_id(server, tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_SWEEP_ID", "abc")
     monkeypatch.setenv("WANDB_RUN_ID", "job7")
     make_settings = tracking._make_settings
@@ -147,7 +147,7 @@ def test_a_job_whose_server_fails_goes_offline_under_its_id(server, tmp_path, mo
     assert_whole(server.runs["job7"], tmp_path / "run")
 
 
-def test_an_uploaded_sweep_says_what_its_records_say(server, here, tmp_path):  # noqa: F811
+def test_an_uploaded_sweep_says_what_its_records_say(server, here, tmp_path):
     grid = ["optimizer.lr=0.1,1e30", "clock=lockstep,asynchronous", "algorithm=choco", "cost=stragglers"]
     here("-m", *SMALL, *grid, "hydra/launcher=basic", "hydra.sweep.dir=runs/a")
     here("-m", *SMALL, "algorithm=choco", "topology=exponential", "hydra/launcher=basic", "hydra.sweep.dir=runs/b")

@@ -18,28 +18,14 @@ from experiments.runners.building import build
 from gossip.state.batchnorm import estimate_statistics
 from tests.support import configs, slow_unless
 from tests.support.pace import live_workers_in_step
+from tests.support.short_runs import BATCH_NORM_TASK
 
-PROBLEM = """
-import torch
-from torch import nn
-
-class Jittered(torch.utils.data.TensorDataset):
-    def __getitem__(self, i):
-        x, y = super().__getitem__(i)
-        return x + 0.1 * torch.randn(4), y
-
-x = torch.randn(60, 4) + 3
-train = test = Jittered(x, (x[:, 0] > 3).long())
-
-def model():
-    return nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Dropout(0.1), nn.Linear(5, 2))
-"""
 KEYS = "eval/average/loss", "eval/mean/loss", "eval/worst/loss"
 
 
 @pytest.fixture
 def run(tmp_path):
-    (tmp_path / "problem.py").write_text(PROBLEM)
+    (tmp_path / "problem.py").write_text(BATCH_NORM_TASK)
     common = "task=python", f"task.path={tmp_path}/problem.py", "partition=iid", "topology=path", "n=3", "batch=6"
     common += "rounds=8", "evaluate_every=2", "dtype=float64", "track=off", "progress=false"
 

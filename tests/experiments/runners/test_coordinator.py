@@ -22,8 +22,8 @@ from experiments.runners.processes.preemption import Preempted
 from gossip import checkpoint
 from gossip.checkpoint.transfer import to_plain_types
 from gossip.oracle.buffers import buffers_of
-from tests.experiments.runners.test_buffers import PROBLEM
 from tests.support import NEVER, PATIENCE, configs, until
+from tests.support.short_runs import BATCH_NORM_TASK
 from tests.support.timing import Clock
 
 LIVE = ("algorithm=adpsgd", "launch=workers", "task=quadratic", "rounds=10", "evaluate_every=1")
@@ -271,7 +271,7 @@ def test_evaluations_are_skipped_when_network_or_disk_is_saturated(start, monkey
 
 @pytest.mark.parametrize("case", ["between", "average only", "final average", "pooled", "not finite"])
 def test_sequential_evaluation_matches_batched_evaluation(tmp_path, case):
-    (tmp_path / "problem.py").write_text(PROBLEM)
+    (tmp_path / "problem.py").write_text(BATCH_NORM_TASK)
     options = ["task=python", f"task.path={tmp_path}/problem.py", "partition=iid", "n=4", "batch=4", "dtype=float64"]
     options += ["validation=0.1", "worker_tests=0.2", "final_average=true", "algorithm=choco"]
     options += {"average only": ["evaluate_workers=false"], "pooled": ["batchnorm=pool"]}.get(case, [])

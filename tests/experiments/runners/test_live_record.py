@@ -7,7 +7,7 @@ import pytest
 from experiments.comparison.caveats.notes import describe_live_runs
 from experiments.record.columns import Columns
 from experiments.record.reporting.summary import format_summary
-from tests.experiments.test_protocol import rows_of
+from tests.support.short_runs import rows_of
 
 BEFORE = "live/before_final_rounds/"
 

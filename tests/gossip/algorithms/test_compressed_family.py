@@ -16,9 +16,9 @@ from gossip.compress.compressor import compress, memory_of
 from gossip.compress.difference import compress_difference
 from gossip.network.payload import Dense
 from gossip.state.optimizer import clipped
-from tests.laws.test_identities import recursion, same, trajectory
 from tests.support import in_threads
 from tests.support.placed import D, N, Problem, needed, sgd, start
+from tests.support.trajectories import recursion, same, trajectory
 from tests.support.variants import ALGORITHMS, RING, choices, final, schedule_for
 
 W = RING(0).to_dense()

@@ -9,9 +9,8 @@ import torch
 import gossip
 import graphs
 from gossip.algorithms import diloco
-from tests.gossip.checkpoint.test_storage import start
-from tests.gossip.checkpoint.test_worker_state import INPUTS, train
 from tests.support import in_threads, launch, values
+from tests.support.checkpoints import INPUTS, start, train
 
 N, D = 5, 2551
 TARGETS = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

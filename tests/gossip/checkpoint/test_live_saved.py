@@ -13,9 +13,9 @@ from experiments.config.resume import resuming
 from experiments.jobs import job
 from experiments.record import records
 from gossip.clocks.live.clock import Live
-from tests.experiments.runners.test_faults import configured
 from tests.support import launch, values
 from tests.support.pace import live_workers_in_step
+from tests.support.short_runs import configured
 
 SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 

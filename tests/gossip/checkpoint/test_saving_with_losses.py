@@ -14,8 +14,8 @@ from experiments import train as command
 from experiments.record import records
 from gossip import checkpoint
 from gossip.checkpoint import storage
-from tests.gossip.checkpoint.test_storage import WAYS
 from tests.support import launch, slow_unless, values
+from tests.support.checkpoints import WAYS
 from tests.support.configs import config
 
 pytestmark = pytest.mark.integration

@@ -16,19 +16,8 @@ import graphs
 from gossip import checkpoint
 from gossip.checkpoint import lazy, storage, transfer
 from gossip.checkpoint.schema import compute_seal
-from tests.gossip.checkpoint.test_worker_state import INPUTS, Layers, train
 from tests.support import PATIENCE, launch, values
-
-WAYS = {"single": {}, "sharded": {"sharded": True}, "background": {"sharded": True, "background": True}}
-CHOCO = gossip.Choco(compressor=gossip.TopK(0.3), gamma=0.3)
-
-
-def start(transport, algorithm=CHOCO, **options):
-    model = Layers().to(memory_format=torch.channels_last)
-    inner = torch.optim.Adam(model.parameters(), lr=0.01)
-    return model, gossip.wrap(
-        inner, algorithm, graphs.path(transport.size), model=model, transport=transport, **options
-    )
+from tests.support.checkpoints import CHOCO, INPUTS, WAYS, start, train
 
 
 def _every_way_resumes(transport, folder):

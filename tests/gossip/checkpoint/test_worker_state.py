@@ -11,8 +11,7 @@ from torch import nn
 import gossip
 import graphs
 from gossip.checkpoint import WorkerState
-
-INPUTS = torch.linspace(-1, 1, 48).view(3, 4, 2, 2).sin()
+from tests.support.checkpoints import INPUTS, Layers, train
 
 
 @pytest.fixture
@@ -25,28 +24,6 @@ def wrap(tmp_path):
 
     yield wrap
     gossip.disconnect()
-
-
-class Layers(nn.Module):
-    """The same function, with its layers registered in the given order."""
-
-    def __init__(self, order="ab"):
-        super().__init__()
-        for name in order:
-            self.add_module(name, nn.Sequential(nn.Conv2d(4, 4, 3, padding=1, bias=False), nn.BatchNorm2d(4)))
-
-    def forward(self, x):
-        for _, layer in sorted(self.named_children()):
-            x = layer(x).tanh()
-        return x
-
-
-def train(model, optimizer, steps=3, inputs=INPUTS):
-    for _ in range(steps):
-        optimizer.zero_grad()
-        (model(inputs) - inputs).square().mean().backward()
-        optimizer.step()
-    return {key: value.clone() for key, value in model.state_dict().items()}
 
 
 @pytest.mark.parametrize("wrapper", ["_orig_mod", "module"])

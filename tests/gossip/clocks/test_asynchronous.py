@@ -18,9 +18,9 @@ from gossip.clocks.asynchronous.options import message_bytes
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.state import tree
 from gossip.state.row_optimizers import RowOptimizers
-from tests.experiments.runners.test_trainer import assert_same, config, rows
 from tests.support import launch, slow_unless, values
 from tests.support.placed import Problem, pushed, sgd
+from tests.support.short_runs import assert_same, config, rows
 
 N, D = 8, 13
 RING = graphs.as_schedule(graphs.ring(N))

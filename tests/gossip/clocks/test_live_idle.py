@@ -8,8 +8,8 @@ import torch
 
 import graphs
 from gossip.clocks.live import liveness
-from tests.gossip.clocks.test_live import chat_in_step, start, step_and_exchange, together
 from tests.support import PATIENCE, until
+from tests.support.live_threads import chat_in_step, start, step_and_exchange, together
 
 
 def set_edge_timeouts(worker, seconds):

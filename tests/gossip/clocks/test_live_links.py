@@ -15,8 +15,8 @@ import torch.distributed as dist
 import graphs
 from gossip.clocks.live import _link
 from gossip.clocks.live.edge import Edge, EdgeClosed
-from tests.gossip.clocks.test_live import start, step_and_exchange, together
 from tests.support import PATIENCE, until
+from tests.support.live_threads import start, step_and_exchange, together
 
 LARGE = 30_000  # float64 numbers, which take four pieces
 

@@ -10,8 +10,8 @@ import gossip
 import graphs
 from gossip.clocks.live.liveness import StallWatch
 from gossip.clocks.live.protocol import NOTE, StatusTable
-from tests.gossip.wrapping.epochs.test_one_loop import warnings_with
 from tests.support import launch, values
+from tests.support.epoch_loops import warnings_with
 
 
 class SlowToReceive(gossip.DPSGD):

@@ -10,8 +10,8 @@ import gossip
 import graphs
 from gossip.clocks.live import buffers, edge, pair
 from gossip.network.meter import Meter
-from tests.gossip.clocks.test_live import Pairs, chat_in_step, start, step_and_exchange, together
 from tests.support import PATIENCE, until
+from tests.support.live_threads import Pairs, chat_in_step, start, step_and_exchange, together
 
 
 @pytest.fixture

@@ -12,20 +12,14 @@ import torch
 
 import gossip
 import graphs
-from gossip.clocks._simulated_live.clock import SimulatedLive
 from gossip.clocks._simulated_live.ending import price_ending, run_final_rounds
 from gossip.clocks.live import _rules
 from gossip.faults import Cut, Drop, Kill, Pause
-from gossip.oracle.buffers import buffers_of
-from gossip.run.asynchronous_faults import inject_faults
-from gossip.work import Constant, Exponential
+from gossip.work import Constant
 from tests.support import until
+from tests.support.simulated_live import SLOW_LINKS, START, TARGETS, D, gradient, start
 
-D = 64
 MOMENTUM = partial(torch.optim.SGD, lr=0.05, momentum=0.5)
-TARGETS = torch.randn(8, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-START = torch.ones(D, dtype=torch.float64)
-SLOW_LINKS = gossip.Cost(Exponential(1.0), gossip.Links(latency=0.7, nic=1000.0))
 
 
 class Scratch(NamedTuple):
@@ -66,10 +60,6 @@ ALGORITHMS = {
 }
 
 
-def gradient(x, workers, steps):
-    return x - TARGETS[workers]
-
-
 def simulate(algorithm, graph, rounds, task=gradient, x0=START, **options):
     return list(gossip.simulate(task, algorithm, graph, rounds, x0=x0, clock="live", **options))
 
@@ -79,13 +69,6 @@ def count_as_large(monkeypatch, size):
     monkeypatch.setattr(_rules, "SMALL", size)
     monkeypatch.setattr(_rules, "FRAME_BYTES", size)
     monkeypatch.setattr(_rules, "EAGER_BYTES", size)
-
-
-def start(algorithm, graph, faults=(), task=gradient, x=None, cost=SLOW_LINKS, **options):
-    x = START.repeat(graph.n, 1) if x is None else x.clone()
-    run = SimulatedLive(**options).start(algorithm, task, graphs.as_schedule(graph), x, cost=cost)
-    inject_faults(run, gossip.Faults(faults), buffers_of(task))
-    return run
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)

@@ -50,9 +50,9 @@ from gossip.compress.threshold import capacity
 from gossip.network.block import Block
 from gossip.network.payload import NotFinite
 from gossip.state import tree
-from tests.laws.test_compress_laws import stacks
 from tests.support import slow_unless
 from tests.support.compressors import ALL, keys
+from tests.support.strategies import stacks
 
 RATIOS = [0.01, 0.3, 1.0]
 

@@ -11,8 +11,8 @@ import gossip
 import graphs
 from gossip import checkpoint
 from gossip.checkpoint.writer import GivenUp, Writer, release_locks
-from tests.gossip.checkpoint.test_storage import WAYS
 from tests.support import launch, slow_unless, values
+from tests.support.checkpoints import WAYS
 from tests.support.elastic import Cluster
 
 pytestmark = pytest.mark.integration

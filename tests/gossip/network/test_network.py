@@ -11,8 +11,8 @@ import gossip
 import graphs
 from gossip import Network, Placement, rng
 from gossip.network.message import HEADER, row_bits, spec
-from tests.gossip.network.test_plan import matrices, partitions
 from tests.support import in_threads
+from tests.support.strategies import matrices, partitions
 
 DTYPES = {torch.float64: 1e-13, torch.float32: 1e-5, torch.float16: 0.05, torch.bfloat16: 0.3}
 RING = graphs.static(graphs.metropolis(graphs.ring(6)))

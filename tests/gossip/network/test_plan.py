@@ -10,33 +10,7 @@ from gossip import Placement
 from gossip.network.block import Block
 from gossip.network.routing import RoutingPlan
 from gossip.network.verify import _simulate_processes, verify
-
-
-@st.composite
-def matrices(draw, most=7):
-    """A random directed W, some entries zero, diagonal included, dense or sparse (with explicit zeros and duplicates)."""
-    n = draw(st.integers(1, most))
-    entries = draw(st.lists(st.sampled_from([0.0, 0.0, 0.25, 1.0, -0.5, 0.7]), min_size=n * n, max_size=n * n))
-    W = torch.tensor(entries, dtype=torch.float64).view(n, n)
-    form = draw(st.sampled_from(["dense", "sparse", "explicit zeros", "duplicates"]))
-    if form == "dense":
-        return W
-    if form == "sparse":
-        return W.to_sparse_coo().coalesce()
-    every = torch.ones(n, n).nonzero().T
-    if form == "explicit zeros":
-        return torch.sparse_coo_tensor(every, W.flatten(), (n, n), check_invariants=True).coalesce()
-    return torch.sparse_coo_tensor(
-        torch.cat((every, every), 1), W.flatten().repeat(2) / 2, (n, n), check_invariants=True
-    )
-
-
-@st.composite
-def partitions(draw, n):
-    """Workers in random order, cut into blocks."""
-    order = draw(st.permutations(range(n)))
-    cuts = sorted(draw(st.sets(st.integers(1, n - 1), max_size=3))) if n > 1 else []
-    return tuple(tuple(order[a:b]) for a, b in zip([0, *cuts], [*cuts, n]))
+from tests.support.strategies import matrices, partitions
 
 
 @given(st.data())

@@ -12,8 +12,8 @@ from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import records
 from experiments.train import run
 from gossip.network.skipping import SkippingNetwork
-from tests.experiments.runners.test_trainer import config
 from tests.support import in_threads, launch, values
+from tests.support.short_runs import config
 
 N, D, SICK = 6, 50, [1, 2]
 RING = graphs.as_schedule(graphs.ring(N))

@@ -21,29 +21,9 @@ from gossip.oracle._audit import comparison
 from gossip.oracle._audit.comparison import Comparison
 from gossip.oracle._audit.verdict import judge
 from gossip.testing import LawViolation, check_model
+from tests.support.audited_layers import Annealed, Masked, Noisy, X, Y, build
 
-X = torch.randn(32, 8, generator=torch.Generator().manual_seed(0))
-Y = X[:, :3].argmax(1)
 NOISE = np.random.default_rng(0)
-
-
-class Logging(nn.Module):
-    def forward(self, x):
-        self.latest = x.detach()
-        return x
-
-
-def build(layer):
-    return nn.Sequential(nn.Linear(8, 8), Logging(), layer(), nn.Tanh(), nn.Linear(8, 3))
-
-
-class Annealed(nn.Module):
-    temperature = 2.0
-
-    def forward(self, x):
-        if self.training:
-            self.temperature *= 0.999
-        return x / self.temperature
 
 
 class Centred(nn.Module):
@@ -54,12 +34,6 @@ class Centred(nn.Module):
             return x - self.centre
         self.centre = 0.9 * self.centre + 0.1 * x.detach().mean(0)
         return x - x.mean(0)
-
-
-class Masked(nn.Linear):
-    def __init__(self):
-        super().__init__(8, 8)
-        self.weight.register_hook(torch.tril)
 
 
 class Teacher(nn.Linear):
@@ -135,14 +109,6 @@ class Branch(nn.Module):
 
     def forward(self, x):
         return x + self.branch(x)
-
-
-class Noisy(nn.Dropout):
-    def __setstate__(self, state):
-        super().__setstate__(state | {"name": random.random()})
-
-    def forward(self, x):
-        return super().forward(x) * random.random() + np.random.rand()  # noqa: NPY002
 
 
 class WholeBatch(nn.Module):

@@ -15,8 +15,8 @@ from torch import nn
 import gossip
 import graphs
 from gossip.wrapping.base import get_manager
-from tests.gossip.wrapping.epochs.test_one_loop import CHOCO, warnings_with
 from tests.support import NEVER, launch, until, values
+from tests.support.epoch_loops import CHOCO, warnings_with
 
 pytestmark = pytest.mark.integration
 

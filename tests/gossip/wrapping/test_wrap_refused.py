@@ -9,28 +9,9 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.optim import SGD, Adam, SparseAdam
 
 import gossip
-import graphs
 from gossip.wrapping._model.row_state import tensors_outside_row
-
-ONE = graphs.complete(1)
-
-
-@pytest.fixture(scope="module")
-def alone(tmp_path_factory):
-    yield gossip.connect(0, 1, f"file://{tmp_path_factory.mktemp('alone') / 'store'}")
-    gossip.disconnect()
-
-
-def net(dtype=torch.float32):
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 2)).to(dtype)
-
-
-def trained(model, optimizer, steps=2):
-    for _ in range(steps):
-        optimizer.zero_grad()
-        model(torch.ones(4, 3, dtype=next(model.parameters()).dtype)).float().square().sum().backward()
-        optimizer.step()
+from tests.support.single_worker import ONE, net, trained
+from tests.support.single_worker import alone as alone  # a fixture
 
 
 class ScheduleFree(torch.optim.Optimizer):

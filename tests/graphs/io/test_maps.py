@@ -1,28 +1,14 @@
 """Maps of real networks keep the lengths and speeds that they state, and say what was assumed for the rest."""
 
-import networkx as nx
 import numpy as np
 import pytest
 
 import graphs
+from tests.support.graph_files import speed, write_map
 
 DEGREE = 111.195 / 2e5  # seconds of light in glass along one degree of the equator
 GIGABIT = 125e6  # bytes per second
 suffixes = pytest.mark.parametrize("suffix", ["gml", "graphml"])
-
-
-def write_map(folder, nodes, edges, suffix="gml"):
-    """nodes: {label: longitude on the equator, or attributes}; edges: (label, label, attributes)."""
-    graph = nx.MultiGraph()
-    for label, east in nodes.items():
-        graph.add_node(label, **east if isinstance(east, dict) else {"Longitude": float(east), "Latitude": 0.0})
-    graph.add_edges_from(edges)
-    getattr(nx, f"write_{suffix}")(graph, folder / f"map.{suffix}")
-    return folder / f"map.{suffix}"
-
-
-def speed(gigabits):
-    return {"LinkSpeedRaw": gigabits * 1e9}
 
 
 def by_line(links):

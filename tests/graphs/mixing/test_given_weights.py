@@ -13,8 +13,8 @@ import torch
 import gossip
 import graphs
 from graphs.__main__ import main
+from tests.support.graph_files import RING
 
-RING = np.array([[0.8, 0.1, 0, 0.1], [0.1, 0.8, 0.1, 0], [0, 0.1, 0.8, 0.1], [0.1, 0, 0.1, 0.8]])
 PULL = np.array([[0.5, 0.5, 0, 0], [0, 0.75, 0.25, 0], [0.125, 0, 0.5, 0.375], [0.25, 0, 0, 0.75]])
 WRITERS = {
     "W.npy": np.save,

@@ -10,9 +10,9 @@ import experiments
 from experiments.data.tasks import own
 from experiments.data.tasks.named_graphs import load
 from experiments.data.tasks.nodes import Nodes
-from tests.gossip.oracle.test_audit import Masked, Noisy, X, Y, build
 from tests.support import values
 from tests.support.accelerator import launch_on_accelerator
+from tests.support.audited_layers import Masked, Noisy, X, Y, build
 
 
 def _compare(rank, size, store, kind):

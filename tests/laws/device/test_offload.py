@@ -9,9 +9,9 @@ from torch import nn
 import gossip
 import graphs
 from gossip.state import tree
-from tests.gossip.checkpoint.test_worker_state import train
 from tests.support import values
 from tests.support.accelerator import assert_equal, launch_on_accelerator
+from tests.support.checkpoints import train
 
 CASES = [
     (gossip.DiLoCo(), {}),

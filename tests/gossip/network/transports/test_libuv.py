@@ -15,9 +15,9 @@ import graphs
 from gossip.network.transports.channels import Channel
 from gossip.network.transports.errors import PeerError
 from gossip.network.transports.gloo import UNUSED_TAG
-from tests.gossip.clocks.test_live import start, step_and_exchange, together
 from tests.support import NEVER, launch, until, values
 from tests.support.libuv import imitate_libuv
+from tests.support.live_threads import start, step_and_exchange, together
 
 LONG = datetime.timedelta(seconds=NEVER)
 # name → the algorithm, the number of parameters, and options of `wrap`

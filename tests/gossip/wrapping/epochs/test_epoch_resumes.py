@@ -25,33 +25,8 @@ from gossip.wrapping.base import get_manager
 from tests.releases.checkpoints import epochs as released
 from tests.support import NEVER, launch, slow_unless, until, values
 from tests.support.accelerator import launch_on_accelerator
-
-
-@pytest.fixture
-def path(tmp_path):
-    gossip.connect(0, 1, f"file://{tmp_path}/store")
-    yield tmp_path / "run.pt"
-    gossip.disconnect()
-
-
-def wrap(algorithm=None, size=1, lr=1.0, **options):
-    model = torch.nn.ParameterDict({"x": torch.zeros(1, dtype=torch.float64)})
-    sgd = torch.optim.SGD(model.parameters(), lr=lr)
-    return gossip.wrap(sgd, algorithm or gossip.DPSGD(), graphs.path(size), model=model, **options)
-
-
-def step(optimizer):
-    """Add the learning rate to the weight, and return that rate."""
-    group = optimizer.param_groups[0]
-    optimizer.zero_grad()
-    (-group["params"][0]).backward()
-    optimizer.step()
-    return group["lr"]
-
-
-def average(optimizer):
-    with optimizer.average_model():
-        return optimizer.param_groups[0]["params"][0].item()
+from tests.support.epoch_loops import average, step, wrap
+from tests.support.epoch_loops import path as path  # a fixture
 
 
 def run(optimizer, count, path=None):

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import logging.handlers
 import os
 import time
 
@@ -17,11 +16,11 @@ from gossip.clocks.live import buffers
 from gossip.integrations.training import at_average
 from gossip.wrapping.base import get_manager
 from tests.support import NEVER, launch, until, values
+from tests.support.epoch_loops import CHOCO, warnings_with
 
 pytestmark = pytest.mark.integration
 
 SIZE = 3
-CHOCO = gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.5)
 
 
 class OwnAlgorithm(gossip.ADPSGD):
@@ -77,15 +76,6 @@ class Worker:
 def assert_average(state, steps):
     assert state["counts"].tolist() == pytest.approx(steps, abs=1e-4)
     assert [state["running_mean"].item(), state["running_var"].item()] == pytest.approx([3, 2 + 6])
-
-
-@contextlib.contextmanager
-def warnings_with(text):
-    handler = logging.handlers.BufferingHandler(1000)
-    handler.addFilter(lambda record: text in record.getMessage())
-    logging.getLogger("gossip").addHandler(handler)
-    yield handler.buffer
-    logging.getLogger("gossip").removeHandler(handler)
 
 
 def _validates_saves_and_resumes(transport, method, path):

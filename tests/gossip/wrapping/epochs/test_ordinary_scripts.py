@@ -6,7 +6,6 @@ import random
 import signal
 import time
 from typing import NamedTuple
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,8 +16,8 @@ from torch.utils import data
 
 import gossip
 import graphs
-from gossip.membership import sigterm
-from tests.support import NEVER, launch, slow_unless, values
+from tests.support import launch, slow_unless, values
+from tests.support.epoch_loops import restart_until_done
 
 EPOCHS = 3
 
@@ -167,19 +166,6 @@ def train(script, seen, rank=0, size=1, algorithm=None, path=None, signal_at=Non
         if script.scheduler == "plateau":
             scheduler.step(error)
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
-
-
-def restart_until_done(run, signals, folder, rank=0, size=1):
-    """Return the result of `run(path, signal_at)`, and how often it was preempted. One rank gets each signal."""
-    folder.mkdir(exist_ok=True)
-    for start, signal_at in enumerate([*signals, None]):
-        gossip.connect(rank, size, f"file://{folder}/store{start}", timeout=NEVER)
-        with contextlib.suppress(SystemExit), mock.patch.object(sigterm, "CHECK_EVERY", 0):
-            try:
-                return run(folder / "run.pt", signal_at if rank == start % size else None), start
-            finally:
-                gossip.disconnect()
-    raise AssertionError("The run has exited without a signal.")
 
 
 def train_with_signals(script, algorithm, signals, folder, rank=0, size=1):

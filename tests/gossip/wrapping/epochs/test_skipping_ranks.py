@@ -13,9 +13,8 @@ from torch.utils import data
 
 import gossip
 import graphs
-from tests.gossip.wrapping.epochs.test_epoch_resumes import average, step, wrap
-from tests.gossip.wrapping.epochs.test_ordinary_scripts import restart_until_done
 from tests.support import NEVER, launch, values
+from tests.support.epoch_loops import average, restart_until_done, step, wrap
 
 pytestmark = pytest.mark.integration
 

@@ -6,10 +6,9 @@ from torch import nn
 from torch.optim import SGD, AdamW
 
 import gossip
-from tests.gossip.wrapping.test_wrap_refused import ONE, alone  # noqa: F401  alone is a fixture
 from tests.support import launch, made_once, values
-
-# ruff: noqa: F811
+from tests.support.single_worker import ONE
+from tests.support.single_worker import alone as alone  # a fixture
 
 N, STEPS, THAW, ADD, FREEZE = 2, 14, 2, 4, 5
 W = torch.tensor([[0.75, 0.25], [0.25, 0.75]], dtype=torch.float64)

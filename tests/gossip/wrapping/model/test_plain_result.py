@@ -11,10 +11,9 @@ from torch.optim import SGD, AdamW
 
 import gossip
 import graphs
-from tests.gossip.wrapping.test_wrap_refused import ONE, alone, net, trained  # noqa: F401  alone is a fixture
 from tests.support import launch, values
-
-# ruff: noqa: F811
+from tests.support.single_worker import ONE, net, trained
+from tests.support.single_worker import alone as alone  # a fixture
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,9 @@ from torch.utils.checkpoint import checkpoint
 
 import gossip
 import graphs
-from tests.gossip.wrapping.test_wrap_refused import ONE, alone  # noqa: F401  alone is a fixture
+from tests.support.single_worker import ONE
+from tests.support.single_worker import alone as alone  # a fixture
 from tests.support.wrapped_threads import wrapped_in_threads
-
-# ruff: noqa: F811
 
 
 def test_wrap_broadcasts_rank_0_optimizer_state_in_place():

@@ -13,10 +13,9 @@ from torch.optim import SGD
 import experiments
 import gossip
 import graphs
-from tests.gossip.wrapping.test_wrap_refused import ONE, alone  # noqa: F401  alone is a fixture
 from tests.support import launch, made_once, values
-
-# ruff: noqa: F811
+from tests.support.single_worker import ONE
+from tests.support.single_worker import alone as alone  # a fixture
 
 N, STEPS, LR = 2, 12, 0.02
 W = torch.tensor([[0.75, 0.25], [0.25, 0.75]], dtype=torch.float64)

@@ -1,0 +1,54 @@
+"""Connects a test to the stand-in for W&B's server, and reads the files of offline runs."""
+
+import json
+import os
+import struct
+
+import pytest
+import wandb
+
+from experiments.record import tracking
+from tests.support.wandb_server import ENTITY, Server
+
+
+@pytest.fixture
+def server(monkeypatch, tmp_path):
+    """W&B reads its variables once per session, so each test has its own."""
+    wandb.teardown()
+    with Server() as served:
+        variables = {"BASE_URL": served.url, "API_KEY": "a" * 40, "ENTITY": ENTITY}
+        variables |= {f"{kind}_DIR": str(tmp_path / "home") for kind in ("CONFIG", "CACHE", "DATA")}
+        for name, value in variables.items():
+            monkeypatch.setenv(f"WANDB_{name}", value)
+        monkeypatch.setattr(
+            tracking.open_tracker, "__defaults__", (120.0, False)
+        )  # seconds to start, on a busy machine
+        os.environ.pop(tracking.OFFLINE, None)
+        yield served
+        wandb.teardown()
+        os.environ.pop(tracking.OFFLINE, None)
+
+
+def parsed(data: bytes) -> tuple[dict, list[dict], list, bool]:
+    """LevelDB framing of protobufs; True once the record of the end is there."""
+    from wandb.proto import wandb_internal_pb2 as pb
+
+    at, record, ended = 7, b"", False
+    run, rows, defined = {}, [], []
+    while at + 7 <= len(data):
+        if 32768 - at % 32768 < 7:
+            at += 32768 - at % 32768
+            continue
+        _, size, kind = struct.unpack("<IHB", data[at : at + 7])
+        record, at = record + data[at + 7 : at + 7 + size], at + 7 + size
+        if kind in (1, 4):
+            found, record = pb.Record.FromString(record), b""
+            if found.WhichOneof("record_type") == "run":
+                run = {"project": found.run.project, "group": found.run.run_group, "name": found.run.display_name}
+                run["config"] = {i.key: json.loads(i.value_json) for i in found.run.config.update}
+            if found.WhichOneof("record_type") == "history":
+                rows.append({i.key or "/".join(i.nested_key): json.loads(i.value_json) for i in found.history.item})
+            if found.WhichOneof("record_type") == "metric":
+                defined.append(found.metric.name or found.metric.glob_name)
+            ended = ended or found.WhichOneof("record_type") == "exit"
+    return run, rows, defined, ended
