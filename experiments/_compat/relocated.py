@@ -1,5 +1,7 @@
 """The modules that have moved as a whole. The old name gives the same module object, without a warning."""
 
+from typing import Any
+
 RELOCATED = {
     "experiments.comparison._caption": "experiments.comparison.figures.captions",
     "experiments.comparison._caveats": "experiments.comparison.caveats.row_caveats",
@@ -209,3 +211,15 @@ def get_stored_name(module: str) -> str:
     'experiments.data.llama'
     """
     return _STORED_NAMES.get(module, module)
+
+
+def respell_targets(node: Any, key: str = "") -> Any:
+    """Return a copy of a plain config in which each `_target_` names its module as records do."""
+    if isinstance(node, dict):
+        return {inner: respell_targets(value, inner) for inner, value in node.items()}
+    if isinstance(node, list):
+        return [respell_targets(value) for value in node]
+    if key != "_target_" or not isinstance(node, str):
+        return node
+    module, dot, name = node.rpartition(".")
+    return get_stored_name(module) + dot + name

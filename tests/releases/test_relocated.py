@@ -16,6 +16,7 @@ import gossip
 import graphs
 from experiments._compat.deprecated import present
 from experiments._compat.relocated import get_stored_name
+from experiments.config.options import make_config
 from experiments.record.provenance.python_objects import describe_object
 from experiments.train import CONF
 from graphs._compat.aliases import Aliases
@@ -92,3 +93,14 @@ def test_configs_name_relocated_modules_as_records_do():
     modules = set(re.findall(r"_target_: ([\w.]+)\.\w+", text))
     assert "experiments.data.llama" in modules
     assert set(map(get_stored_name, modules)) == modules
+
+
+@pytest.mark.parametrize(
+    ("choice", "target"),
+    [
+        ("partition=lognormal", "partition._target_=experiments.data.partition.quantity_skew.lognormal"),
+        ("task=shakespeare task/model=llama", "task.model._target_=experiments.data.models.llama.llama"),
+    ],
+)
+def test_target_with_the_new_path_gives_the_same_config(choice, target):
+    assert make_config([*choice.split(), target]) == make_config(choice.split())
