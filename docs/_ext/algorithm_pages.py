@@ -105,6 +105,8 @@ Costs
 
 
 def _graphs(algorithm: gossip.Algorithm) -> str:
+    if facts.has_server(algorithm):
+        return "The workers exchange with a server, which is worker 0, so the graph does not matter."
     needs = facts.requirements(algorithm)
     accepted = {name: facts.accepts(algorithm, mixing) for name, mixing in GRAPHS.items()}
     if algorithm.averages_all and all(accepted.values()):

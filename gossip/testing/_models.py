@@ -22,6 +22,15 @@ def check_model(model: nn.Module, inputs: Any, targets: Any = None, *, loss: Los
     dicts in the layers' classes and in the global variables that their methods name. Other side effects remain, such as a hook
     that prints. A sound model makes 16 forward passes.
 
+    A run's audit is the same check. It cannot see:
+
+    - state that acts only after more than two steps, on rare samples or in large batches;
+    - faults that occur only under `vmap`, `compile`, mixed precision, accumulation or clipping, or on a GPU;
+    - the averaged model's buffers, and state that a resume or your own `__deepcopy__` loses.
+
+    A run skips it with a warning if the model cannot run on a CPU, does not repeat with equal seeds, or has hooks that cannot be
+    copied.
+
     Args:
         inputs: one batch (b, …), or a tuple of positional arguments, or a dict of keyword arguments.
         targets: (b, …), or None for a model that returns its loss.

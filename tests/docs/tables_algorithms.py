@@ -11,6 +11,7 @@ import torch
 
 import gossip.algorithms
 import graphs
+from experiments.train import CONF
 from gossip import Algorithm, Meter, Network
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.state import tree
@@ -83,6 +84,16 @@ def accepts(algorithm: Algorithm, mixing: Any) -> bool:
     return True
 
 
+def has_server(algorithm: Algorithm) -> bool:
+    """Whether its workers exchange with a server, whatever the graph."""
+    return isinstance(algorithm, gossip.FedAvg)
+
+
+def uses_graph(algorithm: Algorithm) -> bool:
+    """Whether its messages follow the run's graph."""
+    return not algorithm.averages_all and not has_server(algorithm)
+
+
 def compresses(algorithm: Algorithm | type[Algorithm]) -> bool:
     """Whether it takes a compressor."""
     return "compressor" in {f.name for f in dataclasses.fields(cast("Any", algorithm))}
@@ -124,6 +135,13 @@ def source(cls: type[Algorithm]) -> str:
     return f"../../gossip/algorithms/{Path(inspect.getfile(cls)).name}"
 
 
+def find_choice(cls: type[Algorithm]) -> str:
+    """The value of `algorithm=` that selects it, which is the name of its module."""
+    name = Path(inspect.getfile(cls)).stem
+    assert f"_target_: gossip.{cls.__name__}" in (CONF / "algorithm" / f"{name}.yaml").read_text(encoding="utf-8"), name
+    return name
+
+
 def cite(paper: str) -> str:
     """The authors and the year, as a link to the first arXiv number if there is one."""
     found = re.match(r"(.*?)(?:, )?arXiv (\d{4}\.\d{4,5})", paper)
@@ -133,11 +151,14 @@ def cite(paper: str) -> str:
 def algorithms() -> str:
     """What every algorithm does."""
     does = "asynchronous D-PSGD, in which a worker averages with one random neighbour at a time"
-    rows = [("[AD-PSGD](../how-to/asynchronous.md)", "`ADPSGD`", does, cite("Lian et al. 2018, arXiv 1710.06952"))]
+    paper = cite("Lian et al. 2018, arXiv 1710.06952")
+    rows = [("[AD-PSGD](../how-to/asynchronous.md)", "`ADPSGD`", "`adpsgd`", does, paper)]
     for cls in ALGORITHMS:
         name, does, paper = words_of(cls)
-        rows.append((f"[{name}]({source(cls)})", f"`{cls.__name__}`", does, cite(paper)))
-    return table("algorithm | class | what it does | paper", sorted(rows, key=lambda row: row[0].lower()))
+        rows.append((f"[{name}]({source(cls)})", f"`{cls.__name__}`", f"`{find_choice(cls)}`", does, cite(paper)))
+    return table(
+        "algorithm | class | `algorithm=` | what it does | paper", sorted(rows, key=lambda row: row[0].lower())
+    )
 
 
 def features() -> str:
@@ -147,8 +168,9 @@ def features() -> str:
         "is exact on heterogeneous data": lambda a: a.exact,
         "takes a compressor": compresses,
         "averages over all workers, without a graph": lambda a: a.averages_all,
-        "accepts time-varying graphs": lambda a: not a.averages_all and accepts(a, changing),
-        "accepts column stochastic weights": lambda a: not a.averages_all and accepts(a, directed),
+        "uses a server, without a graph": has_server,
+        "accepts time-varying graphs": lambda a: uses_graph(a) and accepts(a, changing),
+        "accepts column stochastic weights": lambda a: uses_graph(a) and accepts(a, directed),
         "supports [overlap](#overlap)": lambda a: a.overlaps,
         "runs under the [asynchronous clock](../how-to/asynchronous.md)": asynchronous,
         "runs under the live clock": live,
