@@ -1,0 +1,56 @@
+"""Lets a run take compiled rounds if it asks for them, and tells a slow run that it could."""
+
+import logging
+import time
+
+from gossip._replay.limits import Tabulated, find_obstacle, is_small, is_tabulated, warn_not_compiled
+from gossip.run.lockstep import LockstepRun
+
+log = logging.getLogger("gossip")
+SLOW_SECONDS = 20.0  # the time in ordinary rounds after which a run hears of the option
+
+
+def choose_rounds(run: object, rounds: int, compile: bool) -> None:
+    """Choose how a run of `rounds` rounds advances. With `compile`, its rounds are compiled, or one warning says why not."""
+    if not isinstance(run, LockstepRun):
+        if compile:
+            warn_not_compiled("the clock is asynchronous")
+    elif compile:
+        _compile(run, rounds)
+    elif isinstance(run.task, Tabulated) and is_small(run):
+        run._driver = _Stopwatch(run).advance
+
+
+def _compile(run: LockstepRun, rounds: int) -> None:
+    if obstacle := find_obstacle(run):
+        warn_not_compiled(obstacle)
+        return
+    try:  # only now, so that nothing else depends on the private parts of torch that a recording needs
+        from gossip._replay.rounds import Replay
+    except Exception as error:
+        warn_not_compiled(f"this version of torch cannot record them ({error!r})")
+    else:
+        run._driver = Replay(run, rounds).advance
+
+
+class _Stopwatch:
+    """Runs ordinary rounds, and names the option `compile` once they have taken `SLOW_SECONDS`."""
+
+    def __init__(self, run: LockstepRun) -> None:
+        self._run = run
+        self._seconds = 0.0
+
+    def advance(self, stop: int) -> None:
+        run = self._run
+        began = time.perf_counter()
+        run.run_round()
+        self._seconds += time.perf_counter() - began
+        if self._seconds <= SLOW_SECONDS:
+            return
+        run._driver = None
+        if find_obstacle(run) is None and is_tabulated(run.task):
+            log.warning(
+                "The rounds have taken over %g s. With compile=true, or compile=True in gossip.simulate, most methods run "
+                "many times as fast on a task of this size. The results then round differently.",
+                SLOW_SECONDS,
+            )

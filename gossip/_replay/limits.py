@@ -1,0 +1,96 @@
+"""What can be known without recording a round: which runs are served, and how a run is told that it is not."""
+
+import logging
+from collections.abc import Iterator
+from typing import Protocol, runtime_checkable
+
+import torch
+from torch import Tensor
+
+from gossip import native
+from gossip._recording import TAPE
+from gossip.network.network import Network
+from gossip.run.lockstep import LockstepRun
+from gossip.state import tree
+from gossip.state.optimizer import LocalOptimizer, RowOptimizer
+
+log = logging.getLogger("gossip")
+MAX_ELEMENTS = 1 << 16  # of all models together; beyond this, Python's overhead matters little
+MAX_PATHS = 32  # the number of ways that the rounds may take, by their branches and mixing matrices
+
+
+class Declined(Exception):
+    """Raised if the rounds cannot be compiled. The message completes the sentence of `warn_not_compiled`."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        if (tape := TAPE.get()) is not None:  # in case the algorithm catches this
+            tape.objections.append(reason)
+
+
+def warn_not_compiled(reason: str) -> None:
+    """Log that `compile=true` has no effect on the rounds from now on."""
+    log.warning("The rounds are not compiled, because %s.", reason)
+
+
+@runtime_checkable
+class Tabulated(Protocol):
+    """A task whose gradient is a function of the models and of a table of random inputs."""
+
+    def _can_tabulate(self) -> bool:
+        """Return whether the other two methods give the result of `gradient`."""
+        ...
+
+    def _tabulate(self, first: int, count: int) -> Tensor:
+        """Return the random inputs (count, …) of all workers in the steps from `first` on."""
+        ...
+
+    def _gradient_from(self, x: Tensor, inputs: Tensor, /) -> tuple[Tensor, Tensor]:
+        """Return the gradients and the losses of all workers, by torch's operators alone."""
+        ...
+
+
+def is_tabulated(task: object) -> bool:
+    """Return whether a recording can read the task's random inputs from a table."""
+    return isinstance(task, Tabulated) and task._can_tabulate()
+
+
+def is_small(run: LockstepRun) -> bool:
+    """Return whether the models are small enough for compiled rounds, and on the CPU."""
+    return run.models.numel() <= MAX_ELEMENTS and run.models.is_cpu
+
+
+def find_obstacle(run: LockstepRun) -> str | None:
+    """Return why the rounds of this run plainly cannot be compiled, or None if a recording has to tell."""
+    return next(_list_obstacles(run), None)
+
+
+def _list_obstacles(run: LockstepRun) -> Iterator[str]:
+    options = run.options
+    if hasattr(getattr(run.task, "__self__", run.task), "oracle"):
+        yield "the task has a torch model. To compile its gradients, call task.oracle.compile() before simulate"
+    if run.transport is not None:
+        yield "the workers run in several processes. Use launch=here"
+    if not is_small(run):
+        yield f"the models have more than {MAX_ELEMENTS:,} elements together, or are not on the CPU"
+    if run.models.dtype not in (torch.float32, torch.float64):
+        yield f"the models are in {run.models.dtype}"
+    if options.cost is not None or options.faults or options.overlap:
+        yield "the run has a cost model, faults or overlap"
+    if type(run.net) is not Network:
+        yield "the run has an attack or nonfinite=skip"
+    if run.activity is not None or callable(options.local_steps):
+        yield "some workers are idle, or the number of local steps varies"
+    if not run.schedule.period or run.schedule.period > MAX_PATHS:
+        yield f"the graph does not repeat within {MAX_PATHS} rounds"
+    optimizers = tree.optimizers(run.engine.state).values()
+    if not all(map(_is_sgd, optimizers)):
+        yield "an optimizer is not torch.optim.SGD"
+    if any(value is part for value in vars(run.algorithm).values() for part in (run.net, *optimizers)):
+        yield "the algorithm keeps net or an optimizer in an attribute"
+    if native.compiler() is None:
+        yield "there is no C++ compiler. Install g++ or clang++"
+
+
+def _is_sgd(optimizer: RowOptimizer) -> bool:
+    return type(optimizer) is LocalOptimizer and type(optimizer.optimizer) is torch.optim.SGD and not optimizer.progress
