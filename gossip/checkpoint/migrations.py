@@ -65,7 +65,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 12
+VERSION = 13
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
