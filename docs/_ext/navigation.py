@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
 CHILDREN = {
+    "how-to/install": "changelog reference/corrections",
     "how-to/choose-an-algorithm": "how-to/compression how-to/planning how-to/privacy",
     "how-to/asynchronous": "how-to/simulated-time how-to/faults how-to/attacks",
     "how-to/sweeps": "how-to/protocol",
@@ -26,7 +27,7 @@ CHILDREN = {
     "reference/glossary",
     "results/benchmark": "results/gallery results/published results/race results/compressors results/performance "
     "results/robustness results/planner results/papers reference/related-libraries",
-    "development/contributing": "development/architecture changelog",
+    "development/contributing": "development/architecture",
 }
 REDIRECTS = {
     "tutorials/own-model": "tutorials/own-data.html#your-own-model-in-a-notebook",

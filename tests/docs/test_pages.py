@@ -165,7 +165,7 @@ def anchors(path):
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("path", PAGES, ids=name)
+@pytest.mark.parametrize("path", [*PAGES, ROOT / "CHANGELOG.md"], ids=name)
 def test_links_and_anchors_resolve(path):
     for target, anchor in links(path):
         assert target.is_file() or any(target.glob("*.md")), target
