@@ -33,11 +33,11 @@ def compose(options):
     return compose_cached(tuple(replace_config_dir(options.split())))
 
 
-def test_every_choice_added_since_0_12_is_listed_in_newer_choices():
+def test_newer_choices_are_those_added_since_0_12():
     older = set(json.loads((SNAPSHOTS / "0.12.0" / "config_keys.json").read_text()))
     shipped = {file.relative_to(CONF).with_suffix("").as_posix() for file in CONF.rglob("*.yaml")}
-    assert not shipped - older - NEWER_CHOICES, "add these to NEWER_CHOICES, or they hide the files of users"
-    assert not older & NEWER_CHOICES
+    assert shipped - older == NEWER_CHOICES
+    assert "algorithm/scaffold" in NEWER_CHOICES
 
 
 @pytest.mark.parametrize("choice", sorted(NEWER_CHOICES))
