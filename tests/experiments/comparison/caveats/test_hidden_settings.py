@@ -12,6 +12,7 @@ from experiments.comparison.options import Options
 from experiments.comparison.selection import labels
 from experiments.comparison.tables.table import best
 from experiments.record import records, writing
+from experiments.record.provenance.roles import OUTPUT
 from experiments.record.provenance.settings import flatten_config
 from experiments.run_config import GROUPS
 from tests.support.configs import config
@@ -25,20 +26,7 @@ DEFAULT_CHOICES = {
     "optimizer": "sgd",
 }
 # These keys change no result, name repetitions, or are labels themselves.
-NO_SETTINGS = {"track", "progress", "resume", "resume_average", "checkpoint_every", "checkpoint_sharded", "seed"}
-NO_SETTINGS |= {
-    "checkpoint_background",
-    "keep_best",
-    "measure_gap",
-    "audit",
-    "recipe",
-    "study",
-    "fitted",
-    "count_idle",
-    "deterministic_algorithms",
-    "higher_is_better",
-    "lower_is_better",
-}
+NO_SETTINGS = {*OUTPUT, "seed", "recipe", "study", "fitted", "count_idle"}
 
 
 def write_run(folder, setting, choices, accuracy):
