@@ -46,6 +46,17 @@ jobs:
           python-version: "3.11"
       - run: make test-newest
 
+  python-3-15:  # the tiers need packages that have no wheels for it
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
+      - run: make demo
+      - run: .venv/bin/gossip-sgd train task=karate n=2 rounds=20 track=off
+
   macos:
     runs-on: macos-latest
     timeout-minutes: 45

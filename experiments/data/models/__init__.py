@@ -35,7 +35,7 @@ def seeded(seed: int, make: Callable[..., Made], *args, **kwargs) -> Made:
         random.seed(seed)
         try:
             return make(*args, **kwargs)
-        except AttributeError as error:  # a user's file and its factories all run in this function
+        except (AttributeError, TypeError) as error:  # a user's file and its factories all run in this function
             if explanation := explain_failed_import(error):
                 raise ValueError(explanation) from None
             raise

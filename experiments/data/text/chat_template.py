@@ -16,7 +16,6 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterator
 from datetime import datetime
-from os.path import commonprefix
 from typing import Any, NamedTuple
 
 Message = dict[str, Any]
@@ -101,7 +100,7 @@ class ChatTemplate:
             prompt = text + exchange.prompt
             text = prompt + exchange.response + exchange.end
             asked = self._apply(messages[:k], False, add_generation_prompt=True)
-            if commonprefix([asked, text]) != prompt or self._apply(messages[: k + 1], False).rstrip() != text:
+            if _common_prefix(asked, text) != prompt or self._apply(messages[: k + 1], False).rstrip() != text:
                 return False
             if not exchange.is_end_written:
                 return False
@@ -130,7 +129,7 @@ class ChatTemplate:
             if k == last or not (opening and follows_user and chat.text.startswith(opening, chat.ends[anchor])):
                 prompt = last_prompt if k == last else self._format(marked[:k], add_generation_prompt=True)
                 anchor = chat.find_anchor(prompt, k)
-                opening = commonprefix([prompt.after(anchor), chat.after(anchor)])
+                opening = _common_prefix(prompt.after(anchor), chat.after(anchor))
             start = max(done, min(chat.ends[anchor] + len(opening), starts.get(k, len(chat.text))))
 
             if k == last:
@@ -247,6 +246,11 @@ def _define_fixed_clock() -> str:
     values |= {f"-{letter}": str(int(value)) for letter, value in values.items() if value.isdigit()}
     filters = "".join(f" | replace('%{code}', {value!r})" for code, value in values.items())
     return "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}\n"
+
+
+def _common_prefix(first: str, second: str) -> str:
+    differences = (k for k, (a, b) in enumerate(zip(first, second)) if a != b)
+    return first[: next(differences, len(second))]
 
 
 def _is_response(message: Message) -> bool:
