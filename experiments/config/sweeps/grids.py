@@ -8,7 +8,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from experiments._overrides import read_path, read_target
+from experiments._overrides import read_path, read_target, split_zips
 from experiments.config.cli.precedence import read_grid, replaces_axis
 from experiments.config.sweeps import extending
 
@@ -21,10 +21,11 @@ def find_grids(
     Keys that the command line sets are omitted. With `merges_spellings`, `task.model` and `task/model` are one key.
     `loader` is a `Composer`.
     """
-    command_overrides = _list_overrides(config)
+    # `zip=` is missing from `overrides` if it names a group. It then joins the groups of the grids.
+    command_overrides = [override for override in _list_overrides(config) if override in overrides]
     command_keys = {read_target(override) for override in command_overrides}
     shared = read_grid(config)
-    pending = list(overrides)
+    pending, _ = split_zips(overrides)
     seen = set(command_overrides)  # Hydra has applied the single choices of the command line
     entries = []
     while pending:
