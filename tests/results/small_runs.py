@@ -11,6 +11,7 @@ from pathlib import Path
 
 from experiments.train import CONF
 from tests.results.training import last_row
+from tests.support.examples import find_setup
 
 KEPT = Path(__file__).with_suffix(".json")
 COMMON = "task=random_quadratic n=4 dtype=float64 rounds=12 evaluate_every=12 optimizer.lr=0.05"
@@ -22,21 +23,7 @@ METRICS = (
     "bits",
     "simulated",
 )
-NEEDS = {
-    "ceca": "schedule=one_peer_ceca",
-    "decor": "algorithm.clip=5 algorithm.sigma=0.1 algorithm.correlated=0.1",
-    "dfedprox": "local_steps=3 algorithm.mu=1",
-    "fedprox": "local_steps=3 algorithm.mu=1 algorithm.count=2",
-    "hybrid": "clock.groups=2",
-    "moniqua": "algorithm.theta=4",
-    "paced": "clock.interval=0.03",
-    "private_sgd": "algorithm.clip=5 algorithm.sigma=0.1",
-    "relay_grad": "topology=path",
-    "relay_sgd": "topology=path",
-    "robust_gossip": "topology=complete",
-    "scaffold": "local_steps=3 algorithm.count=2",
-    "spice": "schedule=random_circle algorithm.density=0.25",
-}
+CLOCK_OPTIONS = {"hybrid": "clock.groups=2", "paced": "clock.interval=0.03"}
 STRAGGLER = "cost=stragglers cost.work.factor=3"
 DIGITS = "task=digits ~task.standardise task.model.hidden=[8] dtype=float64 epochs=4 partition=dirichlet"
 
@@ -45,12 +32,20 @@ def choices(group):
     return sorted(file.stem for file in (CONF / group).glob("*.yaml"))
 
 
+def options_of_example(algorithm):
+    """The options of the manual's example, with the 16 workers that it is written for, or none if it needs none."""
+    setup = find_setup(algorithm)
+    if not setup.overrides and setup.local_steps == 1:
+        return ""
+    return f"n=16 local_steps={setup.local_steps} {setup.overrides}"
+
+
 def commands():
     """The options of each run. A new file in one of these groups of the config adds one."""
-    runs = [f"algorithm={name} scheduler=cosine {NEEDS.get(name, '')}" for name in choices("algorithm")]
+    runs = [f"algorithm={name} scheduler=cosine {options_of_example(name)}" for name in choices("algorithm")]
     runs += [f"algorithm=choco compressor={name} algorithm.gamma=0.2" for name in choices("compressor")]
     runs += [
-        f"algorithm=dpsgd clock={name} scheduler=cosine local_steps=2 {STRAGGLER} {NEEDS.get(name, '')}"
+        f"algorithm=dpsgd clock={name} scheduler=cosine local_steps=2 {STRAGGLER} {CLOCK_OPTIONS.get(name, '')}"
         for name in choices("clock")
         if name != "live"
     ]

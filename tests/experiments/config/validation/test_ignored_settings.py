@@ -1,20 +1,19 @@
 """Every setting changes a run's results, is refused, or gets a note."""
 
 import pickle
-import runpy
 import warnings
 
 import pytest
 from hydra.errors import InstantiationException
 from omegaconf import OmegaConf, open_dict
 
-from experiments.config.own_files import find_target
 from experiments.config.resolving import resolve_config
 from experiments.config.validation.schema import CONF
 from experiments.jobs import notes
 from experiments.runners.live_clock import live_worker
 from experiments.runners.trainer import build, train
 from tests.support import configs
+from tests.support.examples import find_setup
 from tests.support.live_turns import train_in_turns
 
 COMMON = ["task=random_quadratic", "n=8", "dtype=float64", "rounds=12", "optimizer.lr=0.02", "cost=wan"]
@@ -39,7 +38,6 @@ SETTINGS = [
     "warmup_from=0.001",
     "init=independent",
 ]
-SETUPS = runpy.run_path(str(CONF.parents[1] / "docs/_ext/algorithm_usage.py"))["SETUPS"]
 ALGORITHMS = sorted(path.stem for path in (CONF / "algorithm").glob("*.yaml"))
 CLOCKS = sorted(path.stem for path in (CONF / "clock").glob("*.yaml"))
 QUICK = {("adpsgd", "asynchronous"), ("allreduce", "lockstep"), ("choco", "lockstep"), ("dpsgd", "lockstep")}
@@ -47,13 +45,12 @@ QUICK = {("adpsgd", "asynchronous"), ("allreduce", "lockstep"), ("choco", "locks
 
 def list_needs(algorithm, clock):
     """The overrides of the manual's example, without secret noise, and without graphs on which all weights are equal."""
-    setup = SETUPS.get(find_target(OmegaConf.load(CONF / "algorithm" / f"{algorithm}.yaml")))
-    overrides = setup.overrides.replace("topology=complete", "topology=barbell").split() if setup else []
+    overrides = find_setup(algorithm).overrides.replace("topology=complete", "topology=barbell").split()
     if clock == "paced":  # with the default, the run would end before its first exchange
         overrides.append("clock.interval=0.02")
     if clock == "live":
         overrides += ["launch=workers", "cost=none"]
-    return [each for each in overrides if each not in ("algorithm.secret=true", "topology=hypercube")]
+    return [each for each in overrides if each != "topology=hypercube"]
 
 
 def run(composed, *settings):
