@@ -1,0 +1,109 @@
+"""A resumed run keeps the optimizer's options that the user leaves out, and refuses those that the user changes."""
+
+import shutil
+
+import pytest
+import torch
+
+import experiments
+from experiments import train
+from experiments.config.options import compose_config, make_config
+from experiments.config.resume.optimizer_options import _DEFAULTS, keep_options
+from experiments.record import records
+from experiments.record.provenance.settings import find_differences
+from gossip import checkpoint
+
+pytestmark = pytest.mark.integration
+SMALL = "task=quadratic n=4 evaluate_every=2 track=off progress=false"
+SAVED = "rounds=2 checkpoint_every=2 keep_best=suboptimality"
+QUIET = {"task": "quadratic", "n": 4, "evaluate_every": 2, "progress": False}
+
+
+def run(folder, options):
+    train.run(make_config(f"{SMALL} {options}".split()), folder)
+    return records.read(folder)
+
+
+def begin(folder, options):
+    """Train two rounds, and return the three ways to name their checkpoint."""
+    run(folder / "run", f"{options} {SAVED}")
+    assert checkpoint.read(folder / "run/best/checkpoint.pt")["round"] == 2
+    (folder / "copy").mkdir()
+    shutil.copy(folder / "run/checkpoint.pt", folder / "copy")
+    return folder / "run", folder / "run/best", folder / "copy/checkpoint.pt"
+
+
+@pytest.mark.parametrize(
+    ("repeated", "omitted"),
+    [
+        ("", "optimizer.lr=0.03 optimizer.weight_decay=0.1"),
+        ("recipe=choco_sign", "optimizer.lr=0.03"),
+        ("algorithm=adpsgd optimizer.lr=0.01", "optimizer=momentum optimizer.momentum=0.5"),
+        ("optimizer=adam", "+optimizer.betas=[0.5,0.9] warmup_steps=3 scheduler=step scheduler.step_size=1"),
+        ("scheduler=cosine", "scheduler.T_max=9 cosine_floor=0.5"),
+    ],
+)
+def test_omitted_options_continue_and_are_recorded(repeated, omitted, tmp_path, caplog):
+    whole = run(tmp_path / "whole", f"{repeated} {omitted} rounds=4")
+    for k, source in enumerate(begin(tmp_path, f"{repeated} {omitted}")):
+        resumed = run(tmp_path / str(k), f"{repeated} rounds=4 resume={source}")
+        assert find_differences(whole.config, resumed.config) == {}
+        for key in ("train/lr", "eval/average/suboptimality"):
+            assert resumed.rows[-1][key] == whole.rows[-1][key]
+        assert f"resume={source} keeps the checkpoint's" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("begun", "changed", "message"),
+    [
+        ("optimizer.lr=0.03", "optimizer.lr=0.1", "optimizer.lr=0.03 before and 0.1 now"),  # given, though the default
+        ("optimizer=momentum", "optimizer=sgd", "optimizer.momentum=0.9 before and None now"),
+        ("warmup_steps=3", "warmup_steps=5 resume_average=true", "warmup_steps=3 before and 5 now"),
+        ("scheduler=step", "scheduler.gamma=0.5 scheduler=step", "scheduler.gamma=0.1 before and 0.5 now"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:A checkpoint of n=4")
+def test_changed_options_are_refused(begun, changed, message, tmp_path):
+    for source in begin(tmp_path, begun):
+        with pytest.raises(ValueError, match=f"{message}.* cannot change. Resume with"):
+            run(tmp_path / "resumed", f"{changed} rounds=4 resume={source}")
+
+
+def test_a_longer_run_from_the_best_model_records_the_length_of_its_schedule(tmp_path):
+    with_record, best, _ = begin(tmp_path, "scheduler=cosine")
+    assert run(tmp_path / "a", f"scheduler=cosine rounds=3 resume={best}").config["scheduler"]["T_max"] == 2
+    with pytest.raises(ValueError, match="T_max=2 before and 3 now"):
+        run(tmp_path / "b", f"rounds=3 resume={with_record}")
+
+
+@pytest.mark.parametrize(
+    "stored", [{"_target_": "builtins.dict"}, {"lr": "${n}"}, {"x": [{"_target_": "builtins.dict"}]}]
+)
+def test_a_checkpoint_cannot_choose_code_or_interpolations(stored):
+    default = make_config([])
+    config = compose_config(["resume=run"])
+    keep_options(config, default | {"optimizer": default["optimizer"] | stored}, [], has_record=False)
+    assert config.optimizer == default["optimizer"]
+
+
+def test_python_keeps_an_omitted_rate_and_refuses_a_factory_with_another(tmp_path):
+    options = QUIET | {"folder": tmp_path, "keep_best": "suboptimality"}
+    best = str(experiments.run(lr=0.03, rounds=2, **options).folder / "best")
+    assert experiments.run(rounds=4, resume=best, **options)["train/lr"] == 0.03
+    with pytest.raises(ValueError, match="optimizer.lr=0.03 before and 0.1 now"):
+        experiments.run(lr=0.1, rounds=4, resume=best, **options)
+
+    def make_optimizer(parameters):
+        return torch.optim.SGD(parameters, lr=rates[-1])
+
+    rates = [0.03]
+    best = str(experiments.run(optimizer=make_optimizer, rounds=2, **options).folder / "best")
+    assert experiments.run(optimizer=make_optimizer, rounds=4, resume=best, **options)["train/lr"] == 0.03
+    rates.append(0.01)
+    with pytest.raises(ValueError, match="cannot change"):
+        experiments.run(optimizer=make_optimizer, rounds=4, resume=best, **options)
+
+
+def test_the_listed_defaults_are_those_of_the_command():
+    config = make_config([])
+    assert {key: config[key] for key in _DEFAULTS} == _DEFAULTS
