@@ -126,3 +126,28 @@ def test_identity_ignores_the_option_but_not_a_users_key_of_that_name():
     for other in ({"algorithm": "mine"}, {}):
         assert compute_identity(other | {"keep_best": "loss"}) != compute_identity(other)
     assert compute_identity(config | {"task": config["task"] | {"keep_best": 1}}) != compute_identity(config)
+
+
+def test_a_model_that_later_rounds_have_beaten_is_not_called_the_best(tmp_path, capsys):
+    def list_warnings(*options):
+        return " ".join(note.text for note in run(tmp_path, "checkpoint_every=1", *options).notes)
+
+    def describe_export():
+        export.main([str(tmp_path / "best"), f"out={tmp_path}/model{len(list(tmp_path.glob('model*')))}.pt"])
+        return "".join(capsys.readouterr())
+
+    assert "keep_best" not in list_warnings(*NOISY, "rounds=1")
+    assert "with the best" in describe_export()
+    assert "continues without keep_best" in list_warnings("rounds=7", f"resume={tmp_path}")
+    best = find_best(records.read(tmp_path))
+    assert best > 1
+    assert f"not the run's best model: round {best} has a better" in describe_export()
+    assert f"but round {best} has a better" in list_warnings(*NOISY, f"resume={tmp_path}")
+
+
+@pytest.mark.parametrize("value", ["nan", "inf"])
+def test_a_metric_that_is_never_finite_gets_a_warning(value, tmp_path):
+    options = {"task": "quadratic", "n": 2, "rounds": 2, "progress": False, "folder": tmp_path}
+    result = experiments.run(evaluate_with=lambda *_: {"val_error": float(value)}, keep_best="val_error", **options)
+    assert not (result.folder / BEST).exists()
+    assert any("keep_best=val_error has kept no model" in note.text for note in records.read(result.folder).notes)
