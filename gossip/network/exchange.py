@@ -193,6 +193,10 @@ class Exchange:
 
     def _end_exchange(self) -> None:
         self.route = None
+        self.count_exchange()
+
+    def count_exchange(self) -> None:
+        """Advance the sequence number. A process must also count the exchanges in which it has no peer, to stay in step."""
         if self.transport is not None:
             self.sequence += 1
 

@@ -194,7 +194,7 @@ class WorkerBuffers:
             names = self._mixed.names
             each = self.of(workers)
             new = [[own.get(name, self._initial[name]).clone() for name in names] for own in each]
-            self._mixed.mix_each(new, net.mix)
+            self._mixed.mix_each(new, net._mix_buffers)
             self.update(workers, [own | dict(zip(names, values)) for own, values in zip(each, new)])
         elif net.healed:
             self.renew(workers)
