@@ -151,3 +151,13 @@ def test_a_metric_that_is_never_finite_gets_a_warning(value, tmp_path):
     result = experiments.run(evaluate_with=lambda *_: {"val_error": float(value)}, keep_best="val_error", **options)
     assert not (result.folder / BEST).exists()
     assert any("keep_best=val_error has kept no model" in note.text for note in records.read(result.folder).notes)
+
+
+def test_a_repeated_sweep_says_which_finished_jobs_have_no_best_model(here, capsys):
+    sweep = ["-m", "task=quadratic", "n=2", "rounds=2", "track=off", "hydra/launcher=basic", "hydra.sweep.dir=sweep"]
+    here(*sweep, "seed=0")
+    for _ in range(2):
+        here(*sweep, "seed=0,1", "keep_best=suboptimality")
+        printed = capsys.readouterr().out
+        assert "job 0: warning: keep_best=suboptimality saves no model" in printed
+        assert "job 1: warning" not in printed
