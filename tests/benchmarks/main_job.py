@@ -1,5 +1,6 @@
-"""A simulated round of D-PSGD, AD-PSGD and CHOCO-SGD, in processor time on one thread, against `plain_gossip.py`.
+"""A simulated round of D-PSGD, AD-PSGD and CHOCO-SGD, in processor time on one thread, against plain scripts.
 
+The scripts are the loops of `experiments/examples/from_scratch.py`, with the gradients and compressors of `plain_gossip.py`.
 The workers form a ring, and in AD-PSGD one of them is ten times slower. Logistic regression takes one sample per step, from
 a9a if it is on this machine, and otherwise from the digits. The MLP is that of the README's first command.
 
@@ -22,6 +23,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import gossip
 import graphs
 from experiments.data.tasks import beer, digits, linear, quadratic
+from experiments.examples import from_scratch
 from gossip import rng
 
 from . import plain_gossip as plain
@@ -109,15 +111,15 @@ def make_script(problem: Problem, method: str, side: str) -> Callable[[int], Any
     W = sum(torch.eye(n, dtype=start.dtype).roll(shift, 0) for shift in (-1, 0, 1)) / 3
     if side == NUMPY:
         start, W = start.numpy(), W.numpy()
+    seconds = [SLOWDOWN * STEP_SECONDS] + [STEP_SECONDS] * (n - 1)
     if method == DPSGD:
-        train = partial(plain.dpsgd, W=W)
+        train = partial(from_scratch.dpsgd, W=W)
     elif method == ADPSGD:
-        seconds = [SLOWDOWN * STEP_SECONDS] + [STEP_SECONDS] * (n - 1)
-        train = partial(plain.adpsgd, partners=tabulate(draw_partners, n, problem.rounds).tolist(), seconds=seconds)
+        train = partial(from_scratch.adpsgd, partners=tabulate(draw_partners, n, problem.rounds).tolist())
     else:
         compress = plain.signs if method == SIGNS else partial(plain.top_k, k=max(1, round(KEPT * start.shape[1])))
-        train = partial(plain.choco, W=W, compress=compress, gamma=GAMMA[method])
-    return lambda rounds: train(problem.gradients[side], copy.deepcopy(start), LR, rounds)
+        train = partial(from_scratch.choco, W=W, compress=lambda rows: (compress(rows), 0), gamma=GAMMA[method])
+    return lambda rounds: train(problem.gradients[side], copy.deepcopy(start), LR, rounds, step_seconds=seconds).x
 
 
 def check_models(problem: Problem, method: str) -> None:

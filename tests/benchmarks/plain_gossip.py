@@ -1,54 +1,19 @@
-"""D-PSGD, AD-PSGD and CHOCO-SGD as a researcher would write them, for `main_job.py`. They use nothing of the toolkit.
+"""The gradients and compressors with which `main_job.py` runs the loops of `experiments/examples/from_scratch.py`.
 
-The models `x` are a NumPy array or a tensor with a row for each worker, and are changed in place. `gradient(x, worker, step)`
-takes one row, or all rows if `worker` is `ALL`. Samples, noise and partners come from tables, so that runs can be compared.
+They are written as a researcher would write them, and use nothing of the toolkit. The models `x` are a NumPy array or a tensor
+with a row for each worker. `gradient(x, worker, step)` takes one row, or all rows if `worker` is `ALL`. Samples and noise come
+from tables, so that runs can be compared.
 """
-
-import heapq
 
 import numpy as np
 import torch
 from torch.nn.functional import cross_entropy
 
-ALL = slice(None)
+from experiments.examples.from_scratch import ALL
 
 
 def library_of(x):
     return np if isinstance(x, np.ndarray) else torch
-
-
-def dpsgd(gradient, x, lr, rounds, W):
-    for step in range(rounds):
-        x -= lr * gradient(x, ALL, step)
-        x = W @ x
-    return x
-
-
-def choco(gradient, x, lr, rounds, W, compress, gamma):
-    public = x + 0  # a copy in both libraries
-    for step in range(rounds):
-        x -= lr * gradient(x, ALL, step)
-        public += compress(x - public)
-        x += gamma * (W @ public - public)
-    return x
-
-
-def adpsgd(gradient, x, lr, rounds, partners, seconds):
-    """Run n · rounds steps. A worker's step takes `seconds[worker]`, and ends in an average with `partners[step][worker]`."""
-    n = len(x)
-    steps = [0] * n
-    gradients = [gradient(x[worker], worker, 0) for worker in range(n)]
-    queue = sorted((seconds[worker], worker - n, worker) for worker in range(n))  # the second entry breaks ties
-    for event in range(n * rounds):
-        now, _, worker = heapq.heappop(queue)
-        partner = partners[steps[worker]][worker]
-        mean = (x[worker] + x[partner]) / 2
-        x[partner] = mean
-        x[worker] = mean - lr * gradients[worker]
-        steps[worker] += 1
-        gradients[worker] = gradient(x[worker], worker, steps[worker])
-        heapq.heappush(queue, (now + seconds[worker], event, worker))
-    return x
 
 
 def signs(rows):
