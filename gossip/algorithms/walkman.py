@@ -56,6 +56,9 @@ class Walkman(Walk, Algorithm):
     model, and a round has at most one message. The workers that do not hold the model are idle. A run evaluates the mean of all
     y, or with `dual=False` the model x. The method does not support overlap.
 
+    At the optimum z_i = η g_i, and a change of η does not rescale z. So a drop of η moves the models away from the optimum, until
+    the walk has corrected every z_i.
+
     Args:
         optimizer: a factory of the local optimizer.
         dual: whether workers keep dual variables.

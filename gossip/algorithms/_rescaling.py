@@ -1,0 +1,95 @@
+"""The option `rescale`, with which a momentum or a correction keeps its direction v when η changes, and not its step η v.
+
+With the option, the state has a further field `rate` (m, 1): the η of each worker's last local step. The functions here take
+that tensor, or None for an algorithm without the option.
+"""
+
+from collections import namedtuple
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+LEAST_RATE = 1e-20  # A smaller η counts as 0, because a division by it could overflow in float32.
+
+
+def add_rate_field(state_class: Any) -> Any:
+    """Return the class `RescaledState` of an algorithm's module. `State` keeps its fields, as subclasses unpack and copy them."""
+    return namedtuple("RescaledState", [*state_class._fields, "rate"], module=state_class.__module__)
+
+
+class Rescaling:
+    """A mixin for the algorithms that have the option `rescale`, and the optimizer in the field `opt` of their state."""
+
+    _rescales_together: ClassVar[bool] = True  # whether the option needs the same learning rates at all workers
+
+    @property
+    def _rescales(self) -> bool:
+        return getattr(self, "rescale", None) is True  # a subclass may have an older attribute of this name
+
+    def _needs_equal_rates(self) -> bool:
+        return self._rescales and self._rescales_together
+
+    def _describe_falling_rate(self) -> str:
+        """Say what a falling learning rate does to this algorithm, or return "" if it does no harm."""
+        return "" if self._rescales else "its correction keeps its size, and drives the workers apart"
+
+    def _with_rate(self, state: Any, rescaled_class: Any) -> Any:
+        """Return an initial state, with the field `rate` if the option is on."""
+        return rescaled_class(*state, state.x.new_zeros(len(state.x), 1)) if self._rescales else state
+
+    def _get_rate(self, state: Any) -> Tensor | None:
+        return state.rate if self._rescales else None
+
+    def _note_rate(self, state: Any) -> Tensor | None:
+        """Store the η of the coming local step, and return it. Call this first, as the scheduler changes η after the step."""
+        rate = self._get_rate(state)
+        if rate is not None:
+            lr = state.opt.lr
+            rate.copy_(lr if isinstance(lr, Tensor) else lr * torch.ones_like(rate))  # `fill_` cannot be compiled
+        return rate
+
+    def _follow_rate(self, state: Any, correction: Tensor, *, rises: bool = False) -> None:
+        """Note the rate, and shrink a correction in the units of a step by the factor by which η has fallen. η = 0 clears it.
+
+        Only with `rises` does it grow with η, too. That magnifies the rounding errors of its sum, which must stay 0.
+        """
+        if self._rescales:
+            before = state.rate.clone()
+            self._note_rate(state)
+            ratio = torch.where(before > LEAST_RATE, state.rate / before, 1.0)
+            correction.mul_(ratio if rises else ratio.clamp_(max=1))
+
+
+class RescalingMomentum(Rescaling):
+    """`Rescaling` for the algorithms that keep a momentum with the factor `beta`."""
+
+    def _describe_falling_rate(self) -> str:
+        if self._rescales or not getattr(self, "beta", 0):
+            return ""
+        return "its momentum keeps its size, unlike in the paper's formula, and the models move on"
+
+
+def as_step(buffer: Tensor, rate: Tensor | None) -> Tensor:
+    """Return η v for the buffer, which stays unchanged."""
+    return buffer if rate is None else buffer * rate
+
+
+def to_buffer(step: Tensor, rate: Tensor | None) -> Tensor:
+    """Convert a step to the units of the buffer in place, and return it. A step with η = 0 has the direction 0."""
+    return step if rate is None else step.div_(torch.where(rate > LEAST_RATE, rate, torch.inf))
+
+
+def count_step(steps: Tensor, rate: Tensor | None) -> None:
+    """Add a local step to the counts (m, 1). With `rescale` it counts as its η, which may change within a round."""
+    steps.add_(1 if rate is None else rate)
+
+
+def divide_by_steps(moved: Tensor, steps: Tensor, rate: Tensor | None) -> Tensor:
+    """Convert the move of a round in place to its mean per local step, in the units of the buffer, and return it.
+
+    An exchange without a local step counts as one step.
+    """
+    if rate is None:
+        return moved.div_(steps.clamp(min=1))
+    return to_buffer(moved, torch.where(steps > 0, steps, rate))
