@@ -24,6 +24,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State, has_method
 from gossip.checkpoint.schema import hash_tensor
+from gossip.clocks._falling_rate import RateWatch
 from gossip.clocks.rounds import Rounds
 from gossip.devices import CPU
 from gossip.network.network import Network
@@ -59,6 +60,7 @@ class ModelRounds(Rounds):
     def __init__(self, algorithm: Algorithm, net: Network, state: State, *, row: ModelRow, **options: Any) -> None:
         super().__init__(algorithm, net, state, **options)
         self.row = row
+        self._rate_watch = RateWatch(algorithm)
         self.moved_anchors = False
         self.anchors_may_differ = False
         self.forget_agreement()
@@ -75,6 +77,8 @@ class ModelRounds(Rounds):
         self.forget_agreement()
 
     def compute(self, grad: Gradient | None, counts: bool = True) -> None:
+        if grad is not None:
+            self._rate_watch.before_step(self.state)
         if not (self._shares_anchors or (self._shares_direction and self.overlap)):  # these wait for a vote
             self._clear_momenta(self._find_frozen())
         super().compute(grad, counts)

@@ -1,0 +1,50 @@
+"""A warning for algorithms whose momentum or correction does not follow a falling learning rate."""
+
+import logging
+from typing import Protocol, runtime_checkable
+
+from torch import Tensor
+
+from gossip._caveat import Caveat
+from gossip._once import warn_once
+from gossip.algorithm import Algorithm, State
+
+log = logging.getLogger("gossip")
+
+
+@runtime_checkable
+class _KeepsSteps(Protocol):
+    def _describe_falling_rate(self) -> str:
+        """Say what a falling learning rate does to the algorithm, or return "" if it does no harm."""
+        ...
+
+
+class RateWatch:
+    """Logs one warning when the learning rate of a step is below half of the largest so far, if that harms the algorithm.
+
+    Attributes:
+        is_watching: whether the warning may still come.
+    """
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        self._name = type(algorithm).__name__
+        self._effect = algorithm._describe_falling_rate() if isinstance(algorithm, _KeepsSteps) else ""
+        self._peak = 0.0
+        self.is_watching = bool(self._effect)
+
+    def before_step(self, state: State) -> None:
+        """Observe the rate of the local step that the state's optimizer is about to take."""
+        if self.is_watching and (optimizer := getattr(state, "opt", None)) is not None:
+            rate = optimizer.lr
+            self.observe(float(rate.max()) if isinstance(rate, Tensor) else rate)
+
+    def observe(self, rate: float) -> None:
+        """Observe the rate of the next local step."""
+        self._peak = max(self._peak, rate)
+        if self.is_watching and rate < self._peak / 2:
+            self.is_watching = False
+            text = (
+                f"The learning rate of {self._name} has fallen below half of its peak, but {self._effect}. To let it follow "
+                f"the rate, use {self._name}(rescale=True), or algorithm.rescale=true in a command."
+            )
+            warn_once(log, Caveat(text, "the learning rate fell without algorithm.rescale=true"), about=self)
