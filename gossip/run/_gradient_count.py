@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip._caveat import Caveat
 from gossip._once import warn_once
 from gossip.algorithm import Algorithm
 from gossip.cost.model import Cost
@@ -25,6 +26,7 @@ class GradientCount:
     def __init__(self, algorithm: Algorithm, n: int, cost: Cost | None) -> None:
         self._name = type(algorithm).__name__
         self._is_free = cost is not None and not charges_all_gradients(cost)
+        self._offered = 0  # the workers' steps, with or without a call
         self._steps = 0
         self._calls = 0
         self._further = torch.zeros(n, dtype=torch.float64)  # the calls beyond a step's first, since `pop_factors`
@@ -36,6 +38,7 @@ class GradientCount:
 
     def watch(self, evaluate: Callable[[Tensor], Any], workers: Tensor) -> Callable[[Tensor], Any]:
         """Return `evaluate`, which serves one step of `workers`, with its calls counted."""
+        self._offered += workers.shape[0]
         is_first = True
 
         def counted(x: Tensor) -> Any:
@@ -55,6 +58,15 @@ class GradientCount:
         factors = 1 + self._further[workers] / steps
         self._further.zero_()
         return factors
+
+    def warn_of_unused_batches(self) -> None:
+        """Warn if some of the steps so far have called `grad`, and others have not."""
+        if 0 < self._steps < self._offered:
+            text = (
+                f"{self._name}.compute does not call grad in every step, but samples, epochs and the simulated time count a "
+                "batch for each. To leave out such steps, define select_active_rows(state), which marks the workers that step."
+            )
+            warn_once(log, Caveat(text, "samples and time include steps without a gradient"))
 
     def _count_further(self, workers: Tensor) -> None:
         self._further[workers] += 1

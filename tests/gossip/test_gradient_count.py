@@ -119,3 +119,28 @@ def _record_loop(rank, size, store, folder):
 def test_the_record_of_a_wrapped_loop_counts_the_calls_of_its_closure(tmp_path):
     values(launch(_record_loop, 1, tmp_path, tmp_path / "run"))
     assert records.read(tmp_path / "run").status["gradients_per_step"] == 2
+
+
+@dataclass(frozen=True)
+class Sometimes(gossip.DPSGD):
+    """Rests once the models are small: after a few steps on `task`."""
+
+    def compute(self, state, grad):
+        return super().compute(state, grad) if state.x.max() > 0.75 else state
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "options", "warns"),
+    [
+        (Sometimes(), {}, True),
+        (Sometimes(), {"rounds": 3}, False),
+        (Sometimes(), {"rounds": 4}, True),
+        (Careful(), {}, False),
+        (TwiceWalk(), {}, False),
+        (gossip.DPSGD(), {"interval": 12.0}, False),
+    ],
+)
+def test_steps_without_a_gradient_get_a_caveat(algorithm, options, warns, caplog):
+    forget_warnings()
+    simulate(algorithm, False, **options)
+    assert caplog.text.count("define select_active_rows") == warns
