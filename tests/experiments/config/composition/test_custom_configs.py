@@ -318,3 +318,16 @@ def test_tuned_recipes_keep_the_primary_config_and_custom_groups(here):  # noqa:
     here("--config-path", "conf", "--config-name", "mine", *SMALL, "hydra.run.dir=s/3")
     ran = [(run.config["topology"]["_target_"], run.config["n"]) for run in sweep.read_jobs(Path("s"))]
     assert ran == [("graphs.star", 3), ("graphs.complete", 3), ("graphs.star", 3), ("graphs.ring", 4)]
+
+
+def test_malformed_interpolation_is_reported_with_its_place_and_reason():
+    reason = r"the interpolation in optimizer.lr cannot be parsed \(token recognition error"
+    write("study/s", "optimizer:\n  lr: ${rates.b${batch}}")
+    with pytest.raises(ValueError, match=f"^study/s.yaml cannot be read: {reason}"):
+        config("study=s")
+    for override in "optimizer.lr=${rates.b${batch}}", 'optimizer.lr="${rates.b${batch}}"':
+        with pytest.raises(ValueError, match=f"^optimizer.lr=.*: {reason}"):
+            make_config([override])
+    write("study/t", "null: 3")
+    with pytest.raises(ValueError, match="^study/t.yaml cannot be read: Incompatible key type"):
+        config("study=t")
