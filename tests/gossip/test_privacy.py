@@ -264,3 +264,14 @@ def test_noise_multiplier_and_eavesdropper_sigma_reject_invalid_arguments():
     for mixing in (graphs.matchings(graphs.ring(4)), (torch.eye(4) + torch.eye(4).roll(1, 0)).double() / 2):
         with pytest.raises(ValueError, match="fixed undirected graph"):
             eavesdropper_sigma(mixing, 1, 1)
+
+
+@pytest.mark.parametrize("delta", [1e-5, 1e-16, 1e-20, 1e-100])
+def test_a_small_delta_is_reached(delta):
+    def reached(budget, sigma):
+        mu = math.sqrt(60) / sigma
+        lower, upper = (math.erfc((budget / mu + side * mu / 2) / math.sqrt(2)) / 2 for side in (-1, 1))
+        return lower - math.exp(budget) * upper
+
+    assert reached(1.0, noise_multiplier(1.0, 60, delta)) / delta == pytest.approx(1)
+    assert reached(epsilon(60.0, 60, delta), 60.0) / delta == pytest.approx(1)
