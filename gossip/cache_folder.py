@@ -20,12 +20,17 @@ def cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or home, "gossip-sgd")
 
 
-def keep(file: Path, write: Callable[[Path], object]) -> None:
-    """Create a cache file atomically by calling `write(path)`. If the folder cannot be written, only log that."""
+def keep(file: Path, write: Callable[[Path], object], *, private: bool = False) -> None:
+    """Create a cache file atomically by calling `write(path)`. If the folder cannot be written, only log that.
+
+    Only its owner may read a `private` file, such as a copy of a user's data.
+    """
     # The name is random, because containers that share a home directory can have equal process ids.
     temporary = file.with_name(f"{uuid4().hex}.{file.name}")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
+        if private:
+            temporary.touch(0o600)
         write(temporary)
         with temporary.open("rb+") as written:
             os.fsync(

@@ -32,5 +32,5 @@ def kept(name: str, load: Callable[[], tuple[np.ndarray, ...]], *, count: int | 
         log.warning(
             "Caching %.1f GB in %s. You may delete it, or set XDG_CACHE_HOME to another folder.", size / 1e9, file
         )
-    keep(file, lambda part: np.savez(part, *arrays))
+    keep(file, lambda part: np.savez(part, *arrays), private=True)
     return arrays

@@ -1,6 +1,7 @@
-"""Interruptions and a lack of memory while arrays are cached."""
+"""Permissions, interruptions and a lack of memory while arrays are cached."""
 
 import errno
+import os
 from unittest.mock import Mock
 
 import numpy as np
@@ -9,6 +10,16 @@ import pytest
 from experiments.config.cli.command_line import format_error
 from experiments.data.files.array_cache import kept
 from gossip.cache_folder import keep
+
+
+def test_only_the_owner_may_read_cached_arrays(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    previous = os.umask(0o022)
+    try:
+        kept("patients", lambda: (np.arange(3),))
+    finally:
+        os.umask(previous)
+    assert [file.stat().st_mode & 0o777 for file in tmp_path.rglob("*.npz")] == [0o600]
 
 
 def test_interrupted_write_leaves_no_file(tmp_path):
