@@ -23,6 +23,8 @@ from pathlib import Path
 
 from experiments.comparison import curves
 from experiments.comparison.selection import runs as selection
+from experiments.comparison.selection.object_settings import describe_pooled_values
+from experiments.comparison.selection.repeats import describe_lost_results, group_copies
 from experiments.comparison.stats import significance
 from experiments.comparison.stats.statistics import Stat, subtract
 from experiments.comparison.tables.table import markdown
@@ -65,12 +67,17 @@ def read_scores(
 ) -> dict[str, dict[str, dict[str, float | None]]]:
     """Read the final values of the metrics and costs `keys` from each entry's folders, as entry → key → seed → value.
 
+    Of several runs with one seed, the newest counts. A warning is logged if another has different results.
+
     Raises ValueError if an entry has an unreadable or unfinished run, runs of several settings, or lacks a key.
     """
     scores = {}
     for name, folders in entries.items():
         runs, problems = selection.find(folders)
+        replaced = [(run, newest) for *older, newest in group_copies(runs) for run in older]
         runs, _ = selection.without_duplicates(runs)
+        for note in [*describe_lost_results(replaced), *describe_pooled_values(runs)]:
+            _log.warning("%s: %s", name, note)
         unfinished = [run for run in runs if not run.complete and not run.diverged]
         problems += [f"{run.folder} is {run.status['status']}" for run in unfinished]
         if problems:

@@ -1,0 +1,330 @@
+"""Adds to the runs' configs what tells their Python objects apart, see `experiments.record.provenance.hidden_values`.
+
+A *family* is a set of runs whose recorded configs differ only in their seeds, and in hashes that may follow from the seeds.
+Within each family, values that have no effect or change with every seed are set aside. Those that still differ become keys.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from experiments.comparison.note import Note
+from experiments.comparison.selection import labels
+from experiments.comparison.selection.repeats import POOLED, find_difference, name_seed
+from experiments.comparison.selection.versions import BY_SEED, with_key
+from experiments.comparison.stats.significance import join_labels
+from experiments.record.provenance.identity import replace_options
+from experiments.record.provenance.settings import (
+    BUILT_OPTIMIZER,
+    CALLED,
+    HASHED,
+    HIDDEN_VALUES,
+    dump,
+    extract_part,
+    extract_setting,
+    flatten_config,
+)
+from experiments.record.records import Run
+from experiments.run_config import SHARED_NAMES
+
+# Header keys added for comparisons
+_ADDED = "added_keys"  # config key → the path of its value
+_IGNORED = (
+    "ignored_values"  # path → whether it is ignored because it changes with every seed, and not for lack of an effect
+)
+
+_OPAQUE = ("digest", "layers")  # the options by which a config sketches a function or a module
+_RESERVED = ("run", "status", "duplicate", "rerun", "files", "release", "gamma", "class", "func", "self", *SHARED_NAMES)
+_OF_LOSS = re.compile(r"(model\.|metrics\.)?loss\b")
+
+
+def add_object_settings(runs: list[Run]) -> list[Run]:
+    """Return the runs with the optimizers that they really had, and with a key for each hidden value that is a setting."""
+    if not any(map(_is_described, runs)):
+        return runs
+    runs = _map_groups(runs, lambda run: run.setting, _add_built_optimizers)
+    stems = _find_seed_readers(runs)
+    name_family = partial(_name_family, stems=stems)
+    runs = _map_groups(runs, name_family, _set_values_aside)
+    keys = _name_keys(_choose_paths(runs), runs)
+    return _pool_hashes([_add_keys(run, keys) for run in runs], stems)
+
+
+def _group(runs: Iterable[Run], key: Callable[[Run], Hashable]) -> list[list[Run]]:
+    groups = defaultdict(list)
+    for run in runs:
+        groups[key(run)].append(run)
+    return list(groups.values())
+
+
+def _map_groups(runs: list[Run], key: Callable[[Run], Hashable], change: Callable[[list[Run]], list[Run]]) -> list[Run]:
+    """Apply `change` to each group of runs with an equal `key`, and return the runs in their former order."""
+    changed = {id(old): new for group in _group(runs, key) for old, new in zip(group, change(group))}
+    return [changed[id(run)] for run in runs]
+
+
+def _is_described(run: Run) -> bool:
+    return run.header.get(HIDDEN_VALUES) is not None
+
+
+def _get_values(run: Run) -> dict[str, Any]:
+    return run.header.get(HIDDEN_VALUES) or {}
+
+
+def _is_ignored(run: Run, path: str) -> bool:
+    return path in run.header.get(_IGNORED, ())
+
+
+def _spell(path: str, run: Run) -> str:
+    """Return a text that is equal for runs with the same value, and empty if the run lacks or ignores it."""
+    values = _get_values(run)
+    return dump(values[path]) if path in values and not _is_ignored(run, path) else ""
+
+
+def _is_hash(value: Any) -> bool:
+    return isinstance(value, str) and value.startswith(HASHED)
+
+
+def _add_built_optimizers(runs: list[Run]) -> list[Run]:
+    """Replace the factory of runs with one config by what it built. Earlier records follow the others, if these agree."""
+    nodes = {dump(node): node for run in runs if (node := run.header.get(BUILT_OPTIMIZER))}
+    shared = next(iter(nodes.values())) if len(nodes) == 1 else None
+    changed = []
+    for run in runs:
+        built = run.header.get(BUILT_OPTIMIZER, shared)
+        given = labels.get(run.config, "algorithm.optimizer")
+        if built and isinstance(given, Mapping):
+            if given.get("_target_") != built.get("_target_"):
+                given = built
+                run = with_key(run, "algorithm", run.header["config"]["algorithm"] | {"optimizer": built})
+            if "optimizer" not in run.header.get("choices", {}):  # the config has the default, which was not used
+                run = with_key(run, "optimizer", given)
+        changed.append(run)
+    return changed
+
+
+def _find_seed_readers(runs: list[Run]) -> set[str]:
+    """Return the paths of the functions that read a variable which is the seed in every run."""
+    pairs = defaultdict(set)
+    for run in runs:
+        for path, value in _get_values(run).items():
+            if type(value) is int:
+                pairs[path].add((value, dump(run.config.get("seed"))))
+    paths = [path for path, seen in pairs.items() if len(seen) > 1 and all(str(value) == seed for value, seed in seen)]
+    return {path.rpartition(".")[0] for path in paths}
+
+
+def _get_stem(key: str) -> str:
+    """Return the path of the object that a config key sketches, such as "loss" for "task.loss.digest"."""
+    return key.rpartition(".")[0].removeprefix("task.")
+
+
+def _list_seeded_hashes(run: Run, stems: Collection[str]) -> dict[str, str]:
+    """Return the config's hashes of a module's initial weights, and of the functions at `stems`."""
+    options = flatten_config(run.config)
+    hashes = {key: str(value) for key, value in options.items() if key.endswith(".digest")}
+    return {
+        key: value
+        for key, value in hashes.items()
+        if _get_stem(key) in stems or (_get_stem(key) == "model" and "task.model.layers" in options)
+    }
+
+
+def _name_family(run: Run, stems: Collection[str]) -> str:
+    options = flatten_config(extract_setting(run.effective))
+    return dump(options | dict.fromkeys(_list_seeded_hashes(run, stems)))
+
+
+def _sort_paths(runs: list[Run]) -> list[str]:
+    """Return the paths whose values differ. Of those that vary together, the one that makes the best label comes first."""
+    ranks = {}
+    for path in dict.fromkeys(path for run in runs for path in _get_values(run)):
+        texts = {_spell(path, run) for run in runs}
+        if len(texts) > 1:
+            values = [_get_values(run).get(path) for run in runs]
+            ranks[path] = (
+                "" in texts,
+                len(texts) == len(runs) and not path.endswith(CALLED),  # like a counter
+                any(map(_is_hash, values)),
+                not path.endswith(CALLED),
+                not any(isinstance(value, float) for value in values),
+                path.count("."),
+            )
+    return sorted(ranks, key=ranks.__getitem__)
+
+
+def _set_values_aside(family: list[Run]) -> list[Run]:
+    """Mark the values that must not split a family. Runs of earlier releases get the values of the others, if these agree."""
+    described = list(filter(_is_described, family))
+    ignored: dict[int, dict[str, bool]] = defaultdict(dict)
+    rows = [described] if described else []
+    for path in _sort_paths(described):
+        refined = []
+        for row in rows:
+            parts = _group(row, partial(_spell, path))
+            has_effect = len(parts) > 1 and _may_have_effect(path, row)
+            if len(parts) == 1 or (has_effect and _is_setting(path, row)):
+                refined += parts
+            else:
+                refined.append(row)
+                for run in row:
+                    ignored[id(run)][path] = has_effect
+        rows = refined
+    marked = []
+    for run in family:
+        source = rows[0][0] if len(rows) == 1 and not _is_described(run) else run
+        if _is_described(source):
+            run = replace(run, header=run.header | {HIDDEN_VALUES: _get_values(source), _IGNORED: ignored[id(source)]})
+        marked.append(run)
+    return marked
+
+
+def _pair_twins(path: str, runs: list[Run]) -> list[tuple[Run, Run]]:
+    """Return pairs of runs that have the same seed, but different values."""
+    groups = _group(runs, name_seed)
+    return [(first, run) for first, *others in groups for run in others if _spell(path, run) != _spell(path, first)]
+
+
+def _may_have_effect(path: str, runs: list[Run]) -> bool:
+    twins = _pair_twins(path, runs)
+    if twins:
+        return any(one.setting != other.setting or find_difference(one, other) for one, other in twins)
+    pythons = {str(run.header.get("python")) for run in runs}
+    return len(pythons) == 1 or not path.endswith(".__code__")  # each version of Python has its own bytecode
+
+
+def _is_setting(path: str, runs: list[Run]) -> bool:
+    """Return whether a value that differs between runs is a setting, and not something that changes with every seed."""
+    if path.endswith(CALLED) or len(set(map(name_seed, runs))) == 1:
+        return True
+    if any(len(set(map(name_seed, same))) > 1 for same in _group(runs, partial(_spell, path))):
+        return True
+    values = [_get_values(run).get(path) for run in runs]
+    if _pair_twins(path, runs):
+        return not any(map(_is_hash, values))
+    are_configs_apart = len({run.setting for run in runs}) == len(runs)
+    return are_configs_apart and any(isinstance(value, float) for value in values)
+
+
+def _choose_paths(runs: list[Run]) -> list[str]:
+    """Return as few paths as tell apart the objects of each argument, among runs whose configs describe these alike."""
+    described = list(filter(_is_described, runs))
+    chosen = []
+    for argument in dict.fromkeys(_get_argument(path) for run in described for path in _get_values(run)):
+        for group in _group(described, partial(_name_owner, argument)):
+            rows = [group]
+            for path in _sort_paths(group):
+                if _get_argument(path) == argument and _tells_apart(path, rows):
+                    chosen.append(path)
+                    rows = [part for row in rows for part in _group(row, partial(_spell, path))]
+    return list(dict.fromkeys(chosen))
+
+
+def _get_argument(path: str) -> str:
+    return path.removesuffix(CALLED).partition(".")[0]
+
+
+def _name_owner(argument: str, run: Run) -> str:
+    """Return a text that is equal for runs whose configs have the same readable description of an argument."""
+    keys = ["algorithm"] if argument in ("algorithm", "scheduler") else ["task", "partition"]
+    options = flatten_config({key: extract_part(run.config.get(key)) for key in keys})
+    return dump({key: value for key, value in options.items() if key.rpartition(".")[2] not in _OPAQUE})
+
+
+def _tells_apart(path: str, rows: list[list[Run]]) -> bool:
+    name = path.rpartition(".")[2]
+    having = [run for row in rows for run in row if path in _get_values(run)]
+    if all(name in run.config and run.config[name] == _get_values(run)[path] for run in having):
+        return False  # a function reads n or the seed
+    return any(len({_spell(path, run) for run in row if not _is_ignored(run, path)}) > 1 for row in rows)
+
+
+def _name_keys(paths: list[str], runs: list[Run]) -> dict[str, str]:
+    """Return key → path. A key is the shortest end of its path that is no other key, axis or metric."""
+    taken = {key.rpartition("/")[2] for run in runs for key in (*run.config, *run.columns)}.union(_RESERVED)
+    keys: dict[str, str] = {}
+    for path in paths:
+        words = re.findall(r"[^\W_]\w*?(?=_*\b)", path) or ["value"]
+        for name in [*("_".join(words[start:]) for start in reversed(range(len(words)))), "_".join([*words, "value"])]:
+            if name in keys and all(_spell(path, run) == _spell(keys[name], run) for run in runs):
+                break  # two functions read one variable
+            if name.isidentifier() and name not in taken and name not in keys:
+                keys[name] = path
+                break
+        else:
+            keys[f"{name}_{len(keys)}"] = path
+    return keys
+
+
+def _add_keys(run: Run, keys: Mapping[str, str]) -> Run:
+    if not keys:
+        return run
+    for key, path in keys.items():
+        if _spell(path, run):
+            value = _get_values(run)[path]
+            run = with_key(run, key, key + value if _is_hash(value) else value)  # a label shows a text without its key
+    return replace(run, header=run.header | {_ADDED: keys})
+
+
+def _pool_hashes(runs: list[Run], stems: Collection[str]) -> list[Run]:
+    """Let runs share a setting if each seed has its own initial weights, or its own closure over the seed."""
+    seeds = defaultdict(set)
+    for run in runs:
+        for entry in _list_seeded_hashes(run, stems).items():
+            seeds[entry].add(name_seed(run))
+    pooled = set()
+    for row in _group(runs, partial(_name_family, stems=stems)):
+        single = {entry for run in row for entry in _list_seeded_hashes(run, stems).items() if len(seeds[entry]) == 1}
+        if any(map(_is_described, row)) and len({seed for entry in single for seed in seeds[entry]}) > 1:
+            pooled |= single
+    changed = []
+    for run in runs:
+        if keys := [key for key, value in _list_seeded_hashes(run, stems).items() if (key, value) in pooled]:
+            config = replace_options(run.header["config"], dict.fromkeys(keys, BY_SEED))
+            run = replace(run, header=run.header | {"config": config, POOLED: True})
+        changed.append(run)
+    return changed
+
+
+def get_added_keys(run: Run) -> Mapping[str, str]:
+    """Return the config keys that stand for hidden values in this run's comparison, each with the path of its value."""
+    return run.header.get(_ADDED, {})
+
+
+def is_explained(key: str, run: Run, shown: Collection[str]) -> bool:
+    """Return whether a config key only sketches an object, such as by its hash, whose hidden values the table shows."""
+    paths = [path for name, path in get_added_keys(run).items() if name in shown]
+    return key.rpartition(".")[2] in _OPAQUE and _get_argument(_get_stem(key)) in map(_get_argument, paths)
+
+
+def find_loss_differences(groups: Iterable[Sequence[Run]]) -> list[str]:
+    """Return the paths of the hidden values in which the losses of some groups of runs differ."""
+    groups = list(groups)
+    paths = _sort_paths([run for runs in groups for run in runs if _is_described(run)])
+    different = []
+    for path in filter(_OF_LOSS.match, paths):
+        texts = {frozenset(_spell(path, run) for run in runs) - {""} for runs in groups}
+        if len(texts - {frozenset()}) > 1:
+            different.append(path.removesuffix(CALLED))
+    return different
+
+
+def describe_pooled_values(runs: list[Run]) -> list[str]:
+    """Return a note if runs count as repetitions although their objects hold different values."""
+    facts = []
+    for row in _group(runs, lambda run: run.setting):
+        if len(row) > 1 and labels.get(row[0].config, "task.model.layers") and row[0].header.get(POOLED):
+            facts.append("initial weights")
+        for path, is_by_seed in row[0].header.get(_IGNORED, {}).items():
+            values = list(dict.fromkeys(labels.text_of(_get_values(run).get(path)) for run in row))
+            if is_by_seed and len(values) > 1 and "seed" not in path.lower():
+                facts.append(path if any(map(_is_hash, values)) else f"{path} ({join_labels(values, most=3)})")
+    if not facts:
+        return []
+    fact = (
+        f"each seed has its own {join_labels(list(dict.fromkeys(facts)), most=4)}, and these runs count as repetitions"
+    )
+    return [Note(fact, "by=seed keeps them apart")]
