@@ -25,7 +25,7 @@ def test_check_detects_an_option_with_no_role_or_two():
 
 
 def test_roles_name_only_options():
-    named = set().union(*MAIN_ROLES, roles.NEWER_KEYS, roles.COST_NEUTRAL, roles.OF_THE_SEARCH)
+    named = set().union(*MAIN_ROLES, roles.NEWER_KEYS, roles.COST_NEUTRAL, roles.OF_THE_SEARCH, roles.ADDING_METRICS)
     assert {key.partition(".")[0] for key in named} - OPTIONS == {"outer"}  # of algorithms
     unused = [start for start in roles.FREE_AFTER_TUNING if not any(key.startswith(start) for key in OPTIONS)]
     assert unused == ["hydra"]
