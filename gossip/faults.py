@@ -26,6 +26,7 @@ from gossip.algorithm import Algorithm
 from gossip.network.paths import paths_of
 from graphs import Incompatible, Schedule, Topology, as_schedule, metropolis, push
 from graphs import drop as with_losses
+from graphs.io.convert import as_topology
 
 
 @dataclass(frozen=True)
@@ -175,6 +176,7 @@ class Faults:
 
     def check(self, topology: Topology, algorithm: Algorithm, real: bool, rounds: float = math.inf) -> None:
         """Raise an error for impossible faults: unknown workers or links, a missing time, or an algorithm that cannot recover."""
+        topology = as_topology(topology)
         n = topology.n
         for event in self.events:
             _check_numbers(event, rounds)
@@ -286,6 +288,7 @@ def remaining_subgraph(
 
     Its W is doubly stochastic, or column stochastic on a directed graph. `p` is the probability that a message is lost.
     """
+    topology = as_topology(topology)
     parts = _induced(topology, alive, frozenset()).components
     largest = max(parts, key=lambda part: (len(part), -part[0]))
     workers = tuple(alive[i] for i in largest)

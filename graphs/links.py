@@ -15,6 +15,7 @@ from torch import Tensor
 
 from graphs import delimited
 from graphs.io._latency_matrix import find_matrix, read_latencies
+from graphs.io.convert import as_topology
 from graphs.io.edge_checks import check_cut_text
 from graphs.io.edge_ends import names_ends
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix
@@ -72,6 +73,7 @@ class Links:
     def __post_init__(self) -> None:
         for name in ("latency", "bandwidth", "nic", "nic_in"):  # later changes of the caller's tables have no effect
             object.__setattr__(self, name, copy.deepcopy(getattr(self, name)))
+        object.__setattr__(self, "underlay", as_topology(self.underlay))
         if self.hosts is not None:
             object.__setattr__(self, "hosts", tuple(whole("a host", host, 0) for host in self.hosts))
         for name in ("latency", "bandwidth"):
@@ -201,6 +203,7 @@ def fibre(
     >>> round(1e3 * links.message(i, j, 0), 2), round(1e3 * links.message(j, i, 0), 2)  # ms for the 1,480 km via SRI
     (7.4, 7.4)
     """
+    topology = as_topology(topology)
     if topology.lengths is None:
         raise ValueError(
             "The topology has no lengths to compute latencies from. Use a real network such as graphs.geant(2012), or a "

@@ -28,8 +28,9 @@ def checked(W: Any) -> Tensor:
 
     Takes tensors (any layout), numpy arrays, nested lists of floats, and scipy sparse matrices.
     """
-    if hasattr(W, "edge_index") or hasattr(W, "period"):
-        if hasattr(W, "edge_index"):
+    is_graph = hasattr(W, "edge_index") or hasattr(W, "is_directed")
+    if is_graph or hasattr(W, "period"):
+        if is_graph:
             remedy = "graphs.metropolis(topology), or graphs.given(topology) for the weights of a file"
         else:
             remedy = "schedule(k), or graphs.contraction(schedule)"
@@ -38,6 +39,7 @@ def checked(W: Any) -> Tensor:
     if W.ndim != 2 or W.shape[0] != W.shape[1] or W.shape[0] < 1:
         raise ValueError(
             f"The mixing matrix must be square, with one row per receiving worker, got shape {tuple(W.shape)}"
+            + (". For a list of edges, use graphs.from_edges." if W.ndim == 2 and 2 in W.shape else "")
         )
     if not W.dtype.is_floating_point:
         raise ValueError(

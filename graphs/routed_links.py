@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from graphs.io.convert import as_topology
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix, read_network
 from graphs.io.maps import Map, get_map
 from graphs.limits import check_memory
@@ -128,6 +129,7 @@ def build_links(
         default_rate: the bandwidth for a map that states none, if `bandwidth` is None.
         prefix: prepended to the names of options in messages.
     """
+    topology = as_topology(topology)
     is_latency_given = latency is not None
     is_rate_given = bandwidth is not None
     is_map_file = isinstance(topology, str | os.PathLike) and find_suffix(Path(topology)) in MAP_SUFFIXES

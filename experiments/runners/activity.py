@@ -17,6 +17,8 @@ from gossip.algorithms.random_walk import Walk
 from gossip.clocks.idle import has_idle_workers
 from gossip.run.lockstep import LockstepRun
 from gossip.run.options import RunOptions
+from gossip.state._by_parameter import step_by_parameter
+from gossip.traffic.dry_run import keep_generators
 from graphs import Schedule, as_schedule, complete
 
 log = logging.getLogger(__name__)
@@ -77,11 +79,17 @@ def _count_taken_steps(
     """Yield the mean number of steps that the workers have taken after each local step of a dry run."""
     start = torch.zeros(1)
     layout = None
-    if algorithm.get_compressor() is not None or type(algorithm).bind is not gossip.Algorithm.bind:
+    with keep_generators():
+        stepped = step_by_parameter(algorithm, layout_of(task), len(task.initial()))
+    if (
+        stepped is not algorithm
+        or algorithm.get_compressor() is not None
+        or type(algorithm).bind is not gossip.Algorithm.bind
+    ):
         # The algorithm may need the shapes of the model's parameters.
         start = task.initial()
         layout = layout_of(task)
-    algorithm = gossip.prepare(algorithm, schedule, len(start), layout)
+    algorithm = gossip.prepare(stepped, schedule, len(start), layout)
     x = start.expand(schedule.n, -1).clone()
     run = LockstepRun(_zero_gradient, algorithm, schedule, x, RunOptions(local_steps=local_steps))
     assert run.activity is not None

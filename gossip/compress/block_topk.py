@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.sparse import Sparse, check_indices, sparse
 from gossip.compress.compressor import Indexed, check_ratio, checked_rows, kept
@@ -17,7 +18,7 @@ from graphs.numbers import WHOLE
 
 
 @dataclass(frozen=True)
-class BlockTopK:
+class BlockTopK(CompressorHints):
     """Top-k sparsification of whole blocks.
 
     Cut a row into ⌈d/b⌉ blocks of b coordinates and keep the k_b = max(1, round(ratio · ⌈d/b⌉)) of largest 2-norm.

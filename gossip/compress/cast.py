@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.measure import ldexp, refuse_infinite, safe_limit, working_dtype
 from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.tiles import (
@@ -55,7 +56,7 @@ FORMATS = {
 
 
 @dataclass(frozen=True)
-class Cast:
+class Cast(CompressorHints):
     """Rounding to a 16-bit or 8-bit floating-point type.
 
     C(x) = 2^e · cast(2^−e x), rounded to nearest; e moves each bucket near the top of the type's range.

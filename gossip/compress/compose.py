@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from gossip import rng
+from gossip.compress._hints import CompressorHints
 from gossip.compress.compressor import Indexed, compress, memory_of, unbiased
 from gossip.compress.randk import Keyed
 from gossip.compress.sign import Sign
@@ -17,7 +18,7 @@ from gossip.network.payload import Payload
 
 
 @dataclass(frozen=True)
-class Compose:
+class Compose(CompressorHints):
     """Sparsification followed by quantization of the kept values.
 
     C(x) = S(x) with its k values v replaced by Q(v).

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.compressor import checked_rows
 from gossip.network.payload import Dense
 
 
 @dataclass(frozen=True)
-class Identity:
+class Identity(CompressorHints):
     """No compression: C(x) = x.
 
     >>> import torch

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.codes import Codes, checked_key
 from gossip.compress.coding.tiles import check_bucket
 from gossip.compress.compressor import checked_rows
@@ -13,7 +14,7 @@ from gossip.compress.surrogate import Shortened, Surrogate, of_quantiser
 
 
 @dataclass(frozen=True)
-class LInf:
+class LInf(CompressorHints):
     """Unbiased stochastic quantization, scaled by the maximum norm.
 
     C(x) = (‖x‖_∞ / s) · sign(x) · ⌊s |x| / ‖x‖_∞ + u⌋, s = 2^(b−1) − 1, u uniform in (0, 1).

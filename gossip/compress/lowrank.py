@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.codes import checked_key
 from gossip.compress.coding.screening import is_screened
 from gossip.compress.compressor import checked_rows
@@ -20,7 +21,7 @@ from graphs.numbers import WHOLE
 
 
 @dataclass(frozen=True)
-class LowRank:
+class LowRank(CompressorHints):
     """Low-rank compression by one step of power iteration.
 
     C(M) = P Qᵀ, P = orth(M Q₀), Q = Mᵀ P, for the row as a matrix M (a × b): its projection on r directions.

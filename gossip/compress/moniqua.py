@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.codes import Codes, Form, checked_key, random_codes
 from gossip.compress.coding.measure import norms, working_dtype
 from gossip.compress.coding.screening import is_screened
@@ -14,7 +15,7 @@ from gossip.network.payload import refuse_non_finite
 
 
 @dataclass(frozen=True)
-class Moniqua:
+class Moniqua(CompressorHints):
     """The modulo quantizer of Moniqua.
 
     q = ⌊2^k x / B + u⌋ mod 2^k, B = 2 θ / (1 − 2 δ), δ = 2^−k, u uniform in (0, 1); read as mod(B q / 2^k − y, B) + y.

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.codes import checked_key
 from gossip.compress.coding.measure import norms, working_dtype
 from gossip.compress.coding.pack import Packer, code_bytes
@@ -30,7 +31,7 @@ _MANTISSA = {torch.float32: 23, torch.float64: 52}
 
 
 @dataclass(frozen=True)
-class Natural:
+class Natural(CompressorHints):
     """Natural compression: unbiased rounding to a power of two.
 
     C(x) = sign(x) 2^⌊log₂|x|⌋, or twice that with probability |x| / 2^⌊log₂|x|⌋ − 1.

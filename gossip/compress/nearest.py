@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.blocks import Blocks, round_blocks
 from gossip.compress.coding.tiles import check_bucket
 from gossip.compress.compressor import checked_rows
@@ -14,7 +15,7 @@ _WIDTHS = {2: 0.7944, 3: 0.4676, 4: 0.2675}
 
 
 @dataclass(frozen=True)
-class NearestRounding:
+class NearestRounding(CompressorHints):
     """Deterministic rounding to a few bits per coordinate, with a scale per bucket.
 
     C(x) is the nearest of the 2^b levels ±Δ/2, ±3Δ/2, …, with Δ = min(c ‖x‖₂² / ‖x‖₁, 2 mean |x|) in each bucket.

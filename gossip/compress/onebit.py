@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.codes import Codes, Form, sign_bits
 from gossip.compress.coding.measure import in_range, one_norms, refuse_overflow, scaled_back, working_dtype
 from gossip.compress.coding.tiles import (
@@ -21,7 +22,7 @@ from gossip.devices import widest
 
 
 @dataclass(frozen=True)
-class OneBit:
+class OneBit(CompressorHints):
     """The quantizer of 1-bit SGD.
 
     C(x)_c = μ₊ if x_c ≥ 0, else μ₋: the means of the coordinates ≥ 0 and of those < 0.

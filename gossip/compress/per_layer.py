@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip.compress._hints import CompressorHints
 from gossip.compress.compressor import SMALL_LAYER, checked_rows, compress, memory_of
 from gossip.compress.identity import Identity
 from gossip.compress.stacks import Stack, compress_stacks, find_stacks, join_payloads, split_payload
@@ -59,7 +60,7 @@ class Layered(ABC):
 
 
 @dataclass(frozen=True)
-class PerLayer(Layered):
+class PerLayer(Layered, CompressorHints):
     """Applies a compressor to each layer separately.
 
     C(x) = (C(x₁), …, C(x_L)), x_l the parameters of layer l; small layers are compressed by `small`.

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from gossip import rng
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.codes import checked_key
 from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.sparse import Sparse
@@ -16,7 +17,7 @@ from gossip.network.payload import Payload, refuse_in
 
 
 @dataclass(frozen=True)
-class RandK:
+class RandK(CompressorHints):
     """Random-k sparsification.
 
     Keep k = max(1, round(ratio · d)) coordinates chosen uniformly without replacement.

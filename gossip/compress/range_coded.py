@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.block_topk import Blocks
 from gossip.compress.coding.index import pack
 from gossip.compress.coding.pack import Packer, code_bytes
@@ -26,7 +27,7 @@ from gossip.network.payload import Payload
 
 
 @dataclass(frozen=True)
-class RangeCoded:
+class RangeCoded(CompressorHints):
     """Lossless entropy coding of another compressor's indices and codes, with a table of their frequencies.
 
     Indices are coded as gaps. A small gap is a symbol. Of a large one, the exponent and two bits of the mantissa are a symbol,

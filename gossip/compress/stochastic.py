@@ -6,6 +6,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding import quantize
 from gossip.compress.coding.codes import Codes, Form, checked_key, random_codes
 from gossip.compress.coding.measure import in_range, refuse_overflow, scaled_back, working_dtype
@@ -16,7 +17,7 @@ from gossip.devices import widen, widest
 
 
 @dataclass(frozen=True)
-class StochasticRounding:
+class StochasticRounding(CompressorHints):
     """Unbiased rounding to a uniform grid between the minimum and the maximum.
 
     C(x) = l + Δ ⌊(x − l) / Δ + u⌋, Δ = (h − l) / (2^k − 1), l and h the least and the largest number, u uniform in (0, 1).

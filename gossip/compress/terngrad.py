@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.codes import Codes, checked_key
 from gossip.compress.compressor import checked_rows
 from gossip.compress.qsgd import QSGD, quantised
@@ -12,7 +13,7 @@ from gossip.compress.surrogate import Shortened, Surrogate, of_quantiser
 
 
 @dataclass(frozen=True)
-class TernGrad:
+class TernGrad(CompressorHints):
     """TernGrad: unbiased quantization to three levels.
 
     C(x) = M · sign(x) · b, M = ‖x‖_∞, b Bernoulli with mean |x| / M.

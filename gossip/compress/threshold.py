@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.coding.index import pack, packed_bytes, unpack
 from gossip.compress.coding.measure import norms
 from gossip.compress.coding.sparse import Sparse
@@ -20,7 +21,7 @@ from graphs.numbers import number
 
 
 @dataclass(frozen=True)
-class Threshold:
+class Threshold(CompressorHints):
     """Sparsification by a threshold on the magnitude.
 
     Keep the coordinates with |x_c| ≥ threshold · ‖x‖_∞, unscaled, but at most the k = max(1, round(ratio · d)) largest.

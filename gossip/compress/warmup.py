@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip.compress._hints import CompressorHints
 from gossip.compress.compressor import compress, memory_of
 from gossip.compress.surrogate import Surrogate, surrogate_of
 from gossip.compress.topk import TopK
@@ -18,7 +19,7 @@ from graphs.numbers import NUMBER
 
 
 @dataclass(frozen=True)
-class WarmUp:
+class WarmUp(CompressorHints):
     """A sparsifier that sends more coordinates at the start of training.
 
     The sparsifier's ratio in message t is ratio · factor^max(0, stages − ⌊t / rounds⌋), at most 1.

@@ -36,20 +36,7 @@ RESIDUAL = 1e-8
 
 
 def gap(W: Any) -> float:
-    """Return the spectral gap 1 − |λ|, where λ is the eigenvalue of W with the second largest modulus.
-
-    `spectral_gap` is another name for this function.
-
-    Args:
-        W: (n, n) mixing matrix whose rows (or columns) sum to one; `Incompatible` otherwise.
-
-    n = 1 has gap 1. Disconnected, bipartite and otherwise periodic graphs have gap 0, exactly. A W with negative
-    weights may have a negative gap: it diverges. Eigenvalues of a directed W may be complex.
-
-    >>> from graphs import metropolis, ring
-    >>> round(gap(metropolis(ring(25))), 7), gap(metropolis(ring(1)))
-    (0.0209446, 1.0)
-    """
+    """Return the spectral gap of a mixing matrix. `graphs.gap` describes it, and takes graphs too."""
     W = checked(W)
     n = W.shape[0]
     by_rows = stochastic(W)
@@ -82,16 +69,7 @@ spectral_gap = gap
 
 
 def slem(W: Any) -> float:
-    """Return the second largest eigenvalue modulus (SLEM) of W, the factor by which the disagreement shrinks per round.
-
-    One copy of the eigenvalue 1 is left out, so the SLEM of a disconnected graph is 1.
-
-    For a symmetric W it is the larger of |λ₂| and |λₙ|. See `gap` for the arguments, errors and special cases.
-
-    >>> from graphs import metropolis, star, torus
-    >>> round(slem(metropolis(star(16))), 6), round(slem(metropolis(torus(4, 8))), 6)
-    (0.9375, 0.882843)
-    """
+    """Return the SLEM of a mixing matrix. `graphs.slem` describes it, and takes graphs too."""
     return 1 - gap(W)
 
 
@@ -170,7 +148,8 @@ def stochastic(W: Tensor) -> bool:
     if row_violation and column_violation:
         raise Incompatible(
             f"{row_violation}, and {column_violation}. The spectral gap is defined only if the rows or the columns sum to "
-            "one. Use graphs.metropolis, graphs.uniform or graphs.push, or normalise the rows."
+            "one. Use graphs.metropolis, graphs.uniform or graphs.push, or normalise the rows. For an adjacency matrix, pass "
+            "graphs.from_adjacency(A)."
         )
     return row_violation is None
 

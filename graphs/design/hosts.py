@@ -7,6 +7,7 @@ import torch
 from numpy.typing import ArrayLike
 
 from graphs.analysis.max_plus import Delays
+from graphs.io.convert import as_topology
 from graphs.links import FIBRE, Links, routes
 from graphs.numbers import worker_count
 from graphs.topology import Topology
@@ -74,6 +75,7 @@ def mean_delays(d: np.ndarray) -> np.ndarray:
 
 def checked_graph(name: str, graph: Topology, links: Links, n: int) -> Topology:
     """Return `graph`, or raise `ValueError` unless it connects all hosts over two-way links. `name` is used in the message."""
+    graph = as_topology(graph)
     if graph.n != n or not graph.connected:
         raise ValueError(
             f"{name} has {graph.n} workers in {len(graph.components)} components, but must be a connected graph of all {n} "

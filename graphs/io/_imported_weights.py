@@ -7,8 +7,8 @@ import math
 import torch
 from torch import Tensor
 
+from graphs.io._stored_weights import WeightsByRound, list_stored_weights
 from graphs.mixing._balance import ROUNDING, measure_sums
-from graphs.mixing.given_weights import WeightsByRound, list_stored_weights
 from graphs.numbers import within
 from graphs.properties import TOLERANCE, entries, matrix
 from graphs.topology import Topology

@@ -3,7 +3,9 @@
 from collections.abc import Callable
 from typing import Any
 
-from graphs.mixing.given_weights import WeightsByRound, given
+from graphs.io._stored_weights import WeightsByRound
+from graphs.io.convert import as_topology
+from graphs.mixing.given_weights import given
 from graphs.mixing.schedules import Schedule, as_schedule, cycle
 from graphs.properties import Incompatible
 from graphs.topology import Topology, checked_topology
@@ -21,6 +23,7 @@ def per_round(topology: Topology, rule: Callable[[Topology], Any] | None = None)
     >>> graphs.per_round(graphs.from_adjacency(pairs), graphs.metropolis)(1).to_dense().tolist()
     [[1.0, 0.0, 0.0], [0.0, 0.5, 0.5], [0.0, 0.5, 0.5]]
     """
+    topology = as_topology(topology)
     if not isinstance(topology, WeightsByRound) or rule is given:
         return as_schedule(rule(topology) if rule else checked_topology(topology, "per_round"))
     matrices = []

@@ -1,59 +1,17 @@
 """Builds a mixing matrix from the edge weights that a topology was loaded with."""
 
-import logging
 import warnings
-from collections.abc import Sequence
-from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
+from graphs.io._stored_weights import UNREAD, WeightsByRound, list_stored_weights
+from graphs.io.convert import as_topology
 from graphs.mixing._balance import ROUNDING, balance_sums, measure_sums
 from graphs.properties import DUST, TOLERANCE, entries, matrix, without_drift
 from graphs.topology import Topology, checked_topology
 
 __all__ = ["given"]
-
-log = logging.getLogger(__name__)
-_UNREAD = "_unread_weights"
-
-
-@dataclass(frozen=True, eq=False, repr=False)
-class WeightsByRound(Topology):
-    """The union of the graphs in a stack of matrices. `rounds` holds the sparse matrices, and `weights` their mean."""
-
-    rounds: tuple[Tensor, ...] = field(kw_only=True)
-
-    @classmethod
-    def of(cls, edge_index: Tensor, rounds: Sequence[Tensor]) -> "WeightsByRound":
-        """Build it from the edges of all rounds, and the sparse matrix (n, n) of each."""
-        rows, columns, values = map(torch.cat, zip(*map(entries, rounds)))
-        n = len(rounds[0])
-        return cls(n, edge_index, weights=matrix(rows, columns, values / len(rounds), n), rounds=tuple(rounds))
-
-    def _note_use(self, rule: str) -> None:
-        if rule == "given" or not rule.isidentifier():  # an analysis, such as "the Laplacian"
-            return
-        if any(int((rows != columns).sum()) < self.messages for rows, columns, _ in map(entries, self.rounds)):
-            log.warning(
-                "The topology is a stack of %d graphs, but every round uses their union. To apply the weight rule to each "
-                "graph in turn, set schedule=per_round, or pass graphs.per_round(topology, rule).",
-                len(self.rounds),
-            )
-
-
-def list_stored_weights(topology: Topology) -> list[Tensor]:
-    """Return the matrices that a topology has kept from its source: none, one, or one for each round."""
-    if isinstance(topology, WeightsByRound):
-        return list(topology.rounds)
-    return [] if topology.weights is None else [topology.weights]
-
-
-def note_unread_weights(topology: Topology, reason: str) -> Topology:
-    """Make a new topology remember why the weights of its source were not read, for the error of `given`. Return it."""
-    if reason:
-        vars(topology)[_UNREAD] = reason
-    return topology
 
 
 def given(topology: Topology, *, balance: bool = False) -> Tensor:
@@ -81,9 +39,10 @@ def given(topology: Topology, *, balance: bool = False) -> Tensor:
     >>> given(from_edges([(0, 1), (1, 2)], weights=[0.25, 0.5])).to_dense().tolist()
     [[0.75, 0.25, 0.0], [0.25, 0.25, 0.5], [0.0, 0.5, 0.5]]
     """
-    stored = list_stored_weights(checked_topology(topology, "given"))
-    if not stored and _UNREAD in vars(topology):
-        raise ValueError(f"The weights of the topology could not be read. {vars(topology)[_UNREAD]}")
+    topology = checked_topology(as_topology(topology), "given")
+    stored = list_stored_weights(topology)
+    if not stored and UNREAD in vars(topology):
+        raise ValueError(f"The weights of the topology could not be read. {vars(topology)[UNREAD]}")
     if not stored:
         raise ValueError(
             "The topology has no stored weights, or all of them are 1. Load it from a matrix, or from edges with a column or "

@@ -52,9 +52,11 @@ def random_regular(
     degree = whole("degree", degree, 0)
     if degree >= n or n * degree % 2:
         rule = "smaller than n" if degree >= n else "such that n·degree is even"
-        raise ValueError(
-            f"degree must be {rule}, got degree={degree} and n={n}. Try degree={max(0, min(degree, n) - 1)}."
-        )
+        remedy = f"Try degree={max(0, min(degree, n) - 1)}."
+        if degree > n and not n * degree % 2:
+            swapped = f"Unlike in NetworkX, the number of workers comes first, as in random_regular({degree}, {n})."
+            remedy = swapped if degree >= 2 * n else f"{swapped} {remedy}"
+        raise ValueError(f"degree must be {rule}, got degree={degree} and n={n}. {remedy}")
     random = stream(seed)
     check_messages(n, n * degree)
     complement = degree > (n - 1) // 2

@@ -282,7 +282,7 @@ def test_a_topology_is_frozen():
         (lambda: from_data(Data(edge_index=torch.tensor([[0, 1], [1, 2], [2, 0]]), num_nodes=3)), "\\(3, 2\\)"),
         (lambda: from_data(Data(edge_index=torch.tensor([[0.0], [1.0]]), num_nodes=2)), "of signed integers"),
         (lambda: from_data(Data(adj_t=torch.eye(2), num_nodes=2)), "ToSparseTensor"),
-        (lambda: metropolis(nx.path_graph(3)), "metropolis takes a graphs.Topology, not Graph.*from_networkx"),
+        (lambda: metropolis([(0, 1)]), "metropolis takes a graphs.Topology, not list.*from_edges"),
         (lambda: uniform(torch.eye(3)), "uniform takes a graphs.Topology, not Tensor"),
         (lambda: push(4), "push takes a graphs.Topology, not int"),
     ],

@@ -39,6 +39,7 @@ from gossip.network.transports.watched_store import Incidents
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 from graphs import Topology
+from graphs.io.convert import as_topology
 
 log = logging.getLogger("gossip")
 SENDS_PER_EXCHANGE = 4  # an exchange takes about as much processor time as building this many messages
@@ -170,6 +171,7 @@ class Live:
     ) -> None:
         refuse_unless_pairwise(algorithm)
         refuse_to_skip(nonfinite, algorithm)
+        topology = as_topology(topology)
         check_arguments(topology, rank, drop)
         self.nonfinite = nonfinite
         self.integrity = integrity
