@@ -1,6 +1,7 @@
 """Ordinary models and Datasets give on an accelerator what they give on the CPU."""
 
 import contextlib
+import io
 
 import pytest
 import torch
@@ -30,6 +31,11 @@ def _compare(rank, size, store, kind):
             there = experiments.run(model, data, data, device=kind, **options, **common)
         assert there["eval/mean/loss"] == pytest.approx(here["eval/mean/loss"], rel=1e-4)
         torch.testing.assert_close(there.model.cpu().state_dict(), here.model.state_dict(), rtol=1e-4, atol=1e-5)
+    placed = x.to(kind), y.to(kind)
+    for options, count in (({}, 1), ({"device": "cpu"}, 0)):
+        with contextlib.redirect_stdout(io.StringIO()) as printed:
+            experiments.run(nn.Linear(4, 2).to(kind), placed, placed, **options, **common)
+        assert printed.getvalue().count("trains on the CPU. Pass device=") == count, printed.getvalue()
     for layer, status in ((Noisy, "passed"), (Masked, "failed")):
         verdict = own.of(build(layer).to(kind), (X, Y), (X, Y), 2, device=kind)._audit_model(False)
         assert verdict.status == status, verdict.reason

@@ -1,0 +1,176 @@
+"""Translates the keywords and names that `experiments.run` accepts from other libraries and papers into the config's spelling."""
+
+import contextlib
+import inspect
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from omegaconf import OmegaConf
+
+import graphs
+from experiments._words import ALIASES, UNCLEAR_KEYWORDS
+from experiments.config.cli.diagnosis import find_missing_choice
+from experiments.config.composition import hints
+from experiments.config.options import compose_cached
+from experiments.config.validation.schema import CONF, KEYS
+from experiments.record.provenance.settings import format_override
+from experiments.run_config import GROUPS
+
+# The choice that None stands for.
+_NO_CHOICE = {"compressor": "identity", "scheduler": "constant", "cost": "none", "faults": "none", "attack": "none"}
+# Printed names that differ from a choice in more than case, punctuation and a final "SGD".
+_NAMES = {
+    "fullyconnected": "complete",
+    "fashionmnist": "fashion",
+    "decentralizedamsgrad": "damsgrad",
+    "dsgdceca": "ceca",
+}
+
+
+def translate_keywords(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the given arguments and options, in their order, with our words for aliases and for the names of choices.
+
+    >>> translate_keywords({"method": "CHOCO-SGD", "batch_size": 8, "optimizer": "AdamW"})
+    {'algorithm': 'choco', 'batch': 8, 'optimizer': 'adamw'}
+    """
+    keywords = _respell_choices(keywords)
+    aliases = _exclude_user_keys([key for key in keywords if key in ALIASES], keywords)
+    for word in aliases:
+        if paths := _find_dotted_options(word, keywords):  # of a user's component
+            raise ValueError(f"{word}=… may mean {ALIASES[word]} or {paths[0]}. Write one of these.")
+    renamed = {word: ALIASES[word] for word in aliases}
+    if _is_object(keywords.get("topology")):
+        renamed["topology"] = "graph"
+    if isinstance(keywords.get("schedule"), graphs.Schedule):
+        renamed["schedule"] = "graph"
+    return _respell_choices(_rename(keywords, renamed))
+
+
+def expand_short_keys(options: Mapping[str, Any], components: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace each keyword that is the last part of exactly one dotted option by that option.
+
+    `components` has the name or the object of each config group that is not among the `options`.
+
+    >>> expand_short_keys({"momentum": 0.9, "alpha": 0.3}, {"partition": "dirichlet"})
+    {'optimizer.momentum': 0.9, 'partition.alpha': 0.3}
+    """
+    chosen = {**components, **options}
+    words = _exclude_user_keys([key for key in options if key.isidentifier() and key not in (*KEYS, "hydra")], chosen)
+    renamed = {}
+    for word in words:
+        if word in UNCLEAR_KEYWORDS:
+            raise ValueError(f"experiments.run does not take {word}=…. {UNCLEAR_KEYWORDS[word]}")
+        paths = _find_dotted_options(word, chosen)
+        if len(paths) > 1:
+            raise ValueError(
+                f'{word}=… may mean {" or ".join(paths)}. Write the full key, as in **{{"{paths[0]}": …}}.'
+            )
+        if paths:  # otherwise the command's hint follows
+            renamed[word] = paths[0]
+    return _rename(options, renamed)
+
+
+def _rename(keywords: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
+    spellings: dict[str, str] = {}
+    for key in keywords:
+        name = names.get(key, key)
+        if name in spellings:
+            raise ValueError(f"{spellings[name]}=… and {key}=… mean the same. Keep one of them.")
+        spellings[name] = key
+    return {name: keywords[key] for name, key in spellings.items()}
+
+
+def _find_dotted_options(word: str, chosen: Mapping[str, Any]) -> list[str]:
+    """Return the options of the chosen components that end in `word`. Those of an object are its parameters."""
+    objects = {group: chosen[group] for group in GROUPS if _is_object(chosen.get(group))}
+    if "algorithm" in objects and chosen.get("optimizer") is None:
+        objects["optimizer"] = getattr(objects["algorithm"], "optimizer", None)
+    config: Any = OmegaConf.to_container(compose_cached(_list_sources(chosen)))
+    named = {group: config[group] for group in GROUPS if group not in objects}
+    if "task" not in chosen:
+        del named["task"]
+    paths = hints.find_same_name(word, named)
+    return paths + [f"{group}.{word}" for group, each in objects.items() if word in list_parameters(each)]
+
+
+def _is_object(value: Any) -> bool:
+    return not isinstance(value, str | Mapping | None)
+
+
+def list_parameters(component: Any) -> Collection[str]:
+    """Return the names of the arguments with which an object was made, or with which a factory makes one."""
+    if not _is_object(component):
+        return ()
+    if fields := getattr(component, "__dataclass_fields__", None):
+        return fields
+    with contextlib.suppress(TypeError, ValueError):  # it has no signature
+        return inspect.signature(component).parameters
+    return ()
+
+
+def _list_sources(keywords: Mapping[str, Any], user_keys: Collection[str] = ()) -> tuple[str, ...]:
+    """Return the overrides that decide which keys the config has."""
+    overrides = []
+    for key, value in keywords.items():
+        is_choice = isinstance(value, str) and (key in (*GROUPS, "graph", "task.model") or "/" in key)
+        is_reference = isinstance(value, str) and "${" in value  # it makes a helper key valid
+        if is_choice or is_reference or key.startswith(("hydra.", "+")) or key in user_keys:
+            with contextlib.suppress(TypeError):  # the run reports an object in the wrong place
+                overrides.append(format_override("topology" if key == "graph" else key, value))
+    return tuple(sorted(overrides, key=lambda override: not override.startswith("recipe=")))
+
+
+def _exclude_user_keys(words: list[str], keywords: Mapping[str, Any]) -> list[str]:
+    """Return the `words` that the user's config files do not define, as a key or as a config group."""
+    user_keys: set[str] = set()
+    while words:
+        try:
+            config = compose_cached(_list_sources(keywords, user_keys), True)
+        except ValueError:
+            if not any(key.startswith(("hydra.", "+")) for key in keywords):
+                raise
+            return []  # the user's files may need one of the words, as the choice of a group
+        defined = {*config, *config.hydra.runtime.choices} - {*KEYS, "hydra"}
+        if not (found := defined & keywords.keys() - user_keys):
+            break
+        user_keys |= found  # the choice of a group may define further keys
+    return [word for word in words if word not in user_keys]
+
+
+def _respell_choices(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace a name such as "AD-PSGD" by the built-in choice, and an algorithm that is only a recipe by that recipe."""
+    search_path = {key: value for key, value in keywords.items() if key.startswith("hydra.")}
+    respelt = {}
+    for key, value in keywords.items():
+        group = "topology" if key == "graph" else key
+        if value is None and key in _NO_CHOICE:
+            value = _NO_CHOICE[key]
+        elif group in GROUPS and isinstance(value, str):
+            owner, name = _find_choice(group, value)
+            is_respelt = (owner, name) != (group, value) and (owner == group or owner not in keywords)
+            if is_respelt and find_missing_choice(_list_sources({**search_path, key: value})):  # no user's file has it
+                key = key if owner == group else owner
+                value = name
+        respelt[key] = value
+    return respelt
+
+
+def _find_choice(group: str, name: str) -> tuple[str, str]:
+    """Return the group and the built-in choice that `name` spells in any case and punctuation, or else the arguments.
+
+    >>> _find_choice("algorithm", "D-PSGD"), _find_choice("algorithm", "DP-SGD")
+    (('algorithm', 'dpsgd'), ('recipe', 'dp_sgd'))
+    """
+    words = re.sub(r"[-\s]", "_", name.lower())
+    for owner in (group, "recipe") if group == "algorithm" else (group,):
+        if words in _list_choices(owner):
+            return owner, words
+    letters = words.replace("_", "")
+    choices = {choice.replace("_", ""): choice for choice in _list_choices(group)}  # dpsgd replaces dp_sgd
+    found = choices.get(_NAMES.get(letters, letters)) or choices.get(letters.removesuffix("sgd"))
+    return group, found or name
+
+
+def _list_choices(group: str) -> list[str]:
+    return sorted(file.stem for file in (CONF / group).glob("*.yaml"))
