@@ -34,11 +34,11 @@ from gossip.devices import CPU, accelerator, download, host_as_default, identity
 from gossip.network.progress import RunProgress
 from gossip.network.serialization import decode, encode
 from gossip.network.transports._counting import count_call
-from gossip.network.transports._timeouts import TimeoutReason
+from gossip.network.transports._timeouts import TimeoutReason, get_reason
 from gossip.network.transports.bounded_store import BRIEF_TIMEOUT, BoundedStore, has_deadlines, without_prefixes
 from gossip.network.transports.channels import COLLECTIVES, EXCHANGES, Connections
 from gossip.network.transports.errors import PeerError
-from gossip.network.transports.nccl import Nccl, find_obstacle
+from gossip.network.transports.nccl import START_ADVICE, Nccl, find_bound_device, find_obstacle
 from gossip.network.transports.sockets import Sockets
 from gossip.network.transports.tree import Tree, path
 from gossip.network.waits import Operation, WaitBoard, Waiting, logger, suggest_remedy, watch_waits
@@ -170,8 +170,19 @@ class Transport:
         elif reason := find_obstacle(self.gather(identity(device), "compare the devices")):
             self.stage(reason)
         else:
-            with self._collective("connect by NCCL"):  # all ranks must take part in an NCCL group's first call
-                self._nccl.wait(self._nccl.sum_(torch.zeros(1, device=device)), timeout)
+            self._start_nccl(self._nccl)
+
+    def _start_nccl(self, nccl: Nccl) -> None:
+        """Make the group's first call, in which all ranks must take part. Before torch 2.15, NCCL starts only here."""
+        try:
+            with self._collective("connect by NCCL"):
+                nccl.wait(nccl.sum_(torch.zeros(1, device=nccl.device)), self.timeout)
+        except PeerError as error:
+            text = (
+                f"rank {self.rank} has met the others, but could not connect by NCCL on {nccl.device}. {START_ADVICE} "
+                f"{error.__cause__}"
+            )
+            raise PeerError(TimeoutReason(text) if isinstance(get_reason(error), TimeoutReason) else text) from error
 
     def _start_watchdog(self) -> None:
         """Start the thread that reports long waits. It ends when this transport is freed."""
@@ -840,7 +851,7 @@ def uses_gloo(group: dist.ProcessGroup | None) -> bool:
 
 def _collective_device(group: dist.ProcessGroup | None) -> torch.device:
     """Return the device on which a group's collectives need their tensors."""
-    return CPU if uses_gloo(group) else local_device()
+    return CPU if uses_gloo(group) else local_device(find_bound_device(group) or "auto")
 
 
 def _decode_tensor(part: Tensor) -> Any:

@@ -1,7 +1,8 @@
 """An emulated accelerator "gpu" for machines without one.
 
 It computes with the CPU's kernels, refuses tensors of mixed devices as CUDA does, and counts kernels, host waits and copied
-bytes. It has no timing and no sparse tensors, and a stream is busy only while it waits in a collective. Torch cannot unload a
+bytes. After a kernel has met an invalid value, such as an index out of range, no other kernel runs.
+It has no timing and no sparse tensors, and a stream is busy only while it waits in a collective. Torch cannot unload a
 device, so `install` belongs in a process of its own.
 """
 

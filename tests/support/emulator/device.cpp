@@ -253,6 +253,15 @@ Names WITHOUT_KERNEL{"empty", "empty_strided", "resize_", "_local_scalar_dense"}
 // The host needs a value, or the shape of the result depends on values.
 Names READS{"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "bincount", "repeat_interleave"};
 
+// A kernel checks values by an assertion, after which the process cannot use the device again.
+std::atomic<bool> spoiled = false;
+
+bool is_assertion(const std::string& name, const std::string& message) {
+  for (auto text : {"out of bounds", "index out of range", "between 0 and 1"})
+    if (message.find(text) != message.npos) return true;
+  return name == "_assert_async";
+}
+
 template <class Function>
 c10::IValue map_tensors(const c10::IValue& value, Function function) {
   if (value.isTensor()) return value.toTensor().defined() ? c10::IValue(function(value.toTensor())) : value;
@@ -296,7 +305,13 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     });
   }
 
-  op.redispatchBoxed(CPU_KERNEL, stack);
+  TORCH_CHECK(!spoiled, "device-side assert triggered by an earlier kernel");
+  try {
+    op.redispatchBoxed(CPU_KERNEL, stack);
+  } catch (const c10::Error& error) {
+    if (is_assertion(name, error.msg())) spoiled = true;
+    throw;
+  }
 
   for (auto& [own, host] : inputs) {  // the kernel may have resized its `out`
     auto* tensor = own.unsafeGetTensorImpl();
