@@ -1,9 +1,9 @@
 """Loads the loss of `task.loss`, and fits it to the shapes of the built-in regression tasks."""
 
+import copy
 import inspect
 import logging
 import math
-import warnings
 from typing import Any
 
 import torch
@@ -11,8 +11,9 @@ from torch import Tensor, nn
 
 from experiments.data.models import seeded
 from experiments.data.models.factories import attribute, source
-from experiments.data.supervised.defaults import _check_no_broadcasting
 from experiments.data.supervised.losses import Loss
+from experiments.data.supervised.probing import check_no_broadcasting, probe
+from gossip._caveat import Caveat
 
 log = logging.getLogger(__name__)
 LossChoice = Loss | str | None
@@ -47,21 +48,34 @@ class _OfFlatOutputs(nn.Module):
         return self.loss(outputs.reshape(targets.shape), targets)
 
 
-def fit_to_regression(loss: Loss) -> Loss:
-    """Flatten the outputs (b, 1) for a loss that would compare each of them with all targets (b,), as `nn.L1Loss` does."""
+def fit_to_regression(loss: Loss, device: torch.device) -> Loss:
+    """Flatten the outputs (b, 1) for a loss that would compare each of them with all targets (b,), as `nn.L1Loss` does.
+
+    Also warn if the loss changes when outputs and targets are shifted alike, because the task has standardized its targets.
+    """
+    probed = copy.deepcopy(loss).to(device) if isinstance(loss, nn.Module) else loss
     outputs = torch.tensor([-1.0, 0.5, 2.0])
-    if not _ignores_order(loss, outputs):  # otherwise the loss itself gives the targets a second axis
-        if _ignores_order(loss, outputs[:, None]):
-            return _OfFlatOutputs(loss)
-        seeded(0, _check_no_broadcasting, "task.loss", loss, outputs.dtype)
-    return loss
-
-
-def _ignores_order(loss: Loss, outputs: Tensor) -> bool:
     targets = torch.tensor([-1.5, 0.25, 1.0])
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            values = [float(seeded(0, loss, outputs.clone(), each)) for each in (targets, targets.flip(0))]
-    except Exception:  # the loss does not take this shape
-        return False
-    return math.isclose(*values, rel_tol=1e-5)
+
+    def ignores_order(outputs: Tensor) -> bool:
+        return _are_close(*(probe(probed, outputs, each, device) for each in (targets, targets.flip(0))))
+
+    needs_flat_outputs = False
+    if not ignores_order(outputs):  # otherwise the loss itself gives the targets a second axis
+        needs_flat_outputs = ignores_order(outputs[:, None])
+        if not needs_flat_outputs:
+            check_no_broadcasting("task.loss", probed, outputs.dtype, device)
+    if not needs_flat_outputs:
+        outputs = outputs[:, None]
+    centred, positive = (probe(probed, outputs + shift, targets + shift, device) for shift in (0, 4))
+    if positive is not None and not _are_close(centred, positive):
+        text = (
+            "task.loss depends on where the targets' zero is, but it gets standardized targets, some of which are negative. "
+            "For the raw targets, use task=python, or pass the data to experiments.run."
+        )
+        log.warning(Caveat(text, "the custom loss got standardized targets"))
+    return _OfFlatOutputs(loss) if needs_flat_outputs else loss
+
+
+def _are_close(first: float | None, second: float | None) -> bool:
+    return first is not None and second is not None and math.isclose(first, second, rel_tol=1e-5)
