@@ -1,6 +1,10 @@
-"""Records the rounds of a small simulation, translates them into C++, and repeats them without Python.
+"""Compiled rounds: records a round of a small simulation, translates it into C++, and repeats it without Python.
 
-The contract is the one that resuming needs: a round is a function of the state's tensors, the samples, the random keys, the
-rate and the round number. `inputs` turns all but the state into tables, `tape` records the operators, `emit` translates them,
-`loop` runs them, and `rounds` checks the result against ordinary rounds.
+A round may depend only on the state's tensors, the gradients, the rate and `net`. The modules, in the order of the work:
+
+- `choice` and `limits` decide whether a run is tried. They are all that the rest of the toolkit imports.
+- `trial` runs a round and undoes it. `stand_ins` and `varying` give it the round number, keys and rates as tables.
+- `tape` records the round's operators, with those of `quantizers` in place of packed codes.
+- `program` assembles C++ from one `kernel` for each of the `operators`, and `loop` compiles and runs it.
+- `rounds` advances the run, and compares compiled rounds with ordinary ones.
 """

@@ -1,216 +1,279 @@
 """Advances a run by compiled rounds, and checks them against ordinary ones."""
 
 import logging
+import math
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossip import native
-from gossip._replay.inputs import Tabulated, list_options, skip_steps
+from gossip import rng
+from gossip._replay.limits import MAX_PATHS, Declined, find_obstacle, warn_not_compiled
 from gossip._replay.loop import Loop, Progress
-from gossip._replay.tape import Refused
+from gossip._replay.stand_ins import get_constant_options, list_rates, skip_steps
 from gossip._replay.trial import Outcome, Recording, Trials
-from gossip.network.network import Network
+from gossip.network.payload import NotFinite
+from gossip.run.lockstep import LockstepRun
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
+from gossip.step_size import lag
 
 log = logging.getLogger("gossip")
-LARGEST = 1 << 16  # the most elements of all models together
-PATHS = 32  # the most ways that the rounds may take, by their branches and mixing matrices
-ORDINARY = 3  # the most rounds that no path can run, such as the one that creates a momentum buffer
-MISSES = 3  # rounding may flip a sign or a level, so only this many failed checks in a row are an error
+MAX_ORDINARY = 3  # the number of rounds that no path can run, such as the one that creates a momentum buffer
+MAX_MISSES = 3  # rounding may flip a sign or a level, so only this many failed checks in a row are an error
 TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
 
 
 class NotRepeatable(ValueError):
     """Raised if a round is no function of the state, so that compiled rounds would differ from ordinary ones."""
 
-    def __init__(self, run: Any, finding: str) -> None:
-        super().__init__(
+    @classmethod
+    def of(cls, run: LockstepRun, finding: str) -> "NotRepeatable":
+        return cls(
             f"compile=true cannot repeat the rounds of {type(run.algorithm).__name__}: in round {run.round}, {finding}. A round "
-            "may depend only on the state, the gradients, net and the rate. Keep what changes in a tensor of the state, or "
-            "remove compile=true."
+            "may depend only on the state's tensors, the gradients, the rate and net. Keep what changes in a tensor of the "
+            "state, or remove compile=true."
         )
 
 
-def warn_not_compiled(reason: object) -> None:
-    """Log that `compile=true` has no effect on the rounds from now on."""
-    log.warning("The rounds are not compiled, because %s.", reason)
-
-
 class Replay:
-    """Advances a `LockstepRun` of `rounds` rounds.
+    """Advances a run of `rounds` rounds.
 
-    Recordings and checks are undone, so the results do not depend on where the run stops or resumes. It checks the first round
-    on each path, the rounds 1, 2, 4, 8, … and the last.
-
-    Attributes:
-        refusal: why the run takes ordinary rounds, or None.
+    It checks the first round on each path, the rounds 1, 2, 4, 8, … and the last. Recordings and checks are undone, so the
+    results do not depend on where the run stops or resumes.
     """
 
-    def __init__(self, run: Any, rounds: int) -> None:
-        self.run = run
-        self.rounds = rounds
-        self.refusal: str | None = None
-        self._layout: Any = None
-        self._ordinary = 0
+    def __init__(self, run: LockstepRun, rounds: int) -> None:
+        self._run = run
+        self._rounds = rounds
+        self._layout: object = None
+        self._trials: Trials
+        self._loop = Loop(rounds)
+        self._recordings: list[Recording] = []  # one for each path of the loop
+        self._ordinary_rounds = 0
         self._misses = 0
 
     def advance(self, stop: int) -> None:
-        """Run at least one round, and at most up to `stop`."""
-        if self.refusal is not None:
-            self.run.run_round()
-            return
+        """Run at least one round, and at most up to `stop`. If the rounds are declined, leave the run to ordinary ones."""
+        run = self._run
+        progress = None
+        reason = None
         try:
             progress = self._replay(stop)
         except NotRepeatable:
             raise
-        except Exception as error:
-            self.run.run_round()  # if the error is the algorithm's own, this raises it again
+        except Exception as error:  # whatever fails in a recording, the ordinary round decides whether the run fails
             log.debug("A trial round has failed.", exc_info=error)
-            self.refusal = (
-                str(error) if isinstance(error, Refused) else f"a round cannot be recorded or translated: {error!r}"
-            )
-            warn_not_compiled(self.refusal)
+            reason = _explain(error)
+        if progress is not None:
+            self._account_for(progress)
             return
-        if progress is None:
-            self.run.run_round()
-        else:
-            self._count(progress)
+        self._loop.forget_tables()
+        run.run_round()
+        if reason is not None:
+            warn_not_compiled(reason)
+            run._driver = None
 
     def _replay(self, stop: int) -> Progress | None:
         """Run compiled rounds, or return None if the next round must be an ordinary one."""
-        run = self.run
+        run = self._run
         if (layout := _describe_layout(run.engine.state)) != self._layout:
-            _check_run(run)
-            self._layout, self._trials, self._loop = layout, Trials(run), Loop(self.rounds)
-            self._recordings: list[Recording] = []
+            if obstacle := find_obstacle(run):
+                raise Declined(obstacle)
+            self._layout = layout
+            self._trials = Trials(run)
+            self._loop = Loop(self._rounds)
+            self._recordings = []
         round = run.round
-        due = round if self._misses else min(1 << (round - 1).bit_length(), self.rounds - 1)
-        if round < due and (progress := self._loop.run(round, min(stop, due))):
+        next_check = round if self._misses else min(1 << (round - 1).bit_length(), self._rounds - 1)
+        if round < next_check and (progress := self._loop.run(round, min(stop, next_check, self._find_next_look()))):
             return progress
         if self._check():
             return self._loop.run(round, round + 1)
-        self._ordinary += 1
-        if self._ordinary > ORDINARY:
-            raise Refused("its rounds add, reshape or share tensors of the state, or branch on rounding errors")
+        self._ordinary_rounds += 1
+        if self._ordinary_rounds > MAX_ORDINARY:
+            raise Declined("rounds keep adding, reshaping or sharing tensors of the state, or use negative indices")
         return None
 
-    def _count(self, progress: Progress) -> None:
-        """Update all that ordinary rounds update besides the state's tensors."""
-        run, (uses, last) = self.run, progress
-        run.engine.steps += sum(uses) * run.local_steps
+    # -- what ordinary rounds do besides changing the state's tensors --------------------------------------------------
+
+    def _account_for(self, progress: Progress) -> None:
+        run = self._run
+        steps = sum(progress.uses) * run.local_steps
+        self._inform_rate_watch(sum(progress.uses))
+        run.engine.steps += steps
         run.net.begin(run.round - 1)
-        run.losses = self._loop.paths[last].losses
-        for count, recording in zip(uses, self._recordings):
-            if count:
-                run.used_links = [a or b for a, b in zip(run.used_links, recording.used_links)]
-                for edges, bits, messages in recording.outcome.messages:
-                    run.net.meter.add(edges, count * bits, count * messages)
-        optimizers: dict[str, Any] = tree.optimizers(run.engine.state)
-        for optimizer in optimizers.values():
-            skip_steps(optimizer, sum(uses) * run.local_steps)
+        if (losses := self._read_losses(progress.last)) is not None:
+            run.losses = losses
+        for count, recording in zip(progress.uses, self._recordings):
+            if not count:
+                continue
+            effects = recording.outcome.effects
+            run.used_links = [before or now for before, now in zip(run.used_links, effects.used_links)]
+            for edges, bits, messages in effects.messages:
+                run.net.meter.add(edges, count * bits, count * messages)
+            rows = count * len(run.workers)
+            calls = effects.gradient_steps
+            run._gradients.add(rows * run.local_steps, rows * len(set(calls)), rows * len(calls))
+        for optimizer in self._trials.optimizers.values():
+            skip_steps(optimizer, steps)
+        self._inform_lag_watch(progress)
+
+    def _read_losses(self, path: int) -> Any:
+        losses = self._loop.paths[path].read_losses()
+        return self._recordings[path].outcome.losses if losses is None else losses
+
+    def _inform_rate_watch(self, rounds: int) -> None:
+        """Show the run's `RateWatch` the rates of this many rounds, before the schedulers have skipped them."""
+        watch = self._run._rate_watch
+        if watch.is_watching and (optimizer := self._trials.optimizers.get("opt")) is not None:
+            for rate in list_rates(optimizer, rounds * self._run.local_steps):
+                watch.observe(rate)
+
+    def _get_lag_watch(self) -> lag.LagWatch | None:
+        watch = getattr(self._run.algorithm, "lag_watch", None)
+        return watch if watch and not watch.done else None
+
+    def _find_next_look(self) -> int:
+        """Return the first round after which the algorithm's `lag_watch` may read the state."""
+        per_round = max((len(each.outcome.effects.observations) for each in self._recordings), default=0)
+        watch = self._get_lag_watch()
+        if watch is None or not per_round:
+            return self._rounds
+        return self._run.round + math.ceil((lag.EVERY - watch.exchanges % lag.EVERY) / per_round)
+
+    def _inform_lag_watch(self, progress: Progress) -> None:
+        """Count the exchanges before the last round, and repeat the calls of that round."""
+        run = self._run
+        watch = self._get_lag_watch()
+        if watch is None or run.net.n == 1:
+            return
+        calls = [recording.outcome.effects.observations for recording in self._recordings]
+        watch.exchanges += sum(count * len(each) for count, each in zip(progress.uses, calls)) - len(
+            calls[progress.last]
+        )
+        for arguments in calls[progress.last]:
+            watch.observe(run.algorithm, run.engine.state, run.net, *arguments)
+
+    # -- checks --------------------------------------------------------------------------------------------------------
 
     def _check(self) -> bool:
         """Compare the next round with an ordinary one, and compile its path if it is new. Return whether it has a path."""
         expected = self._trials.run_ordinary()
         if expected is None:
             return False
-        path, difference = self._compare(expected)
-        if path is None:
-            if len(self._recordings) == PATHS:
-                raise Refused(f"its rounds take more than {PATHS} different paths")
-            self._recordings.append(self._record())
-            self._loop.add(self._recordings[-1].program)
-            path, difference = self._compare(expected)
-            if difference:
-                raise Refused(f"a compiled round does not reproduce {difference}")
-        elif difference:
-            self._misses += 1
-            if self._misses == MISSES or not self._may_be_rounding(path, expected):
-                raise NotRepeatable(self.run, f"a compiled and an ordinary round differ in {difference}")
-        else:
+        tried = self._try_compiled()
+        if tried is None:
+            return self._add_path(expected)
+        path, found = tried
+        difference = self._find_difference(found, expected)
+        if difference is None:
             self._misses = 0
-        return path is not None
+            return True
+        is_repeatable = self._repeats(path, expected)
+        self._misses = 0 if is_repeatable and self._amplifies_rounding(expected) else self._misses + 1
+        if not is_repeatable or self._misses == MAX_MISSES:
+            raise NotRepeatable.of(self._run, f"a compiled and an ordinary round differ in {difference}")
+        return True
 
-    def _may_be_rounding(self, path: int, expected: Outcome) -> bool:
-        """Return whether the ordinary round repeats exactly, and a new recording gives the same program."""
-        again = self._trials.run_ordinary()
-        if again is None or not all(torch.equal(again.leaves[name], x) for name, x in expected.leaves.items()):
-            return False
-        return self._record().summarize() == self._recordings[path].summarize()
+    def _add_path(self, expected: Outcome) -> bool:
+        """Compile the path of the next round. Return whether it accepts that round, which rounding may prevent."""
+        if len(self._recordings) == MAX_PATHS:
+            raise Declined(f"they take more than {MAX_PATHS} paths, as they do if int() reads a counter")
+        recording = self._record()
+        self._loop.add(recording.program)
+        self._recordings.append(recording)
+        tried = self._try_compiled()
+        if tried is not None and (difference := self._find_difference(tried[1], expected)):
+            raise Declined(f"a compiled round does not reproduce {difference}")
+        return tried is not None
 
     def _record(self) -> Recording:
+        """Record the next round twice, and raise if the first recording has left a trace."""
         trials = self._trials
-        trials.record(only_warms_up=True)
-        variables = trials.list_variables()
+        trials.warm_up()
+        variables = trials.describe_variables()
         try:
             first, second = trials.record(), trials.record()
         finally:  # the trials have changed such a variable, so ordinary rounds could not take over either
-            for key, value in trials.list_variables().items():
-                if value is None or value != variables.get(key):
-                    raise NotRepeatable(self.run, f"it changes the variable {key[1]!r}")
-        if first.summarize() != second.summarize():
-            raise NotRepeatable(self.run, "two recordings from the same state differ")
+            for (owner, name), value in trials.describe_variables().items():
+                if value is None or value != variables.get((owner, name)):
+                    raise NotRepeatable.of(self._run, f"it changes the variable {name!r}")
+        if not first.equals(second):
+            raise NotRepeatable.of(self._run, "two recordings from the same state differ")
         return second
 
-    def _compare(self, expected: Outcome) -> tuple[int | None, str | None]:
-        """Try a compiled round. Return its path, and the name of a result that is not as expected."""
-        run = self.run
+    def _try_compiled(self) -> tuple[int, Outcome] | None:
+        """Run a compiled round and undo it. Return its path and its outcome, or None if no path accepts it."""
+        run = self._run
         with self._trials.undone():
-            if (progress := self._loop.run(run.round, run.round + 1)) is None:
-                return None, None
-            path = progress.last
-            found = {name: leaf.clone() for name, leaf in tree.leaves(run.engine.state).items()}
-            models = run.models.clone()  # afterwards, because `params` may write to the state
-        for name, leaf in found.items():
-            if not _is_close(leaf, expected.leaves[name], models):
-                return path, f"state.{name}"
-        if not _is_close(self._loop.paths[path].losses, expected.losses, models):
-            return path, "the losses"
-        return path, None if self._recordings[
-            path
-        ].outcome.list_traffic() == expected.list_traffic() else "the messages"
+            progress = self._loop.run(run.round, run.round + 1)
+            leaves = {name: leaf.clone() for name, leaf in tree.leaves(run.engine.state).items()}
+        if progress is None:
+            return None
+        path = progress.last
+        return path, Outcome(leaves, self._read_losses(path), self._recordings[path].outcome.effects)
+
+    def _repeats(self, path: int, expected: Outcome) -> bool:
+        """Return whether the ordinary round repeats exactly, and a new recording gives the same program."""
+        again = self._trials.run_ordinary()
+        if again is None or not all(_is_close(again.leaves[name], x, 0.0) for name, x in expected.leaves.items()):
+            return False
+        return self._record().equals(self._recordings[path])
+
+    def _amplifies_rounding(self, expected: Outcome) -> bool:
+        """Return whether other last digits in the state make an ordinary round fail the check too.
+
+        They do if a method normalizes a gradient that has converged to rounding errors.
+        """
+        run = self._run
+        with self._trials.undone():
+            for name, leaf in tree.leaves(run.engine.state).items():
+                if leaf.is_floating_point() and leaf.shape == run.models.shape and leaf.is_contiguous():
+                    noise = rng.uniform(rng.key(0, name, run.workers), leaf.shape[1], leaf.dtype) - 0.5
+                    leaf.addcmul_(leaf, noise, value=8 * torch.finfo(leaf.dtype).eps)
+            disturbed = self._trials.run_ordinary()
+        return disturbed is not None and self._find_difference(disturbed, expected) is not None
+
+    def _find_difference(self, found: Outcome, expected: Outcome) -> str | None:
+        """Return the name of a result that differs by more than rounding."""
+        with self._trials.undone():  # `params` may write to the state
+            models = self._run.models.clone()
+        pairs = {f"state.{name}": (found.leaves[name], x) for name, x in expected.leaves.items()}
+        if expected.losses is not None:
+            pairs["the losses"] = torch.as_tensor(found.losses), torch.as_tensor(expected.losses)
+        for name, (ours, theirs) in pairs.items():
+            # The models count for the scale, since a difference of them has their rounding errors.
+            scale = max(_find_largest(theirs), _find_largest(models))
+            tolerance = max(TOLERANCES.get(theirs.dtype, 0.0), TOLERANCES[models.dtype])
+            if not _is_close(ours, theirs, tolerance * scale):
+                return name
+        return None if found.effects.list_traffic() == expected.effects.list_traffic() else "the messages"
 
 
-def _is_close(found: Tensor, expected: Tensor, models: Tensor) -> bool:
-    """Compare relative to the largest element. The models count too, since a difference of them has their rounding errors."""
-    if not found.is_floating_point() or not found.numel():
+def _explain(error: Exception) -> str:
+    if isinstance(error, Declined):
+        return str(error)
+    if isinstance(error, NotFinite):
+        return "their values are close to overflowing"
+    return f"a round cannot be recorded or translated ({error!r:.300})"
+
+
+def _find_largest(x: Tensor) -> float:
+    """Return the largest finite magnitude."""
+    return float(x.abs().nan_to_num(0, 0).max()) if x.is_floating_point() and x.numel() else 0.0
+
+
+def _is_close(found: Tensor, expected: Tensor, distance: float) -> bool:
+    """Return whether all elements are within a distance. NaN and the infinities count as equal, and integers must be."""
+    if not expected.is_floating_point():
         return torch.equal(found, expected)
-    scale = max(float(x.abs().nan_to_num(0, 0).max()) for x in (expected, models))
-    tolerance = max(TOLERANCES[found.dtype], TOLERANCES[models.dtype])
-    return torch.allclose(found, expected, rtol=0, atol=tolerance * scale, equal_nan=True)
+    have_diverged = ~(found.isfinite() | expected.isfinite())
+    return bool((((found - expected).abs() <= distance) | have_diverged).all())
 
 
-def _describe_layout(state: Any) -> Any:
+def _describe_layout(state: Any) -> object:
     """Return what the programs assume of the state. A checkpoint or an ordinary round may change it."""
     places = {name: (x.data_ptr(), x.shape, x.stride(), x.dtype) for name, x in tree.leaves(state).items()}
-    return places, [
-        (each, list_options(each)) for each in tree.optimizers(state).values() if type(each) is LocalOptimizer
-    ]
-
-
-def _check_run(run: Any) -> None:
-    options = run.options
-    optimizers = tree.optimizers(run.engine.state).values()
-    attributes = vars(run.algorithm).values()
-    if not (isinstance(run.task, Tabulated) and run.task._can_tabulate()):
-        raise Refused("only the built-in quadratic and linear tasks with plain batches are served")
-    objections = {
-        "there is no C++ compiler": native.compiler() is None,
-        "the models are large, or not on the CPU": run.models.numel() > LARGEST or not run.models.is_cpu,
-        f"the graph does not repeat within {PATHS} rounds": (run.schedule.period or PATHS + 1) > PATHS,
-        "the run has several processes, an attack or nonfinite=skip": run.transport or type(run.net) is not Network,
-        "the run has a cost, faults or overlap": options.cost or options.faults or options.overlap,
-        "the workers' steps vary": run.activity is not None or callable(options.local_steps),
-        "an optimizer is not torch.optim.SGD": not all(map(_is_sgd, optimizers)),
-        "it keeps net or an optimizer in an attribute": any(a is b for a in attributes for b in (run.net, *optimizers)),
-    }
-    for reason, holds in objections.items():
-        if holds:
-            raise Refused(reason)
-
-
-def _is_sgd(optimizer: Any) -> bool:
-    return type(optimizer) is LocalOptimizer and type(optimizer.optimizer) is torch.optim.SGD and not optimizer.progress
+    optimizers = tree.optimizers(state).values()
+    return places, [(each, isinstance(each, LocalOptimizer) and get_constant_options(each)) for each in optimizers]

@@ -1,16 +1,34 @@
-// The beginning of every program that emit.py writes: torch's scalar functions, and the loop over rounds.
+// The beginning of every program that program.py writes: torch's scalar functions, and the loop over rounds.
 
-#define MATH(g) \
-    inline float g##_(float x) { return __builtin_##g##f(x); } \
-    inline double g##_(double x) { return __builtin_##g(x); }
-MATH(sqrt) MATH(exp) MATH(log) MATH(log1p) MATH(expm1) MATH(cos) MATH(sin) MATH(tanh) MATH(floor) MATH(ceil)
+static_assert(sizeof(long) == 8, "long must have 64 bits");
+
+#define DEFINE_MATH(name) \
+    inline float name##_(float x) { return __builtin_##name##f(x); } \
+    inline double name##_(double x) { return __builtin_##name(x); }
+DEFINE_MATH(sqrt)
+DEFINE_MATH(exp)
+DEFINE_MATH(log)
+DEFINE_MATH(log1p)
+DEFINE_MATH(expm1)
+DEFINE_MATH(cos)
+DEFINE_MATH(sin)
+DEFINE_MATH(tanh)
+DEFINE_MATH(floor)
+DEFINE_MATH(ceil)
 inline float pow_(float a, float b) { return __builtin_powf(a, b); }
 inline double pow_(double a, double b) { return __builtin_pow(a, b); }
+
 template <class T> T fma_(T a, T b, T c) { return a * b + c; }
 inline float fma_(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
 inline double fma_(double a, double b, double c) { return __builtin_fma(a, b, c); }
-inline long mod_(long a, long b) { return b ? (a % b + b) % b : 0; }
-long mod_(double, double) = delete;
+
+// As in Python, a remainder has the sign of the divisor.
+template <class T> T with_sign_of_(T rest, T b) { return rest != 0 && (rest < 0) != (b < 0) ? rest + b : rest; }
+template <class T> T mod_(T a, T b) { return b == 0 || long(b) == -1 ? 0 : with_sign_of_<T>(a % b, b); }
+inline float mod_(float a, float b) { return with_sign_of_(__builtin_fmodf(a, b), b); }
+inline double mod_(double a, double b) { return with_sign_of_(__builtin_fmod(a, b), b); }
+
+// As in torch, these pass NaN on.
 template <class T> T abs_(T a) { return a < 0 ? -a : a + 0; }
 template <class T> T max_(T a, T b) { return a > b || a != a ? a : b; }
 template <class T> T min_(T a, T b) { return a < b || a != a ? a : b; }
@@ -22,16 +40,31 @@ inline long finish_(unsigned long z) {
     return z ^ z >> 33;
 }
 
-// Writes the indices of the k largest of value(0), …, value(d − 1), the largest first. Ties go to the lowest index.
-template <long k, class F> void select_(long d, F value, long* index) {
-    decltype(value(0)) kept[k];
-    for (long j = 0; j < d; j++) {
-        auto v = value(j);
-        if (j >= k && v <= kept[k - 1]) continue;
-        long i = j < k ? j : k - 1;
-        for (; i > 0 && !(v <= kept[i - 1]); i--) kept[i] = kept[i - 1], index[i] = index[i - 1];
-        kept[i] = v, index[i] = j;
+// Calls keep(rank, j) for the k largest of magnitude(0), ..., magnitude(d - 1), in the order of j. Among equal ones, the first
+// are taken. `heap` has room for k numbers. Returns false if there is a NaN.
+template <class T, class Magnitude, class Keep> bool select_(long d, long k, T* heap, Magnitude magnitude, Keep keep) {
+    for (long i = 0; i < k; i++) heap[i] = -1;
+    for (long j = 0; j < d; j++) {  // the heap holds the k largest so far, with the smallest of them at its root
+        T value = magnitude(j);
+        if (value <= heap[0]) continue;
+        if (value != value) return false;
+        long i = 0;
+        for (long child = 1; child < k; child = 2 * i + 1) {
+            if (child + 1 < k && heap[child + 1] < heap[child]) child++;
+            if (value <= heap[child]) break;
+            heap[i] = heap[child];
+            i = child;
+        }
+        heap[i] = value;
     }
+    T least = heap[0];
+    long ties = 0, rank = 0;
+    for (long i = 0; i < k; i++) ties += heap[i] == least;
+    for (long j = 0; j < d && rank < k; j++) {
+        T value = magnitude(j);
+        if (value > least || (value == least && ties-- > 0)) keep(rank++, j);
+    }
+    return rank == k;
 }
 
 struct Path {
@@ -41,13 +74,17 @@ struct Path {
     long uses;
 };
 
-extern "C" void run(long t, long stop, Path* paths, long count, long* last) {
+// Runs the rounds for the rows t to stop - 1 of the tables, each on the first path that accepts it, and counts the paths' uses.
+// Ends early at a round that none accepts. Returns the path of the last round that has run, or -1.
+extern "C" long run(long t, long stop, Path* paths, long count) {
+    long last = -1;
     for (long i = 0; i < count; i++) paths[i].uses = 0;
     for (; t < stop; t++) {
         long i = 0;
         while (i < count && !paths[i].round(paths[i].memories, paths[i].numbers, t, t == stop - 1)) i++;
-        if (i == count) return;
+        if (i == count) break;
         paths[i].uses++;
-        *last = i;
+        last = i;
     }
+    return last;
 }

@@ -1,44 +1,44 @@
-"""Records what a round does to memory."""
+"""Records what a round does to memory. Only this module uses private parts of torch: its dispatch mode and operators' schemas."""
 
 import contextlib
 import inspect
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossip._recording import TAPE
+from gossip._replay.quantizers import SUBSTITUTES
 
+T = TypeVar("T")
 Table = Callable[[int, int], Tensor]  # (first round, count) → one input for each of these rounds
-_EXPORTS = {"numpy", "__array__", "__dlpack__"}
 _SEEN_BY_PYTHON = torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output
-
-
-class Refused(Exception):
-    """The rounds cannot be compiled. The message completes the sentence "The rounds are not compiled, because"."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(reason)
-        if (tape := TAPE.get()) is not None:  # in case the algorithm catches this
-            tape.objections.append(reason)
 
 
 @dataclass(eq=False)
 class Memory:
-    """A storage that the round touches. It `is_new` if the round has allocated it."""
+    """A storage that the round touches.
+
+    Attributes:
+        bytes: its contents, as a view.
+        is_new: whether the round has allocated it.
+        is_state: whether it holds a tensor of the state when the round begins.
+        table: its contents in every round, if it is an input.
+        writes: how many operators have written to it.
+    """
 
     bytes: Tensor
     is_new: bool = False
+    is_state: bool = False
     table: Table | None = None
     writes: int = 0
 
 
 class Ref(NamedTuple):
-    """A tensor as a place in a storage. So views need no code."""
+    """A tensor as a place in a storage, so that views need no code."""
 
     memory: Memory
     offset: int
@@ -46,21 +46,22 @@ class Ref(NamedTuple):
     strides: tuple[int, ...]
     dtype: torch.dtype
 
-    def read(self, data: Tensor) -> Tensor:
-        """Return the tensor at this place in `data`, the bytes of the memory or of a copy."""
+    def read(self, data: Tensor | None = None) -> Tensor:
+        """Return the tensor at this place of the memory, or of `data`, a copy of its bytes."""
+        data = self.memory.bytes if data is None else data
         return data.view(self.dtype).as_strided(self.shape, self.strides, self.offset)
 
 
 @dataclass
 class Op:
-    """An operator with its named arguments. It `is_needed` if Python has seen its result."""
+    """An operator with its named arguments and its result. It `is_needed` if it has an effect besides its `writes`."""
 
     name: str
     args: dict[str, Any]
     out: Any
     reads: list[Memory]
     writes: list[Memory]
-    is_needed: bool = False
+    is_needed: bool
 
 
 class Tape(TorchDispatchMode):
@@ -79,7 +80,7 @@ class Tape(TorchDispatchMode):
         """Record the operators in this context."""
         token = TAPE.set(self)
         try:
-            with _Functions(self), self:
+            with self:
                 yield
         finally:
             TAPE.reset(token)
@@ -87,7 +88,9 @@ class Tape(TorchDispatchMode):
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Record nothing in this context."""
-        was_paused, self.is_paused, token = self.is_paused, True, TAPE.set(None)
+        was_paused = self.is_paused
+        self.is_paused = True
+        token = TAPE.set(None)
         try:
             yield
         finally:
@@ -95,16 +98,20 @@ class Tape(TorchDispatchMode):
             self.is_paused = was_paused
 
     def refer(self, x: Any, is_new: bool = False) -> Any:
-        """Replace tensors by `Ref`s, also in lists. A sparse matrix counts as a constant."""
+        """Replace tensors by `Ref`s, also in lists. A sparse matrix stays as it is, and counts as a constant."""
         if isinstance(x, list | tuple):
             return [self.refer(item, is_new) for item in x]
-        if not isinstance(x, Tensor) or x.layout != torch.strided:
-            return x
         with self.paused():
+            if not isinstance(x, Tensor) or x.layout != torch.strided:
+                return x
+            if not x.is_cpu or type(x) not in (Tensor, torch.nn.Parameter):
+                self.objections.append("a round uses a tensor on another device, or a subclass of Tensor")
+                return x
             storage = x.untyped_storage()
-            if storage.data_ptr() not in self.memories:
-                self.memories[storage.data_ptr()] = Memory(torch.empty(0, dtype=torch.uint8).set_(storage), is_new)
-            return Ref(self.memories[storage.data_ptr()], int(x.storage_offset()), tuple(x.shape), x.stride(), x.dtype)
+            address = storage.data_ptr()
+            if address not in self.memories:
+                self.memories[address] = Memory(torch.empty(0, dtype=torch.uint8).set_(storage), is_new)
+            return Ref(self.memories[address], int(x.storage_offset()), tuple(x.shape), x.stride(), x.dtype)
 
     def feed(self, table: Table) -> Tensor:
         """Return this round's entry of a table, and make it an input of the program."""
@@ -113,24 +120,35 @@ class Tape(TorchDispatchMode):
         self.refer(value).memory.table = table
         return value
 
-    def call(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        """Call a `primitive`, and record it as one operator."""
-        named = inspect.signature(function).bind(*args, **options).arguments
+    def call(self, function: Callable[..., T], *args: Any, **options: Any) -> T:
+        """Call a `primitive`, and record it as one operator. Or record the operators of its substitute."""
+        if function in SUBSTITUTES:
+            return SUBSTITUTES[function](*args, **options)
+        arguments = inspect.signature(function).bind(*args, **options).arguments
         with self.paused():
             result = function(*args, **options)
-        self.note(function.__name__.strip("_"), named, result)
+        self.append(function.__name__.strip("_"), arguments, result)
         return result
 
-    def note(self, name: str, arguments: dict[str, Any], result: Any, is_seen: bool = False) -> None:
-        """Append an operator that has written to the tensors in `result`."""
-        named = {key: self.refer(value) for key, value in arguments.items() if key != "out"}
+    def append(self, name: str, arguments: dict[str, Any], result: Any, is_seen: bool = False) -> None:
+        """Append an operator that has written to the tensors in `result`. It `is_seen` if Python learns of their values."""
+        args = {key: self.refer(value) for key, value in arguments.items() if key != "out"}
         out = self.refer(result, is_new=True)
-        writes = _memories([out])
+        writes = _list_memories(out)
         for memory in writes:
             memory.writes += 1
         reads_only_shape = name.endswith("_like") or name.startswith("new_")
-        reads = [] if reads_only_shape else _memories(list(named.values()))
-        self.ops.append(Op(name, named, out, reads, writes, is_seen or not writes))
+        reads = [] if reads_only_shape else _list_memories(list(args.values()))
+        self.ops.append(Op(name, args, out, reads, writes, is_needed=is_seen or not writes))
+
+    def find_objection(self) -> str | None:
+        """Return the first reason why the finished recording cannot be repeated."""
+        for address, memory in self.memories.items():
+            if memory.table is not None and memory.writes:
+                self.objections.append("a round overwrites its random keys, its samples or its round number")
+            if address and memory.bytes.data_ptr() != address:
+                self.objections.append("a round resizes a tensor")
+        return next(iter(self.objections), None)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -139,57 +157,28 @@ class Tape(TorchDispatchMode):
         if func is torch.ops.aten.lift_fresh.default:  # torch.tensor(…): a constant, which the round may then overwrite
             func = torch.ops.aten.clone.default
         name = func.overloadpacket.__name__.strip("_")
+        if func.namespace != "aten":
+            name = f"{func.namespace}::{name}"
         result = func(*args, **kwargs)
-        if func.is_view or name == "unsafe_view" or (torch.Tag.inplace_view in func.tags and name != "set"):
+        is_view = func.is_view or name == "unsafe_view" or (torch.Tag.inplace_view in func.tags and name != "set")
+        if is_view and not self._has_copied(args[0], result):
             return result
-        if torch.is_grad_enabled() and any(getattr(x, "requires_grad", False) for x in args):
-            self.objections.append(f"it uses autograd in {name}")
         if torch.Tag.nondeterministic_seeded in func.tags:
-            self.objections.append(f"it calls torch.{name}, and not net.uniform, net.keys or net.coin")
+            self.objections.append(f"a round calls torch.{name}. Draw from net.uniform, net.coin or gossip.rng")
         formal = func._schema.arguments
-        given = {a.name: a.default_value for a in formal} | dict(zip((a.name for a in formal), args)) | kwargs
-        self.note(name, given, result, any(tag in func.tags for tag in _SEEN_BY_PYTHON))
+        arguments = {argument.name: argument.default_value for argument in formal}
+        arguments |= {argument.name: value for argument, value in zip(formal, args)} | kwargs
+        self.append(name, arguments, result, is_seen=any(tag in func.tags for tag in _SEEN_BY_PYTHON))
         return result
 
-
-class _Functions(TorchFunctionMode):
-    """Handles what never reaches an operator: values that leave torch, and arguments that come from tables."""
-
-    def __init__(self, tape: Tape) -> None:
-        self.tape = tape
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        tape, name, kwargs = self.tape, getattr(func, "__name__", ""), dict(kwargs or {})
-        if tape.is_paused:
-            return func(*args, **kwargs)
-        if name == "__bool__" and args[0].dtype != torch.bool:  # a counter's value changes, but its truth does not
-            args = (args[0] != 0,)
-        elif name == "tolist":  # harmless for a constant
-            tape.note(name, {"self": args[0]}, None)
-        elif name in _EXPORTS:
-            tape.objections.append(f"a tensor leaves torch by .{name}()")
-        args = [x.feed() if isinstance(x, Fed) else x for x in args]
-        for key, value in list(kwargs.items()):
-            if isinstance(value, Fed) and key in ("alpha", "value") and name.startswith(("add", "sub")):
-                factor = kwargs.pop(key).feed()  # torch wants a number there, and multiplies this operand by it
-                args[1] = args[1] * factor
-            elif isinstance(value, Fed):
-                kwargs[key] = value.feed()
-        return func(*args, **kwargs)
+    def _has_copied(self, source: Tensor, result: Any) -> bool:
+        """Return whether an operator that may return a view, such as `reshape` in inference mode, has made a copy."""
+        if not isinstance(result, Tensor) or not source.layout == result.layout == torch.strided:
+            return False
+        return result.untyped_storage().data_ptr() != source.untyped_storage().data_ptr()
 
 
-class Fed:
-    """A number that torch's functions accept during a recording. They get the tensor `feed()` in its place."""
-
-    def feed(self) -> Tensor:
-        """Return the number as an input of the program."""
-        raise NotImplementedError
-
-    @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        raise Refused(f"{func.__name__} gets a list with a number that changes with the round")
-
-
-def _memories(values: list[Any]) -> list[Memory]:
-    nested = ([v.memory] if isinstance(v, Ref) else _memories(v) if isinstance(v, list) else [] for v in values)
-    return [memory for part in nested for memory in part]
+def _list_memories(value: Any) -> list[Memory]:
+    if isinstance(value, list):
+        return [memory for item in value for memory in _list_memories(item)]
+    return [value.memory] if isinstance(value, Ref) else []

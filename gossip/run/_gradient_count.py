@@ -53,6 +53,13 @@ class GradientCount:
 
         return counted
 
+    def add(self, offered: int, steps: int, calls: int) -> None:
+        """Count workers' steps that `watch` has not seen: all of them, those that called `grad`, and their calls."""
+        self._offered += offered
+        self._steps += steps
+        self._calls += calls
+        self.warn_of_unused_batches()
+
     def pop_factors(self, workers: Tensor, steps: int | Tensor) -> Tensor:
         """Return the mean number of calls (m,) in the `steps` that each of `workers` has taken since this was last called."""
         factors = 1 + self._further[workers] / steps

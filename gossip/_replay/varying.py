@@ -1,0 +1,179 @@
+"""Numbers that change with the round, and how torch's functions receive them during a recording."""
+
+import operator
+from collections.abc import Callable, Iterable
+from functools import lru_cache, reduce
+from itertools import repeat
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from gossip._recording import TAPE
+from gossip._replay.limits import Declined
+from gossip._replay.tape import Tape
+
+_LEAVING_TORCH = {"numpy", "__array__", "__dlpack__"}
+# The functions whose option `alpha` or `value` must be a number, with the position of an argument that it multiplies.
+_SCALED_ARGUMENT = {"add": 1, "sub": 1, "subtract": 1, "addcmul": 1, "addcdiv": 1, "addmm": 2}
+
+
+def _get_tape() -> Tape:
+    tape = TAPE.get()
+    if not isinstance(tape, Tape):
+        raise Declined("the algorithm keeps net.round or a scheduled rate beyond its round")
+    return tape
+
+
+def _apply(function: Callable[..., Any], *operands: Any) -> Any:
+    """Return `function(*operands)` as a `Varying`, or as a tensor if an operand is one."""
+    if any(isinstance(x, Tensor) for x in operands):
+        return function(*(x.feed_beside(operands) if isinstance(x, Varying) else x for x in operands))
+
+    def values(first: int, count: int) -> list[Any]:
+        columns = (x.values(first, count) if isinstance(x, Varying) else repeat(x) for x in operands)
+        return list(map(function, *columns))
+
+    return Varying(values)
+
+
+def _both_ways(function: Callable[[Any, Any], Any]) -> tuple[Any, Any]:
+    """Return the method of a binary operator, and its reflected form."""
+    return lambda self, other: _apply(function, self, other), lambda self, other: _apply(function, other, self)
+
+
+class Varying:
+    """A stand-in for a number that is a function of the round, such as `net.round` or a scheduled rate.
+
+    Arithmetic gives another stand-in, torch reads it from a table, and a branch on it becomes a condition of the path. It does
+    not derive from `int` or `float`, so no code can read its value unnoticed.
+
+    Args:
+        values: returns the numbers of `count` rounds from `first` on.
+
+    >>> ((ROUND + 1) % 3 == 0).values(0, 4)
+    [False, False, True, False]
+    """
+
+    def __init__(self, values: Callable[[int, int], list[Any]]) -> None:
+        self.values = lru_cache(1)(values)
+
+    @property
+    def __class__(self) -> type:  # pyrefly: ignore[bad-override]
+        """The type of the number in the recorded round, so that `isinstance` answers as in an ordinary round."""
+        tape = TAPE.get()
+        if not isinstance(tape, Tape):
+            return Varying
+        with tape.paused():
+            return type(self.values(tape.round, 1)[0])
+
+    def feed(self) -> Tensor:
+        """Return the number as an input of the program, a tensor without axes."""
+        kind = self.__class__
+
+        def table(first: int, count: int) -> Tensor:
+            return torch.from_numpy(np.array(self.values(first, count)).astype(kind, casting="safe"))
+
+        return _get_tape().feed(table)
+
+    def feed_beside(self, operands: Iterable[Any]) -> Tensor:
+        """Return `feed()` in the precision that torch gives to a Python number among these operands."""
+        fed = self.feed()
+        if not fed.is_floating_point():
+            return fed
+        dtypes = [x.dtype if isinstance(x, Tensor) else x for x in operands if isinstance(x, Tensor | torch.dtype)]
+        dtype = reduce(torch.promote_types, dtypes, torch.bool)
+        return fed.to(dtype if dtype.is_floating_point else torch.get_default_dtype())
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> NoReturn:
+        """Make torch's functions accept a stand-in. `Feeding` has replaced it before this is reached, except in a list."""
+        raise Declined(f"{func.__name__} gets a list with a number that changes with the round")
+
+    def __bool__(self) -> bool:
+        return bool(_apply(bool, self).feed())
+
+    def __int__(self) -> int:
+        return int(_apply(int, self).feed())
+
+    def __index__(self) -> int:
+        return int(_apply(operator.index, self).feed())
+
+    def __float__(self) -> NoReturn:
+        raise Declined("the round number or a scheduled rate is converted to a float. Write t ** 0.5 for math.sqrt(t)")
+
+    def __repr__(self) -> NoReturn:
+        raise Declined("the round number or a scheduled rate is converted to text")
+
+    def __hash__(self) -> NoReturn:
+        raise Declined("the round number or a scheduled rate is looked up in a set or a dict")
+
+    def __neg__(self) -> "Varying":
+        return _apply(operator.neg, self)
+
+    def __abs__(self) -> "Varying":
+        return _apply(abs, self)
+
+    __add__, __radd__ = _both_ways(operator.add)
+    __sub__, __rsub__ = _both_ways(operator.sub)
+    __mul__, __rmul__ = _both_ways(operator.mul)
+    __truediv__, __rtruediv__ = _both_ways(operator.truediv)
+    __floordiv__, __rfloordiv__ = _both_ways(operator.floordiv)
+    __mod__, __rmod__ = _both_ways(operator.mod)
+    __pow__, __rpow__ = _both_ways(operator.pow)
+    __lt__, __gt__ = _both_ways(operator.lt)
+    __le__, __ge__ = _both_ways(operator.le)
+    __eq__ = _both_ways(operator.eq)[0]
+    __ne__ = _both_ways(operator.ne)[0]
+
+
+ROUND = Varying(lambda first, count: list(range(first, first + count)))
+
+
+class Feeding(TorchFunctionMode):
+    """Handles what never reaches an operator of the tape: arguments that are `Varying`, and values that leave torch."""
+
+    def __init__(self, tape: Tape) -> None:
+        super().__init__()
+        self._tape = tape
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        tape = self._tape
+        args = list(args)
+        kwargs = dict(kwargs or {})
+        if tape.is_paused:
+            return func(*args, **kwargs)
+        name = getattr(func, "__name__", "")
+        if name == "__bool__" and args[0].dtype != torch.bool:  # a counter's value changes, but its truth does not
+            args[0] = args[0] != 0
+        elif name == "tolist":  # harmless for a constant
+            tape.append(name, {"self": args[0]}, None)
+        elif name in _LEAVING_TORCH:
+            tape.objections.append("a round computes with NumPy")
+        elif name in ("__getitem__", "__setitem__"):
+            args[:2] = self._resolve_index(args[0], args[1], may_copy=name == "__getitem__")
+        operands = [*args, *kwargs.values()]
+        args = [x.feed_beside(operands) if isinstance(x, Varying) else x for x in args]
+        for key, value in list(kwargs.items()):
+            if isinstance(value, Varying):
+                kwargs[key] = value.feed_beside(operands)
+                if key in ("alpha", "value") and (position := _SCALED_ARGUMENT.get(name.rstrip("_"))):
+                    args[position] = args[position] * kwargs.pop(key)
+        return func(*args, **kwargs)
+
+    def _resolve_index(self, x: Tensor, index: Any, may_copy: bool) -> tuple[Tensor, Any]:
+        """Return x and an index without stand-ins.
+
+        Data are looked up, as in `samples[step]`. The state and the round's own tensors may be written through a view, so
+        there each value of the index gets a path.
+        """
+        items = list(index) if isinstance(index, tuple) else [index]
+        if not any(isinstance(item, Varying) for item in items):
+            return x, index
+        memory = self._tape.refer(x).memory
+        dim = next(i for i, item in enumerate(items) if not isinstance(item, slice))
+        if may_copy and isinstance(items[dim], Varying) and not memory.is_state and not memory.is_new:
+            x = x.index_select(dim, _apply(operator.index, items.pop(dim)).feed()[None]).squeeze(dim)
+        return x, tuple(operator.index(item) if isinstance(item, Varying) else item for item in items)

@@ -1,0 +1,65 @@
+"""Runs a simulation with and without compiled rounds, for the tests that compare them."""
+
+import contextlib
+import logging
+from functools import partial
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from experiments.data.tasks.quadratic import quadratic
+from gossip import native
+
+N, D = 5, 12
+SGD = partial(torch.optim.SGD, lr=0.02)
+RING = graphs.as_schedule(graphs.ring(N))
+DECLINED = "The rounds are not compiled, because "
+needs_compiler = pytest.mark.skipif(native.compiler() is None, reason="needs a C++ compiler")
+
+
+def make_task(n=N, d=D, dtype="float64", sigma=0.1):
+    return quadratic(n, d, curvature=(0.5, 2), sigma=sigma, dtype=dtype)
+
+
+@contextlib.contextmanager
+def collect_warnings():
+    """Yield a list that receives the text of each warning that `gossip` logs."""
+    texts = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: texts.append(record.getMessage())
+    logging.getLogger("gossip").addHandler(handler)
+    try:
+        yield texts
+    finally:
+        logging.getLogger("gossip").removeHandler(handler)
+
+
+def compare(algorithm, task=None, mixing=RING, rounds=30, every=11, tolerance=1e-9, **options):
+    """Assert that `compile=True` gives the ordinary records. Return None if the rounds were compiled, and otherwise why not."""
+    task = make_task() if task is None else task
+    expected = list(gossip.simulate(task, algorithm, mixing, rounds, every=every, **options))
+    with collect_warnings() as texts, count_ordinary_rounds() as ordinary:
+        found = list(gossip.simulate(task, algorithm, mixing, rounds, every=every, compile=True, **options))
+    for ours, theirs in zip(found, expected, strict=True):
+        assert (ours.round, ours.bits, ours.messages) == (theirs.round, theirs.bits, theirs.messages)
+        assert (ours.x - theirs.x).norm() <= tolerance * theirs.x.norm()
+        assert ours.loss == pytest.approx(theirs.loss, rel=tolerance, nan_ok=True)
+        assert ours.metrics == pytest.approx(theirs.metrics, rel=1000 * tolerance, nan_ok=True)
+    reasons = [text.removeprefix(DECLINED) for text in texts if text.startswith(DECLINED)]
+    assert len(reasons) <= 1
+    assert reasons or len(ordinary) <= 3, f"{len(ordinary)} rounds were not compiled, and nothing says so"
+    return reasons[0] if reasons else None
+
+
+@contextlib.contextmanager
+def count_ordinary_rounds():
+    """Yield a list that receives the number of each round that runs in Python and is kept."""
+    rounds = []
+    run_round = gossip.run.lockstep.LockstepRun.run_round
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            gossip.run.lockstep.LockstepRun, "run_round", lambda run: rounds.append(run.round) or run_round(run)
+        )
+        yield rounds
