@@ -52,6 +52,9 @@ Version 11 added `early_metrics` to the command's runs: the first values of the 
 
 Version 12 added to `run` the options of a user's classes that are named like output options, such as `algorithm.track`.
 It also added `best` to the checkpoint of `keep_best`: its `metric`, `round` and `value`, and a `score` that is better if higher.
+
+Version 13 added optimizer buffers whose names end in `_packed`. A row of one joins the pieces of a worker's state that lack their
+parameters' shapes, such as Adafactor's factors.
 """
 
 import math

@@ -133,6 +133,8 @@ def test_schedule_is_indexed_but_not_iterated():
     [
         (graphs.ring(4), "spectral_gap", "graphs.spectral_gap"),
         (graphs.ring(4), "mixing_matrix", "graphs.metropolis"),
+        (graphs.ring(4), "weight_matrix", r"metropolis\(graph\).to_dense"),
+        (graphs.ring(4), "neighborhood", r"neighbors\(i\)"),
         (graphs.ring(4), "laplacian_matrix", "graphs.laplacian"),
         (graphs.ring(4), "adjacency_matrix", "to_numpy_array"),
         (graphs.ring(4), "number_of_nodes", "graph.n"),

@@ -118,11 +118,11 @@ def test_exempt_parameters_are_a_group_without_decay():
     torch.testing.assert_close(x, run_plain_loop(task, make), rtol=0, atol=1e-12)
 
 
-def clip_all_gradients(params):
+def clip_all_gradients(params, norm=0.5):
     optimizer = torch.optim.SGD(params, lr=0.1, momentum=0.5)
 
     def clip(optimizer, *_):
-        nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 0.5)
+        nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], norm)
 
     optimizer.register_step_pre_hook(clip)
     return optimizer
@@ -186,6 +186,13 @@ def test_state_that_no_checkpoint_holds_gets_a_caveat(caplog):
     x = simulate(task, gossip.DPSGD(Adapting), graphs.path(N))
     torch.testing.assert_close(x, run_plain_loop(task, lambda model: Adapting(model.parameters())))
     assert "will not continue exactly after a checkpoint" in caplog.text
+
+
+@pytest.mark.parametrize(("norm", "warns"), [(1000, True), (float("inf"), False)])
+def test_coupling_by_large_gradients_alone_gets_a_caveat(norm, warns, caplog):
+    forget_warnings()
+    simulate(Quadratic(), gossip.DPSGD(partial(clip_all_gradients, norm=norm)), graphs.path(N), 1)
+    assert ("large gradient change the steps of other workers" in caplog.text) is warns
 
 
 def test_refusals_name_their_cause():
