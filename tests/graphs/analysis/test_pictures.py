@@ -71,6 +71,15 @@ def test_draw_uses_arrows_for_one_way_edges_and_marks_negative_weights():
     assert len(one_way.patches) == 5
 
 
+def test_long_legend_of_a_complex_spectrum_fits_its_panel():
+    names = ("ring", "grid", "equidyn", "one_peer_exponential, product of 5 rounds")
+    ax = plot_spectrum(dict.fromkeys(names, uniform(exponential(8))))
+    ax.figure.draw_without_rendering()
+    legend, frame = ax.get_legend().get_window_extent(), ax.get_window_extent()
+    assert frame.x0 <= legend.x0 < legend.x1 <= frame.x1
+    assert legend.y0 > ax.transData.transform((0, 1))[1]
+
+
 def test_spectrum_and_consensus_plots_have_expected_data_and_labels():
     ax = plot_spectrum({"ring": metropolis(ring(8)), "path": metropolis(path(8))})
     assert [text.get_text() for text in ax.get_legend().get_texts()] == ["ring: SLEM 0.8047", "path: SLEM 0.9493"]
