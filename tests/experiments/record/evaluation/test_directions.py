@@ -34,6 +34,7 @@ FIT = "eval/average/fit"
         ("acc_ce val_acc_bce f1_focal recall_range_50m accuracy_residual_head", True, False),
         ("val_local_accuracy train_accuracy balanced_accuracy average_precision", True, True),
         ("clean_accuracy robustAcc worst_group_accuracy gloss_accuracy dice_coefficient", True, True),
+        ("backdoor_accuracy membership_attack_acc poisonedAcc mia_acc", True, False),
         ("neg_accuracy std_acc one_minus_accuracy", True, False),
         ("gloss logloss bce_loss focal_loss gloss_error", False, True),
     ],
