@@ -97,7 +97,7 @@ def _add_built_optimizers(runs: list[Run]) -> list[Run]:
         built = run.header.get(BUILT_OPTIMIZER, shared)
         given = labels.get(run.config, "algorithm.optimizer")
         if built and isinstance(given, Mapping):
-            if given.get("_target_") != built.get("_target_"):
+            if any(given.get(key) != built.get(key) for key in ("_target_", "lr")):
                 given = built
                 run = with_key(run, "algorithm", run.header["config"]["algorithm"] | {"optimizer": built})
             if "optimizer" not in run.header.get("choices", {}):  # the config has the default, which was not used

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from experiments.record.provenance.python_objects import describe_object
+from experiments.record.provenance.settings import encode
 from gossip.state._options import get_options
 from gossip.traffic.dry_run import keep_generators
 
@@ -23,25 +24,29 @@ def describe_built_optimizer(factory: Any) -> tuple[dict[str, Any] | None, bool]
     ({'_target_': 'torch.optim.Adam', '_partial_': True, 'lr': 0.5, 'weight_decay': 0}, True)
     """
     with contextlib.suppress(Exception), keep_generators():  # the run reports a faulty factory
-        made = factory([torch.nn.Parameter(torch.zeros(1, 1))])
-        optimizer, scheduler = made if isinstance(made, tuple) else (made, None)
-        if not type(optimizer).__module__.startswith("torch.optim.") or len(optimizer.param_groups) > 1:
-            return None, False
-        if scheduler is None:
-            return _describe_optimizer(optimizer), True
-        # A scheduler has wrapped `step`, which a copy leaves behind, and has already set the rate of the first step.
-        unscheduled = copy.copy(optimizer)
-        unscheduled.param_groups = [
-            group | {"lr": group.get("initial_lr", group["lr"])} for group in optimizer.param_groups
-        ]
-        return _describe_optimizer(unscheduled) | {"scheduler": _describe_scheduler(scheduler)}, False
+        node, other = (_describe_made(factory([torch.nn.Parameter(torch.zeros(1, size))])) for size in (1, 2))
+        if node is not None and node == other:  # the options may depend on the number of parameters
+            return node, "scheduler" not in node
     return None, False
+
+
+def _describe_made(made: Any) -> dict[str, Any] | None:
+    optimizer, scheduler = made if isinstance(made, tuple) else (made, None)
+    if not type(optimizer).__module__.startswith("torch.optim.") or len(optimizer.param_groups) > 1:
+        return None
+    if scheduler is None:
+        return _describe_optimizer(optimizer)
+    # A scheduler has wrapped `step`, which a copy leaves behind, and has already set the rate of the first step.
+    [group] = optimizer.param_groups
+    unscheduled = copy.copy(optimizer)
+    unscheduled.param_groups = [group | {"lr": group.get("initial_lr", group["lr"])}]
+    return _describe_optimizer(unscheduled) | {"scheduler": _describe_scheduler(scheduler)}
 
 
 def _describe_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     group = optimizer.param_groups[0]
     options = get_options(optimizer) | {name: group[name] for name in _OFTEN_SWEPT if name in group}
-    return describe_object(partial(type(optimizer), **options))
+    return describe_object(partial(type(optimizer), **encode(options)))  # a rate may be a tensor or from NumPy
 
 
 def _describe_scheduler(scheduler: Any) -> dict[str, Any]:

@@ -58,6 +58,14 @@ def test_notes_of_a_budget_are_no_setting():
     assert extract_setting(make_config([]) | {"fitted": fitted})["fitted"] == {"rounds": "budget"}
 
 
+@pytest.mark.parametrize("name", ["resume", "track", "progress", "checkpoint_every"])
+def test_output_option_among_a_scripts_arguments_splits_no_seeds(tmp_path, name):
+    for seed in range(3):
+        write(tmp_path / str(seed), setting(seed) | {"args": {"epochs": 3, name: "last" if seed == 1 else None}})
+    assert [row["runs"] for row in compare(tmp_path, figure=False).rows] == [3]
+    assert [row["runs"] for row in compare(tmp_path, by="args", figure=False).rows] == [3]
+
+
 def test_key_of_a_plain_dict_gets_a_row_for_each_value(tmp_path):
     for value in (False, True):
         write(tmp_path / str(value), setting() | {"method": {"track": value}}, gain=value / 10)
