@@ -1,10 +1,13 @@
-"""The checks of a user's loss give the CPU's answers on an accelerator, wherever the loss keeps its tensors."""
+"""The checks of a user's loss and optimizer give the CPU's answers on an accelerator, wherever these keep their tensors."""
+
+from functools import partial
 
 import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
 
+import experiments
 from experiments.data.supervised.samples import Samples
 from experiments.data.tasks import own
 from tests.support import values
@@ -93,13 +96,29 @@ def names_the_device(kind):
         task.evaluate(task.initial()[None])
 
 
-CHECKS = refuses_broadcasting, flattens_outputs, names_the_device, accepts_losses_that_reject_the_probe
+def trains_with_an_optimizer_that_needs_a_gpu(kind):
+    options = {"n": 2, "rounds": 3, "device": kind, "folder": None, "progress": False, "cost": "stragglers"}
+    model = nn.Linear(4, 1)
+    results = [
+        experiments.run(model, (X, Y), (X, Y), optimizer=partial(torch.optim.Adam, lr=0.1, capturable=flag), **options)
+        for flag in (True, False)
+    ]
+    assert_equal(results[0].models, results[1].models)
+
+
+CHECKS = (
+    refuses_broadcasting,
+    flattens_outputs,
+    names_the_device,
+    trains_with_an_optimizer_that_needs_a_gpu,
+    accepts_losses_that_reject_the_probe,
+)
 
 
 def run_checks(rank, size, store, kind):
     return [failure(check, kind) for check in CHECKS]
 
 
-def test_probes_of_a_loss_do_not_depend_on_the_device(tmp_path):
+def test_probes_do_not_depend_on_the_device(tmp_path):
     (failures,) = values(launch_on_accelerator(run_checks, 1, tmp_path))
     assert not any(failures), "\n".join(failures)
