@@ -81,7 +81,7 @@ def _parse(path: Path, suffix: str, encoding: str | None) -> Any:
 
     try:
         if suffix == ".graphml":
-            graph: Any = nx.read_graphml(path)
+            graph = _parse_graphml(path, encoding)
         else:
             graph = gml.parse(delimited.decode(path, encoding)[0])
     except (nx.NetworkXError, SyntaxError) as error:
@@ -94,6 +94,22 @@ def _parse(path: Path, suffix: str, encoding: str | None) -> Any:
                 f"{path.name}: the length {length!r:.40} of edge {a}–{b} is not a number. Write it without a unit."
             ) from None
     return graph
+
+
+def _parse_graphml(path: Path, encoding: str | None) -> Any:
+    import networkx as nx
+
+    try:
+        try:
+            return nx.read_graphml(path)
+        except KeyError:  # XML Schema allows white space around a Boolean, but networkx does not
+            text = delimited.decode(path, encoding)[0]
+            return nx.parse_graphml(re.sub(r">\s*(true|false|0|1)\s*</", r">\1</", text, flags=re.IGNORECASE))
+    except (KeyError, ValueError, TypeError, AttributeError) as error:
+        raise ValueError(
+            f"{path.name} cannot be read by networkx ({type(error).__name__}: {error!s:.100}). Check that each attr.type is one "
+            "of GraphML's, and that each value and default has the type of its key."
+        ) from error
 
 
 def _convert(path: Path, graph: Any, rate_unit: str | None = None) -> tuple[Topology, maps.Map, torch.Tensor]:

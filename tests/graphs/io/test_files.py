@@ -322,3 +322,25 @@ def test_map_keeps_labels_and_computes_great_circle_lengths(tmp_path, suffix):
 def test_trace_reads_step_times_from_wide_and_long_tables(file, text):
     steps = gossip.work.Trace(file(text))(torch.tensor([0, 1, 0, 1]), torch.tensor([0, 0, 1, 1]))
     assert steps.tolist() == pytest.approx([0.1, 0.2, 0.3, 0.4])
+
+
+def write_graphml(path, kind, value, default="0"):
+    path.write_text(f"""<?xml version="1.0" encoding="UTF-8"?><graphml xmlns="http://graphml.graphdrawing.org/xmlns">
+        <key id="k" for="node" attr.name="online" attr.type="{kind}"><default>{default}</default></key>
+        <graph edgedefault="undirected"><node id="a"><data key="k">{value}</data></node><node id="b"/><node id="c"/>
+        <edge source="a" target="b"/><edge source="b" target="c"/></graph></graphml>""")
+    return path
+
+
+@pytest.mark.parametrize(("value", "default"), [("\n  true\n", "0"), ("1", " False ")])
+def test_graphml_may_have_white_space_around_a_boolean(tmp_path, value, default):
+    graph = graphs.from_file(write_graphml(tmp_path / "sites.graphml", "boolean", value, default))
+    assert (graph.names, graph.edge_index.tolist()) == (("a", "b", "c"), graphs.path(3).edge_index.tolist())
+
+
+@pytest.mark.parametrize(
+    "parts", [("boolean", "yes"), ("int", "1.5"), ("date", "1"), ("boolean", "1", ""), ("int", "1", "")]
+)
+def test_graphml_value_of_a_wrong_type_names_the_file(tmp_path, parts):
+    with pytest.raises(ValueError, match="^sites.graphml cannot be read.*the type of its key"):
+        graphs.from_file(write_graphml(tmp_path / "sites.graphml", *parts))
