@@ -237,3 +237,9 @@ def test_an_old_optuna_is_refused_before_the_first_trial(monkeypatch):
     monkeypatch.setitem(sys.modules, "optuna", SimpleNamespace(__version__="2.10.1"))
     with pytest.raises(ValueError, match="needs Optuna 4 or newer, but found 2.10.1"):
         sampling.check()
+
+
+@pytest.mark.parametrize("mistake", ["algorithm.epsilon=1", "+algorithm.epsilon=1", "epsilon=1"])
+def test_a_target_epsilon_points_to_the_noise_multiplier(mistake):
+    with pytest.raises(ValueError, match="set algorithm.sigma to gossip.privacy.noise_multiplier"):
+        make_config(["recipe=dp_sgd", mistake])
