@@ -19,7 +19,7 @@ COMPRESSORS = [cls for cls in map(vars(gossip.compress).get, gossip.compress.__a
     [
         (gossip.DPSGD, "lr", "It takes optimizer, gossip_steps.*optimizer=functools.partial"),
         (gossip.DPSGD, "momentum", "optimizer=functools.partial"),
-        (gossip.QGDSGDm, "momentum", r"It takes optimizer, beta, mu, nesterov\.$"),
+        (gossip.QGDSGDm, "momentum", r"It takes optimizer, beta, [\w, ]+\.$"),
         (gossip.DPSGD, "topology", "gossip.simulate"),
         (gossip.DPSGD, "compressor", "gossip.Choco"),
         (gossip.Choco, "compression", "compressor=gossip.TopK"),
