@@ -29,10 +29,10 @@ _OTHER_WORDS = {
     "graph": "mixing_matrix",
     "n": "n_workers world_size nodes num_nodes n_nodes num_clients n_clients num_agents n_agents num_users num_supernodes",
     "rounds": "num_rounds n_rounds num_server_rounds communication_rounds comm_rounds comm_round global_rounds",
-    "epochs": "num_epochs n_epochs max_epochs num_train_epochs",
+    "epochs": "epoch num_epochs n_epochs max_epochs num_train_epochs",
     "local_steps": "num_local_steps local_iters local_updates",
     "local_epochs": "num_local_epochs local_ep",
-    "batch": "batch_size per_device_train_batch_size local_batch_size local_bs",
+    "batch": "batch_size bs per_device_train_batch_size local_batch_size local_bs",
     "accumulate": "accumulate_grad_batches gradient_accumulation_steps accumulation_steps",
     "optimizer": "optim solver",
     "lr": "learning_rate learning_rate_init eta0 local_lr client_lr",
@@ -88,5 +88,7 @@ UNCLEAR_KEYWORDS = {
     **dict.fromkeys(
         ("accelerator", "devices", "gpus"), 'device="cuda" trains on a GPU, and n=… sets the number of workers.'
     ),
+    "shuffle": "Each worker always shuffles its samples.",
+    "lr_decay": 'scheduler="exponential" multiplies the learning rate by scheduler.gamma after each round.',
     "compute_metrics": "metrics={name: function} takes functions of (outputs, targets).",
 }

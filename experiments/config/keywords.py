@@ -40,6 +40,8 @@ def translate_keywords(keywords: Mapping[str, Any]) -> dict[str, Any]:
         if paths := _find_dotted_options(word, keywords):  # of a user's component
             raise ValueError(f"{word}=… may mean {ALIASES[word]} or {paths[0]}. Write one of these.")
     renamed = {word: ALIASES[word] for word in aliases}
+    if "dataset" in renamed and not isinstance(keywords["dataset"], str):
+        renamed["dataset"] = "train"
     if _is_object(keywords.get("topology")):
         renamed["topology"] = "graph"
     if isinstance(keywords.get("schedule"), graphs.Schedule):

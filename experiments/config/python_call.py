@@ -28,7 +28,6 @@ from graphs.io.convert import as_topology
 
 # What to pass instead of an object for these options.
 _REMEDIES = {
-    "task": "a task object as the first argument, or a data set as train=…",
     "task.loss": "it as loss=…",
     **dict.fromkeys(("weights", "schedule"), "it as graph=…"),
     "compressor": "a name, or an instance such as gossip.TopK(0.1)",
@@ -151,12 +150,12 @@ def _read_objects(call: Call) -> Call:
         objects["compressor"] = compressor
         if isinstance(call.algorithm, str | None) and (node := find_built_in_node("compressor", compressor)):
             nodes["compressor"] = node
-    optimizer = call.optimizer
-    if isinstance(optimizer, torch.optim.Optimizer):
-        optimizer = as_factory(optimizer, call.model)
+    if isinstance(call.algorithm, type) and issubclass(call.algorithm, gossip.Algorithm):
+        call = replace(call, algorithm=call.algorithm())
+    if isinstance(call.optimizer, torch.optim.Optimizer):
+        call = replace(call, optimizer=as_factory(call.optimizer, call.model))
     options = {key: value for key, value in call.options.items() if key not in objects}
-    graph = as_topology(call.graph)
-    return replace(call, graph=graph, optimizer=optimizer, options=options, group_objects=objects, nodes=nodes)
+    return replace(call, graph=as_topology(call.graph), options=options, group_objects=objects, nodes=nodes)
 
 
 def _read_functions(call: Call) -> Call:

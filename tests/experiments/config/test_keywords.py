@@ -117,6 +117,11 @@ def test_printed_names_of_methods(printed, meant):
     assert translate_keywords({"algorithm": printed}) == meant
 
 
+def test_dataset_is_a_task_or_the_training_set():
+    assert translate_keywords({"dataset": "CIFAR-10"}) == {"task": "cifar10"}
+    assert list(translate_keywords({"dataset": TRAIN})) == ["train"]
+
+
 def test_users_keys_groups_and_choices_keep_their_meaning(tmp_path):
     files = {
         "mine.yaml": "defaults: [train, {method: small}, _self_]\nmomentum: 3\nlocal_steps: ${momentum}\n",

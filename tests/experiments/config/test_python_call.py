@@ -51,8 +51,8 @@ class OwnTopK(gossip.TopK):
             {"algorithm": "choco", "compressor": "topk", "compressor.ratio": 0.3, "scheduler": "cosine"},
         ),
         (
-            {"algorithm": gossip.Choco(PLAIN), "compressor": OwnTopK(0.3), "momentum": 0.5},
-            {"algorithm": gossip.Choco(compressor=OwnTopK(0.3)), "optimizer": partial(SGD, lr=0.2, momentum=0.5)},
+            {"algorithm": gossip.Choco, "compressor": OwnTopK(0.3), "momentum": 0.5},
+            {"algorithm": gossip.Choco(compressor=OwnTopK(0.3)), "optimizer": partial(SGD, lr=0.1, momentum=0.5)},
         ),
         (
             {"algorithm": gossip.ADPSGD(), "cost": STRAGGLERS, "clock": gossip.Asynchronous(wait=False), "epochs": 2},
