@@ -187,7 +187,7 @@ def test_a_metric_that_no_finished_run_has_is_an_error_and_one_that_a_group_lack
 
 
 def test_duplicate_run_is_not_counted_as_another_seed(tmp_path):
-    for name, gain in (("a", 0.0), ("b", 0.1)):
+    for name, gain in (("a", 0.0), ("b", 1e-5)):
         write(tmp_path / name, config(0), gain=gain)
         lines = (tmp_path / name / records.METRICS).read_text().splitlines()
         head = json.loads(lines[0]) | {"started": f"2026-01-0{1 + (name == 'b')}"}
@@ -195,7 +195,7 @@ def test_duplicate_run_is_not_counted_as_another_seed(tmp_path):
         writing.write_status(tmp_path / name, {"status": "done", "done": 50, "planned": 50})
     result = compare(tmp_path, figure=False)
     assert result.rows[0]["runs"] == 1
-    assert result.rows[0]["eval/average/accuracy"].mean == pytest.approx(0.9)
+    assert result.rows[0]["eval/average/accuracy"].mean == pytest.approx(0.80001)
     assert result.notes == [f"{tmp_path / 'b'}: 1 older run with the same config and seed left out"]
 
 
