@@ -31,6 +31,8 @@ def _apply(function: Callable[..., Any], *operands: Any) -> Any:
     """Return `function(*operands)` as a `Varying`, or as a tensor if an operand is one."""
     if any(isinstance(x, Tensor) for x in operands):
         return function(*(x.feed_beside(operands) if isinstance(x, Varying) else x for x in operands))
+    if any(isinstance(x, np.ndarray) for x in operands):
+        raise Declined("a round computes with NumPy")
 
     def values(first: int, count: int) -> list[Any]:
         columns = (x.values(first, count) if isinstance(x, Varying) else repeat(x) for x in operands)

@@ -25,6 +25,7 @@ GROUPS = (
     "collective_memory",
     "comparing",
     "compiled",
+    "compiled_rounds",
     "compress",
     "cost",
     "device",

@@ -2,10 +2,12 @@
 
 import contextlib
 import logging
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
 import torch
+from torch.nn import functional
 
 import gossip
 import graphs
@@ -17,6 +19,21 @@ SGD = partial(torch.optim.SGD, lr=0.02)
 RING = graphs.as_schedule(graphs.ring(N))
 DECLINED = "The rounds are not compiled, because "
 needs_compiler = pytest.mark.skipif(native.compiler() is None, reason="needs a C++ compiler")
+
+
+@dataclass(frozen=True)
+class Normalized(gossip.Algorithm):
+    """The README's example."""
+
+    optimizer: gossip.OptimizerFactory = SGD
+    mixes = ("x",)
+
+    def init(self, x, net):
+        return gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state, grad):
+        state.opt.step(state.x, 5 * functional.normalize(grad(state.x), dim=1))
+        return state
 
 
 def make_task(n=N, d=D, dtype="float64", sigma=0.1):

@@ -1,6 +1,5 @@
 """The tasks, schedulers, compressors and operators that compiled rounds serve give the results of ordinary rounds."""
 
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,7 +17,7 @@ from experiments.data.tasks.quadratic import random_quadratic
 from gossip import rng
 from gossip._replay import formulas, operators
 from tests.support import slow_unless
-from tests.support.replay import SGD, D, N, compare, make_task, needs_compiler
+from tests.support.replay import SGD, D, N, Normalized, compare, make_task, needs_compiler
 
 pytestmark = needs_compiler
 INVERSE = gossip.scheduled(SGD, partial(lr_scheduler.LambdaLR, lr_lambda=lambda t: 10 / (10 + t)))
@@ -43,6 +42,18 @@ TASKS = {
 @pytest.mark.parametrize("name", [slow_unless(i < 3, name) for i, name in enumerate(TASKS)])
 def test_built_in_task_with_local_steps(name):
     assert compare(gossip.DPSGD(INVERSE), TASKS[name](), rounds=100, every=41, local_steps=2, seed=5) is None
+
+
+def test_accumulation_label_smoothing_and_sample_weights():
+    task = make_linear(True, batch=2)
+    task.weigh_by_samples()
+    assert compare(gossip.DPSGD(SGD), task, accumulate=2, label_smoothing=0.1) is None
+
+
+def test_sampler_that_has_no_table_is_declined_unharmed():
+    task = make_linear(True, batch=2)
+    reason = compare(gossip.DPSGD(SGD), task.gradient, x0=task.initial(), rounds=3, local_steps=70, tolerance=0)
+    assert "NumPy" in reason
 
 
 def test_tables_are_renewed_in_a_long_run():
@@ -95,21 +106,6 @@ def test_top_k_takes_the_first_of_equal_magnitudes():
 
 
 # -- a user's algorithm ----------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class Normalized(gossip.Algorithm):
-    """The README's example."""
-
-    optimizer: gossip.OptimizerFactory = SGD
-    mixes = ("x",)
-
-    def init(self, x, net):
-        return gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))
-
-    def compute(self, state, grad):
-        state.opt.step(state.x, 5 * functional.normalize(grad(state.x), dim=1))
-        return state
 
 
 def test_readme_algorithm():
