@@ -6,6 +6,7 @@ import pytest
 import torch
 
 import experiments
+import gossip
 from experiments import train
 from experiments.config.options import compose_config, make_config
 from experiments.config.resume.optimizer_options import _DEFAULTS, keep_options
@@ -92,6 +93,9 @@ def test_python_keeps_an_omitted_rate_and_refuses_a_factory_with_another(tmp_pat
     assert experiments.run(rounds=4, resume=best, **options)["train/lr"] == 0.03
     with pytest.raises(ValueError, match="optimizer.lr=0.03 before and 0.1 now"):
         experiments.run(lr=0.1, rounds=4, resume=best, **options)
+
+    best = str(experiments.run(algorithm=gossip.DPSGD(), lr=0.03, rounds=2, **options).folder / "best")
+    assert experiments.run(algorithm=gossip.DPSGD(), rounds=4, resume=best, **options)["train/lr"] == 0.03
 
     def make_optimizer(parameters):
         return torch.optim.SGD(parameters, lr=rates[-1])
