@@ -99,7 +99,10 @@ def _require_finite(kernel: Kernel, out: None, values: Ref) -> str:
 def _require_value(kernel: Kernel, out: Any, x: Ref) -> str:
     """Translate `item`: Python has seen this value, so the path holds only while it stays the same."""
     if x.dtype.is_floating_point or abs(out) > 2**53:
-        raise Declined("a round reads a number from a tensor, as .item() and float() do. Compute with the tensor")
+        raise Declined(
+            "a round reads a number from a tensor, as .item() and float() do, or gives a number that changes with the round to "
+            "a function that accepts no tensor in its place"
+        )
     return f"if ({kernel.at(x)} != {kernel.at(float(out))}) return false;"
 
 

@@ -32,6 +32,7 @@ class Program:
     Attributes:
         memories, numbers: the function's arguments.
         varying: the memories that are no constants.
+        has_float32: whether an operator computes in float32, as torch does with 0.9 ** counter even in a float64 run.
         fingerprint: all that defines the function's results, to compare two recordings.
     """
 
@@ -40,6 +41,8 @@ class Program:
         self.numbers: list[float] = []
         self.losses = losses
         self.varying = _find_varying(tape)
+        results = (op.out for op in tape.ops if isinstance(op.out, Ref) and op.out.memory in self.varying)
+        self.has_float32 = any(out.dtype == torch.float32 for out in results)
         self._kernels: dict[str, int] = {}  # by their definition
         conditions, body = self._translate_ops(tape, state)
         body += self._translate_replacements(state)

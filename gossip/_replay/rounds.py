@@ -166,7 +166,7 @@ class Replay:
         if tried is None:
             return self._add_path(expected)
         path, found = tried
-        difference = self._find_difference(found, expected)
+        difference = self._find_difference(found, expected, self._recordings[path].program.has_float32)
         if difference is None:
             self._misses = 0
             return True
@@ -235,7 +235,7 @@ class Replay:
             disturbed = self._trials.run_ordinary()
         return disturbed is not None and self._find_difference(disturbed, expected) is not None
 
-    def _find_difference(self, found: Outcome, expected: Outcome) -> str | None:
+    def _find_difference(self, found: Outcome, expected: Outcome, has_float32: bool = False) -> str | None:
         """Return the name of a result that differs by more than rounding."""
         with self._trials.undone():  # `params` may write to the state
             models = self._run.models.clone()
@@ -245,7 +245,9 @@ class Replay:
         for name, (ours, theirs) in pairs.items():
             # The models count for the scale, since a difference of them has their rounding errors.
             scale = max(_find_largest(theirs), _find_largest(models))
-            tolerance = max(TOLERANCES.get(theirs.dtype, 0.0), TOLERANCES[models.dtype])
+            tolerance = max(
+                TOLERANCES.get(theirs.dtype, 0.0), TOLERANCES[torch.float32 if has_float32 else models.dtype]
+            )
             if not _is_close(ours, theirs, tolerance * scale):
                 return name
         return None if found.effects.list_traffic() == expected.effects.list_traffic() else "the messages"

@@ -6,7 +6,7 @@ import random
 import sys
 from collections.abc import Hashable, Iterator, Mapping
 from functools import cache, lru_cache
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 import numpy as np
 import torch
@@ -129,7 +129,7 @@ class Trials:
                 return run.task._gradient_from(x, tape.feed(self._get_sample_table(step)))
             return run.gradient(x, run.workers, ROUND * run.local_steps + step)
 
-        with self.undone(), Feeding(tape), tape.recording():
+        with self.undone(), _hiding_round(run.net), Feeding(tape), tape.recording():
             if run.schedule.period != 1:
                 int(tape.feed(self._tabulate_phases))  # this condition gives each mixing matrix a path
             outcome = self._run_round(self._recording_net, twins, gradient)
@@ -222,6 +222,21 @@ class Trials:
                 else:
                     found[i, name] = pickle.dumps([x for x in items if issubclass(type(x), _COUNTERS)])
         return found
+
+
+@contextlib.contextmanager
+def _hiding_round(net: Network) -> Iterator[None]:
+    """Decline if the round of the run's own network is read, which a recording would take for a constant."""
+
+    def decline(first: int, count: int) -> NoReturn:
+        raise Declined("the algorithm reads the round of a net that it has kept. Count in a tensor of the state")
+
+    round = net.round
+    net.round = cast("int", Varying(decline))
+    try:
+        yield
+    finally:
+        net.round = round
 
 
 def _list_items(value: Any) -> list[Any]:

@@ -2,7 +2,7 @@
 
 import operator
 from collections.abc import Callable, Iterable
-from functools import lru_cache, reduce
+from functools import lru_cache, partial, reduce
 from itertools import repeat
 from typing import Any, NoReturn
 
@@ -156,6 +156,8 @@ class Feeding(TorchFunctionMode):
             tape.objections.append("a round computes with NumPy")
         elif name in ("__getitem__", "__setitem__"):
             args[:2] = self._resolve_index(args[0], args[1], may_copy=name == "__getitem__")
+        elif func is torch.tensor and args and isinstance(args[0], Varying):  # it would warn of a tensor argument
+            func = partial(torch.asarray, copy=True)
         operands = [*args, *kwargs.values()]
         args = [x.feed_beside(operands) if isinstance(x, Varying) else x for x in args]
         for key, value in list(kwargs.items()):

@@ -99,6 +99,21 @@ def test_run_that_is_not_served_keeps_its_bits(options, reason):
     assert reason in compare(**{"algorithm": gossip.DPSGD(SGD), "rounds": 3, "tolerance": 0} | options)
 
 
+def test_round_of_a_net_in_a_closure_is_declined():
+    nets = []
+
+    class KeepsNet(gossip.DPSGD):
+        def init(self, x, net):
+            nets.append(net)
+            return super().init(x, net)
+
+        def compute(self, state, grad):
+            state.opt.step(state.x, grad(state.x) * (1 + (nets[-1].round == 21)))
+            return state
+
+    assert "a net that it has kept" in compare(KeepsNet(SGD), tolerance=0)
+
+
 def test_neural_task_is_told_how_to_compile_its_gradients():
     assert "task.oracle.compile()" in compare(gossip.DPSGD(SGD), digits.digits(N), rounds=1, tolerance=0)
 
@@ -201,4 +216,12 @@ def test_amplified_rounding_errors_are_no_error(caplog):
         state.x.add_(errors.sign() * (net.round > 2), alpha=0.01)
 
     assert next(simulate(add_normalized_rounding_errors)).round == 40
+    assert "not compiled" not in caplog.text
+
+
+def test_rounding_of_float32_within_a_float64_run_is_no_error(caplog):
+    def add_sums_in_float32(state, net):
+        state.x.add_(state.x.float().sum(1, keepdim=True) * torch.tensor(1.0 * (net.round > 2)), alpha=-0.1)
+
+    assert next(simulate(add_sums_in_float32)).round == 40
     assert "not compiled" not in caplog.text
