@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import experiments
+from experiments import tune
 from experiments.config.sweeps.extending import overrides_of_jobs
 from experiments.config.sweeps.sweep import read_jobs
 from experiments.config.sweeps.zipping import check_groups
@@ -105,6 +106,21 @@ def test_labels_omit_a_zipped_option_that_a_method_lacks(sweep):
 
 
 @pytest.mark.integration
+def test_four_methods_with_their_own_rates_get_a_legend_and_no_colour_scale(sweep):
+    sweep("algorithm=dpsgd,extra,kgt,sgp optimizer.lr=0.1,0.2,0.3,0.4 zip=algorithm,optimizer.lr")
+    assert experiments.compare("out", figure=False).look.scale is None
+
+
+@pytest.mark.integration
+def test_two_zipped_numbers_give_one_line_against_the_first(sweep):
+    sweep("local_steps=1,2,3,4 optimizer.lr=0.4,0.3,0.2,0.1 zip=local_steps,optimizer.lr")
+    result = experiments.compare("out")
+    assert result.look.scale[0] == "local_steps"
+    (line,) = result.figure.axes[1].containers
+    assert line.lines[0].get_xdata().tolist() == [1, 2, 3, 4]
+
+
+@pytest.mark.integration
 def test_an_extended_sweep_keeps_its_finished_jobs(sweep):
     assert sweep("batch=2,4 local_steps=1,2 zip=batch,local_steps", "batch", "local_steps") == [(2, 1), (4, 2)]
     started = [job.header["started"] for job in read_jobs(Path("out"))]
@@ -163,3 +179,12 @@ def test_other_spellings_get_the_usage(sweep, group, capsys):
     with pytest.raises(SystemExit) as stopped:
         sweep(f"batch=2,4 seed=0,1 zip={group}")
     assert "zip=batch,optimizer.lr" in f"{stopped.value}{capsys.readouterr().err}"
+
+
+@pytest.mark.integration
+def test_tune_refuses_zip(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert (
+        tune.main(["over={optimizer.lr: [0.1,0.2]}", "algorithm=dpsgd,extra", "batch=2,4", "zip=algorithm,batch"]) == 2
+    )
+    assert "zip= works only in a sweep of train" in capsys.readouterr().err

@@ -1,0 +1,262 @@
+"""`rescale=True` follows the published formulas under a changing learning rate. Without it, a falling rate gets a warning."""
+
+import dataclasses
+import functools
+import math
+import pickle
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import experiments
+import gossip
+import graphs
+from experiments.data.tasks.quadratic import Quadratic
+from experiments.record import records
+from gossip import native
+from gossip.algorithms import kgt
+from tests.support.command import here  # noqa: F401
+from tests.support.placed import D, N, Problem, sgd
+from tests.support.trajectories import same, trajectory
+from tests.support.variants import RING
+from tests.support.wrapped_threads import wrapped_in_threads
+
+PUBLISHED = [gossip.DecentLaM, gossip.KGT, gossip.LEAD, gossip.QGDSGDm, gossip.SlowMo]
+ALL = [*PUBLISHED, gossip.EXTRA, gossip.ExactDiffusion, gossip.ProxSkip]
+PROBLEM = Problem.drawn(noise=0.0)
+W = RING(0).to_dense().numpy()
+STEPS = 24
+X0 = torch.zeros(D, dtype=torch.float64)
+
+
+def warm_up_and_decay(step):
+    """Return the factor of the rate: five steps of warm-up, a cosine, and a drop by ten."""
+    return min((step + 1) / 5, 1) * (1 + math.cos(math.pi * step / 30)) / 2 * (0.1 if step >= 17 else 1)
+
+
+def follow(factor):
+    return gossip.scheduled(sgd(0.2), functools.partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=factor))
+
+
+DECAYING = follow(warm_up_and_decay)
+RATES = [0.2 * warm_up_and_decay(step) for step in range(STEPS)]
+
+
+def gradient(x):
+    return PROBLEM.h.numpy() * (x - PROBLEM.b.numpy())
+
+
+def decentlam(x):
+    m = np.zeros_like(x)
+    for eta in RATES:
+        m = 0.9 * m + (x - W @ (x - eta * gradient(x))) / eta
+        x = x - eta * m
+        yield x
+
+
+def quasi_global(x, nesterov=False):
+    m = np.zeros_like(x)
+    for eta in RATES:
+        v = 0.9 * m + gradient(x)
+        new = W @ (x - eta * (gradient(x) + 0.9 * v if nesterov else v))
+        m = 0.9 * m + 0.1 * (x - new) / eta
+        x = new
+        yield x
+
+
+def slowmo(x, period=3):
+    start, u = x, np.zeros_like(x)
+    for step, eta in enumerate(RATES, 1):
+        x = x - eta * gradient(x)
+        if step % period:
+            x = W @ x
+        else:
+            u = 0.5 * u + (start - x.mean(0)) / eta
+            x = start = start - 0.8 * eta * u
+        yield x
+
+
+def k_gt(x, local_steps=1):
+    """With a rate that changes within a round, the sum of its rates takes the place of K η."""
+    c = np.zeros_like(x)
+    for rates in np.reshape(RATES, (-1, local_steps)):
+        start = x
+        for eta in rates:
+            x = x - eta * (gradient(x) + c)
+        z = (start - x) / rates.sum()
+        c = c - z + W @ z
+        x = W @ x
+        yield x
+
+
+def lead(x):
+    dual = np.zeros_like(x)
+    for step, eta in enumerate(RATES):
+        y = x - eta * gradient(x) - eta * dual
+        if step:
+            dual = dual + 0.7 / (2 * eta) * (y - W @ y)
+        x = x - eta * gradient(x) - eta * dual
+        yield x
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "formula", "local_steps"),
+    [
+        (gossip.DecentLaM(DECAYING), decentlam, 1),
+        (gossip.QGDSGDm(DECAYING), quasi_global, 1),
+        (gossip.QGDSGDm(DECAYING, nesterov=True), functools.partial(quasi_global, nesterov=True), 1),
+        (gossip.SlowMo(DECAYING, period=3, alpha=0.8), slowmo, 1),
+        (gossip.KGT(DECAYING), k_gt, 1),
+        (gossip.KGT(DECAYING), functools.partial(k_gt, local_steps=3), 3),
+        (gossip.LEAD(DECAYING, gamma=0.7), lead, 1),
+    ],
+)
+def test_only_rescale_follows_the_published_formula_under_warm_up_and_decay(algorithm, formula, local_steps):
+    expected = torch.from_numpy(np.stack(list(formula(np.zeros((N, D))))))
+    for rescale in (False, True):
+        changed = dataclasses.replace(algorithm, rescale=rescale)
+        found = trajectory(changed, RING, len(expected), PROBLEM, local_steps=local_steps)
+        assert same(found, expected) == rescale
+
+
+@pytest.mark.parametrize(
+    ("cls", "options"),
+    [*((cls, {}) for cls in ALL), *((cls, {"clock": gossip.Asynchronous()}) for cls in (gossip.KGT, gossip.QGDSGDm))],
+)
+def test_rescale_changes_nothing_at_a_constant_rate(cls, options):
+    default, rescaled = (trajectory(cls(sgd(0.2), rescale=each), RING, **options) for each in (False, True))
+    assert same(default, rescaled)
+
+
+@pytest.mark.parametrize("cls", ALL)
+def test_a_rate_of_zero_stops_the_averaged_model_and_divides_nothing(cls):
+    x = trajectory(cls(follow(lambda step: float(step > 0 and not 6 <= step < 10)), rescale=True), RING)
+    assert x.isfinite().all()
+    assert same(x[5].mean(0), x[9].mean(0))
+    assert not same(x[9].mean(0), x[11].mean(0))
+
+
+def train_wrapped(algorithm, transport, overflows=()):
+    """Train one worker. It skips the steps in `overflows`, as a GradScaler would."""
+    x = torch.nn.Parameter(X0.clone())
+    optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.2), algorithm, RING, transport=transport)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, warm_up_and_decay)
+    for step in range(STEPS):
+        x.grad = PROBLEM.gradient(x.detach()[None], torch.tensor([transport.rank]), step)[0]
+        optimizer.found_inf = torch.tensor(float(step in overflows))
+        optimizer.step()
+        scheduler.step()
+    return x.detach()
+
+
+@pytest.mark.parametrize("cls", ALL)
+def test_wrap_gives_the_models_of_simulate(cls, caplog):
+    wrapped = wrapped_in_threads(N, functools.partial(train_wrapped, cls(rescale=True)))
+    assert same(torch.stack(wrapped), trajectory(cls(DECAYING, rescale=True), RING, STEPS, PROBLEM)[-1])
+    assert "rescale" not in caplog.text
+
+
+def test_slowmo_keeps_one_model_if_a_worker_skips_the_step_in_which_the_rate_drops():
+    def train(transport):
+        return train_wrapped(gossip.SlowMo(rescale=True), transport, overflows=[17] if transport.rank == 1 else [])
+
+    first, *others = wrapped_in_threads(N, train)
+    assert all(same(first, x) for x in others)
+    assert not same(first, trajectory(gossip.SlowMo(DECAYING, rescale=True), RING, STEPS, PROBLEM)[-1, 0])
+
+
+@pytest.mark.parametrize("cls", [gossip.EXTRA, gossip.ExactDiffusion, gossip.LEAD, gossip.SlowMo])
+def test_an_interval_is_refused_where_rescale_needs_equal_rates(cls):
+    options = {"interval": 2.0, "cost": gossip.Cost(gossip.work.Constant(1.0))}
+    trajectory(cls(DECAYING), RING, 1, **options)
+    with pytest.raises(graphs.Incompatible, match="same learning rates"):
+        trajectory(cls(DECAYING, rescale=True), RING, 1, **options)
+    trajectory(gossip.KGT(DECAYING, rescale=True), RING, 1, **options)
+
+
+def count_warnings(caplog):
+    return sum("rescale=True" in message for message in caplog.messages)
+
+
+@pytest.mark.parametrize("cls", ALL)
+def test_each_run_warns_once_of_a_falling_rate(cls, caplog):
+    algorithm = cls(DECAYING)
+    for runs in (1, 2):
+        trajectory(algorithm, RING, STEPS)
+        assert count_warnings(caplog) == runs
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "options", "warns"),
+    [
+        (gossip.KGT(follow(lambda step: 0.49 if step >= 6 else 1)), {}, True),
+        (gossip.KGT(follow(lambda step: 0.5 if step >= 6 else 1)), {}, False),
+        (gossip.KGT(follow(lambda step: 0.01 * (step + 1))), {}, False),  # a warm-up
+        (gossip.KGT(follow(lambda step: float(step < 12))), {}, False),  # no step has the last rate
+        (gossip.KGT(DECAYING), {"local_steps": 2}, True),
+        (gossip.KGT(DECAYING), {"interval": 2.0, "cost": gossip.Cost(gossip.work.Constant(1.0))}, True),
+        (gossip.QGDSGDm(DECAYING), {"clock": gossip.Asynchronous(), "rounds": STEPS}, True),
+        (gossip.ProxSkip(DECAYING), {"rounds": None, "budget": "megabytes:0.003"}, True),
+        (gossip.SlowMo(DECAYING, beta=0.0), {"rounds": STEPS}, False),  # local SGD has no momentum
+        (gossip.GradientTracking(DECAYING), {"rounds": STEPS}, False),
+    ],
+)
+def test_the_warning_needs_a_step_below_half_of_the_peak(algorithm, options, warns, caplog):
+    trajectory(algorithm, RING, **options)
+    assert count_warnings(caplog) == warns
+
+
+def test_each_wrapped_worker_warns_once(caplog):
+    wrapped_in_threads(N, functools.partial(train_wrapped, gossip.ExactDiffusion()))
+    assert count_warnings(caplog) == N
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(native.compiler() is None, reason="needs a C++ compiler")
+@pytest.mark.parametrize(
+    "cls", [cls if cls in (gossip.KGT, gossip.EXTRA) else pytest.param(cls, marks=pytest.mark.slow) for cls in ALL]
+)
+def test_compiled_rounds_rescale_and_warn(cls, caplog):
+    dips = follow(lambda step: 0.1 if 20 <= step < 23 else 1)  # between the rounds that are checked in Python
+    task = Quadratic(PROBLEM.b, PROBLEM.h[:, 0])
+    for rescale in (True, False):
+        algorithm = cls(dips, rescale=rescale)
+        *_, compiled = gossip.simulate(task, algorithm, RING, 40, every=40, compile=True)
+        assert "not compiled" not in caplog.text
+        assert count_warnings(caplog) == (not rescale)
+        *_, ordinary = gossip.simulate(task, algorithm, RING, 40, every=40)
+        assert torch.allclose(compiled.x, ordinary.x, rtol=0, atol=1e-10)
+
+
+@pytest.mark.integration
+def test_the_command_rescales_resumes_and_gives_the_default_a_caveat(here):  # noqa: F811
+    shared = (
+        "task=random_quadratic n=4 algorithm=kgt scheduler=exponential scheduler.gamma=0.8 track=off progress=false"
+    )
+    here(*f"{shared} rounds=8 hydra.run.dir=runs/default".split())
+    shared += " algorithm.rescale=true checkpoint_every=4"
+    here(*f"{shared} rounds=8 hydra.run.dir=runs/rescaled".split())
+    here(*f"{shared} rounds=4 hydra.run.dir=begun".split())
+    here(*f"{shared} rounds=8 resume=begun hydra.run.dir=resumed".split())
+    default, rescaled, resumed = (
+        records.read(Path(name)).columns.last("consensus/distance")
+        for name in ("runs/default", "runs/rescaled", "resumed")
+    )
+    assert default != rescaled == resumed
+    (caveat,) = [note for note in experiments.compare("runs", figure=False).notes if "rate fell" in note]
+    assert "rescale=False" in caveat
+    assert "rescale=True" not in caveat
+
+
+def test_the_default_state_keeps_its_fields_and_a_subclass_its_own_rescale():
+    with pytest.warns(UserWarning, match="Mine.rescale has the name of a field"):
+
+        @dataclasses.dataclass(frozen=True)
+        class Mine(gossip.KGT):
+            rescale: float = 1.0
+
+    assert same(trajectory(Mine(DECAYING), RING), trajectory(gossip.KGT(DECAYING), RING))
+    assert kgt.State._fields == ("x", "last", "e", "steps", "opt")
+    assert pickle.loads(pickle.dumps(kgt.RescaledState(*range(6)))).rate == 5
