@@ -151,10 +151,11 @@ def test_other_engines_step_each_parameter_as_by_role_does(make):
 
 
 @pytest.mark.parametrize("factory", [ADAFACTOR, Lamb])
-def test_copy_of_some_workers_continues_exactly(factory):
-    task = Quadratic()
-    x = task.b.clone()
-    local = gossip.LocalOptimizer(step_by_parameter(gossip.DPSGD(factory), task.layout, task.layout.d).optimizer, x)
+@pytest.mark.parametrize("begins_with_scalar", [True, False])
+def test_copy_of_some_workers_continues_exactly(factory, begins_with_scalar):
+    layout = gossip.Layout.of(Model() if begins_with_scalar else Model().layers)
+    x = torch.randn(N, layout.d)
+    local = gossip.LocalOptimizer(step_by_parameter(gossip.DPSGD(factory), layout, layout.d).optimizer, x)
     for _ in range(2):
         local.step(x, torch.randn_like(x))
     y, g = x[1:].clone(), torch.randn_like(x)
