@@ -38,7 +38,6 @@ _IGNORED = (
 
 _OPAQUE = ("digest", "layers")  # the options by which a config sketches a function or a module
 _RESERVED = ("run", "status", "duplicate", "rerun", "files", "release", "gamma", "class", "func", "self", *SHARED_NAMES)
-_OF_LOSS = re.compile(r"(model\.|metrics\.)?loss\b")
 
 
 def add_object_settings(runs: list[Run]) -> list[Run]:
@@ -97,13 +96,21 @@ def _add_built_optimizers(runs: list[Run]) -> list[Run]:
         built = run.header.get(BUILT_OPTIMIZER, shared)
         given = labels.get(run.config, "algorithm.optimizer")
         if built and isinstance(given, Mapping):
-            if any(given.get(key) != built.get(key) for key in ("_target_", "lr")):
-                given = built
-                run = with_key(run, "algorithm", run.header["config"]["algorithm"] | {"optimizer": built})
+            node = _choose_optimizer_node(given, built)
+            run = with_key(run, "algorithm", run.header["config"]["algorithm"] | {"optimizer": node})
             if "optimizer" not in run.header.get("choices", {}):  # the config has the default, which was not used
-                run = with_key(run, "optimizer", given)
+                run = with_key(run, "optimizer", node)
         changed.append(run)
     return changed
+
+
+def _choose_optimizer_node(given: Mapping[str, Any], built: dict[str, Any]) -> dict[str, Any]:
+    """Prefer the config's node if it has the real class and rate, as it lists the same options as other runs' nodes do."""
+    match given:
+        case {"_args_": [dict() as inner, _]} if "scheduler" in built:  # as `gossip.scheduled` makes it
+            given = inner | {"scheduler": built["scheduler"]}
+    is_exact = all(given.get(key) == built.get(key) for key in ("_target_", "lr"))
+    return dict(given) if is_exact else built
 
 
 def _find_seed_readers(runs: list[Run]) -> set[str]:
@@ -229,7 +236,7 @@ def _get_argument(path: str) -> str:
 
 def _name_owner(argument: str, run: Run) -> str:
     """Return a text that is equal for runs whose configs have the same readable description of an argument."""
-    keys = ["algorithm"] if argument in ("algorithm", "scheduler") else ["task", "partition"]
+    keys = ["algorithm"] if argument == "algorithm" else ["task", "partition"]
     options = flatten_config({key: extract_part(run.config.get(key)) for key in keys})
     return dump({key: value for key, value in options.items() if key.rpartition(".")[2] not in _OPAQUE})
 
@@ -303,9 +310,11 @@ def is_explained(key: str, run: Run, shown: Collection[str]) -> bool:
 def find_loss_differences(groups: Iterable[Sequence[Run]]) -> list[str]:
     """Return the paths of the hidden values in which the losses of some groups of runs differ."""
     groups = list(groups)
-    paths = _sort_paths([run for runs in groups for run in runs if _is_described(run)])
+    described = [run for runs in groups for run in runs if _is_described(run)]
+    is_replaced = any(labels.get(run.config, "task.metrics.loss") for run in described)  # by a metric of that name
+    of_loss = re.compile(r"metrics\.loss\b" if is_replaced else r"(model\.)?loss\b")
     different = []
-    for path in filter(_OF_LOSS.match, paths):
+    for path in filter(of_loss.match, _sort_paths(described)):
         texts = {frozenset(_spell(path, run) for run in runs) - {""} for runs in groups}
         if len(texts - {frozenset()}) > 1:
             different.append(path.removesuffix(CALLED))

@@ -21,7 +21,7 @@ def describe_built_optimizer(factory: Any) -> tuple[dict[str, Any] | None, bool]
     """Return the config node of the torch optimizer that a factory builds, or None, and whether that node describes all of it.
 
     >>> describe_built_optimizer(lambda parameters: torch.optim.Adam(parameters, lr=0.5))
-    ({'_target_': 'torch.optim.Adam', '_partial_': True, 'lr': 0.5, 'weight_decay': 0}, True)
+    ({'_target_': 'torch.optim.Adam', '_partial_': True, 'lr': 0.5, 'weight_decay': 0.0}, True)
     """
     with contextlib.suppress(Exception), keep_generators():  # the run reports a faulty factory
         node, other = (_describe_made(factory([torch.nn.Parameter(torch.zeros(1, size))])) for size in (1, 2))
@@ -45,7 +45,7 @@ def _describe_made(made: Any) -> dict[str, Any] | None:
 
 def _describe_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     group = optimizer.param_groups[0]
-    options = get_options(optimizer) | {name: group[name] for name in _OFTEN_SWEPT if name in group}
+    options = get_options(optimizer) | {name: float(group[name]) for name in _OFTEN_SWEPT if name in group}
     return describe_object(partial(type(optimizer), **encode(options)))  # a rate may be a tensor or from NumPy
 
 

@@ -1,6 +1,7 @@
 """A notebook's loops over Python objects give one labelled row for each setting, with all of its seeds."""
 
 import itertools
+from functools import partial
 from statistics import fmean
 
 import pytest
@@ -127,6 +128,15 @@ def test_schedulers(tmp_path, notebook, order):
         record(tmp_path, seed, value, algorithm=gossip.DPSGD(gossip.scheduled(optimizer, scheduler)))
     names = ["StepLR step_size=5", "StepLR step_size=10", "LambdaLR smoothing=0.3", "LambdaLR smoothing=0.4"]
     assert compare(tmp_path)[0] == {f"DPSGD SGD {name}": 3 for name in names}
+
+
+def test_scheduler_is_the_only_difference_from_a_constant_rate(tmp_path):
+    sgd = partial(SGD, lr=0.5)
+    for factory in (sgd, gossip.scheduled(sgd, lambda made: lr_scheduler.StepLR(made, 5))):
+        record(tmp_path, 0, 0, algorithm=gossip.DPSGD(factory))
+    rows, notes = compare(tmp_path)
+    assert rows == {"DPSGD SGD": 1, "DPSGD SGD StepLR": 1}
+    assert "also differ" not in notes
 
 
 def test_closure_over_a_setting_and_the_seed(tmp_path):
