@@ -51,7 +51,7 @@ def _describe_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
 
 def _describe_scheduler(scheduler: Any) -> dict[str, Any]:
     """Return a scheduler's class, and the numbers among its arguments that it keeps under their own names."""
-    options = {}
+    options: dict[str, Any] = {}
     for name in inspect.signature(type(scheduler)).parameters:
         value = getattr(scheduler, name, None)
         if isinstance(value, Counter):  # the milestones of MultiStepLR
