@@ -15,7 +15,6 @@ from experiments.record.files import printable
 from experiments.record.provenance.config_diff import _find_choice
 from experiments.record.provenance.settings import decode, flatten_config, format_override
 from experiments.record.provenance.upgrade import _list_choices, upgrade_config
-from experiments.runners.interval import count_steps
 from gossip._once import warn_once
 
 log = logging.getLogger(__name__)
@@ -59,10 +58,8 @@ def keep_options(config: DictConfig, stored: Mapping[str, Any], overrides: Seque
         for key, value in candidates.items():
             if key in (stored.get("fitted") or {}) or not _is_plain(key, value):  # a budget would scale it again
                 continue
-            if options.get(key) == _RUN_LENGTH and (
-                config.get("budget") or (has_record and value == count_steps(stored))
-            ):
-                continue  # the schedule spans the run, so a run of another length is refused
+            if options.get(key) == _RUN_LENGTH and (config.get("budget") or (has_record and _spans_run(value, stored))):
+                continue  # the schedule follows the new length, and is refused if that differs
             if value != OmegaConf.select(config, key, throw_on_resolution_failure=False):
                 OmegaConf.update(config, key, value, merge=False)
                 kept[key] = value
@@ -99,6 +96,11 @@ def _keep_choice(
     for key, value in users_options.items():
         OmegaConf.update(config, key, value)
     return {group: stored_choice}, values
+
+
+def _spans_run(steps: Any, stored: Mapping[str, Any]) -> bool:
+    """Return whether a schedule of this many steps may have taken its length from the stored run."""
+    return bool(stored.get("interval")) or steps == stored.get("rounds", 0) * stored.get("local_steps", 1)
 
 
 def _flatten(config: DictConfig) -> dict[str, Any]:

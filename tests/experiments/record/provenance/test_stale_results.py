@@ -222,3 +222,14 @@ def test_study_reuses_cached_results_until_data_changes():
 )
 def test_corrections_apply_only_to_affected_configs(words, count):
     assert len(find_corrections(make_config(words.split()))) == count
+
+
+def test_only_mixed_buffers_with_a_server_have_corrected_traffic():
+    def is_corrected(words):
+        config = make_config(["task/model=resnet", *words.split()])
+        return any("buffers=mix" in correction.subject for correction in find_corrections(config, since=8))
+
+    assert is_corrected("algorithm=scaffold buffers=mix task.model.norm=batch")
+    assert not is_corrected("algorithm=scaffold buffers=mix task.model.norm=group")
+    assert not is_corrected("algorithm=scaffold task.model.norm=batch")
+    assert not is_corrected("buffers=mix task.model.norm=batch")
