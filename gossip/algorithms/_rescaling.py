@@ -15,17 +15,22 @@ LEAST_RATE = 1e-20  # A smaller η counts as 0, because a division by it could o
 
 def add_rate_field(state_class: Any) -> Any:
     """Return the class `RescaledState` of an algorithm's module. `State` keeps its fields, as subclasses unpack and copy them."""
-    return namedtuple("RescaledState", [*state_class._fields, "rate"], module=state_class.__module__)
+    rescaled_class = namedtuple("RescaledState", [*state_class._fields, "rate"])
+    rescaled_class.__module__ = state_class.__module__  # where pickle looks for it
+    return rescaled_class
 
 
 class Rescaling:
     """A mixin for the algorithms that have the option `rescale`, and the optimizer in the field `opt` of their state."""
 
     _rescales_together: ClassVar[bool] = True  # whether the option needs the same learning rates at all workers
+    _has_own_rescale: ClassVar[bool] = (
+        False  # whether a user's subclass defines that name, which then keeps its meaning
+    )
 
     @property
     def _rescales(self) -> bool:
-        return getattr(self, "rescale", None) is True  # a subclass may have an older attribute of this name
+        return not self._has_own_rescale and bool(getattr(self, "rescale", False))
 
     def _needs_equal_rates(self) -> bool:
         return self._rescales and self._rescales_together

@@ -28,6 +28,11 @@ class RateWatch:
 
     def __init__(self, algorithm: Algorithm) -> None:
         self._name = type(algorithm).__name__
+        self._remedy = f"use {self._name}(rescale=True), or algorithm.rescale=true in a command"
+        if getattr(algorithm, "_has_own_rescale", False):
+            self._remedy = (
+                f"remove or rename {self._name}.rescale, which hides the library's option, and {self._remedy}"
+            )
         self._effect = algorithm._describe_falling_rate() if isinstance(algorithm, _KeepsSteps) else ""
         self._peak = 0.0
         self.is_watching = bool(self._effect)
@@ -45,6 +50,6 @@ class RateWatch:
             self.is_watching = False
             text = (
                 f"The learning rate of {self._name} has fallen below half of its peak, but {self._effect}. To let it follow "
-                f"the rate, use {self._name}(rescale=True), or algorithm.rescale=true in a command."
+                f"the rate, {self._remedy}."
             )
             warn_once(log, Caveat(text, "the learning rate fell without algorithm.rescale=true"), about=self)

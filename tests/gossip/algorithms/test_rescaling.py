@@ -250,13 +250,31 @@ def test_the_command_rescales_resumes_and_gives_the_default_a_caveat(here):  # n
     assert "rescale=True" not in caveat
 
 
-def test_the_default_state_keeps_its_fields_and_a_subclass_its_own_rescale():
-    with pytest.warns(UserWarning, match="Mine.rescale has the name of a field"):
+@pytest.mark.parametrize("base", [gossip.KGT, gossip.ExactDiffusion])
+@pytest.mark.parametrize("kind", ["field", "constant", "property", "method", "mixin"])
+def test_a_subclass_keeps_its_own_rescale_and_its_result(base, kind, caplog):
+    members = {
+        "field": {"__annotations__": {"rescale": bool}, "rescale": True},
+        "constant": {"rescale": True},
+        "property": {"rescale": property(lambda self: True)},
+        "method": {"rescale": lambda self: True},
+        "mixin": {},
+    }
+    mixins = (type("Mixin", (), {"rescale": True}),) if kind == "mixin" else ()
+    mine = dataclasses.dataclass(frozen=True)(type("Mine", (*mixins, base), members[kind]))
+    algorithm = dataclasses.replace(type("Child", (mine,), {})(), optimizer=DECAYING)
+    assert (algorithm.rescale() if kind == "method" else algorithm.rescale) is True
+    assert same(trajectory(algorithm, RING, STEPS), trajectory(base(DECAYING), RING, STEPS))
+    assert "rename Child.rescale" in caplog.text
 
-        @dataclasses.dataclass(frozen=True)
-        class Mine(gossip.KGT):
-            rescale: float = 1.0
 
-    assert same(trajectory(Mine(DECAYING), RING), trajectory(gossip.KGT(DECAYING), RING))
+def test_a_subclass_inherits_the_option_and_is_warned_only_if_its_own_fields_shift():
+    mine = dataclasses.make_dataclass("Mine", [("scale", float, 1.0)], bases=(gossip.KGT,), frozen=True)
+    assert same(trajectory(mine(DECAYING, rescale=True), RING), trajectory(gossip.KGT(DECAYING, rescale=True), RING))
+    with pytest.warns(UserWarning, match="precedes your other options"):
+        dataclasses.make_dataclass("Mine", [("a", int, 1), ("rescale", int, 2)], bases=(gossip.KGT,), frozen=True)
+
+
+def test_only_the_state_with_rescale_has_a_further_field():
     assert kgt.State._fields == ("x", "last", "e", "steps", "opt")
     assert pickle.loads(pickle.dumps(kgt.RescaledState(*range(6)))).rate == 5
