@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments import compare
+from experiments.config.sweeps import zipping
 from experiments.config.validation import schema
 from experiments.console import COMMANDS
 from tests.support import configs
@@ -59,4 +60,8 @@ def check(module: str, arguments: list[str]) -> None:
         own = getattr(importlib.import_module(home), name)
         check("experiments.train", [word for word in arguments if word.partition("=")[0] not in own])
     elif module == "experiments.train":
-        schema.check_config(configs.config(*first_job(arguments)))
+        options = [word for word in arguments if not zipping.is_zip(word)]
+        groups = [group for word in filter(zipping.is_zip, arguments) for group in zipping._parse_groups(word)]
+        if groups:
+            zipping.check_groups([*(word for word in options if "=" in word), *groups], None)
+        schema.check_config(configs.config(*first_job(options)))

@@ -275,6 +275,20 @@ def test_a_subclass_inherits_the_option_and_is_warned_only_if_its_own_fields_shi
         dataclasses.make_dataclass("Mine", [("a", int, 1), ("rescale", int, 2)], bases=(gossip.KGT,), frozen=True)
 
 
+@pytest.mark.integration
+def test_the_config_of_a_subclass_gains_the_option_only_if_it_is_on(here):  # noqa: F811
+    """Otherwise its stored runs would lose their identity, and their sweeps could not be continued."""
+    head = "@dataclasses.dataclass(frozen=True)\nclass"
+    source = (
+        f"import dataclasses, gossip\n{head} Heir(gossip.KGT): pass\n{head} Own(gossip.KGT): rescale: bool = False\n"
+    )
+    Path("mine.py").write_text(source)
+    grid = "algorithm=mine.py:Heir,mine.py:Own ++algorithm.rescale=false,true task=quadratic n=2 rounds=1 track=off"
+    here("-m", *grid.split(), "hydra.sweep.dir=out")
+    found = [records.read(Path("out", str(job))).config["algorithm"].get("rescale") for job in range(4)]
+    assert found == [None, True, False, True]
+
+
 def test_only_the_state_with_rescale_has_a_further_field():
     assert kgt.State._fields == ("x", "last", "e", "steps", "opt")
     assert pickle.loads(pickle.dumps(kgt.RescaledState(*range(6)))).rate == 5
