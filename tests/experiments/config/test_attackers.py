@@ -56,7 +56,7 @@ def test_invalid_counts_raise(options, message):
         ({}, graphs.complete(4), (0, 2), "at least 5 neighbours"),
         ({"byzantine": 2}, graphs.complete(12), (0, 6), ""),
         ({"byzantine": [2, 2, 2, 1, 2, 2]}, graphs.complete(6), (0, 1), "worker 3 has 2"),
-        ({"byzantine": [1, 1, 2, 2, 2, 2]}, graphs.complete(6), (0, 1), ""),
+        ({"byzantine": [0, 0, 2, 2, 2, 2]}, graphs.complete(6), (0, 1), ""),
         ({}, graphs.hypercube(8), (0, 7), ""),  # they share no neighbour
         ({"rule": "median"}, graphs.complete(12), (0, 6), ""),
         ({"rule": "median", "premix": True}, graphs.complete(12), (0, 6), "byzantine=2"),
