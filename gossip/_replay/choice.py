@@ -17,7 +17,7 @@ def choose_rounds(run: object, rounds: int, compile: bool) -> None:
             warn_not_compiled("the clock is asynchronous")
     elif compile:
         _compile(run, rounds)
-    elif isinstance(run.task, Tabulated) and is_small(run):
+    elif issubclass(type(run.task), Tabulated) and is_small(run):
         run._driver = _Stopwatch(run).advance
 
 

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Iterator
-from typing import Protocol, runtime_checkable
+from typing import Protocol, cast, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -52,7 +52,8 @@ class Tabulated(Protocol):
 
 def is_tabulated(task: object) -> bool:
     """Return whether a recording can read the task's random inputs from a table."""
-    return isinstance(task, Tabulated) and task._can_tabulate()
+    # Look at the class: a wrapper with another gradient may forward these methods to its inner task.
+    return issubclass(type(task), Tabulated) and cast("Tabulated", task)._can_tabulate()
 
 
 def is_small(run: LockstepRun) -> bool:

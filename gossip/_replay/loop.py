@@ -123,7 +123,7 @@ class Loop:
         self.forget_tables()
         memories = [m for path in self.paths for m in path.program.memories]
         row_bytes = {m.table: len(m.bytes) for m in memories if m.table is not None}
-        count = TABLE_BYTES // max([1, *row_bytes.values()])
+        count = TABLE_BYTES // max(1, sum(row_bytes.values()))
         count = max(1, min(count, TABLE_ROUNDS, self._rounds - first))
         try:
             self._tables = {table: table(first, count).contiguous() for table in row_bytes}

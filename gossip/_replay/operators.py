@@ -99,10 +99,7 @@ def _require_finite(kernel: Kernel, out: None, values: Ref) -> str:
 def _require_value(kernel: Kernel, out: Any, x: Ref) -> str:
     """Translate `item`: Python has seen this value, so the path holds only while it stays the same."""
     if x.dtype.is_floating_point or abs(out) > 2**53:
-        raise Declined(
-            "a round reads a number from a tensor, as .item() and float() do, or gives a number that changes with the round to "
-            "a function that accepts no tensor in its place"
-        )
+        raise Declined("a round needs a changing number as a Python float, as .item(), float() and torch.full do")
     return f"if ({kernel.at(x)} != {kernel.at(float(out))}) return false;"
 
 

@@ -55,7 +55,7 @@ def replace_optimizer(state, net):
 @pytest.mark.parametrize(
     ("hook", "reason"),
     [
-        (lambda state, net: state.x.div_(1 + 0.01 * state.x.norm().item()), "reads a number from a tensor"),
+        (lambda state, net: state.x.div_(1 + 0.01 * state.x.norm().item()), "as a Python float"),
         (lambda state, net: state.x.mul_(float(state.x.numpy().max() < 9)), "computes with NumPy"),
         (lambda state, net: state.x.add_(0.01 * state.x.cumsum(1)), "the operator cumsum has no translation"),
         (lambda state, net: state.x.mul_(1 - 0.001 * len(state.x[state.x > 0])), "indexes by a mask"),

@@ -165,6 +165,20 @@ def test_gradient_function_with_samples_noise_and_autograd():
     assert compare(gossip.DPSGD(SGD), least_squares_by_autograd, x0=START, rounds=50, local_steps=2) is None
 
 
+def test_wrapper_of_a_built_in_task_keeps_its_own_gradient():
+    class Shifted:
+        def __init__(self, task):
+            self.task = task
+
+        def __getattr__(self, name):
+            return getattr(self.task, name)
+
+        def gradient(self, x, workers, step):
+            return self.task.gradient(x + (step == 21), workers, step)
+
+    assert compare(gossip.DPSGD(SGD), Shifted(make_task())) is None
+
+
 def apply_every_operator(x, workers, step):
     """Return a sum in which a mistake in any operator shows."""
     y = x[(workers + 1) % N]
