@@ -8,6 +8,7 @@ import torch
 from experiments.config.options import make_config
 from experiments.record import records
 from experiments.train import run
+from gossip._once import forget_warnings
 
 pytestmark = pytest.mark.integration
 
@@ -16,6 +17,14 @@ SOURCE = """import torch
 class Factored(torch.optim.Adafactor):
     def __init__(self, params, lr: float = 0.05, weight_decay: float = 0.1):
         super().__init__(params, lr, weight_decay=weight_decay)
+
+class Clipping(torch.optim.SGD):
+    def __init__(self, params, lr: float = 0.05):
+        super().__init__(params, lr, momentum=0.5)
+
+    def step(self):
+        torch.nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 1000)
+        super().step()
 
 def decay(optimizer):
     return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
@@ -48,6 +57,27 @@ def test_resumed_run_equals_the_whole_one(options, tmp_path):
     half = train(tmp_path / "half", *options, "rounds=2", "checkpoint_every=2")
     assert not torch.equal(half, whole)
     assert torch.equal(train(tmp_path / "rest", *options, "rounds=4", resume=str(tmp_path / "half")), whole)
+
+
+@pytest.mark.parametrize("on_rows", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [
+        (),
+        pytest.param(("algorithm=adpsgd",), marks=pytest.mark.slow),
+        pytest.param(("algorithm=adpsgd", "clock=live", "launch=here", "cost=stragglers"), marks=pytest.mark.slow),
+    ],
+)
+def test_a_resumed_run_keeps_the_optimizer_of_its_checkpoint(options, on_rows, tmp_path, monkeypatch, caplog):
+    options = (*options, "optimizer=mine.py:Clipping")
+    with monkeypatch.context() as patch:
+        if on_rows:  # as releases before 0.14.0 did
+            patch.setattr("gossip.state._by_parameter._differs_on_rows", lambda factory: False)
+        train(tmp_path / "half", *options, "rounds=2", "checkpoint_every=2")
+    forget_warnings()
+    train(tmp_path / "rest", *options, "rounds=4", resume=str(tmp_path / "half"))
+    assert records.read(tmp_path / "rest").rows[-1]["round"] == 4
+    assert ("Start a new run" in caplog.text) is on_rows
 
 
 @pytest.mark.slow

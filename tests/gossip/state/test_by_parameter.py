@@ -189,11 +189,50 @@ def test_state_that_no_checkpoint_holds_gets_a_caveat(caplog):
     assert "will not continue exactly after a checkpoint" in caplog.text
 
 
-@pytest.mark.parametrize(("norm", "warns"), [(1000, True), (float("inf"), False)])
-def test_coupling_by_large_gradients_alone_gets_a_caveat(norm, warns, caplog):
-    forget_warnings()
-    simulate(Quadratic(), gossip.DPSGD(partial(clip_all_gradients, norm=norm)), graphs.path(N), 1)
-    assert ("large gradient change the steps of other workers" in caplog.text) is warns
+class ForMatrices(torch.optim.Optimizer):
+    """SGD that changes the gradients of matrices with a rule."""
+
+    def __init__(self, params, rule):
+        super().__init__(params, {"lr": 0.1})
+        self.rule = rule
+
+    @torch.no_grad()
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            p -= self.param_groups[0]["lr"] * (self.rule(p, p.grad) if p.ndim > 1 else p.grad)
+
+
+@pytest.mark.parametrize(
+    "factory",
+    [
+        partial(clip_all_gradients, norm=100),
+        partial(ForMatrices, rule=lambda p, g: g - g.mean(1, keepdim=True)),  # as Ranger
+        partial(ForMatrices, rule=lambda p, g: g / g.norm() if min(g.shape) > 2 else g),  # as timm's Muon
+        partial(
+            ForMatrices, rule=lambda p, g: g / 2 if torch.cosine_similarity(p, g).abs().max() < 0.1 else g
+        ),  # as AdamP
+    ],
+)
+def test_optimizers_that_seem_element_wise_on_two_short_rows(factory, caplog):
+    task = Quadratic()
+    task.b[0] *= 100
+    assert step_by_parameter(gossip.DPSGD(factory), task.layout, task.layout.d).optimizer is not factory
+    x = simulate(task, gossip.DPSGD(factory), graphs.path(N))
+    torch.testing.assert_close(x, run_plain_loop(task, lambda model: factory(model.parameters())))
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    "factory",
+    [
+        partial(clip_all_gradients, norm=float("inf")),
+        lambda params: torch.optim.AdamW(params, lr=1e-5),
+        lambda params: gossip.clipped(gossip.sgd, 0.1)(params),
+    ],
+)
+def test_custom_optimizers_that_suit_rows_stay_on_them(factory):
+    algorithm = gossip.DPSGD(factory)
+    assert step_by_parameter(algorithm, Quadratic().layout, 32) is algorithm
 
 
 def test_refusals_name_their_cause():
