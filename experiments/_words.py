@@ -90,5 +90,12 @@ UNCLEAR_KEYWORDS = {
     ),
     "shuffle": "Each worker always shuffles its samples.",
     "lr_decay": 'scheduler="exponential" multiplies the learning rate by scheduler.gamma after each round.',
-    "compute_metrics": "metrics={name: function} takes functions of (outputs, targets).",
+    **dict.fromkeys(("compute_metrics", "scoring"), "metrics={name: function} takes functions of (outputs, targets)."),
+    "warmup_ratio": "warmup_steps=… or warmup_epochs=… sets the length of the warm-up.",
 }
+# The answer to a keyword that resembles no option.
+MAIN_KEYWORDS = (
+    "It takes model, train=(inputs, targets), test, algorithm, graph, n, partition, rounds or epochs, batch, optimizer, lr, "
+    "scheduler, loss, metrics, validation, evaluate_every, evaluate_with (a function to call at each evaluation), precision, "
+    "device, seed, folder, and the other options of `gossip-sgd train --help`."
+)

@@ -9,7 +9,7 @@ from typing import Any
 from omegaconf import OmegaConf
 
 import graphs
-from experiments._words import ALIASES, UNCLEAR_KEYWORDS
+from experiments._words import ALIASES, MAIN_KEYWORDS, UNCLEAR_KEYWORDS
 from experiments.config.cli.diagnosis import find_missing_choice
 from experiments.config.composition import hints
 from experiments.config.options import compose_cached
@@ -37,7 +37,10 @@ def translate_keywords(keywords: Mapping[str, Any]) -> dict[str, Any]:
     keywords = _respell_choices(keywords)
     aliases = _exclude_user_keys([key for key in keywords if key in ALIASES], keywords)
     for word in aliases:
-        if paths := _find_dotted_options(word, keywords):  # of a user's component
+        paths = _find_dotted_options(word, keywords)  # of a user's component
+        if ALIASES[word] == "clip":  # a private algorithm has its own bound, which Opacus calls max_grad_norm
+            paths += _find_dotted_options("clip", keywords)
+        if paths:
             raise ValueError(f"{word}=… may mean {ALIASES[word]} or {paths[0]}. Write one of these.")
     renamed = {word: ALIASES[word] for word in aliases}
     if "dataset" in renamed and not isinstance(keywords["dataset"], str):
@@ -68,8 +71,10 @@ def expand_short_keys(options: Mapping[str, Any], components: Mapping[str, Any])
             raise ValueError(
                 f'{word}=… may mean {" or ".join(paths)}. Write the full key, as in **{{"{paths[0]}": …}}.'
             )
-        if paths:  # otherwise the command's hint follows
+        if paths:
             renamed[word] = paths[0]
+        elif not hints.suggest_option(word, _compose(chosen)):  # otherwise the command's hint follows
+            raise ValueError(f"experiments.run does not take {word}=…. {MAIN_KEYWORDS}")
     return _rename(options, renamed)
 
 
@@ -77,6 +82,11 @@ def _rename(keywords: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, 
     spellings: dict[str, str] = {}
     for key in keywords:
         name = names.get(key, key)
+        if name == "test" and name in spellings:
+            raise ValueError(
+                f"A run evaluates on one data set, so keep {spellings[name]}=… or {key}=…. To validate too, hold out training "
+                "samples with validation=0.1."
+            )
         if name in spellings:
             raise ValueError(f"{spellings[name]}=… and {key}=… mean the same. Keep one of them.")
         spellings[name] = key
@@ -88,12 +98,16 @@ def _find_dotted_options(word: str, chosen: Mapping[str, Any]) -> list[str]:
     objects = {group: chosen[group] for group in GROUPS if _is_object(chosen.get(group))}
     if "algorithm" in objects and chosen.get("optimizer") is None:
         objects["optimizer"] = getattr(objects["algorithm"], "optimizer", None)
-    config: Any = OmegaConf.to_container(compose_cached(_list_sources(chosen)))
+    config = _compose(chosen)
     named = {group: config[group] for group in GROUPS if group not in objects}
     if "task" not in chosen:
         del named["task"]
     paths = hints.find_same_name(word, named)
     return paths + [f"{group}.{word}" for group, each in objects.items() if word in list_parameters(each)]
+
+
+def _compose(chosen: Mapping[str, Any]) -> Any:
+    return OmegaConf.to_container(compose_cached(_list_sources(chosen)))
 
 
 def _is_object(value: Any) -> bool:

@@ -25,7 +25,9 @@ def load_loss(choice: LossChoice) -> Loss | None:
     if isinstance(choice, str):
         path, _, name = choice.rpartition(":")
         if not path.endswith(".py"):
-            raise ValueError(f"task.loss must have the form FILE.py:NAME, got {choice!r}.")
+            raise ValueError(
+                f"task.loss must have the form FILE.py:NAME, got {choice!r}. In Python, pass an object such as nn.MSELoss()."
+            )
         loss = attribute(source(path), name, path)
     if inspect.isclass(loss):
         try:

@@ -94,6 +94,12 @@ def test_a_named_task_lends_the_words_of_its_model():
         ({"lr": 0.1, "learning_rate": 0.2}, "mean the same"),
         ({"algorithm": "chocco", "criterion": nn.MSELoss()}, "Did you mean choco"),
         ({"algorithm": "DP-SGD", "recipe": "dsgdm"}, "no such choice"),
+        ({"algorithm": "DP-SGD", "max_grad_norm": 1.0}, r"may mean clip or algorithm\..*clip"),
+        ({"val_loader": TEST}, "one data set.*validation=0.1"),
+        ({"partition": "non-IID"}, "choose dirichlet"),
+        ({"loss": "mse"}, "MSELoss"),
+        ({"callbacks": [print]}, "does not take callbacks.*evaluate_with"),
+        ({"sead": 1}, "Did you mean seed"),
     ],
 )
 def test_a_word_without_one_meaning_is_an_error(options, words):
@@ -136,6 +142,16 @@ def test_users_keys_groups_and_choices_keep_their_meaning(tmp_path):
     options |= {"method": "large", "batch_size": 5, "momentum": 2}
     assert translate_keywords(options | {"max_epochs": 1}) == options | {"epochs": 1}
     assert expand_short_keys(options | {"weight_decay": 0.1}, {}) == options | {"optimizer.weight_decay": 0.1}
+
+
+@pytest.mark.integration
+def test_guesses_at_compare_get_the_way():
+    run = fit()
+    with pytest.raises(TypeError, match="It takes runs, x, y.*y=… chooses the metrics"):
+        experiments.compare([run], metric="accuracy")
+    for arguments in ([run, run], [{"mine": run}]):
+        with pytest.raises(TypeError, match="as one list"):
+            experiments.compare(*arguments)
 
 
 def test_the_command_only_gives_hints():
