@@ -70,6 +70,10 @@ def link(app: Sphinx, tree: nodes.document) -> None:
             node.replace_self(_reference(docname, "py", "obj", f"gossip.{node.astext()}", *node.children))
         elif file.is_relative_to(ROOT) and f"generated/{page_of(file)}" in app.env.found_docs:
             node.replace_self(_reference(docname, "std", "doc", f"/generated/{page_of(file)}", *node.children))
+    for node in list(tree.findall(addnodes.pending_xref)) if docname == "index" else ():
+        name = f"generated/{page_of(ROOT / node['reftarget'])}"  # the included README's paths start at the root
+        if name in app.env.found_docs:
+            node.replace_self(_reference(docname, "std", "doc", f"/{name}", *node.children))
     for node in list(tree.findall(nodes.literal)):
         found = re.fullmatch(r"((?:gossip|graphs|experiments)\.[\w.]+|\w+)(\(.*\))?", node.astext())
         plain = isinstance(node.parent, nodes.paragraph) and found
