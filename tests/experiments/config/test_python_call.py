@@ -127,7 +127,7 @@ def test_a_loader_that_does_not_shuffle_gets_a_warning(caplog):
         ({"compressor": OwnTopK(0.1)}, "DPSGD takes no compressor"),
         ({"faults": gossip.faults.Drop(0.3), "p": 0.1}, "faults.p=… would have no effect"),
         ({"cost": gossip.Cost(work=lambda worker, step: 1.0)}, "cannot be written into the run's config"),
-        ({"callbacks": [print]}, "takes no list of this kind as callbacks"),
+        ({"evaluate_with": [print]}, "takes no list of this kind as evaluate_with"),
     ],
 )
 def test_a_conversion_that_would_lose_something_is_an_error(options, words):
