@@ -34,6 +34,7 @@ class Program:
         varying: the memories that are no constants.
         has_float32: whether an operator computes in float32, as torch does with 0.9 ** counter even in a float64 run.
         fingerprint: all that defines the function's results, to compare two recordings.
+        leftovers: what the round has left in buffers outside the state. They hide a state if a second recording differs.
     """
 
     def __init__(self, tape: Tape, state: Sequence[tuple[Ref, Ref]], losses: Ref | None) -> None:
@@ -51,10 +52,9 @@ class Program:
         if losses is not None:
             self._locate(losses.memory)
         self.source = self._assemble(conditions, body, [m for m in tape.memories.values() if m.is_state])
-        # A tensor outside the state that the round overwrites counts too. If two recordings leave it different, it hides a state.
-        kept = [m for m in tape.memories.values() if m.writes and not m.is_new and not m.is_state]
-        constants = [m for m in self.memories if m not in self.varying]
-        self.fingerprint = self.source, repr(self.numbers), [_identify(m) for m in constants + kept]
+        constants = [_identify(m) for m in self.memories if m not in self.varying]
+        self.fingerprint = self.source, repr(self.numbers), constants
+        self.leftovers = [_identify(m) for m in tape.memories.values() if m.writes and not m.is_new and not m.is_state]
 
     def _translate_ops(self, tape: Tape, state: Sequence[tuple[Ref, Ref]]) -> tuple[list[str], list[str]]:
         """Return the statements that can reject a round before any work, and those of the work."""

@@ -59,11 +59,14 @@ class Outcome(NamedTuple):
 class Recording(NamedTuple):
     """A recorded round."""
 
+    round: int
     program: Program
     outcome: Outcome
 
     def equals(self, other: "Recording") -> bool:
-        """Return whether both define the same compiled round."""
+        """Return whether both define the same compiled round, and leave the same behind if they are of one round."""
+        if self.round == other.round and self.program.leftovers != other.program.leftovers:
+            return False
         has_same_traffic = self.outcome.effects.list_traffic() == other.outcome.effects.list_traffic()
         return has_same_traffic and self.program.fingerprint == other.program.fingerprint
 
@@ -116,7 +119,7 @@ class Trials:
             raise Declined(objection)
         state = [(ref, tape.refer(outcome.leaves[name])) for name, ref in before.items()]
         losses = tape.refer(outcome.losses) if isinstance(outcome.losses, Tensor) else None
-        return Recording(Program(tape, state, losses), outcome)
+        return Recording(run.round, Program(tape, state, losses), outcome)
 
     def _run_taped(self, tape: Tape) -> Outcome:
         run = self._run

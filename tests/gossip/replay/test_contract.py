@@ -206,13 +206,13 @@ def test_lasting_difference_is_an_error_although_both_rounds_repeat():
             np.clip(views[-1], -0.2, 0.2, out=views[-1])
             return super().compute(state, grad)
 
-    with pytest.raises(NotRepeatable, match="differ in state.x"):
+    with pytest.raises(NotRepeatable, match=r"in round (6|10|18), .* differ in state.x"):  # two rounds after a check
         next(gossip.simulate(make_task(), ClipsThroughNumPy(SGD), RING, 99, every=99, compile=True))
 
 
 def test_amplified_rounding_errors_are_no_error(caplog):
     def add_normalized_rounding_errors(state, net):
-        errors = (state.x * 0.3).sum(1, keepdim=True) - 0.3 * state.x.sum(1, keepdim=True)
+        errors = state.x.tanh().expm1().log1p() - state.x.tanh()
         state.x.add_(errors.sign() * (net.round > 2), alpha=0.01)
 
     assert next(simulate(add_normalized_rounding_errors)).round == 40

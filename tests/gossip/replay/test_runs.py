@@ -101,8 +101,10 @@ def test_index_out_of_range_raises_torchs_error(sign):
     def gradient(x, workers, step):
         return x - values.index_select(0, workers + 8 + sign * step)[:, None]
 
-    overrun = partial(fail, IndexError, gradient, gossip.DPSGD(SGD), x0=torch.zeros(D))
-    assert overrun(compile=True) == overrun()
+    records = gossip.simulate(gradient, gossip.DPSGD(SGD), RING, 20, x0=torch.zeros(D), compile=True)
+    assert [next(records).round for _ in range(9)] == list(range(1, 10))
+    with pytest.raises(IndexError, match="out of range"):
+        next(records)
 
 
 def list_warnings(task, algorithm, **options):
