@@ -39,9 +39,14 @@ class RateWatch:
 
     def before_step(self, state: State) -> None:
         """Observe the rate of the local step that the state's optimizer is about to take."""
-        if self.is_watching and (optimizer := getattr(state, "opt", None)) is not None:
-            rate = optimizer.lr
-            self.observe(float(rate.max()) if isinstance(rate, Tensor) else rate)
+        if not self.is_watching:
+            return
+        try:
+            rate = state.opt.lr
+        except (AttributeError, KeyError, TypeError):  # a subclass's own state, or an optimizer without a rate
+            self.is_watching = False
+            return
+        self.observe(float(rate.max()) if isinstance(rate, Tensor) else rate)
 
     def observe(self, rate: float) -> None:
         """Observe the rate of the next local step."""

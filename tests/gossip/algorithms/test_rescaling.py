@@ -208,6 +208,32 @@ def test_the_warning_needs_a_step_below_half_of_the_peak(algorithm, options, war
     assert count_warnings(caplog) == warns
 
 
+class ChoosesItsRate(torch.optim.Optimizer):
+    """An optimizer without the option `lr`, or with `lr=None` like Hugging Face's Adafactor."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.sub_(parameter.grad, alpha=0.2)
+
+
+@pytest.mark.parametrize("defaults", [{}, {"lr": None}])
+def test_the_default_needs_no_learning_rate(defaults):
+    factory = functools.partial(ChoosesItsRate, defaults=defaults)
+    for options in ({}, {"clock": gossip.Asynchronous()}):
+        found, expected = (trajectory(gossip.KGT(each), RING, **options) for each in (factory, sgd(0.2)))
+        assert same(found, expected)
+
+    def train(transport):
+        x = torch.nn.Parameter(X0.clone())
+        optimizer = gossip.wrap(factory([x]), gossip.KGT(), RING, transport=transport)
+        x.grad = torch.ones_like(x)
+        optimizer.step()
+        return x.detach()
+
+    assert all(same(x, X0 - 0.2) for x in wrapped_in_threads(N, train))
+
+
 def test_each_wrapped_worker_warns_once(caplog):
     wrapped_in_threads(N, functools.partial(train_wrapped, gossip.ExactDiffusion()))
     assert count_warnings(caplog) == N
