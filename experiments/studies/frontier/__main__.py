@@ -3,7 +3,8 @@
 Bits are those that a worker sends to all its neighbours, per parameter and batch. Seconds are simulated, with a step of 10 ms;
 the straggler is a worker on the LAN that is ten times slower. Seven trials on one seed tune each method's step sizes, and ± is
 the standard error over three other seeds, so treat accuracies within half a point as ties. In the stored results, Muon for the
-hidden matrices had only two trials, and all trials with Muon orthogonalized in float32.
+hidden matrices had only two trials, and all trials with Muon orthogonalized in float32. QG-DSGDm runs without `rescale`,
+so its momentum does not follow the decaying rate, unlike in its paper.
 
 For methods at equal seconds, with more tuning and paired intervals, see `python -m experiments.studies.benchmark`.
 
