@@ -17,6 +17,7 @@ from experiments.record import records
 from experiments.record.provenance.built_optimizer import describe_built_optimizer
 from experiments.record.provenance.hidden_values import describe_objects
 from experiments.record.provenance.settings import encode
+from experiments.record.tracking import make_wandb_config
 
 
 def define(source, **variables):
@@ -135,3 +136,13 @@ def test_rate_that_depends_on_the_parameters_is_not_guessed():
 def test_malformed_field_is_refused(field):
     with pytest.raises(ValueError, match="must be"):
         records.validate_header(field)
+
+
+def test_wandb_gets_hashes_of_the_strings_that_a_function_reads():
+    def upload(patient):
+        loss = define("def part(): return patient, sites, weight", patient=patient, sites=["Bern"], weight=0.25)
+        return json.dumps(make_wandb_config({}, describe_objects(None, {"loss": loss})))
+
+    uploaded = upload("Smith")
+    assert [text in uploaded for text in ("Smith", "Bern", "0.25")] == [False, False, True]
+    assert upload("Smith") == uploaded != upload("Jones")
