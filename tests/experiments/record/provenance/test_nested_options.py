@@ -66,6 +66,15 @@ def test_output_option_among_a_scripts_arguments_splits_no_seeds(tmp_path, name)
     assert [row["runs"] for row in compare(tmp_path, by="args", figure=False).rows] == [3]
 
 
+def test_scripts_flag_track_splits_no_seeds(tmp_path):
+    for seed in range(3):
+        write(tmp_path / str(seed), setting(seed) | {"args": {"epochs": 3, "track": seed == 1}})
+    result = compare(tmp_path, figure=False)
+    assert [row["runs"] for row in result.rows] == [3]
+    assert any("differ in args.track" in note for note in result.notes)
+    assert sorted(row["runs"] for row in compare(tmp_path, by="args.track", figure=False).rows) == [1, 2]
+
+
 def test_key_of_a_plain_dict_gets_a_row_for_each_value(tmp_path):
     for value in (False, True):
         write(tmp_path / str(value), setting() | {"method": {"track": value}}, gain=value / 10)
