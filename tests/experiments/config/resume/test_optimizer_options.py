@@ -9,7 +9,7 @@ import experiments
 import gossip
 from experiments import train
 from experiments.config.options import compose_config, make_config
-from experiments.config.resume.optimizer_options import _DEFAULTS, keep_options
+from experiments.config.resume.optimizer_options import _DEFAULTS, keep_options, with_saved_numbers
 from experiments.record import records
 from experiments.record.provenance.settings import find_differences
 from gossip import checkpoint
@@ -18,6 +18,7 @@ pytestmark = pytest.mark.integration
 SMALL = "task=quadratic n=4 evaluate_every=2 track=off progress=false"
 SAVED = "rounds=2 checkpoint_every=2 keep_best=suboptimality"
 QUIET = {"task": "quadratic", "n": 4, "evaluate_every": 2, "progress": False}
+rate = 0.03  # a notebook's global
 
 
 def run(folder, options):
@@ -111,3 +112,19 @@ def test_python_keeps_an_omitted_rate_and_refuses_a_factory_with_another(tmp_pat
 def test_the_listed_defaults_are_those_of_the_command():
     config = make_config([])
     assert {key: config[key] for key in _DEFAULTS} == _DEFAULTS
+
+
+@pytest.mark.parametrize("schedule", [{}, {"warmup_steps": 2}])
+def test_checkpoint_without_a_record_refuses_a_factory_that_reads_another_rate(schedule, tmp_path, monkeypatch):
+    options = QUIET | {"folder": tmp_path, "optimizer": lambda p: torch.optim.SGD(p, lr=rate), **schedule}
+    begun = experiments.run(rounds=2, keep_best="suboptimality", **options)
+    moved = str((begun.folder / "best").rename(tmp_path / "moved"))
+    assert experiments.run(rounds=4, resume=moved, **options)["train/lr"] == pytest.approx(0.03)
+    monkeypatch.setitem(globals(), "rate", 0.01)
+    with pytest.raises(ValueError, match="optimizer.lr=0.03 before and 0.01 now"):
+        experiments.run(rounds=4, resume=moved, **options)
+
+
+def test_weight_decay_that_the_run_applies_itself_is_no_change():
+    built = {"lr": 0.1, "weight_decay": 0.01}
+    assert with_saved_numbers(built, {"group": {"lr": 0.1, "weight_decay": 0.0}}) == built
