@@ -79,11 +79,11 @@ def _compile(source: str) -> ctypes.CDLL:
 
 
 class Loop:
-    """Runs each round on the first of its `paths` whose conditions hold. No table reaches beyond `rounds`."""
+    """Runs each round on the first of its `paths` whose conditions hold. No table reaches beyond the round `horizon`."""
 
-    def __init__(self, rounds: int) -> None:
+    def __init__(self, horizon: int) -> None:
         self.paths: list[CompiledPath] = []
-        self._rounds = rounds
+        self.horizon = horizon
         self._structs = (_PathStruct * 0)()
         self._tables: dict[Table, Tensor] = {}
         self._tabulated = range(0)
@@ -124,7 +124,7 @@ class Loop:
         memories = [m for path in self.paths for m in path.program.memories]
         row_bytes = {m.table: len(m.bytes) for m in memories if m.table is not None}
         count = TABLE_BYTES // max(1, sum(row_bytes.values()))
-        count = max(1, min(count, TABLE_ROUNDS, self._rounds - first))
+        count = max(1, min(count, TABLE_ROUNDS, self.horizon - first))
         try:
             self._tables = {table: table(first, count).contiguous() for table in row_bytes}
         except (ArithmeticError, TypeError) as error:  # such as a division by zero that a branch would have avoided

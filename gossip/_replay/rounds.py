@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._replay.limits import MAX_PATHS, Declined, find_obstacle, warn_not_compiled
+from gossip._replay.limits import MAX_PATHS, Declined, find_obstacle, is_tabulated, warn_not_compiled
 from gossip._replay.loop import Loop, Progress
 from gossip._replay.stand_ins import get_constant_options, list_rates, skip_steps
 from gossip._replay.trial import Outcome, Recording, Trials
@@ -21,6 +21,7 @@ from gossip.step_size import lag
 log = logging.getLogger("gossip")
 MAX_ORDINARY = 3  # the number of rounds that no path can run, such as the one that creates a momentum buffer
 MAX_MISSES = 3  # rounding may flip a sign or a level, so only this many failed checks in a row are an error
+MIN_CHECK_GAP = 100  # the rounds from a check to one after a stop; more checks would cost what compiling saves
 TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
 
 
@@ -39,8 +40,8 @@ class NotRepeatable(ValueError):
 class Replay:
     """Advances a run of `rounds` rounds.
 
-    It checks the first round on each path, the rounds 1, 2, 4, 8, … and the last. Recordings and checks are undone, so the
-    results do not depend on where the run stops or resumes.
+    It checks the first round on each path, the rounds 1, 2, 4, 8, … and the last, and with a user's gradient also rounds
+    after stops. Recordings and checks are undone, so the results do not depend on where the run stops or resumes.
     """
 
     def __init__(self, run: LockstepRun, rounds: int) -> None:
@@ -52,6 +53,8 @@ class Replay:
         self._recordings: list[Recording] = []  # one for each path of the loop
         self._ordinary_rounds = 0
         self._misses = 0
+        self._stop = 0
+        self._last_checked = 0
 
     def advance(self, stop: int) -> None:
         """Run at least one round, and at most up to `stop`. If the rounds are declined, leave the run to ordinary ones."""
@@ -84,8 +87,10 @@ class Replay:
             self._trials = Trials(run)
             self._loop = Loop(self._rounds)
             self._recordings = []
+        if any(optimizer.scheduler is not None for optimizer in self._trials.optimizers.values()):
+            self._loop.horizon = stop  # there, the script may change the rate
         round = run.round
-        next_check = round if self._misses else min(1 << (round - 1).bit_length(), self._rounds - 1)
+        next_check = self._find_next_check(stop)
         if round < next_check and (progress := self._loop.run(round, min(stop, next_check, self._find_next_look()))):
             return progress
         if self._check():
@@ -157,14 +162,30 @@ class Replay:
 
     # -- checks --------------------------------------------------------------------------------------------------------
 
+    def _find_next_check(self, stop: int) -> int:
+        """Return the next round that must be compared with an ordinary one."""
+        round = self._run.round
+        has_stopped = round == self._stop
+        self._stop = stop
+        # At a stop, the script may have changed what its gradient function reads.
+        is_due = has_stopped and round >= self._last_checked + MIN_CHECK_GAP and not is_tabulated(self._run.task)
+        return round if is_due or self._misses else min(1 << (round - 1).bit_length(), self._rounds - 1)
+
     def _check(self) -> bool:
         """Compare the next round with an ordinary one, and compile its path if it is new. Return whether it has a path."""
+        self._last_checked = self._run.round
         expected = self._trials.run_ordinary()
         if expected is None:
             return False
         tried = self._try_compiled()
         if tried is None:
-            return self._add_path(expected)
+            try:
+                return self._add_path(expected)
+            except NotRepeatable:
+                raise
+            except Exception:
+                self._refuse_hidden_state(expected)
+                raise
         path, found = tried
         difference = self._find_difference(found, expected, self._recordings[path].program.has_float32)
         if difference is None:
@@ -187,6 +208,12 @@ class Replay:
         if tried is not None and (difference := self._find_difference(tried[1], expected)):
             raise Declined(f"a compiled round does not reproduce {difference}")
         return tried is not None
+
+    def _refuse_hidden_state(self, expected: Outcome) -> None:
+        """Raise if the trials have changed what `undone` does not restore, so that ordinary rounds cannot take over."""
+        again = self._trials.run_ordinary()
+        if again is not None and (difference := self._find_difference(again, expected)):
+            raise NotRepeatable.of(self._run, f"two ordinary rounds from the same state differ in {difference}")
 
     def _record(self) -> Recording:
         """Record the next round twice, and raise if the first recording has left a trace."""

@@ -2,12 +2,12 @@
 
 import copy
 from collections.abc import Callable
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import Any, NoReturn, cast
 
 import torch
 from torch import Tensor
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from gossip import rng
 from gossip._recording import TAPE
@@ -17,7 +17,7 @@ from gossip._replay.varying import ROUND, Varying
 from gossip.network.meter import Meter
 from gossip.network.network import Network
 from gossip.network.routing import Edges
-from gossip.state.optimizer import LocalOptimizer
+from gossip.state.optimizer import LocalOptimizer, _has_plain_step
 from graphs import Schedule
 
 
@@ -74,9 +74,25 @@ class Twin(LocalOptimizer):
     """An optimizer with the buffers of another, and with copies of its options and of its scheduler."""
 
     def __init__(self, original: LocalOptimizer) -> None:
-        super().__init__(original.factory, original._param.data, probe=False)
-        self.load(original.tensors, copy.deepcopy(original.plain))
+        # A script may steer the last optimizer that its factory has made. So only hooks, which cannot be copied, need a new one.
+        if _has_plain_step(original.optimizer) and isinstance(original.scheduler, LRScheduler | None):
+            super().__init__(partial(_copy_optimizer, original), original._param.data, probe=False)
+        else:
+            super().__init__(original.factory, original._param.data, probe=False)
+            self.load(original.tensors, copy.deepcopy(original.plain))
         self.last_tick = original.last_tick
+
+
+def _copy_optimizer(original: LocalOptimizer, params: Any) -> Any:
+    """Return an SGD with the options and buffers of `original`, and a copy of its scheduler."""
+    optimizer = torch.optim.SGD(params)
+    if original.scheduler is not None:
+        LambdaLR(optimizer, lambda step: 1.0)  # a scheduler warns unless one has wrapped the optimizer's step
+    (group,) = optimizer.param_groups
+    group.update(copy.deepcopy(original.plain["group"]))
+    optimizer.state[group["params"][0]] = original.tensors
+    kept = {id(function): function for function in getattr(original.scheduler, "lr_lambdas", ())}
+    return optimizer, copy.deepcopy(original.scheduler, kept | {id(original.optimizer): optimizer})
 
 
 class RecordingOptimizer(Twin):
