@@ -60,7 +60,7 @@ def test_stated_time_of_the_all_reduce_is_that_of_600_rounds(average, words, tmp
 
 def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (code,) = blocks(TEXT["own-data"])
+    code = blocks(TEXT["own-data"])[0]
     *lines, last = code.replace('"rounds": 1000', '"rounds": 60, "progress": False').splitlines()
     names, _ = ran("\n".join(lines))
     html = eval(last, names)._repr_html_()
@@ -72,7 +72,7 @@ def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
 
 def test_custom_model_with_compression_matches_dpsgd_accuracy(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    (code,) = blocks(TEXT["own-data"])
+    code = blocks(TEXT["own-data"])[0]
     *lines, _ = code.replace('"exact_diffusion", ', "").replace('"lr"', '"progress": False, "lr"').splitlines()
     torch.manual_seed(0)
     exact, compressed = ran("\n".join(lines))[0]["runs"]
