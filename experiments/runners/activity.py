@@ -80,16 +80,19 @@ def _count_taken_steps(
     start = torch.zeros(1)
     layout = None
     with keep_generators():
-        stepped = step_by_parameter(algorithm, layout_of(task), len(task.initial()))
+        steps_by_parameter = step_by_parameter(algorithm, layout_of(task), 1) is not algorithm
     if (
-        stepped is not algorithm
+        steps_by_parameter
         or algorithm.get_compressor() is not None
         or type(algorithm).bind is not gossip.Algorithm.bind
     ):
         # The algorithm may need the shapes of the model's parameters.
         start = task.initial()
         layout = layout_of(task)
-    algorithm = gossip.prepare(stepped, schedule, len(start), layout)
+    if steps_by_parameter:
+        with keep_generators():
+            algorithm = step_by_parameter(algorithm, layout, len(start))
+    algorithm = gossip.prepare(algorithm, schedule, len(start), layout)
     x = start.expand(schedule.n, -1).clone()
     run = LockstepRun(_zero_gradient, algorithm, schedule, x, RunOptions(local_steps=local_steps))
     assert run.activity is not None
