@@ -25,12 +25,9 @@ def _compile(run: LockstepRun, rounds: int) -> None:
     if obstacle := find_obstacle(run):
         warn_not_compiled(obstacle)
         return
-    try:  # only now, so that nothing else depends on the private parts of torch that a recording needs
-        from gossip._replay.rounds import Replay
-    except Exception as error:
-        warn_not_compiled(f"this version of torch cannot record them ({error!r})")
-    else:
-        run._driver = Replay(run, rounds).advance
+    from gossip._replay.rounds import Replay  # here, as ordinary runs do not need the translator
+
+    run._driver = Replay(run, rounds).advance
 
 
 class _Stopwatch:

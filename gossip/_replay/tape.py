@@ -8,8 +8,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from gossip._dispatch import intercept_operators
 from gossip._recording import TAPE
 from gossip._replay.quantizers import SUBSTITUTES
 
@@ -64,11 +64,10 @@ class Op:
     is_needed: bool
 
 
-class Tape(TorchDispatchMode):
+class Tape:
     """The operators of one round, in their order, and the `objections` to repeating them."""
 
     def __init__(self, round: int) -> None:
-        super().__init__()
         self.round = round
         self.ops: list[Op] = []
         self.memories: dict[int, Memory] = {}  # by address; as they stay alive, no address is used twice
@@ -80,7 +79,7 @@ class Tape(TorchDispatchMode):
         """Record the operators in this context."""
         token = TAPE.set(self)
         try:
-            with self:
+            with intercept_operators(self._run_operator):
                 yield
         finally:
             TAPE.reset(token)
@@ -150,8 +149,7 @@ class Tape(TorchDispatchMode):
                 self.objections.append("a round resizes a tensor")
         return next(iter(self.objections), None)
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
+    def _run_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
         if self.is_paused:
             return func(*args, **kwargs)
         if func is torch.ops.aten.lift_fresh.default:  # torch.tensor(…): a constant, which the round may then overwrite

@@ -9,29 +9,24 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from experiments.data.models import seeded
 from gossip import devices
+from gossip._dispatch import intercept_operators
 from gossip.oracle.calls import mapped
 
 _MIXED_DEVICES = re.compile(r"(same|two|mixed|different) devices?|allocated on MPS device|Input type \(torch\.")
 
 
-class _TriedOnHost(TorchDispatchMode):
-    """Tries each operation on copies in CPU memory first.
+def _try_on_host(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Try an operation on copies in CPU memory first.
 
     A CPU raises an error for an invalid value, such as an index out of range. A GPU's kernel fails an assertion instead, after
     which the process cannot use that GPU again.
     """
-
-    def __torch_dispatch__(
-        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
-        kwargs = kwargs or {}
-        host_args, host_kwargs = mapped(lambda t: t.to(devices.CPU, copy=True), (args, kwargs))
-        func(*host_args, **host_kwargs)
-        return func(*args, **kwargs)
+    host_args, host_kwargs = mapped(lambda t: t.to(devices.CPU, copy=True), (args, kwargs))
+    func(*host_args, **host_kwargs)
+    return func(*args, **kwargs)
 
 
 def probe(function: Callable[..., Any], outputs: Tensor, targets: Tensor, device: torch.device) -> float | None:
@@ -43,8 +38,12 @@ def probe(function: Callable[..., Any], outputs: Tensor, targets: Tensor, device
     """
     for place in dict.fromkeys([device, devices.CPU]):
         arguments = [t.to(place, copy=True) for t in (outputs, targets)]
-        guard = nullcontext() if device.type == "cpu" else _TriedOnHost()
-        with suppress(Exception), warnings.catch_warnings(action="ignore"), devices.fork_rng(device), guard:
+        with (
+            suppress(Exception),
+            warnings.catch_warnings(action="ignore"),
+            devices.fork_rng(device),
+            nullcontext() if device.type == "cpu" else intercept_operators(_try_on_host),
+        ):
             return float(seeded(0, function, *arguments))
     return None
 

@@ -3,7 +3,6 @@
 import itertools
 import math
 import pickle
-import sys
 from dataclasses import dataclass
 from functools import partial
 
@@ -129,22 +128,17 @@ def test_global_generators_are_declined_and_left_as_they_were(caplog):
 
 
 def test_missing_private_module_of_torch_is_declined(monkeypatch):
-    for name in [name for name in sys.modules if name.startswith("gossip._replay.")]:
-        if not name.endswith(("choice", "limits")):
-            monkeypatch.delitem(sys.modules, name)
     monkeypatch.delattr(torch.utils._python_dispatch, "TorchDispatchMode")
-    assert "this version of torch cannot record" in compare(gossip.DPSGD(SGD), tolerance=0)
+    assert "cannot be recorded" in compare(gossip.DPSGD(SGD), tolerance=0)
 
 
 def test_changed_private_interface_of_torch_is_declined(monkeypatch):
-    monkeypatch.setattr(tape.Tape, "__torch_dispatch__", lambda self, func, *_: func.renamed_schema)
+    monkeypatch.setattr(tape.Tape, "_run_operator", lambda self, func, *_: func.renamed_schema)
     assert "cannot be recorded" in compare(gossip.DPSGD(SGD), tolerance=0)
 
 
 def test_dispatch_mode_that_sees_nothing_is_declined(monkeypatch):
-    monkeypatch.setattr(
-        tape.Tape, "__torch_dispatch__", lambda _, func, __, args=(), kwargs=None: func(*args, **kwargs or {})
-    )
+    monkeypatch.setattr(tape.Tape, "_run_operator", lambda _, func, args, kwargs: func(*args, **kwargs))
     assert "does not reproduce state.x" in compare(gossip.DPSGD(SGD), tolerance=0)
 
 
