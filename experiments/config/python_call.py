@@ -85,6 +85,10 @@ class Call:
         return hasattr(self.model, "gradient") and hasattr(self.model, "evaluate")
 
     @property
+    def optimizer_of_algorithm(self) -> Any:
+        return self.algorithm.get_optimizer() if isinstance(self.algorithm, gossip.Algorithm) else None
+
+    @property
     def components(self) -> dict[str, Any]:
         return {
             "algorithm": self.algorithm,
@@ -213,7 +217,7 @@ def _read_task(call: Call) -> Call:
 
 def _bind_optimizer_options(call: Call) -> Call:
     """Pass options such as `optimizer.momentum` to an optimizer's factory that has such arguments."""
-    factory = getattr(call.algorithm, "optimizer", None) if call.optimizer is None else call.optimizer
+    factory = call.optimizer_of_algorithm if call.optimizer is None else call.optimizer
     names = {f"optimizer.{name}": name for name in list_parameters(factory) if name != "lr"}
     settings = {names[key]: value for key, value in call.options.items() if key in names}
     if not settings or not callable(factory):

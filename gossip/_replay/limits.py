@@ -87,7 +87,7 @@ def _list_obstacles(run: LockstepRun) -> Iterator[str]:
     optimizers = tree.optimizers(run.engine.state).values()
     if not all(map(_is_sgd, optimizers)):
         yield "an optimizer is not torch.optim.SGD"
-    if any(value is part for value in vars(run.algorithm).values() for part in (run.net, *optimizers)):
+    if any(map(run.algorithm._keeps_in_attribute, (run.net, *optimizers))):
         yield "the algorithm keeps net or an optimizer in an attribute"
     if native.compiler() is None:
         yield "there is no C++ compiler. Install g++ or clang++"

@@ -136,7 +136,7 @@ class Replay:
                 watch.observe(rate)
 
     def _get_lag_watch(self) -> lag.LagWatch | None:
-        watch = getattr(self._run.algorithm, "lag_watch", None)
+        watch = self._run.algorithm._get_lag_watch()
         return watch if watch and not watch.done else None
 
     def _find_next_look(self) -> int:

@@ -78,7 +78,7 @@ class Trials:
         self._run = run
         self._watch = WatchLog()
         self._algorithm = run.algorithm
-        if getattr(run.algorithm, "lag_watch", None):
+        if run.algorithm._get_lag_watch():
             self._algorithm = run.algorithm._copy_with(lag_watch=self._watch)
         self.optimizers = cast("dict[str, LocalOptimizer]", tree.optimizers(run.engine.state))
         self._scheduled = {name: tabulate_schedule(each, run.local_steps) for name, each in self.optimizers.items()}

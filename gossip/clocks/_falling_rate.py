@@ -1,7 +1,7 @@
 """A warning for algorithms whose momentum or correction does not follow a falling learning rate."""
 
 import logging
-from typing import Protocol, runtime_checkable
+from typing import ClassVar, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -14,6 +14,8 @@ log = logging.getLogger("gossip")
 
 @runtime_checkable
 class _KeepsSteps(Protocol):
+    _has_own_rescale: ClassVar[bool]
+
     def _describe_falling_rate(self) -> str:
         """Say what a falling learning rate does to the algorithm, or return "" if it does no harm."""
         ...
@@ -29,7 +31,7 @@ class RateWatch:
     def __init__(self, algorithm: Algorithm) -> None:
         self._name = type(algorithm).__name__
         self._remedy = f"use {self._name}(rescale=True), or algorithm.rescale=true in a command"
-        if getattr(algorithm, "_has_own_rescale", False):
+        if isinstance(algorithm, _KeepsSteps) and algorithm._has_own_rescale:
             self._remedy = (
                 f"remove or rename {self._name}.rescale, which hides the library's option, and {self._remedy}"
             )
