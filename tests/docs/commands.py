@@ -64,4 +64,6 @@ def check(module: str, arguments: list[str]) -> None:
         groups = [group for word in filter(zipping.is_zip, arguments) for group in zipping._parse_groups(word)]
         if groups:
             zipping.check_groups([*(word for word in options if "=" in word), *groups], None)
+        if any(word.startswith("budget=") for word in options):  # it loads the data, which a fresh machine lacks
+            options = ["task=digits" if word == "task=fashion" else word for word in options]
         schema.check_config(configs.config(*first_job(options)))

@@ -126,8 +126,9 @@ def test_baseline_starts_with_as_many_steps_as_its_all_reduce_takes(name, steps,
     scenario = SCENARIOS[name]
     starts = running.plan_starts(scenario, key, scenario.entries[key], None)
     assert len(starts) == 4
+    digits = ["task=digits", "~task.standardise"]  # resolving loads the data, and a fresh machine lacks Fashion-MNIST
     for options, space in starts[::2]:
-        assert make_config([*scenario.options.split(), *options, "budget=null"])[pace] == steps
+        assert make_config([*scenario.options.split(), *options, *digits, "budget=null"])[pace] == steps
         assert max(space[pace]) >= 3 * steps
 
 
