@@ -80,6 +80,8 @@ def test_finish_warns_of_a_hung_worker_and_then_gives_it_up(caplog, monkeypatch,
         if worker.rank == 1:
             assert done.wait(PATIENCE)
             return worker.leave()
+        # While an exchange is under way, the warning rightly blames it instead.
+        until(lambda: not any(edge.peer_answers and worker._is_exchanging(edge) for edge in worker.edges.values()))
         report = worker.finish()
         done.set()
         return report
