@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import IO
 from uuid import uuid4
 
-from filelock import FileLock, Timeout
 from tqdm import tqdm
 
 from experiments.data.files.paths import existing
@@ -140,6 +139,8 @@ def _first_writable(folders: Sequence[Path]) -> Path:
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     """Hold the folder's lock. Keep waiting for it as long as the download of the process that holds it makes progress."""
+    from filelock import FileLock, Timeout  # here, as the import adds an exit handler to the process
+
     lock = FileLock(folder / ".lock")
     previous_sizes = None
     while not lock.is_locked:
