@@ -39,6 +39,7 @@ def begin(folder, options):
     ("repeated", "omitted"),
     [
         ("", "optimizer.lr=0.03 optimizer.weight_decay=0.1"),
+        ("", "optimizer.lr=0.05"),  # the rate of optimizer=momentum, which must not bring its momentum
         ("recipe=choco_sign", "optimizer.lr=0.03"),
         ("algorithm=adpsgd optimizer.lr=0.01", "optimizer=momentum optimizer.momentum=0.5"),
         ("optimizer=adam", "+optimizer.betas=[0.5,0.9] warmup_steps=3 scheduler=step scheduler.step_size=1"),
