@@ -15,8 +15,9 @@ LEAST_RATE = 1e-20  # A smaller η counts as 0, because a division by it could o
 
 def add_rate_field(state_class: Any) -> Any:
     """Return the class `RescaledState` of an algorithm's module. `State` keeps its fields, as subclasses unpack and copy them."""
-    # Pickle looks for the class in that module.
-    return namedtuple("RescaledState", [*state_class._fields, "rate"], module=state_class.__module__)
+    RescaledState = namedtuple("RescaledState", [*state_class._fields, "rate"])
+    RescaledState.__module__ = state_class.__module__  # where pickle looks for it
+    return RescaledState
 
 
 class Rescaling:
