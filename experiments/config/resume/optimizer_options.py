@@ -14,7 +14,7 @@ from experiments._overrides import read_path
 from experiments.record.files import printable
 from experiments.record.provenance.config_diff import _find_choice
 from experiments.record.provenance.settings import decode, flatten_config, format_override
-from experiments.record.provenance.upgrade import _list_choices, _rename_targets, upgrade_config
+from experiments.record.provenance.upgrade import _list_choices, upgrade_config
 from gossip._once import warn_once
 
 log = logging.getLogger(__name__)
@@ -36,9 +36,7 @@ def keep_options(config: DictConfig, stored: Mapping[str, Any], overrides: Seque
 
     The user has set an option if an override names it, or if its value is neither the default nor from a built-in recipe.
     """
-    # An upgrade adds the options of the most similar file, such as a momentum to plain SGD with that file's rate.
-    as_stored = {group: _rename_targets(stored[group]) for group in _DEFAULT_CHOICES if group in stored}
-    stored = decode(upgrade_config(stored) | as_stored)
+    stored = decode(upgrade_config(stored))
     given = {read_path(override).removeprefix("algorithm.") for override in overrides}
     if not given.isdisjoint(_WARMUP):
         given.update(_WARMUP)

@@ -61,6 +61,7 @@ def test_omitted_options_continue_and_are_recorded(repeated, omitted, tmp_path, 
     [
         ("optimizer.lr=0.03", "optimizer.lr=0.1", "optimizer.lr=0.03 before and 0.1 now"),  # given, though the default
         ("optimizer=momentum", "optimizer=sgd", "optimizer.momentum=0.9 before and None now"),
+        ("optimizer.lr=0.05", "optimizer=momentum", "optimizer.momentum=None before and 0.9 now"),  # the same rate
         ("warmup_steps=3", "warmup_steps=5 resume_average=true", "warmup_steps=3 before and 5 now"),
         ("scheduler=step", "scheduler.gamma=0.5 scheduler=step", "scheduler.gamma=0.1 before and 0.5 now"),
     ],
