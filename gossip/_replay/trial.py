@@ -24,6 +24,7 @@ from gossip.network.routing import Edges
 from gossip.run.lockstep import LockstepRun
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
+from gossip.traffic.dry_run import keep_generators
 
 _COUNTERS = int, float, np.number, np.random.Generator, np.random.RandomState, random.Random
 
@@ -191,19 +192,14 @@ class Trials:
         storages = [leaf.untyped_storage() for leaf in tree.leaves(self._run.engine.state).values()]
         copies = [storage.clone() for storage in storages]
         host_generators = rng.host_generators()
-        python_state = random.getstate()
-        numpy_state = np.random.get_state()  # noqa: NPY002
         torch_state = torch.get_rng_state()
-        try:
-            yield
-        finally:
-            for storage, copy in zip(storages, copies):
-                storage.copy_(copy)
+        with keep_generators():
+            try:
+                yield
+            finally:
+                for storage, copy in zip(storages, copies):
+                    storage.copy_(copy)
             has_drawn = host_generators != rng.host_generators() or not torch.equal(torch_state, torch.get_rng_state())
-            if has_drawn:
-                random.setstate(python_state)
-                np.random.set_state(numpy_state)  # noqa: NPY002
-                torch.set_rng_state(torch_state)
         if has_drawn:
             raise Declined("a round draws from a global generator. Draw from net.uniform, net.coin or gossip.rng")
 
