@@ -142,9 +142,10 @@ def test_dispatch_mode_that_sees_nothing_is_declined(monkeypatch):
     assert "does not reproduce state.x" in compare(gossip.DPSGD(SGD), tolerance=0)
 
 
-def test_inference_mode_gives_the_ordinary_results():
+def test_inference_mode_is_declined_and_gives_the_ordinary_results():
     with torch.inference_mode():
-        compare(Hooked(SGD, hook=lambda state, net: state.x.add_(state.x.t().reshape(N, D), alpha=0.01)))
+        reason = compare(Hooked(SGD, hook=lambda state, net: state.x.add_(state.x.t().reshape(N, D), alpha=0.01)))
+    assert "has no translation" in reason
 
 
 def test_compile_must_be_a_bool():
