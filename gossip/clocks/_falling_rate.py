@@ -31,11 +31,13 @@ class RateWatch:
     def __init__(self, algorithm: Algorithm) -> None:
         self._name = type(algorithm).__name__
         self._remedy = f"use {self._name}(rescale=True), or algorithm.rescale=true in a command"
-        if isinstance(algorithm, _KeepsSteps) and algorithm._has_own_rescale:
-            self._remedy = (
-                f"remove or rename {self._name}.rescale, which hides the library's option, and {self._remedy}"
-            )
-        self._effect = algorithm._describe_falling_rate() if isinstance(algorithm, _KeepsSteps) else ""
+        self._effect = ""
+        if isinstance(algorithm, _KeepsSteps):
+            self._effect = algorithm._describe_falling_rate()
+            if algorithm._has_own_rescale:
+                self._remedy = (
+                    f"remove or rename {self._name}.rescale, which hides the library's option, and {self._remedy}"
+                )
         self._peak = 0.0
         self.is_watching = bool(self._effect)
 

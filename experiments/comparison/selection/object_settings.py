@@ -32,9 +32,7 @@ from experiments.run_config import SHARED_NAMES
 
 # Header keys added for comparisons
 _ADDED = "added_keys"  # config key → the path of its value
-_IGNORED = (
-    "ignored_values"  # path → whether it is ignored because it changes with every seed, and not for lack of an effect
-)
+_IGNORED = "ignored_values"  # path → whether it changes with every seed, rather than having no effect
 
 _OPAQUE = ("digest", "layers")  # the options by which a config sketches a function or a module
 _RESERVED = ("run", "status", "duplicate", "rerun", "files", "release", "gamma", "class", "func", "self", *SHARED_NAMES)
