@@ -6,6 +6,16 @@ neighbours on a ring. There is no server, and one worker is ten times slower tha
     python experiments/examples/from_scratch.py                       # simulates the three methods
     torchrun --nproc-per-node 4 experiments/examples/from_scratch.py  # runs D-PSGD, with one worker in each process
 
+The first command prints this, though another processor may move an accuracy a little:
+
+    method     accuracy of the mean model  MB sent per worker  simulated seconds
+    D-PSGD                          0.922               23.06              30.00
+    CHOCO-SGD                       0.925                0.81              30.00
+    AD-PSGD                         0.944               23.06               3.18
+
+AD-PSGD leads here by chance: this is one seed, and with most others D-PSGD is slightly ahead. The README, where AD-PSGD comes last,
+averages five seeds, on another split of the data and with a decaying learning rate.
+
 One idea keeps the code short: a model is a vector of d numbers, so the models of all n workers are the rows of one matrix x.
 A step of all workers is then a subtraction, and a round of gossip is a product with a mixing matrix W.
 

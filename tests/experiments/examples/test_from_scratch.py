@@ -81,6 +81,12 @@ def test_script_prints_good_models_at_the_costs_of_the_readme(capsys):
     costs = {"D-PSGD": ["23.06", "30.00"], "CHOCO-SGD": ["0.81", "30.00"], "AD-PSGD": ["23.06", "3.18"]}
     assert {name: numbers[1:] for name, numbers in rows.items()} == costs
     assert all(float(numbers[0]) > 0.9 for numbers in rows.values()), printed
+    shown = {
+        name: numbers
+        for name, *numbers in map(str.split, re.findall(r"^    \S+SGD .*", from_scratch.__doc__, re.MULTILINE))
+    }
+    assert {name: numbers[1:] for name, numbers in shown.items()} == costs
+    assert all(float(shown[name][0]) == pytest.approx(float(rows[name][0]), abs=0.02) for name in rows), printed
 
 
 def train_one_worker(rank, size, store):
