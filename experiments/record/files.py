@@ -44,8 +44,8 @@ def read_regular_file(path: Path, limit: int, end: bool = False, *, first_line: 
 _SAFE_FLAGS = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
-def parse_json_object(data: bytes) -> dict[str, Any]:
-    """Parse `data` as one strictly valid JSON object.
+def parse_json_object(data: bytes, *, parse_int: Callable[[str], Any] | None = None) -> dict[str, Any]:
+    """Parse `data` as one strictly valid JSON object. `parse_int` replaces the check of its integers.
 
     Raises:
         ValueError: it is not a JSON object in UTF-8, or has NaN, duplicate keys, more than `MAX_DEPTH` levels, integers beyond
@@ -59,7 +59,7 @@ def parse_json_object(data: bytes) -> dict[str, Any]:
             data.decode(),
             object_pairs_hook=_refuse_duplicates,
             parse_constant=_refuse_constant,
-            parse_int=_parse_integer,
+            parse_int=parse_int or _parse_integer,
         )
         if b"\\u" in data:
             json.dumps(value, ensure_ascii=False).encode()  # fails for half of a surrogate pair

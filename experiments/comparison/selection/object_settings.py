@@ -1,7 +1,8 @@
 """Adds to the runs' configs what tells their Python objects apart, see `experiments.record.provenance.hidden_values`.
 
 A *family* is a set of runs whose recorded configs differ only in their seeds, and in hashes that may follow from the seeds.
-Within each family, values that have no effect or change with every seed are set aside. Those that still differ become keys.
+Within each family, values that have no effect, change during a run or change with every seed are set aside. Those that still
+differ become keys.
 """
 
 import re
@@ -11,15 +12,18 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import numpy as np
+
 from experiments.comparison.note import Note
 from experiments.comparison.selection import labels
-from experiments.comparison.selection.repeats import POOLED, find_difference, name_seed
-from experiments.comparison.selection.versions import BY_SEED, with_key
+from experiments.comparison.selection.repeats import POOLED, find_difference, name_seed, read_shared_rounds
+from experiments.comparison.selection.versions import BY_SEED, with_key, with_options
 from experiments.comparison.stats.significance import join_labels
 from experiments.record.provenance.identity import replace_options
 from experiments.record.provenance.settings import (
     BUILT_OPTIMIZER,
     CALLED,
+    CHANGED_VALUES,
     HASHED,
     HIDDEN_VALUES,
     dump,
@@ -34,18 +38,21 @@ from experiments.run_config import SHARED_NAMES
 _ADDED = "added_keys"  # config key → the path of its value
 _IGNORED = "ignored_values"  # path → whether it changes with every seed, rather than having no effect
 
+_RATE = "train/lr"
 _OPAQUE = ("digest", "layers")  # the options by which a config sketches a function or a module
 _RESERVED = ("run", "status", "duplicate", "rerun", "files", "release", "gamma", "class", "func", "self", *SHARED_NAMES)
 
 
 def add_object_settings(runs: list[Run]) -> list[Run]:
     """Return the runs with the optimizers that they really had, and with a key for each hidden value that is a setting."""
-    if not any(map(_is_described, runs)):
+    if not any(_is_described(run) or _has_own_optimizer(run) for run in runs):
         return runs
+    runs = _pool_changed_options(runs)
     runs = _map_groups(runs, lambda run: run.setting, _add_built_optimizers)
+    changed = {path for run in runs for path in run.header.get(CHANGED_VALUES, ())}
     stems = _find_seed_readers(runs)
     name_family = partial(_name_family, stems=stems)
-    runs = _map_groups(runs, name_family, _set_values_aside)
+    runs = _map_groups(runs, name_family, partial(_set_values_aside, changed=changed))
     keys = _name_keys(_choose_paths(runs), runs)
     return _pool_hashes([_add_keys(run, keys) for run in runs], stems)
 
@@ -85,21 +92,75 @@ def _is_hash(value: Any) -> bool:
     return isinstance(value, str) and value.startswith(HASHED)
 
 
+def _pool_changed_options(runs: list[Run]) -> list[Run]:
+    """Give one value to the config's options that a run has changed, such as the hash of a closure with a running maximum.
+
+    A function is then told by its code, and by its hidden values.
+    """
+    options = [flatten_config(run.header.get("config", {})) for run in runs]
+
+    def get_code(run: Run, key: str) -> Any:
+        return _get_values(run).get(f"{_get_stem(key)}.__code__", BY_SEED)
+
+    changing = {
+        (key, dump(get_code(run, key)))
+        for run, flat in zip(runs, options)
+        for key in flat
+        if key.removeprefix("task.") in run.header.get(CHANGED_VALUES, ())
+    }
+    if not changing:
+        return runs
+    pooled = {  # a record without hidden values follows a run that began with the same value
+        (key, dump(flat[key])): get_code(run, key)
+        for run, flat in zip(runs, options)
+        for key, code in changing
+        if key in flat and dump(get_code(run, key)) == code
+    }
+    changed = []
+    for run, flat in zip(runs, options):
+        values = {key: code for (key, text), code in pooled.items() if key in flat and dump(flat[key]) == text}
+        changed.append(with_options(run, values))
+    return changed
+
+
+def _has_own_optimizer(run: Run) -> bool:
+    """Return whether a run's algorithm had an optimizer from Python, so that the config's key `optimizer` was not used."""
+    config = run.header.get("config", {})
+    given = labels.get(config, "algorithm.optimizer")
+    is_unchosen = "launch" in config and "optimizer" not in run.header.get("choices", {"optimizer": None})
+    return is_unchosen and isinstance(given, Mapping) and given != config.get("optimizer")
+
+
 def _add_built_optimizers(runs: list[Run]) -> list[Run]:
-    """Replace the factory of runs with one config by what it built. Earlier records follow the others, if these agree."""
-    nodes = {dump(node): node for run in runs if (node := run.header.get(BUILT_OPTIMIZER))}
-    shared = next(iter(nodes.values())) if len(nodes) == 1 else None
+    """Replace the factory of runs with one config by what it built. An earlier record follows the only runs that fit it."""
+    peers = _group(
+        [run for run in runs if run.header.get(BUILT_OPTIMIZER)], lambda run: dump(run.header[BUILT_OPTIMIZER])
+    )
     changed = []
     for run in runs:
-        built = run.header.get(BUILT_OPTIMIZER, shared)
-        given = labels.get(run.config, "algorithm.optimizer")
-        if built and isinstance(given, Mapping):
-            node = _choose_optimizer_node(given, built)
+        built = run.header.get(BUILT_OPTIMIZER)
+        if BUILT_OPTIMIZER not in run.header:
+            fitting = [group for group in peers if _may_repeat(run, group)]
+            built = fitting[0][0].header[BUILT_OPTIMIZER] if len(fitting) == 1 else None
+        node = labels.get(run.config, "algorithm.optimizer")
+        is_own = _has_own_optimizer(run)
+        if built and isinstance(node, Mapping):
+            node = _choose_optimizer_node(node, built)
             run = with_key(run, "algorithm", run.header["config"]["algorithm"] | {"optimizer": node})
-            if "optimizer" not in run.header.get("choices", {}):  # the config has the default, which was not used
-                run = with_key(run, "optimizer", node)
-        changed.append(run)
+            is_own = "optimizer" not in run.header.get("choices", {})
+        changed.append(with_key(run, "optimizer", node) if is_own else run)
     return changed
+
+
+def _may_repeat(run: Run, others: list[Run]) -> bool:
+    """Return whether a run had the learning rates of some others, and the results of one that has its seed, if there is any."""
+    twins = [other for other in others if name_seed(other) == name_seed(run)]
+    if twins and all(find_difference(run, twin) for twin in twins):
+        return False
+    rates = [
+        read_shared_rounds(run, other, _RATE) for other in others if _RATE in run.columns and _RATE in other.columns
+    ]
+    return all(np.allclose(*pair, atol=0) for pair in rates)
 
 
 def _choose_optimizer_node(given: Mapping[str, Any], built: dict[str, Any]) -> dict[str, Any]:
@@ -124,7 +185,7 @@ def _find_seed_readers(runs: list[Run]) -> set[str]:
 
 def _get_stem(key: str) -> str:
     """Return the path of the object that a config key sketches, such as "loss" for "task.loss.digest"."""
-    return key.rpartition(".")[0].removeprefix("task.")
+    return re.sub(r"^optimizer\b", "algorithm.optimizer", key).rpartition(".")[0].removeprefix("task.")
 
 
 def _list_seeded_hashes(run: Run, stems: Collection[str]) -> dict[str, str]:
@@ -161,7 +222,7 @@ def _sort_paths(runs: list[Run]) -> list[str]:
     return sorted(ranks, key=ranks.__getitem__)
 
 
-def _set_values_aside(family: list[Run]) -> list[Run]:
+def _set_values_aside(family: list[Run], changed: Collection[str]) -> list[Run]:
     """Mark the values that must not split a family. Runs of earlier releases get the values of the others, if these agree."""
     described = list(filter(_is_described, family))
     ignored: dict[int, dict[str, bool]] = defaultdict(dict)
@@ -171,7 +232,7 @@ def _set_values_aside(family: list[Run]) -> list[Run]:
         for row in rows:
             parts = _group(row, partial(_spell, path))
             has_effect = len(parts) > 1 and _may_have_effect(path, row)
-            if len(parts) == 1 or (has_effect and _is_setting(path, row)):
+            if len(parts) == 1 or (has_effect and path not in changed and _is_setting(path, row)):
                 refined += parts
             else:
                 refined.append(row)
@@ -180,7 +241,7 @@ def _set_values_aside(family: list[Run]) -> list[Run]:
         rows = refined
     marked = []
     for run in family:
-        source = rows[0][0] if len(rows) == 1 and not _is_described(run) else run
+        source = rows[0][0] if len(rows) == 1 and not _is_described(run) and _may_repeat(run, rows[0]) else run
         if _is_described(source):
             run = replace(run, header=run.header | {HIDDEN_VALUES: _get_values(source), _IGNORED: ignored[id(source)]})
         marked.append(run)
@@ -207,11 +268,7 @@ def _is_setting(path: str, runs: list[Run]) -> bool:
         return True
     if any(len(set(map(name_seed, same))) > 1 for same in _group(runs, partial(_spell, path))):
         return True
-    values = [_get_values(run).get(path) for run in runs]
-    if _pair_twins(path, runs):
-        return not any(map(_is_hash, values))
-    are_configs_apart = len({run.setting for run in runs}) == len(runs)
-    return are_configs_apart and any(isinstance(value, float) for value in values)
+    return bool(_pair_twins(path, runs)) and not any(_is_hash(_get_values(run).get(path)) for run in runs)
 
 
 def _choose_paths(runs: list[Run]) -> list[str]:

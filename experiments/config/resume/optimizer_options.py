@@ -80,6 +80,7 @@ def with_saved_numbers(built: Mapping[str, Any], saved: Mapping[str, Any]) -> di
         return dict(node) | {key: value for key, value in numbers.items() if value != node[key]}
 
     group, scheduler = saved.get("group") or {}, saved.get("scheduler") or {}
+    group = group | {"foreach": None, "capturable": None}  # `LocalOptimizer` sets these
     if not group.get("weight_decay"):  # it is also 0 if the run applies it itself, to exempt some parameters
         group = group | {"weight_decay": None}
     if scheduler:  # it changes the rate, and a cyclic one also the momentum

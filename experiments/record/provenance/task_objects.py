@@ -26,4 +26,6 @@ def describe_loss(loss: Any) -> Any:
     defaults = {name: each.default for name, each in inspect.signature(type(loss).__init__).parameters.items()}
     settings = {name: getattr(loss, name, None) for name in defaults}
     plain = {name: value for name, value in settings.items() if isinstance(value, str | int | float)}
-    return describe_object(loss) | {name: value for name, value in plain.items() if value != defaults[name]}
+    return describe_object(loss) | describe_object(
+        {name: value for name, value in plain.items() if value != defaults[name]}
+    )

@@ -1,0 +1,107 @@
+"""Brings the descriptions of Python objects in earlier records up to date, so that old and new seeds of a program share a row."""
+
+import re
+from dataclasses import replace
+from typing import Any
+
+from experiments.comparison.selection import labels
+from experiments.comparison.selection.versions import with_options
+from experiments.record.provenance.settings import (
+    CALLED,
+    CHANGED_VALUES,
+    FORMER_CODES,
+    HIDDEN_VALUES,
+    OMITTED_VALUES,
+    SECRET,
+    flatten_config,
+    is_inherited_default,
+)
+from experiments.record.records import Run
+
+# Format 13 has the attributes of our task objects. These hold a task's data, or follow from them.
+_OF_OUR_TASKS = re.compile(
+    r"model\.(views|whole|partition|layout|topology|between|size|batch_size|about|b|h|curvatures|optimum|start)\b"
+)
+
+
+def upgrade_objects(runs: list[Run]) -> list[Run]:
+    """Return the runs as today's release would have described their objects, as far as the newer ones among them tell."""
+    return _upgrade_values([_skip_step_wrappers(run) for run in _add_inherited_options(_merge_codes(runs))])
+
+
+def _merge_codes(runs: list[Run]) -> list[Run]:
+    current = {former: run.config.get("code") for run in runs for former in run.header.get(FORMER_CODES, ())}
+    merged = []
+    for run in runs:
+        code = str(labels.get(run.header, "config.code"))
+        is_former = code in current and _is_former(run)
+        merged.append(with_options(run, {"code": current[code]}) if is_former else run)
+    return merged
+
+
+def _is_former(run: Run) -> bool:
+    return run.header.get("format", 1) < 14
+
+
+def _add_inherited_options(runs: list[Run]) -> list[Run]:
+    """Give the records of a user's subclass the default of each option that it has inherited since."""
+    options = [flatten_config({"algorithm": labels.get(run.header, "config.algorithm")}) for run in runs]
+
+    def get_class(flat: dict[str, Any], key: str) -> str:
+        return str(flat.get(f"{key.rpartition('.')[0]}._target_"))
+
+    defaults = {
+        (key, get_class(flat, key)): value
+        for flat in options
+        for key, value in flat.items()
+        if is_inherited_default(key, value) and get_class(flat, key) != "None"
+    }
+    return [
+        with_options(
+            run,
+            {key: value for (key, cls), value in defaults.items() if key not in flat and get_class(flat, key) == cls},
+        )
+        for run, flat in zip(runs, options)
+    ]
+
+
+def _skip_step_wrappers(run: Run) -> Run:
+    """Shorten the paths through the decorators of an optimizer's `step`. In format 13, a process's later runs have one more."""
+
+    def shorten(path: str) -> str:
+        return re.sub(r"\.step(\.func\b)+", ".step", path)
+
+    if not run.header.get(HIDDEN_VALUES):
+        return run
+    values = {shorten(path): value for path, value in run.header[HIDDEN_VALUES].items()}
+    values = {
+        path: value for path, value in values.items() if not (path.endswith(f".step{CALLED}") and value == "step")
+    }
+    changed = list(map(shorten, run.header.get(CHANGED_VALUES, ())))
+    return replace(run, header=run.header | {HIDDEN_VALUES: values, CHANGED_VALUES: changed})
+
+
+def _upgrade_values(runs: list[Run]) -> list[Run]:
+    """Remove the values from records of format 13 that newer ones omit."""
+    newer = [run.header for run in runs if not _is_former(run)]
+    kept = {path for header in newer for path in header.get(HIDDEN_VALUES) or ()}
+    omitted = {path for header in newer for path, reason in header.get(OMITTED_VALUES, {}).items() if reason != SECRET}
+    prefixes = tuple(f"{path}." for path in omitted)
+
+    def is_omitted(path: str, run: Run) -> bool:
+        is_our_task = (
+            str(labels.get(run.config, "task.kind")).startswith("experiments.data.")
+            and "model" not in run.config["task"]
+        )
+        is_internal = f"{path.removesuffix(CALLED)}.".startswith(prefixes) or (
+            is_our_task and _OF_OUR_TASKS.match(path)
+        )
+        return bool(is_internal) and path not in kept
+
+    upgraded = []
+    for run in runs:
+        if _is_former(run) and (values := run.header.get(HIDDEN_VALUES)):
+            values = {path: value for path, value in values.items() if not is_omitted(path, run)}
+            run = replace(run, header=run.header | {HIDDEN_VALUES: values})
+        upgraded.append(run)
+    return upgraded
