@@ -183,7 +183,7 @@ class RowOptimizers(LocalOptimizer):
             else:
                 rates.append(float(options["lr"]))
         if len(set(rates)) > 1:
-            return torch.tensor(rates)[:, None]
+            return torch.tensor(rates, dtype=torch.promote_types(self._start.dtype, torch.get_default_dtype()))[:, None]
         return rates[0] if rates else float(self.optimizer.param_groups[0]["lr"])
 
     @property

@@ -254,3 +254,11 @@ def test_optimizer_step_counts_under_wrap_match_simulation():
 
     *_, last = gossip.simulate(gradient, algorithm, GRAPH, 8, x0=X0)
     assert_close(torch.stack(wrapped_in_threads(4, train)), last.x)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_unequal_rates_have_the_precision_of_the_models(dtype):
+    factory = gossip.scheduled(partial(torch.optim.SGD, lr=0.1), HALVING)
+    rows = RowOptimizers(factory, torch.zeros(2, 1, dtype=dtype))
+    rows.set_progress([0, 1], [0, 3])
+    torch.testing.assert_close(rows.lr, torch.tensor([[0.1], [0.05]], dtype=dtype), rtol=0, atol=0)
