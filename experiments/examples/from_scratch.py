@@ -13,8 +13,8 @@ The first command prints this, though another processor may move an accuracy a l
     CHOCO-SGD                       0.925                0.81              30.00
     AD-PSGD                         0.944               23.06               3.18
 
-AD-PSGD leads here by chance: this is one seed, and with most others D-PSGD is slightly ahead. The README, where AD-PSGD comes last,
-averages five seeds, on another split of the data and with a decaying learning rate.
+AD-PSGD leads here by chance: this is one seed, and with most others D-PSGD is slightly ahead. The README, where AD-PSGD comes
+last, averages five seeds, on another split of the data and with a decaying learning rate.
 
 One idea keeps the code short: a model is a vector of d numbers, so the models of all n workers are the rows of one matrix x.
 A step of all workers is then a subtraction, and a round of gossip is a product with a mixing matrix W.
