@@ -1,4 +1,4 @@
-"""`graphs.compare`: the table of `gossip-sgd graphs compare` as a DataFrame."""
+"""Computes the table of properties that `graphs.compare` and `gossip-sgd graphs` show."""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -34,16 +34,24 @@ RULES = tuple(_RULES)
 
 
 def compare(graphs: Iterable[Any] | Mapping[str, Any], weights: str | None = None) -> "pandas.DataFrame":
-    """Return a row of properties for each graph, schedule or mixing matrix. A dict names them. This needs pandas.
+    """Return a DataFrame with a row of properties for each graph, schedule or mixing matrix. This needs pandas.
 
-    `weights` names the rule for the graphs, such as "fdla". Equal names are numbered.
+    The columns are those of `gossip-sgd graphs compare`. The first is "gap", 1 − |λ₂|. If a schedule changes its matrix, that is
+    1 − `contraction`. A dict names the rows, and equal names are numbered. `weights` names the rule for the graphs, such as
+    "fdla". By default, a graph's own weights are used if they can mix.
 
     >>> from graphs import ring, torus
     >>> compare([ring(16), torus(4, 4)])["gap"].round(3).to_dict()
     {'ring': 0.051, 'torus 4×4': 0.4}
     """
-    import pandas
+    try:
+        import pandas
+    except ImportError:
+        raise ImportError("graphs.compare needs pandas. Run pip install '.[lab]' in the clone.") from None
 
+    is_one_graph = any(hasattr(graphs, key) for key in ("edge_index", "nodes", "period"))
+    if is_one_graph or getattr(graphs, "ndim", 3) != 3 or not isinstance(weights, str | None):
+        raise TypeError("Pass the graphs as one list or dict, as in graphs.compare([graphs.ring(8), graphs.star(8)]).")
     if weights not in (None, *RULES):
         raise ValueError(f"Unknown weight rule weights={weights!r}. Choose from {', '.join(RULES)}.")
     rows: dict[str, dict[str, Any]] = {}
@@ -55,7 +63,9 @@ def compare(graphs: Iterable[Any] | Mapping[str, Any], weights: str | None = Non
             count += 1
             name = f"{first} ({count})"
         rows[name] = sheet(graph if isinstance(graph, Topology) else as_schedule(graph), weights)
-    return pandas.DataFrame(rows.values(), index=list(rows))
+    # pandas prints a wide table without its middle columns.
+    columns = dict.fromkeys(["gap", *(key for row in rows.values() for key in row)])
+    return pandas.DataFrame(list(rows.values()), index=list(rows), columns=list(columns))
 
 
 def default_rule(topology: Topology) -> str:
