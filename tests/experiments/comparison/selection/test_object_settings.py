@@ -161,8 +161,8 @@ def test_number_that_changes_with_every_seed_is_named(tmp_path, has_own_weights)
         torch.manual_seed(seed * has_own_weights)
         record(tmp_path, seed, value, model=Net(value))
     rows, notes = compare(tmp_path)
-    assert rows == ({"DPSGD dropout=0": 1, "DPSGD dropout=0.5": 1} if has_own_weights else {"DPSGD": 2})
-    assert ("its own model.dropout (0, 0.5)" in notes) != has_own_weights
+    assert rows == {"DPSGD": 2}
+    assert "model.dropout (0, 0.5), and these runs count as repetitions" in notes
 
 
 def test_pretrained_weights_keep_their_row(tmp_path):
