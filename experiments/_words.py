@@ -97,5 +97,5 @@ UNCLEAR_KEYWORDS = {
 MAIN_KEYWORDS = (
     "It takes model, train=(inputs, targets), test, algorithm, graph, n, partition, rounds or epochs, batch, optimizer, lr, "
     "scheduler, loss, metrics, validation, evaluate_every, evaluate_with (a function to call at each evaluation), precision, "
-    "device, seed, folder, and the other options of `gossip-sgd train --help`."
+    "device, seed, folder, labels, and the other options of `gossip-sgd train --help`."
 )

@@ -78,6 +78,11 @@ def expand_short_keys(options: Mapping[str, Any], components: Mapping[str, Any])
     return _rename(options, renamed)
 
 
+def names_option(word: str, chosen: Mapping[str, Any]) -> bool:
+    """Return whether a keyword is a key of the user's config files, or the last part of an option of the `chosen` components."""
+    return not _exclude_user_keys([word], chosen) or bool(_find_dotted_options(word, chosen))
+
+
 def _rename(keywords: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
     spellings: dict[str, str] = {}
     for key in keywords:

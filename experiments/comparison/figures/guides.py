@@ -56,11 +56,18 @@ def label_zero(panel: "Axes", floor: float, text: str) -> None:
     panel.set_yticks([], minor=True)
 
 
-def draw_slopes(panels: Sequence["Axes"], slopes: Sequence[float], at_start: bool) -> list[tuple[Any, str]]:
-    """Draw y ∝ x^slope through the start, or above the end, of each panel's first curve. Returns entries for the legend."""
+def draw_slopes(
+    panels: Sequence["Axes"], slopes: Sequence[float], at_start: bool, skipped: int = 0
+) -> list[tuple[Any, str]]:
+    """Draw y ∝ x^slope through the start, or above the end, of each panel's first curve. Returns entries for the legend.
+
+    The first `skipped` lines of a panel were there before, and do not count.
+    """
     entries = {}
     for panel in panels if slopes else ():
-        curves = [np.asarray(line.get_xydata()) for line in panel.lines if line.get_transform() is panel.transData]
+        curves = [
+            np.asarray(line.get_xydata()) for line in panel.lines[skipped:] if line.get_transform() is panel.transData
+        ]
         points = next((curve[shown] for curve in curves if (shown := (curve > 0).all(1)).any()), None)
         if panel.get_xscale() != "log":
             raise ValueError(

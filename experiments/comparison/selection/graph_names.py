@@ -1,0 +1,101 @@
+"""Names the graph objects of runs from Python, whose configs describe them only by a hash."""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from experiments.comparison.selection import labels
+from experiments.comparison.selection.repeats import name_seed
+from experiments.record.provenance.settings import GRAPH_NAME, LABEL, LABELS, dump, extract_part
+from experiments.record.provenance.stated import name_node
+from experiments.record.records import Run
+
+_DESCRIPTION = re.compile(r"graph of \d+ nodes, \d+ edges|matrix|schedule")  # stands in for a name
+
+
+def with_component_name(run: Run, key: str, name: str | None) -> Run:
+    """Return the run with a name for its config's node `key`, and for the copies of that node."""
+    if not name or not isinstance(run.config.get(key), dict):
+        return run
+    return replace(run, header=run.header | {"config": name_node(run.config, run.config[key], name)})
+
+
+def name_graphs(runs: list[Run]) -> list[Run]:
+    """Give each graph its label or its own name, and number the different graphs that have one name and size."""
+    if not any(GRAPH_NAME in run.header or _get_label(run) for run in runs):
+        return runs
+    graphs = [dump(extract_part(run.config.get("topology"))) for run in runs]
+    by_graph = defaultdict(list)
+    for run, graph in zip(runs, graphs):
+        if GRAPH_NAME in run.header and not _get_label(run):
+            by_graph[graph].append(run)
+    shared = {graph: _share_names(same) for graph, same in by_graph.items()}
+    names = [
+        _get_label(run) or shared.get(graph, {}).get(run.header.get(GRAPH_NAME)) for run, graph in zip(runs, graphs)
+    ]
+    # A graph that was chosen from the config's files keeps its name, so an object does not get it too.
+    owners = {
+        (run.header.get("choices", {}).get("topology"), run.config.get("n")): ""
+        for run, name in zip(runs, names)
+        if not name and "launch" in run.config
+    }
+    named = []
+    for run, graph, name in zip(runs, graphs, names):
+        numbered = name
+        count = 1
+        while name and owners.setdefault((numbered, run.config.get("n")), graph) != graph:
+            count += 1
+            numbered = f"{name} ({count})"
+        named.append(with_component_name(run, "topology", numbered))
+    return named
+
+
+def _get_label(run: Run) -> str:
+    return str(run.header.get(LABELS, {}).get("topology", ""))
+
+
+def _share_names(runs: Sequence[Run]) -> dict[str | None, str]:
+    """Return recorded name → shown name for the runs on one graph. None stands for the records of earlier releases.
+
+    Seeds of one setting share a row, whatever their graph was called. But names that were run with the same seed are being
+    compared, as `ring(3)` and `complete(3)` are in a study over n, so they stay apart.
+    """
+    names = list(dict.fromkeys(run.header[GRAPH_NAME] for run in runs))
+    by_seed = defaultdict(set)
+    for run in runs if len(names) > 1 else ():
+        by_seed[run.setting, name_seed(run)].add(run.header[GRAPH_NAME])
+    if len(names) == 1 or any(len(twins) > 1 for twins in by_seed.values()):
+        return {None: names[0], **{name: name for name in names}}
+    proper = [name for name in names if not _DESCRIPTION.fullmatch(name)] or names
+    return dict.fromkeys([None, *names], " = ".join(dict.fromkeys(re.sub(r" seed=\d+", "", name) for name in proper)))
+
+
+def restore_former_labels(runs: list[Run], texts: Collection[str]) -> list[Run]:
+    """Give a graph object the label that it had before 0.15.0, such as "Topology edges=16", if one of the `texts` spells it.
+
+    The texts are the keys of `names=` and the baseline, which then match as they did.
+    """
+    if not texts or not any(GRAPH_NAME in run.header for run in runs):
+        return runs
+
+    def get_graph(run: Run) -> dict[str, object] | None:
+        graph = extract_part(run.effective.get("topology"))
+        if not isinstance(graph, dict) or "topology" in run.header.get("choices", {}):
+            return None
+        return {key: value for key, value in graph.items() if key != LABEL}
+
+    graphs = {dump(graph): graph for graph in map(get_graph, runs) if graph}
+    former = dict(zip(graphs, labels.describe(list(graphs.values()), "topology", without=["n"])))
+    spelt = {graph: label for graph, label in former.items() if any(_spells(text, label) for text in texts)}
+    return [with_component_name(run, "topology", spelt.get(dump(get_graph(run)))) for run in runs]
+
+
+def _spells(text: str, label: str) -> bool:
+    """Return whether a text contains a label, or is a part of it that holds a value, such as "edges=16" or the hash."""
+    if text in ("topology", "schedule"):  # config keys, whose headings can be renamed too
+        return False
+    text = text.strip().casefold()
+    label = label.casefold()
+    is_part = "=" in text and f" {text} " in f" {label} "
+    return is_part or f" {label} " in f" {text} " or f" digest={text} " in f"{label} "
