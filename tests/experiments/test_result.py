@@ -19,8 +19,10 @@ def run():
 
 
 def test_result_works_as_a_dict_of_final_metrics(run):
-    assert dict(run) == run.rows[-1] and list(run) == list(run.rows[-1])
-    assert "eval/average/loss" in run and "nothing" not in run
+    assert dict(run) == run.rows[-1]
+    assert list(run) == list(run.rows[-1])
+    assert "eval/average/loss" in run
+    assert "nothing" not in run
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "choco", "adpsgd"])
@@ -30,7 +32,8 @@ def test_worker_models_have_the_recorded_losses(algorithm):
     with torch.no_grad():
         losses = [float(nn.functional.cross_entropy(run.worker_model(i)(CLEAN[0]), CLEAN[1])) for i in range(4)]
     assert sum(losses) / 4 == pytest.approx(run["eval/mean/loss"], rel=1e-5)
-    assert max(losses) == pytest.approx(run["eval/worst/loss"], rel=1e-5) and len(set(losses)) == 4
+    assert max(losses) == pytest.approx(run["eval/worst/loss"], rel=1e-5)
+    assert len(set(losses)) == 4
 
 
 def test_worker_model_is_a_copy(run):

@@ -46,7 +46,8 @@ def test_edited_graph_loses_its_name():
     assert dataclasses.replace(ring, edge_index=graphs.star(6).edge_index).name == ""
     assert graphs.matchings(ring).map(graphs.lazy).name == ""
     schedule = graphs.as_schedule(ring)
-    assert graphs.every(1, schedule).name == "every(ring) rounds=1" and schedule.name == "ring"
+    assert graphs.every(1, schedule).name == "every(ring) rounds=1"
+    assert schedule.name == "ring"
 
 
 def test_subclass_keeps_a_name_of_its_own():
@@ -88,7 +89,8 @@ def test_compare_has_a_row_for_each_graph_and_prints_the_gap():
     assert list(table.index) == ["ring", "ring (2)", "graph of 8 nodes, 7 edges", "matrix", "one_peer_exponential"]
     assert list(table["gap"]) == pytest.approx([(2 - 2**0.5) / 3, graphs.gap(graphs.ring(16)), 1 / 8, graphs.gap(W), 1])
     with pandas.option_context("display.max_columns", 2):
-        assert "gap" in str(table) and "0.195262" in str(table)
+        assert "gap" in str(table)
+        assert "0.195262" in str(table)
     fastest = graphs.compare({"mine": graphs.path(4)}, weights="fdla")
     assert fastest["gap"].to_dict() == {"mine": pytest.approx(1 - np.cos(np.pi / 4), abs=1e-3)}
 

@@ -65,7 +65,8 @@ def test_settings_of_the_axes_stay(runs, ax):
     experiments.compare(runs["star"], y="loss", ax=ax, target=0.01)
     assert (ax.get_title(), ax.get_xlabel(), ax.get_ylabel()) == ("mine", "steps", "error")
     assert (ax.get_yscale(), ax.get_xlim(), ax.figure.get_suptitle()) == ("log", (0, 7), "")
-    assert ax.spines["top"].get_visible() and ax.get_ylim()[0] <= 0.01
+    assert ax.spines["top"].get_visible()
+    assert ax.get_ylim()[0] <= 0.01
 
 
 def test_y_axis_names_each_metric_that_it_shows(runs, ax):

@@ -75,7 +75,10 @@ def test_graph_objects_name_rows_columns_and_notes(on):
     assert list(experiments.load(runs)["topology"].unique()) == ["ring", "star", "path"]
     for options in ({}, {"columns": "graph"}, {"by": "algorithm"}, {"x": "spectral_gap"}):
         text = str(compare(runs, **options))
-        assert "ring" in text and not HASH.search(text) and "_label_" not in text and "edges" not in text, text
+        assert "ring" in text
+        assert not HASH.search(text)
+        assert "_label_" not in text
+        assert "edges" not in text
 
 
 def test_different_graphs_of_one_name_are_numbered(on, folder):
@@ -132,16 +135,20 @@ def test_labels_replace_the_hashes_of_data_sets(by_data, folder):
     assert list_rows(by_data) == [("dpsgd clean", 1), ("dpsgd flipped", 1)]
     for options in ({}, {"by": "algorithm"}, {"x": "dataset"}):
         text = str(compare(by_data, **options))
-        assert "flipped" in text and not HASH.search(text) and "also differ" not in text, text
+        assert "flipped" in text
+        assert not HASH.search(text)
+        assert "also differ" not in text
     table = experiments.load([*by_data, run_tiny(folder, seed=1)]).groupby("run", observed=True).tail(1)
-    assert list(table["dataset"][:2]) == ["clean", "flipped"] and table["dataset"].isna().iloc[2]
+    assert list(table["dataset"][:2]) == ["clean", "flipped"]
+    assert table["dataset"].isna().iloc[2]
 
 
 def test_label_never_pools_and_hides_no_other_difference(by_data, folder):
     mislabelled = run_tiny(folder, FLIPPED, labels={"dataset": "clean"}, seed=1)
     assert [runs for _, runs in list_rows([by_data[0], mislabelled])] == [1, 1]
     text = str(compare({"mine": [mislabelled], "baseline": by_data}))
-    assert "also differ in task.data" in text and not HASH.search(text), text
+    assert "also differ in task.data" in text
+    assert not HASH.search(text)
     faster = run_tiny(folder, lr=0.5, labels={"dataset": "clean"})
     assert "optimizer.lr" in str(compare({"mine": faster, "baseline": by_data[0]}))
 
@@ -193,7 +200,8 @@ def test_names_and_labels_reach_wandb_but_not_identity_or_group(on, folder):
     assert len({compute_identity(header["config"], read_origin(header)) for header in headers}) == 1
     config = make_wandb_config(headers[1]["config"], headers[1])
     assert (config["graph"], config["labels"]["dataset"]) == ("loop", "clean")
-    assert labelled.config == on("ring").config and torch.equal(labelled.models, on("ring").models)
+    assert labelled.config == on("ring").config
+    assert torch.equal(labelled.models, on("ring").models)
 
 
 @pytest.mark.parametrize("value", [[0, 1], "all", None])
@@ -208,7 +216,8 @@ def test_users_own_key_labels_keeps_its_meaning(folder, tmp_path, value):
         "hydra.searchpath": [f"file://{tmp_path}"],
     }
     run = run_tiny(folder, labels=value, **options)
-    assert run.config["labels"] == value and run.labels == {}
+    assert run.config["labels"] == value
+    assert run.labels == {}
 
 
 @pytest.mark.parametrize(
@@ -228,7 +237,8 @@ def test_labels_stay_text_everywhere(tmp_path):
         result.figure.savefig(io.BytesIO())  # invalid mathematics would raise
         assert "<script>" not in result._repr_html_() + result.table("markdown")
         latex = "".join(line for line in result.table("latex").splitlines() if not line.startswith("%"))
-        assert r"\input" not in latex and r"5\%" in latex
+        assert r"\input" not in latex
+        assert r"5\%" in latex
         assert not any(cell.startswith("=") for line in csv.reader(io.StringIO(result.table("csv"))) for cell in line)
     assert "<script>" not in runs[0]._repr_html_()
     assert list_rows(runs, where={"graph": texts["graph"]}, by="dataset") == [(texts["dataset"], 1)]
