@@ -8,10 +8,11 @@ import pytest
 import torch
 from torch.optim import SGD, Adam
 from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau, StepLR
-from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset, default_collate
+from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, TensorDataset, default_collate
 
 import gossip
 import graphs
+from experiments.data.supervised.loaders import unpack_loaders
 from tests.support.python_runs import TEST, TRAIN, assert_same_run, fit, make_model
 
 pytestmark = pytest.mark.integration
@@ -26,6 +27,39 @@ STRAGGLERS = gossip.Cost(work=gossip.work.Slow(gossip.work.Constant(0.01), facto
 def doubled(samples):
     x, y = default_collate(samples)
     return 2 * x, y
+
+
+def scaled(samples, factor):
+    x, y = default_collate(samples)
+    return factor * x, y
+
+
+class Scaling:
+    def __init__(self, factor):
+        self.factor = torch.full((1,), factor)
+
+    def __call__(self, samples):
+        return scaled(samples, self.factor)
+
+
+class Doubling(DataLoader):
+    def _get_iterator(self):
+        return ((2 * x, y) for x, y in super()._get_iterator())
+
+
+class Counting(DataLoader):
+    passes = 0
+
+    def _get_iterator(self):
+        self.passes += 1
+        return super()._get_iterator()
+
+
+def make_loaders(make_collate, factors=(2.0,) * 4):
+    return [DataLoader(part, 3, True, collate_fn=make_collate(factor)) for part, factor in zip(PARTS, factors)]
+
+
+COLLATES = Scaling, lambda factor: partial(scaled, factor=factor), lambda factor: lambda batch: scaled(batch, factor)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -111,13 +145,45 @@ def test_a_loader_that_does_not_shuffle_gets_a_warning(caplog):
     assert "without shuffle=True" in caplog.text
 
 
+@pytest.mark.parametrize("make_collate", COLLATES)
+def test_loaders_need_equal_collate_functions_but_not_the_same(make_collate):
+    loaders = make_loaders(make_collate)
+    assert unpack_loaders(loaders, SAMPLES, {}) == (PARTS, SAMPLES, 3, {"collate_fn": loaders[0].collate_fn})
+    with pytest.raises(ValueError, match="one collate_fn=… for all"):
+        unpack_loaders(make_loaders(make_collate, (2.0, 2.0, 2.0, 3.0)), SAMPLES, {})
+
+
+def test_loaders_of_pytorch_geometric_are_compared_without_their_data_sets():
+    loader = pytest.importorskip("torch_geometric.loader").DataLoader
+    assert unpack_loaders([loader(part, 3, True) for part in PARTS], SAMPLES, {}).train == PARTS
+    with pytest.raises(ValueError, match="the same collate_fn"):
+        unpack_loaders([loader(PARTS[0], 3), loader(PARTS[1], 3, follow_batch=["x"])], SAMPLES, {})
+
+
+def test_a_note_names_the_dropped_fields_of_a_loader(caplog):
+    unpack_loaders(Counting(SAMPLES, 4, True, num_workers=1), DataLoader(SAMPLES), {})
+    assert not caplog.records
+    train = [
+        DataLoader(PARTS[0], 4, True),
+        DataLoader(PARTS[1], 4, True, worker_init_fn=print, generator=torch.Generator()),
+    ]
+    unpack_loaders(train, DataLoader(SAMPLES, pin_memory=True), {})
+    assert "of train: worker_init_fn, generator." in caplog.text
+    assert "of test: pin_memory." in caplog.text
+
+
 @pytest.mark.parametrize(
     ("options", "words"),
     [
         ({"train": DataLoader(SAMPLES, 4, sampler=SubsetRandomSampler(range(9)))}, "its own sampler"),
+        ({"train": DataLoader(SAMPLES, 4, sampler=RandomSampler(SAMPLES, replacement=True))}, "its own sampler"),
+        ({"train": Doubling(SAMPLES, 4, True)}, "its own sampler or batches"),
+        ({"train": dict(enumerate(make_loaders(Scaling)))}, "dict of DataLoaders"),
+        ({"train": DataLoader(TRAIN[0], 4, True)}, "Give it a TensorDataset"),
+        ({"train": DataLoader(SAMPLES, 4, True, collate_fn=doubled)}, "a DataLoader for the test set"),
         ({"train": DataLoader(SAMPLES, batch_sampler=[[0, 1]])}, "its own sampler or batches"),
         ({"train": DataLoader(SAMPLES, 4, True), "batch_size": 8}, "contradicts the DataLoader"),
-        ({"train": [DataLoader(part, size + 1, True) for size, part in enumerate(PARTS)]}, "the same batch_size"),
+        ({"train": [DataLoader(part, size + 1, True) for size, part in enumerate(PARTS)]}, "with batch=None"),
         ({"test": DataLoader(SAMPLES, 5, drop_last=True)}, "drop_last"),
         ({"test": [DataLoader(part) for part in PARTS]}, "share one test set"),
         ({"scheduler": StepLR(SGD([torch.zeros(1)]), 1)}, "tied to one optimizer"),
