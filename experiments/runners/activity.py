@@ -13,6 +13,7 @@ from hydra.utils import instantiate
 import gossip
 from experiments.data.protocols import Task, layout_of
 from experiments.run_config import RunConfig
+from gossip._once import in_trial
 from gossip.algorithms.random_walk import Walk
 from gossip.clocks.idle import has_idle_workers
 from gossip.run.lockstep import LockstepRun
@@ -79,8 +80,8 @@ def _count_taken_steps(
     """Yield the mean number of steps that the workers have taken after each local step of a dry run."""
     start = torch.zeros(1)
     layout = None
-    with keep_generators():
-        steps_by_parameter = step_by_parameter(algorithm, layout_of(task), 1) is not algorithm
+    with keep_generators(), in_trial():
+        steps_by_parameter = step_by_parameter(algorithm, layout_of(task), 1, schedule.n) is not algorithm
     if (
         steps_by_parameter
         or algorithm.get_compressor() is not None
@@ -90,8 +91,8 @@ def _count_taken_steps(
         start = task.initial()
         layout = layout_of(task)
     if steps_by_parameter:
-        with keep_generators():
-            algorithm = step_by_parameter(algorithm, layout, len(start))
+        with keep_generators(), in_trial():
+            algorithm = step_by_parameter(algorithm, layout, len(start), schedule.n)
     algorithm = gossip.prepare(algorithm, schedule, len(start), layout)
     x = start.expand(schedule.n, -1).clone()
     run = LockstepRun(_zero_gradient, algorithm, schedule, x, RunOptions(local_steps=local_steps))

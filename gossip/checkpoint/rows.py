@@ -19,6 +19,7 @@ from gossip.checkpoint.migrations import VERSION, drop_step_counts, upgrade_leav
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_malformed
 from gossip.network.network import Network
 from gossip.state import tree
+from gossip.state.by_shape import RowsByShape
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer, select_plain_rows
 from gossip.state.python_state import find_changes
 from graphs import Schedule, static
@@ -330,6 +331,9 @@ def _check_fits_state(table: dict[str, Any], nodes: dict[str, Tensor | RowOptimi
                 # A trial step for all workers would need more memory than training.
                 first = node.take(torch.arange(len(rows))[:1])
                 buffers = {} if name in table.get("reset", ()) else first.after_a_step(table["plain"][name])
+            if isinstance(node.optimizer, RowsByShape):
+                stored = {k.removeprefix(f"{name}."): v for k, v in saved_buffers.items()}
+                buffers = node.optimizer.select_needed_buffers(buffers, stored)
             _check_leaves(saved_buffers, {f"{name}.{k}": v for k, v in buffers.items()})
 
 

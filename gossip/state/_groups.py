@@ -25,7 +25,21 @@ class IgnoredParameters(ValueError):
 
 def _make(factory: Callable[..., Any], tensors: Sequence[Tensor]) -> Any:
     made = factory([nn.Parameter(tensor.detach().clone()) for tensor in tensors])
-    return made[0] if isinstance(made, tuple) else made
+    if isinstance(made, tuple):
+        release_tensor_rates(made[0])
+        return made[0]
+    return made
+
+
+def release_tensor_rates(optimizer: Any) -> None:
+    """Give an optimizer copies of the rates that are tensors, which a scheduler changes in place.
+
+    The user and all optimizers of a factory share the original. If a scheduler has already lowered it, it is restored.
+    """
+    for group in optimizer.param_groups:
+        if isinstance(shared := group.get("lr"), Tensor):
+            group["lr"] = shared.clone()
+            shared.detach().fill_(group.get("initial_lr", group["lr"]))
 
 
 def _get_held(optimizer: Any) -> set[Tensor]:

@@ -126,6 +126,7 @@ class RowOptimizers(LocalOptimizer):
 
         trial = self._make_worker(self._start)
         copies_parameter = has_tensor_with_axes(capture_python_state(trial.optimizer))
+        copies_parameter |= isinstance(trial.optimizer, RowsByShape) and trial.optimizer.has_initial_state
         is_stateless = _try_step(trial, self._start)
         self._stateless = trial if is_stateless else None
         # The inner optimizers of `ByShape` keep views of their last rows, so all workers step in one pair of rows.
@@ -354,6 +355,8 @@ class RowOptimizers(LocalOptimizer):
             tensors = self.tensors | tensors
         for name, tensor in tensors.items():
             device = self._blanks[name].device
+            if isinstance(self.optimizer, RowsByShape):  # before 0.15.0, its buffers had the dtype of the rows
+                tensor = tensor.to(self._blanks[name].dtype)
             self._stacks[name] = tensor.to(device) if tensor.ndim else tensor.to(device).repeat(self.m)
         for row, (saved, options) in enumerate(zip(saved_rows, self._get_options(range(self.m)), strict=True)):
             if saved is None or self._stateless is not None:

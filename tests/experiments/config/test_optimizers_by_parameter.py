@@ -9,6 +9,7 @@ from experiments.config.options import make_config
 from experiments.record import records
 from experiments.train import run
 from gossip._once import forget_warnings
+from gossip.state._trials import Finding
 
 pytestmark = pytest.mark.integration
 
@@ -64,6 +65,7 @@ def test_resumed_run_equals_the_whole_one(options, tmp_path):
     "options",
     [
         (),
+        pytest.param(("resume_average=true",), marks=pytest.mark.filterwarnings("ignore:A checkpoint of n=3")),
         pytest.param(("algorithm=adpsgd",), marks=pytest.mark.slow),
         pytest.param(("algorithm=adpsgd", "clock=live", "launch=here", "cost=stragglers"), marks=pytest.mark.slow),
     ],
@@ -72,12 +74,21 @@ def test_a_resumed_run_keeps_the_optimizer_of_its_checkpoint(options, on_rows, t
     options = (*options, "optimizer=mine.py:Clipping")
     with monkeypatch.context() as patch:
         if on_rows:  # as releases before 0.14.0 did
-            patch.setattr("gossip.state._by_parameter._differs_on_rows", lambda factory: False)
+            patch.setattr("gossip.state._by_parameter.look_for_difference", lambda *_: Finding.NOTHING)
         train(tmp_path / "half", *options, "rounds=2", "checkpoint_every=2")
     forget_warnings()
     train(tmp_path / "rest", *options, "rounds=4", resume=str(tmp_path / "half"))
     assert records.read(tmp_path / "rest").rows[-1]["round"] == 4
     assert ("Start a new run" in caplog.text) is on_rows
+
+
+def test_workers_keep_their_own_optimizers_if_the_trial_now_finds_nothing(tmp_path, monkeypatch):
+    whole = train(tmp_path / "whole", "optimizer=mine.py:Clipping", "rounds=4")
+    train(tmp_path / "half", "optimizer=mine.py:Clipping", "rounds=2", "checkpoint_every=2")
+    monkeypatch.setattr("gossip.state._by_parameter.look_for_difference", lambda *_: Finding.NOTHING)
+    assert torch.equal(
+        train(tmp_path / "rest", "optimizer=mine.py:Clipping", "rounds=4", resume=str(tmp_path / "half")), whole
+    )
 
 
 @pytest.mark.slow
