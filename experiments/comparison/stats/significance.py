@@ -130,8 +130,8 @@ def _rank_testable(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
     return sorted(testable, key=lambda name: stats[name].mean, reverse=grows)
 
 
-def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
-    """Return notes on the rows that have few seeds, or that lack some seeds of other rows."""
+def describe_seeds(stats: Mapping[str, Stat], advice: str = "") -> list[str]:
+    """Return notes on the rows that have few seeds, or that lack some seeds of other rows. `advice` is for those with one."""
     seeds = {label: frozenset(stat.sample.by_seed) for label, stat in stats.items() if stat.n}
     notes: list[str] = []
 
@@ -140,7 +140,7 @@ def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
 
     if single := [label for label in seeds if len(seeds[label]) == 1]:
         fact = "significance cannot be tested with one seed, so such a row is never marked"
-        notes.append(Note(f"one seed in {name_rows(single)}: {fact}", f"Run {ENOUGH_SEEDS} seeds or more"))
+        notes.append(Note(f"one seed in {name_rows(single)}: {fact}", advice or f"Run {ENOUGH_SEEDS} seeds or more"))
     if few := [label for label in seeds if 1 < len(seeds[label]) < ENOUGH_SEEDS]:
         notes.append(
             f"fewer than {ENOUGH_SEEDS} seeds in {name_rows(few)}: "

@@ -7,6 +7,7 @@ from typing import Any
 from experiments.comparison import curves, hyperparameters
 from experiments.comparison.caveats import notes
 from experiments.comparison.caveats.comparable import READ_APART, find_incomparable
+from experiments.comparison.caveats.lone_seeds import advise_on_repetitions
 from experiments.comparison.caveats.row_caveats import LOCAL_LOSS, describe_caveats, find_caveats
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
@@ -121,7 +122,7 @@ def summarize(
     if target is not None:
         result.notes += curves.describe_resolution(result.members, ys[0], target, at)
     if not is_confounded and len(result.rows) > 1:  # a single row compares nothing
-        result.notes += significance.describe_seeds(qualities)
+        result.notes += significance.describe_seeds(qualities, advise_on_repetitions(counted.values()))
     result.notes += significance.describe_leading(
         qualities, names.heading(column) or column, result.rows[0]._directions.grows(ranked)
     )

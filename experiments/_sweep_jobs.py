@@ -1,0 +1,133 @@
+"""Checks and runs the jobs of `experiments.sweep`, in this process or in the pool of processes."""
+
+import dataclasses
+import traceback
+from collections.abc import Generator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import gossip
+from experiments.config.python_call import Call
+from experiments.config.sweeps.python_grid import Point
+from experiments.data.models import factories
+from experiments.data.supervised.custom_loss import load_loss
+from experiments.jobs import parcel
+from experiments.notebook import SweepJob, compose_call, run_call
+from experiments.result import Result
+from experiments.runners.processes import pool
+
+_received: list[Any] = []  # in a process of the pool: the points, and the objects that go back by reference
+
+
+class Outcome(NamedTuple):
+    """How a job has ended. Without a result, `error` has the traceback."""
+
+    result: Result | None
+    notes: list[str]
+    error: str = ""
+    status: str = "failed"
+
+
+Outcomes = Generator[tuple[int, Outcome]]  # each with the index of its point, in the order in which the jobs end
+
+
+def check_points(points: Sequence[Point]) -> bool:
+    """Compose one run for each value of each axis, which is far faster than all combinations. Return their `progress`."""
+    shows_progress = False
+    checked: set[tuple[int, str, int]] = set()
+    for point in points:
+        positions = dict(point.position["cell"])
+        if point.position["seed_axis"] != ["seed"] or point.position["seed_labels"]:
+            positions["seed"] = point.position["repetition"]
+        values = {(positions["grid"], axis, position) for axis, position in positions.items()}
+        if values <= checked:
+            continue
+        checked |= values
+        try:
+            call, config, *_ = compose_call(_make_call(point.arguments))
+            shows_progress |= bool(config["progress"])
+            if isinstance(call.model, str):
+                factories._resolve(call.model)
+            if isinstance(call.loss, str):
+                load_loss(call.loss)
+        except Exception as error:
+            error.add_note(f"This concerns the run with {point.title}. No run has started.")
+            raise
+    return shows_progress
+
+
+def _make_call(arguments: Mapping[str, Any]) -> Call:
+    """Do this in the process that trains, as the marks of omitted arguments do not survive pickling."""
+    options = dict(arguments)
+    names = [each.name for each in dataclasses.fields(Call) if not each.kw_only and each.name != "options"]
+    return Call(**{name: options.pop(name) for name in names if name in options}, options=options)
+
+
+def run_points(points: Sequence[Point], root: Path, processes: int) -> Outcomes:
+    """Return an iterator that records point k in the subfolder k of `root`. Closing it ends the processes."""
+    if processes == 1:
+        return _run_here(points, root)
+    sets = [point.arguments.get(key) for point in points for key in ("train", "test")]
+    data = {id(part): part for each in sets for part in (each if isinstance(each, tuple) else [each])}
+    data.pop(id(None), None)
+    try:  # each process gets all points once, so that large data are not copied for every run
+        packed, known = parcel.pack(points, list(data.values()))
+    except Exception as error:
+        raise ValueError(f"Your objects cannot be copied to other processes ({error}). Pass n_jobs=1.") from error
+    return _run_in_pool(points, root, processes, packed, known)
+
+
+def _run_point(point: Point, folder: Path) -> Outcome:
+    notes: list[str] = []
+    try:
+        return Outcome(run_call(_make_call(point.arguments), SweepJob(folder, point.position, notes.append)), notes)
+    except Exception as error:
+        status = "incompatible" if isinstance(error, gossip.Incompatible) else "failed"
+        return Outcome(None, notes, traceback.format_exc(), status)
+
+
+def _run_here(points: Sequence[Point], root: Path) -> Outcomes:
+    for index, point in enumerate(points):
+        yield index, _run_point(point, root / str(index))
+
+
+def _run_in_pool(points: Sequence[Point], root: Path, processes: int, packed: bytes, known: list[Any]) -> Outcomes:
+    with pool.end_new_fork_server_on_interrupt():
+        workers = pool.open_pool(
+            _run_received,
+            processes,
+            partial(_receive, packed),
+            has_ranks=True,
+            imports_main=False,
+            survives_exits=True,
+            preloaded=(__name__, "torch._dynamo"),
+        )
+        if workers is None:
+            yield from _run_here(points, root)
+            return
+        with workers:
+            for index, reply in workers.run([(index, root) for index in range(len(points))]):
+                if isinstance(reply, pool.Death):
+                    yield index, Outcome(None, [], f"Its process has died. {reply}")
+                else:
+                    yield index, parcel.unpack_reply(reply, known)
+
+
+def _receive(packed: bytes) -> None:
+    try:
+        _received[:] = parcel.unpack(packed)
+    except Exception as error:
+        raise ValueError(f"Your objects cannot be rebuilt in other processes ({error}). Pass n_jobs=1.") from error
+
+
+def _run_received(index: int, root: Path) -> bytes:
+    points, known = _received
+    outcome = _run_point(points[index], root / str(index))
+    try:
+        return parcel.pack_reply(outcome, known)
+    except Exception as error:  # such as a Dataset that has opened a file
+        assert outcome.result is not None
+        note = f"note: a result has no model, because it cannot be copied from its process ({error})"
+        result = Result(outcome.result.folder, outcome.result.models, None, outcome.result.report)
+        return parcel.pack_reply(Outcome(result, [*outcome.notes, note]), known)

@@ -1,0 +1,153 @@
+"""Within one `experiments.sweep`, the axes decide which runs are repetitions. A plain loop gets advice."""
+
+import json
+import shutil
+from statistics import fmean
+
+import pytest
+import torch
+import torch.nn.functional as F
+
+import experiments
+import graphs
+from experiments import compare as command
+from experiments.record import records
+
+pytestmark = pytest.mark.integration
+
+X = torch.randn(64, 3, generator=torch.Generator().manual_seed(0))
+DATA = X, (X[:, 0] > 0).long()
+TINY = {"n": 4, "rounds": 2, "batch": 4, "progress": False}
+FOLD_AXIS = "seed", "train", "test"
+
+
+def split(seed, size=48, x=X):
+    order = torch.randperm(64, generator=torch.Generator().manual_seed(seed))
+    return tuple((x[part], DATA[1][part]) for part in (order[:size], order[size:]))
+
+
+def make_module(seed):
+    with torch.random.fork_rng():
+        torch.manual_seed(seed)
+        return torch.nn.Linear(3, 2)
+
+
+def count_seeds(runs, **options):
+    rows = experiments.compare(runs, y="loss", figure=False, **options).rows
+    return {row["label"]: row["eval/average/loss"].n for row in rows}
+
+
+@pytest.fixture(scope="module")
+def folds(tmp_path_factory):
+    """Folds of unequal sizes, whose epochs have different numbers of rounds."""
+    named = {f"fold {seed}": (seed, *split(seed, size)) for seed, size in enumerate((48, 32, 40))}
+    over = {"algorithm": ["dpsgd", "allreduce"], FOLD_AXIS: named}
+    folder = tmp_path_factory.mktemp("folds")
+    return experiments.sweep("logreg", over=over, n=4, batch=4, epochs=1, folder=folder, progress=False)
+
+
+def test_folds_share_a_row_with_their_mean(folds):
+    result = experiments.compare(folds, y="loss", figure=False)
+    means = {row["label"]: row["eval/average/loss"].mean for row in result.rows}
+    losses = [run["eval/average/loss"] for run in folds]
+    assert means == pytest.approx({"dpsgd": fmean(losses[:3]), "allreduce": fmean(losses[3:])})
+    assert "varied train, test with the seed" in str(result)
+    assert not [note for note in result.notes if "differ in" in note], result.notes
+
+
+def test_the_command_pools_the_folds_of_a_moved_folder(folds, tmp_path):
+    shutil.copytree(folds.folder, tmp_path / "moved")
+    lines = []
+    assert command.main([str(tmp_path / "moved"), "y=loss", f"out={tmp_path / 'figure.png'}"], lines.append) == 0
+    text = "\n".join(map(str, lines))
+    assert "fewer than 5 seeds in every row" in text
+    assert "fold" not in text.replace(str(tmp_path), "")
+
+
+def test_labels_on_the_seeds_axis_count_where_they_are_asked_for(folds):
+    table = experiments.load(folds)
+    assert set(table["seed_name"]) == {"fold 0", "fold 1", "fold 2"}
+    assert set(table["rounds"]) == {2, 3}
+    assert count_seeds(folds, by="seed_name", where={"algorithm": "dpsgd"}) == {f"fold {k}": 1 for k in range(3)}
+
+
+def test_rows_with_missing_folds_still_solve_one_problem(folds):
+    assert count_seeds(folds[:3] + folds[4:5]) == {"dpsgd": 3, "allreduce": 1}
+    assert "different problems" not in str(experiments.compare(folds[:5], figure=False))
+
+
+def test_folds_with_one_seed_are_repetitions(tmp_path):
+    runs = experiments.sweep("logreg", over={FOLD_AXIS: [(0, *split(k)) for k in range(2)]}, folder=tmp_path, **TINY)
+    assert count_seeds(runs.folder) == {"dpsgd": 2}
+
+
+def test_folds_of_other_data_are_never_pooled_and_equal_folds_are_recognized(tmp_path):
+    for x, algorithm in ((X, "dpsgd"), (2 * X, "dpsgd"), (X, "allreduce")):
+        over = {FOLD_AXIS: [(seed, *split(seed, x=x)) for seed in range(2)]}
+        experiments.sweep("logreg", over=over, algorithm=algorithm, folder=tmp_path, **TINY)
+    assert list(count_seeds(tmp_path).values()) == [2, 2, 2]
+    assert experiments.compare(tmp_path, figure=False).table().count("by seed (2)") >= 1
+    first, _, third = sorted(tmp_path.glob("*/*"))
+    assert count_seeds([first, third]) == {"dpsgd": 2, "allreduce": 2}
+
+
+def test_a_later_sweep_adds_seeds_with_their_own_initial_weights(tmp_path):
+    for seeds in ((0, 1), (2, 3)):
+        over = {("seed", "model"): [(seed, make_module(seed)) for seed in seeds]}
+        experiments.sweep(train=DATA, test=DATA, over=over, folder=tmp_path, **TINY)
+    assert count_seeds(tmp_path) == {"dpsgd": 4}
+
+
+def test_hidden_values_split_no_repetitions(tmp_path):
+    calls = []
+
+    def make_loss(smoothing):
+        return lambda outputs, targets: F.cross_entropy(outputs, targets, label_smoothing=smoothing)
+
+    def counting(outputs, targets):
+        calls.append(1.0)
+        return F.cross_entropy(outputs, targets)
+
+    for over in ({("seed", "loss"): [(0, make_loss(0.1)), (1, make_loss(0.2))]}, {"loss": [counting], "seed": [0, 1]}):
+        runs = experiments.sweep("logreg", DATA, DATA, over={"lr": [0.1, 0.3], **over}, folder=tmp_path, **TINY)
+        assert count_seeds(runs) == {"dpsgd SGD lr=0.1": 2, "dpsgd SGD lr=0.3": 2}
+
+
+def test_random_graphs_of_the_seeds_share_a_row_with_their_name(tmp_path):
+    drawn = [(seed, graphs.erdos_renyi(8, 0.7, seed=seed)) for seed in (1, 2)]
+    over = [{("seed", "graph"): drawn}, {"seed": [1, 2], "graph": [graphs.ring(8)]}]
+    runs = experiments.sweep("logreg", DATA, DATA, over=over, folder=tmp_path, **TINY | {"n": 8})
+    assert count_seeds(runs) == {"dpsgd erdos_renyi p=0.7": 2, "dpsgd ring": 2}
+
+
+def test_cells_whose_records_are_alike_get_rows_by_their_position(tmp_path):
+    def make_loss(file, weight):
+        file.write_text(weight)
+        return lambda outputs, targets: float(file.read_text()) * F.cross_entropy(outputs, targets)
+
+    losses = [make_loss(tmp_path / weight, weight) for weight in ("1", "2")]
+    runs = experiments.sweep("logreg", DATA, DATA, over={"loss": losses, "seed": [0, 1]}, folder=tmp_path, **TINY)
+    assert count_seeds(runs.folder) == {"dpsgd loss #1": 2, "dpsgd loss #2": 2}
+
+
+def test_a_malformed_position_is_refused(folds):
+    header = json.loads((folds[0].folder / records.METRICS).read_text().splitlines()[0])
+    header["sweep_point"]["cell"] = {"lr": "first"}
+    with pytest.raises(ValueError, match="sweep_point must be a position"):
+        records.validate_header(header)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        (lambda k: {"model": make_module(k)}, "its own seed= in experiments.run"),
+        (lambda k: dict(zip(("train", "test"), split(k)), seed=k), 'over={("seed", "train", "test")'),
+        (lambda k: {"model": make_module(k), "lr": 0.1 + k}, "Run 5 seeds or more"),
+    ],
+    ids=["weights", "data", "settings"],
+)
+def test_a_plain_loop_gets_the_advice_that_helps(tmp_path, arguments, advice):
+    for k in range(2):
+        experiments.run(**{"model": "logreg", "train": DATA, "test": DATA} | arguments(k), folder=tmp_path, **TINY)
+    [note] = [note for note in experiments.compare(tmp_path, figure=False).notes if "one seed" in note]
+    assert advice in note

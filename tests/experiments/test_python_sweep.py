@@ -1,0 +1,126 @@
+"""`experiments.sweep` in this process: its grid, its refusals and its failures."""
+
+import gc
+import inspect
+import itertools
+
+import pytest
+import torch
+
+import experiments
+import graphs
+from experiments.config.sweeps.python_grid import list_points
+from experiments.record import records
+
+X = torch.randn(32, 3, generator=torch.Generator().manual_seed(0))
+DATA = X, (X[:, 0] > 0).long()
+TINY = {"n": 4, "rounds": 3, "batch": 4}
+
+
+def test_grids_run_in_turn_and_the_last_axis_varies_fastest():
+    over = [{"lr": [1, 2], ("seed", "n"): [(0, 4), (1, 8)]}, {"algorithm": ["choco"]}]
+    assert [point.arguments for point in list_points(over, {"rounds": 5}, "")] == [
+        *({"rounds": 5, "lr": lr, "seed": seed, "n": n} for lr in (1, 2) for seed, n in ((0, 4), (1, 8))),
+        {"rounds": 5, "algorithm": "choco"},
+    ]
+
+
+def test_names_become_labels_that_hide_no_other():
+    over = {"train": {"clean": DATA}, "test": {"shifted": DATA}, "lr": {"slow": 0.1}, "graph": {"mine": None}}
+    [point] = list_points(over, {"labels": {"graph_kind": "a"}}, "")
+    labels = {"graph_kind": "a", "dataset": "clean", "test_name": "shifted", "lr_name": "slow", "graph": "mine"}
+    assert point.arguments["labels"] == labels
+
+
+def test_a_users_own_key_labels_is_passed_on():
+    assert list_points({"lr": [0.1]}, {"labels": "coarse"}, "")[0].arguments == {"labels": "coarse", "lr": 0.1}
+
+
+@pytest.mark.parametrize(
+    ("over", "message"),
+    [
+        ({"algorithm": ["dpsgd", "chocco"]}, "chocco"),
+        ({"lr": [0.1, 0.3], "graph": ["ring", "toros"]}, "toros"),
+        ({"model": ["logreg", "mpl"]}, "no model mpl"),
+        ({("seed", "partition"): [(0, "iid"), (1, "dirichlett")]}, "dirichlett"),
+        ({"learning_rat": [0.1]}, "learning_rat"),
+        ({"seed": range(10**15)}, "at most 100,000 runs"),
+        ({"seed": itertools.count()}, "at most 100,000 runs"),
+        ({key: range(1000) for key in ("seed", "lr", "clip", "local_steps")}, "at most 100,000 runs"),
+        ({"algorithm": "dpsgd"}, "must be a list of values"),
+        ({"model": torch.nn.Sequential(torch.nn.Linear(3, 2))}, "must be a list of values"),
+        ({"graph": graphs.ring(4)}, "must be a list of values"),
+        ({"lr": []}, "has no values"),
+        ({("lr", "seed"): [(0.1,)]}, "tuple of 2 values"),
+        ({"lr": [0.1], ("lr", "seed"): [(0.1, 0)]}, "lr is in two axes"),
+        ({"n": [4]}, "both an argument and in over"),
+        ({1: [4]}, "Each key of over"),
+        (None, "over must be a dict"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_bad_grid_is_refused_before_any_run(tmp_path, over, message):
+    model = None if "model" in (over or {}) else "logreg"
+    with pytest.raises(ValueError, match=message):
+        experiments.sweep(model, DATA, DATA, over=over, folder=tmp_path, **TINY)
+    assert not list(tmp_path.iterdir())
+
+
+def test_objects_that_cannot_be_copied_are_refused_before_any_run(tmp_path):
+    losses = (loss for loss in [torch.nn.functional.cross_entropy])
+    arguments = {"loss": lambda *batch: next(losses)(*batch), "n_jobs": 2, "folder": tmp_path}
+    with pytest.raises(ValueError, match="Pass n_jobs=1"):
+        experiments.sweep("logreg", DATA, DATA, over={"seed": [0, 1]}, **arguments, **TINY)
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_callable_module_shows_the_functions_arguments():
+    assert "over" in inspect.signature(experiments.sweep).parameters
+
+
+@pytest.mark.integration
+def test_each_run_equals_the_single_call_under_one_bar(tmp_path, capsys):
+    algorithms = ["dpsgd", "choco", "adpsgd"]
+    common = {"scheduler": "cosine", "weight_decay": 0.01, "seed": 1, "folder": tmp_path, **TINY}
+    runs = experiments.sweep("logreg", DATA, DATA, over={"algorithm": algorithms}, **common)
+    printed = capsys.readouterr().err
+    assert "sweep: 100%" in printed
+    assert "rounds:" not in printed
+    for run, algorithm in zip(runs, algorithms, strict=True):
+        alone = experiments.run("logreg", DATA, DATA, algorithm=algorithm, **common)
+        assert torch.equal(run.models, alone.models)
+        assert run.config == alone.config
+
+
+@pytest.mark.integration
+def test_a_failed_run_loses_no_other(tmp_path, caplog):
+    runs = experiments.sweep("logreg", DATA, DATA, over={"lr": [-1, 0.1]}, folder=tmp_path, progress=False, **TINY)
+    assert [run.config["optimizer"]["lr"] for run in runs] == [0.1]
+    assert list(runs.failures) == [runs.folder / "0"]
+    assert "The run with lr=-1 has failed" in caplog.text
+    assert records.read(runs.folder / "0").status["status"] == "failed"
+    with pytest.raises(RuntimeError, match="All 1 runs have failed. The first was lr=-1"):
+        experiments.sweep("logreg", DATA, DATA, over={"lr": [-1]}, folder=tmp_path, progress=False, **TINY)
+
+
+@pytest.mark.integration
+def test_without_a_folder_the_records_go_with_the_last_result():
+    run = experiments.sweep("logreg", DATA, DATA, over={"seed": [0]}, folder=None, progress=False, **TINY)[0]
+    gc.collect()
+    folder = run.folder
+    assert folder.exists()
+    del run
+    gc.collect()
+    assert not folder.parent.exists()
+
+
+@pytest.mark.integration
+def test_an_interrupt_names_the_folder_with_the_finished_runs(tmp_path):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt) as stop:
+        experiments.sweep(None, DATA, DATA, over={"model": ["logreg", interrupt]}, folder=tmp_path, **TINY)
+    [folder] = tmp_path.glob("*/*")
+    assert str(folder) in stop.value.__notes__[-1]
+    assert records.read(folder / "0").complete
