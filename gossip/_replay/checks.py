@@ -1,6 +1,7 @@
 """Compares compiled rounds with ordinary ones, and admits only paths that depend on nothing hidden. Events count as rounds."""
 
 import gc
+import traceback
 import weakref
 from typing import Any, NoReturn
 
@@ -8,7 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._replay.limits import MAX_PATHS, Declined
+from gossip._replay.limits import DRAW_INSTEAD, MAX_PATHS, Declined, name_line
 from gossip._replay.loop import Loop
 from gossip._replay.stand_ins import get_constant_options
 from gossip._replay.trial import BaseTrials, Outcome, Recording
@@ -22,7 +23,7 @@ MIN_CHANGE_GAP = 100  # the mean number of rounds between a script's changes bel
 TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
 LAST_DIGITS = 8  # a check that differs by more than this many rounding errors looks for a changed constant
 CHANGES_VARIABLE = (
-    "a round changes {!r}, which is outside the state. Keep counters and snapshots in tensors of the algorithm's state, "
+    "a round changes {}, which is outside the state. Keep counters and snapshots in tensors of the algorithm's state, "
     "and draw from gossip.rng and not from a generator"
 )
 KEEPS_TENSOR = "a round keeps a tensor outside the state{}. Make it a part of the algorithm's state"
@@ -100,26 +101,40 @@ class Checks:
         No path may change a variable, so the later trials of these paths change none either.
         """
         if len(self.recordings) == MAX_PATHS:
-            raise Declined(f"they take more than {MAX_PATHS} paths, as they do if int() reads a counter")
+            line = self.recordings[-1].program.traces.integer_line
+            advice = ". Each value that int() or a list's index reads needs one, so index a tensor instead"
+            raise Declined(f"they take more than {MAX_PATHS} paths{line}{advice if line else ''}")
         before = self._save_variables()
         expected = None
         try:
-            expected = self._trials.run_ordinary()
+            expected = self._run_first_trial()
             if expected is not None and self._compile_path(expected, self._allow_caches(before, expected)):
                 return True
         except Exception as error:
-            before.restore()
+            self._restore(before)
             if expected is not None and not isinstance(error, NotRepeatable):
                 self._refuse_disturbed_state(expected, before)
             raise
-        before.restore()
+        self._restore(before)
         return False
+
+    def _run_first_trial(self) -> Outcome | None:
+        try:
+            return self._trials.run_ordinary()
+        except Declined:
+            self._trials.warm_up()  # a recording knows the line that draws from a generator
+            raise
 
     def _save_variables(self, is_quick: bool = False) -> Variables:
         trials = self._trials
         # A script may steer the rate through the factory's variables, which needs no new recording.
         factories = [getattr(each, "factory", None) for each in tree.optimizers(trials.state).values() if is_quick]
         return Variables([trials.algorithm, trials.task], tree.leaves(trials.state).values(), factories, is_quick)
+
+    def _restore(self, variables: Variables) -> None:
+        variables.restore()
+        if name := variables.find_change():
+            raise self._fail(f"a trial has changed {variables.describe(name)} in a way that cannot be restored")
 
     def _allow_caches(self, before: Variables, expected: Outcome) -> Variables:
         """Return the variables after a first trial. Decline if it has changed one, unless the first round fills a cache."""
@@ -132,7 +147,7 @@ class Checks:
             if not (later := filled.find_change()) and again is not None and not self._find_difference(again, expected):
                 return filled
             name = later or name
-        raise Declined(CHANGES_VARIABLE.format(name))
+        raise Declined(CHANGES_VARIABLE.format(before.describe(name)))
 
     def _compile_path(self, expected: Outcome, variables: Variables) -> bool:
         """Add the next round's path to the loop. Return whether it accepts that round, which rounding may prevent."""
@@ -142,9 +157,9 @@ class Checks:
             if variables.find_change() is None:
                 raise
         if name := variables.find_change():
-            raise Declined(CHANGES_VARIABLE.format(name))
+            raise Declined(CHANGES_VARIABLE.format(variables.describe(name)))
         for address in recording.program.traces.written.keys() & variables.tensors.keys():
-            raise Declined(CHANGES_VARIABLE.format(variables.tensors[address]))
+            raise Declined(CHANGES_VARIABLE.format(variables.describe(variables.tensors[address])))
         self._refuse_shared_buffers(recording)
         self._loop.add(recording.program)
         self.recordings.append(recording)
@@ -159,7 +174,7 @@ class Checks:
         try:
             again = self._trials.run_ordinary()
         finally:
-            before.restore()
+            self._restore(before)
         if again is not None and (difference := self._find_difference(again, expected)):
             raise self._fail(f"two ordinary rounds from the same state differ in {difference}")
 
@@ -283,11 +298,20 @@ class Checks:
 
 def explain(error: Exception) -> str:
     """Return the reason for `warn_not_compiled`, after a trial has failed with this error."""
+    frames = list(traceback.walk_tb(error.__traceback__))[::-1]
+    line = name_line(frames)
+    modules = {str(frame.f_globals.get("__name__")) for frame, _ in frames}
+    if "manual_seed" in str(error) or any(f"{name}.".startswith(("random.", "numpy.random.")) for name in modules):
+        return (
+            f"a round seeds a generator with the step{line}. {DRAW_INSTEAD}, as with gossip.rng.key(seed, name, step)"
+        )
     if isinstance(error, Declined):
         return str(error)
     if isinstance(error, NotFinite):
         return "their values are close to overflowing"
-    return f"a round cannot be recorded or translated ({error!r:.300})"
+    if "Varying" in str(error):
+        return f"a round needs its number or a scheduled rate as a plain number{line}. Give it to torch's operators"
+    return f"a round cannot be recorded or translated{line}. The logger gossip has the details at the level DEBUG"
 
 
 def _find_largest(x: Tensor) -> float:

@@ -17,11 +17,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip._replay.limits import Declined, is_library, is_ours
+from gossip._replay.limits import Declined, format_line, is_library, is_ours
 
 MAX_OBJECTS = 100_000  # the search takes the nearest ones first
 MAX_COPIED_BYTES = 1 << 28
 QUICK_SHARE = 1 / 256  # of these limits, for a snapshot that is compared at every record
+FIRST_ITEMS = 64  # the rest of a longer container, such as a data set, is searched last
 MAX_LIBRARY_DEPTH = 3  # how far a library's objects are searched for generators and for the user's objects
 _PLAIN = int, float, complex, str, bytes, type(None), np.generic
 _WRAPPERS = partial, property, staticmethod, classmethod, types.MethodType, type(cache(id))
@@ -62,6 +63,7 @@ class Variables:
         self, roots: Collection[Any], state: Iterable[Tensor], ignored: Iterable[object] = (), is_quick: bool = False
     ) -> None:
         self.tensors: dict[int, str] = {}
+        self._lines: dict[str, str] = {}  # where the user's code first uses each name
         self._state = {x.untyped_storage().data_ptr() for x in state}
         self._packages = {_get_package(root) for root in roots} - {"torch", *sys.stdlib_module_names}
         self._watched: list[tuple[str, Callable[[], bool], Callable[[], object]]] = []  # name, is unchanged, restore
@@ -70,22 +72,30 @@ class Variables:
         # This keeps the objects alive, so no id is used twice.
         seen = {(id(x), is_near): x for x in ignored for is_near in (False, True)}
         queue = deque((type(root).__name__, root, 0) for root in roots)
-        while queue and len(seen) < share * MAX_OBJECTS:
-            name, x, depth = queue.popleft()  # the depth counts a library's objects since the last of the user's
+        rest: deque[tuple[str, Any, int]] = deque()
+        while (queue or rest) and len(seen) < share * MAX_OBJECTS:
+            name, x, depth = (queue or rest).popleft()  # the depth counts a library's objects since the user's last
             if (id(x), not depth) not in seen and depth <= MAX_LIBRARY_DEPTH:
                 seen[id(x), not depth] = x
                 found, depth = self._visit(name, x, depth)
-                queue.extend((name, x, depth) for name, x in found if not issubclass(type(x), _PLAIN))
+                entries = [(name, x, depth) for name, x in found if not issubclass(type(x), _PLAIN)]
+                queue.extend(entries[:FIRST_ITEMS])
+                rest.extend(entries[FIRST_ITEMS:])
 
     def find_change(self) -> str | None:
         """Return the name of a variable that has changed since the snapshot."""
         return next((name for name, is_unchanged, _ in self._watched if not is_unchanged()), None)
 
+    def describe(self, name: str) -> str:
+        """Return a variable's name for a message, with a line that uses it."""
+        return repr(name) + self._lines.get(name, "")
+
     def restore(self) -> None:
-        """Give each variable that has changed its former value."""
+        """Give each variable that has changed its former value, as far as possible."""
         for _, is_unchanged, restore in self._watched:
             if not is_unchanged():
-                restore()
+                with contextlib.suppress(Exception):  # `find_change` then finds it
+                    restore()
 
     def _visit(self, name: str, x: Any, depth: int) -> tuple[Found, int]:
         """Save what an object holds. Return the objects that it leads to, and their depth."""
@@ -101,7 +111,9 @@ class Variables:
         if is_users or (kind is partial and self._is_users(x.func)):
             depth = 0
         if not depth and not is_users and _is_stream(x):
-            raise Declined(f"{name!r} is an iterator, which trial rounds would advance. Index the data by the step")
+            raise Declined(
+                f"{self.describe(name)} is an iterator, which trial rounds would advance. Index the data by the step"
+            )
         self._watch_generator(name, x)
         if not depth:
             self._watch_contents(name, x)
@@ -122,7 +134,9 @@ class Variables:
         for name, cell in zip(code.co_freevars, function.__closure__ or ()):
             found.append((name, self._watch(name, partial(_read_cell, cell), partial(_assign, cell, "cell_contents"))))
         module = function.__globals__
-        for operation, name in _list_instructions(code):
+        for (operation, name), line in _list_uses(code).items():
+            if code.co_name not in ("__init__", "__post_init__", "init"):
+                self._lines.setdefault(name, line)
             if operation == "IMPORT_NAME":
                 found.append((name, sys.modules.get(name)))
             elif operation.endswith("_GLOBAL"):
@@ -162,7 +176,8 @@ class Variables:
     def _watch_contents(self, name: str, x: Any) -> None:
         kind = type(x)
         if issubclass(kind, dict | list | set | deque):
-            self._watch(name, lambda: list(x.items() if isinstance(x, dict) else x), partial(_refill, x))
+            if self._may_copy(64 * len(x)):
+                self._watch(name, partial(_list_contents, x), partial(_refill, x))
         elif issubclass(kind, np.ndarray) and x.flags.writeable and self._may_copy(x.nbytes):
             self._watch(name, x.copy, partial(np.copyto, x))
         elif kind in (Tensor, torch.nn.Parameter) and x.layout == torch.strided and x.is_cpu:
@@ -226,11 +241,16 @@ def _list_items(x: Any) -> Iterable[Any]:
     return x.flat if kind is np.ndarray and x.dtype == object else ()
 
 
-def _list_instructions(code: types.CodeType) -> list[tuple[str, Any]]:
-    """Return the instructions of a function and of those in it, each with the name that it refers to."""
-    nested = [pair for each in code.co_consts if isinstance(each, types.CodeType) for pair in _list_instructions(each)]
-    named = [(each.opname, each.argval) for each in dis.get_instructions(code) if each.opcode in dis.hasname]
-    return list(dict.fromkeys(named + nested))
+def _list_uses(code: types.CodeType) -> dict[tuple[str, str], str]:
+    """Return the instructions that refer to a name, in a function and in those within it, each with its first line."""
+    uses: dict[tuple[str, str], str] = {}
+    for each in dis.get_instructions(code):
+        if each.opcode in dis.hasname or each.opname.endswith("_DEREF"):
+            uses.setdefault((each.opname, each.argval), format_line(code, each.positions and each.positions.lineno))
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            uses = _list_uses(constant) | uses
+    return uses
 
 
 def _read_attributes(x: Any) -> dict[str, Any]:
@@ -274,6 +294,12 @@ def _put(namespace: dict[str, Any], name: str, value: Any) -> None:
         del namespace[name]
     else:
         namespace[name] = value
+
+
+def _list_contents(container: Any) -> list[Any]:
+    if isinstance(container, set):
+        return sorted(container, key=id)
+    return list(container.items() if isinstance(container, dict) else container)
 
 
 def _refill(container: Any, items: list[Any]) -> None:
