@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import gossip
+from experiments.config.call_hints import hint_on_errors
 from experiments.config.python_call import Call
 from experiments.config.sweeps.python_grid import Point
 from experiments.data.models import factories
@@ -45,7 +46,8 @@ def check_points(points: Sequence[Point]) -> bool:
             continue
         checked |= values
         try:
-            call, config, *_ = compose_call(_make_call(point.arguments))
+            with hint_on_errors(point.arguments):
+                call, config, *_ = compose_call(_make_call(point.arguments))
             shows_progress |= bool(config["progress"])
             if isinstance(call.model, str):
                 factories._resolve(call.model)

@@ -43,6 +43,7 @@ GROUPS = (
     "many_workers",
     "nodes",
     "peers",
+    "python_sweep",
     "race",
     "repeated",
     "routed",

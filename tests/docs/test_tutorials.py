@@ -68,6 +68,13 @@ def test_custom_model_tutorial_runs(tmp_path, monkeypatch):
     assert [run.status for run in names["runs"]] == ["done"] * 3
     for expression in re.findall(r"^\| `(runs.*?)` \|", TEXT["own-data"], re.MULTILINE):
         assert eval(expression, names) is not None
+    grid = blocks(TEXT["own-data"])[1].replace("rounds=300, n_jobs=-1", "rounds=1, progress=False")
+    *lines, last = grid.replace("range(3)", "range(1)").splitlines()
+    exec("\n".join(lines), names)
+    figure = names["plt"].figure()
+    rows = eval(last, names).rows
+    names["plt"].close(figure)
+    assert len(rows) == len(figure.gca().get_legend().get_texts()) == 4
 
 
 def test_custom_model_with_compression_matches_dpsgd_accuracy(tmp_path, monkeypatch, caplog):

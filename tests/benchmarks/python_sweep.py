@@ -1,0 +1,93 @@
+"""What one more tiny `experiments.run` costs, against the release 0.14.0, and what a second process gains for a sweep.
+
+The release is taken from the clone's history. The second row needs two idle cores.
+"""
+
+import io
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+
+from .harness import Row, at_most
+
+ROOT = Path(__file__).parents[2]
+RELEASE = "a86e7f12"
+PAIRS, RUNS, SECONDS = 3, 12, 5.0
+
+PROBLEM = """
+import time, torch, experiments
+
+x = torch.randn(2000, 20, generator=torch.Generator().manual_seed(0))
+data = x, (x[:, 0] * x[:, 1] > 0).long()
+model = lambda: torch.nn.Sequential(torch.nn.Linear(20, 64), torch.nn.ReLU(), torch.nn.Linear(64, 2))
+options = {"train": data, "test": data, "n": 8, "progress": False}
+
+
+def time_run(**more):
+    began = time.perf_counter()
+    experiments.run(model, **options, **more)
+    return time.perf_counter() - began
+"""
+ONE_MORE = """
+from statistics import median
+
+print(median([time_run(rounds=1, seed=seed) for seed in range({runs} + 1)][1:]))
+"""
+ROUNDS = """
+time_run(rounds=1000)
+rounds = 1000
+for _ in range(3):
+    rounds = max(1, round(rounds * {seconds} / time_run(rounds=rounds)))
+print(rounds)
+"""
+SWEEP = """
+sweep = experiments.sweep  # the import is no part of the time, but the start of the processes is
+began = time.perf_counter()
+runs = sweep(model, over={{"seed": range({runs})}}, rounds={rounds}, n_jobs={n_jobs}, **options)
+assert not runs.failures, runs.failures
+print(time.perf_counter() - began)
+"""
+
+
+def measure(code: str, tree: Path = ROOT) -> float:
+    """The number that a script prints last, in a new process with the packages of `tree`."""
+    check = f"assert experiments.__file__.startswith({str(tree)!r}), experiments.__file__"
+    with tempfile.TemporaryDirectory() as folder:
+        command = [sys.executable, "-c", "\n".join([PROBLEM, check, code])]
+        environment = os.environ | {"PYTHONPATH": str(tree)}
+        done = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=True)
+    return float(done.stdout.splitlines()[-1])
+
+
+def compare_with_release() -> Iterator[Row]:
+    archive = subprocess.run(
+        ["git", "archive", RELEASE, "experiments", "gossip", "graphs"], cwd=ROOT, capture_output=True, check=False
+    )
+    if archive.returncode:
+        print(f"The clone lacks the commit {RELEASE} of 0.14.0. Fetch its whole history.", file=sys.stderr)
+        return
+    with tempfile.TemporaryDirectory() as folder, tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(folder, filter="data")
+        code = ONE_MORE.format(runs=RUNS)
+        times = [(measure(code), measure(code, Path(folder))) for _ in range(PAIRS)]
+    now, then = map(median, zip(*times))
+    ratio = median(ours / theirs for ours, theirs in times)
+    yield at_most("one more tiny experiments.run", "0.14.0", ratio, 0.3, f"{now * 1e3:.0f} against {then * 1e3:.0f} ms")
+
+
+def compare_processes() -> Row:
+    rounds = int(measure(ROUNDS.format(seconds=SECONDS)))
+    one, two = (measure(SWEEP.format(runs=RUNS, rounds=rounds, n_jobs=n_jobs)) for n_jobs in (1, 2))
+    figure = f"a sweep of {RUNS} runs of {SECONDS:g} s with n_jobs=2"
+    return at_most(figure, "n_jobs=1", two / one, 0.7, f"{two:.1f} against {one:.1f} s")
+
+
+def rows() -> Iterator[Row]:
+    """The part of the table about runs and sweeps from Python."""
+    yield from compare_with_release()
+    yield compare_processes()
