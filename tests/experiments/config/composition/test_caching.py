@@ -8,12 +8,16 @@ import hydra
 import pytest
 from hydra._internal import config_loader_impl
 from hydra.core.config_store import ConfigStore
+from hydra.core.plugins import Plugins
+from hydra.plugins.search_path_plugin import SearchPathPlugin
 from omegaconf import OmegaConf
 
 from experiments.config import options
 from experiments.config.composition import caching
 from experiments.config.options import compose_cached, compose_config, make_config
+from experiments.config.python_call import Call
 from experiments.config.validation.schema import CONF
+from experiments.notebook import compose_call
 from experiments.runners.building import build
 from tests.support.files import rewrite
 
@@ -139,6 +143,36 @@ def test_a_config_that_is_stored_again_is_composed_again(monkeypatch):
     for lr in (0.1, 0.2):
         store.store("stored", {"lr": lr}, "optimizer")
         assert compose_cached(("optimizer=stored",)).optimizer.lr == lr
+
+
+def test_a_file_in_a_plugins_folder_is_read_again(tmp_path, monkeypatch):
+    class Folder(SearchPathPlugin):
+        def manipulate_search_path(self, search_path):
+            search_path.append("mine", f"file://{tmp_path}")
+
+    monkeypatch.setitem(Plugins.instance().plugin_type_to_subclass_list, SearchPathPlugin, [Folder])
+    (tmp_path / "optimizer").mkdir()
+    for lr in (0.1, 0.2):
+        (tmp_path / "optimizer" / "mine.yaml").write_text(f"lr: {lr}\n")
+        assert compose_cached(("optimizer=mine",)).optimizer.lr == lr
+
+
+@pytest.mark.parametrize("word", ["topology=${oc.env:GRAPH}", "study=stored"])
+def test_a_file_that_the_environment_chooses_is_chosen_again(monkeypatch, word):
+    monkeypatch.setitem(ConfigStore.instance().repo, "study", {})
+    if word == "study=stored":
+        node = {"defaults": [{"override /topology": "${oc.env:GRAPH}"}]}
+        ConfigStore.instance().store("stored", node, "study", package="_global_")
+    for graph in ("star", "torus"):
+        monkeypatch.setenv("GRAPH", graph)
+        assert compose_cached((word,)).topology._target_ == f"graphs.{graph}"
+
+
+def test_a_run_resolves_its_values_anew(monkeypatch):
+    for rounds in (1, 2):
+        monkeypatch.setenv("ROUNDS", str(rounds))
+        call = Call(options={"task": "quadratic", "evaluate_every": "${oc.decode:${oc.env:ROUNDS}}"})
+        assert compose_call(call).config["evaluate_every"] == rounds
 
 
 def test_task_loaded_to_convert_epochs_is_reused_by_build():
