@@ -32,9 +32,13 @@ def _compare(rank, size, store, kind):
         assert there["eval/mean/loss"] == pytest.approx(here["eval/mean/loss"], rel=1e-4)
         torch.testing.assert_close(there.model.cpu().state_dict(), here.model.state_dict(), rtol=1e-4, atol=1e-5)
     placed = x.to(kind), y.to(kind)
-    for options, count in (({}, 1), ({"device": "cpu"}, 0)):
+    for model, data, options, count in (
+        (nn.Linear(4, 2).to(kind), placed, {}, 1),
+        (nn.Linear(4, 2).to(kind), placed, {"device": "cpu"}, 0),
+        (lambda: nn.Linear(4, 2).to(kind), (x, y), {}, 1),
+    ):
         with contextlib.redirect_stdout(io.StringIO()) as printed:
-            experiments.run(nn.Linear(4, 2).to(kind), placed, placed, **options, **common)
+            experiments.run(model, data, data, **options, **common)
         assert printed.getvalue().count("trains on the CPU. Pass device=") == count, printed.getvalue()
     for layer, status in ((Noisy, "passed"), (Masked, "failed")):
         verdict = own.of(build(layer).to(kind), (X, Y), (X, Y), 2, device=kind)._audit_model(False)
