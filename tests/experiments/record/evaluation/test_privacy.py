@@ -87,9 +87,19 @@ def test_the_accountant_agrees_with_the_closed_form_for_any_noise(sigma, count):
     )
 
 
+def test_the_accountant_agrees_with_opacus():
+    from opacus.accountants.analysis import gdp  # its import takes seconds
+
+    for count in (1, 7, 300, 100_000):
+        for mu in torch.logspace(-4.5, 1.44, 25).tolist():  # Opacus solves for ε between 0 and 500
+            expected = gdp.eps_from_mu(mu=mu, delta=1e-5)
+            assert privacy.compute_epsilon(2 * math.sqrt(count) / mu, count) == pytest.approx(expected, rel=0, abs=1e-9)
+
+
 @pytest.mark.integration
-def test_the_accountant_does_not_configure_logging(tmp_path):
-    program = "import logging; from experiments.record import privacy; privacy.compute_epsilon(1, 1)\n"
+def test_the_accountant_needs_no_opacus_and_does_not_configure_logging(tmp_path):
+    program = "import logging, sys; sys.modules['opacus'] = None\n"
+    program += "from experiments.record import privacy; privacy.compute_epsilon(1, 1)\n"
     exitcode, printed = script(
         program + "assert (found := (logging.root.handlers, logging.root.level)) == ([], 30), found", tmp_path
     )
