@@ -1,6 +1,7 @@
 """A sweep that is killed at any moment, and started again by its own command, ends with the table of one that was not."""
 
 import contextlib
+import functools
 import os
 import random
 import shutil
@@ -21,7 +22,12 @@ SWEEP = ("-m", "n=4", "task=quadratic", "task.sigma=0.1", "track=off", "progress
 JOBS = ("rounds=6", "evaluate_every=2", "checkpoint_every=4", "algorithm=dpsgd,choco")
 CHANGES = ("open", "os.rename", "os.remove", "os.truncate", "os.mkdir")
 watching: list = []
-sys.addaudithook(lambda event, arguments: [see() for see in watching] if event in CHANGES else None)
+
+
+@functools.cache
+def install_audit_hook():
+    """A hook cannot be removed, and slows down all later tests of its process. So collecting this file must not add it."""
+    sys.addaudithook(lambda event, arguments: [see() for see in watching] if event in CHANGES else None)
 
 
 def table(folder):
@@ -48,6 +54,7 @@ def moments(here, tmp_path):  # noqa: F811
             shutil.copytree(folder, tmp_path / "moments" / str(seen[now]))
         watching.append(see)
 
+    install_audit_hook()
     watching.append(see)
     try:
         here(*SWEEP, *JOBS)
