@@ -5,6 +5,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from experiments._overrides import strip_plus
+
 _SINGLE = ("model", "algorithm", "graph", "topology", "partition", "optimizer", "lr", "loss", "compressor", "scheduler")
 _NAMING = ("label", "labels", "name", "run_name", "tag", "tags", "title", "dataset")
 _UNKNOWN_KEY = re.compile("there is no key|does not take|has its own data|is not a valid choice")
@@ -28,7 +30,7 @@ def _find_hint(keywords: Mapping[str, Any], message: str) -> str:
     for key, value in keywords.items():
         is_named = f"{key}=" in message or (key == "dataset" and isinstance(value, str) and value in message)
         if is_named and (key in _NAMING or key.startswith("+")) and _UNKNOWN_KEY.search(message):
-            word = "name" if key in _NAMING[:-1] else key.lstrip("+")
+            word = "name" if key in _NAMING[:-1] else strip_plus(key)
             if word.isidentifier():
                 return f'To name a run in tables, pass labels={{"{word}": …}}.'
     return ""

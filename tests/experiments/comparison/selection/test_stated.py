@@ -59,12 +59,15 @@ def list_rows(runs, **options):
     return [(row["label"], row["runs"]) for row in compare(runs, **options).rows]
 
 
-def copy_as_format_13(run, folder):
+def copy_as_format_13(run, folder, **options):
     folder.mkdir()
     first, *rest = (run.folder / records.METRICS).read_text().splitlines(keepends=True)
     header = {key: value for key, value in json.loads(first).items() if key != "graph_name"} | {"format": 13}
-    (folder / records.METRICS).write_text("".join([json.dumps(header), "\n", *rest]))
-    (folder / records.RUN).write_text(json.dumps({"status": "done", "done": 2, "planned": 2}))
+    header["config"] |= options
+    data = "".join([json.dumps(header), "\n", *rest]).encode()
+    status = {"status": "done", "done": 2, "planned": 2}
+    (folder / records.METRICS).write_bytes(data)
+    (folder / records.RUN).write_text(json.dumps(status | {"digest": records.digest_of(data, status)}))
     return folder
 
 
@@ -177,9 +180,8 @@ def test_dict_names_rows_unless_its_keys_are_the_folders(on, tmp_path):
         ("dpsgd ring", 1),
         ("dpsgd star", 1),
     ]
-    own = copy_as_format_13(on("ring"), tmp_path / "own") / records.METRICS
-    own.write_text(own.read_text().replace('"config": {', '"config": {"name": "own", ', 1))
-    assert [label.split()[0] for label, _ in list_rows({"mine": own.parent, "baseline": on("star")})] == [
+    own = copy_as_format_13(on("ring"), tmp_path / "own", name="own")
+    assert [label.split()[0] for label, _ in list_rows({"mine": own, "baseline": on("star")})] == [
         "mine",
         "baseline",
     ]
@@ -204,10 +206,10 @@ def test_names_and_labels_reach_wandb_but_not_identity_or_group(on, folder):
     assert torch.equal(labelled.models, on("ring").models)
 
 
-@pytest.mark.parametrize("value", [[0, 1], "all", None])
+@pytest.mark.parametrize("value", [5.0, None])
 def test_users_own_key_labels_keeps_its_meaning(folder, tmp_path, value):
     (tmp_path / "recipe").mkdir()
-    (tmp_path / "recipe" / "mine.yaml").write_text("# @package _global_\nlabels: 3\nkept: ${labels}\n")
+    (tmp_path / "recipe" / "mine.yaml").write_text("# @package _global_\nlabels: 3\nclip: ${labels}\n")
     options = {
         "recipe": "mine",
         "algorithm": "dpsgd",
@@ -216,7 +218,7 @@ def test_users_own_key_labels_keeps_its_meaning(folder, tmp_path, value):
         "hydra.searchpath": [f"file://{tmp_path}"],
     }
     run = run_tiny(folder, labels=value, **options)
-    assert run.config["labels"] == value
+    assert run.config["clip"] == value
     assert run.labels == {}
 
 
