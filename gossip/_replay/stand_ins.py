@@ -1,7 +1,7 @@
 """The network, optimizers and watch that an algorithm gets in a trial round. What varies becomes a table, or is declined."""
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache, lru_cache, partial
 from typing import Any, NoReturn, cast
 
@@ -26,7 +26,7 @@ class RecordingNetwork(Network):
 
     def __init__(self, schedule: Schedule, seed: int) -> None:
         super().__init__(schedule, seed=seed)
-        self.meter = _UnreadMeter(self.n)
+        self.meter = UnreadMeter(self.n)
         self._get_key_table = cache(self._make_key_table)  # the paths of a run share their tables
         self._toss = Varying(self._list_tosses)
 
@@ -52,7 +52,9 @@ class RecordingNetwork(Network):
         return rng.uniform(rng.key(self.seed, "coin", torch.arange(first, first + count)), 1)[:, 0].tolist()
 
 
-class _UnreadMeter(Meter):
+class UnreadMeter(Meter):
+    """A meter that only keeps a log."""
+
     def add(self, edges: Edges, bits: int, messages: int) -> None:
         """Count nothing. The `log` has the messages."""
 
@@ -169,9 +171,9 @@ def tabulate_schedule(optimizer: LocalOptimizer, local_steps: int) -> dict[str, 
     return {name: [Varying(after(steps, name)) for steps in range(local_steps + 1)] for name in names}
 
 
-def list_rates(optimizer: LocalOptimizer, steps: int) -> list[float]:
-    """Return the rates of the next `steps` steps. A constant rate is listed once."""
-    return [optimizer.lr] if optimizer.scheduler is None else _look_ahead(optimizer, steps - 1)["lr"]
+def list_rates(optimizer: LocalOptimizer, steps: int) -> Iterator[float]:
+    """Yield the rates of the next `steps` steps. A constant rate comes once."""
+    yield from [optimizer.lr] if optimizer.scheduler is None else _look_ahead(optimizer, steps - 1)["lr"]
 
 
 def _look_ahead(optimizer: LocalOptimizer, steps: int) -> dict[str, list[float]]:

@@ -58,6 +58,8 @@ class GradientCount:
         self._offered += offered
         self._steps += steps
         self._calls += calls
+        if calls > steps:
+            self._warn_of_free_gradients()
         self.warn_of_unused_batches()
 
     def pop_factors(self, workers: Tensor, steps: int | Tensor) -> Tensor:
@@ -77,6 +79,9 @@ class GradientCount:
 
     def _count_further(self, workers: Tensor) -> None:
         self._further[workers] += 1
+        self._warn_of_free_gradients()
+
+    def _warn_of_free_gradients(self) -> None:
         if self._is_free:
             warn_once(
                 log,

@@ -51,6 +51,7 @@ FEATURES = {
     "attack": Feature("`attack`", "attack=None", None, "attack=none"),
     "cost": Feature("`cost`", "cost=None", None, "cost=none"),
     "budget": Feature("`budget`", "budget=None", None, "budget=null"),
+    "compile": Feature("`compile` of convex tasks", "compile=False", None, "compile=false"),
     "resume_average": Feature("`resume_average`", None, None, "resume_average=false"),
     "here": Feature("`launch=here`", None, None, "launch=workers"),
     "blocks": Feature("`launch=blocks`", None, None, "launch=workers"),

@@ -160,11 +160,13 @@ class RowOptimizers(LocalOptimizer):
 
     def set_progress(self, rows: Sequence[int], steps: Sequence[int]) -> None:
         """Give each of these rows the learning rate that the schedule has after its number of `steps`."""
-        if self.scheduler is None:
-            return
+        if self.scheduler is not None:
+            self._options_by_row.update(zip(rows, map(self._get_table().get_options, steps)))
+
+    def _get_table(self) -> ScheduleTable:
         if self._table is None:
             self._table = ScheduleTable(self.factory, self._start)
-        self._options_by_row.update(zip(rows, map(self._table.get_options, steps)))
+        return self._table
 
     def _get_options(self, rows: Sequence[int]) -> list[Options]:
         """Return the options that each of these rows should use. Options that have not changed stay the same object."""
@@ -220,6 +222,11 @@ class RowOptimizers(LocalOptimizer):
             else:
                 worker.step(self._scratch[:1].copy_(model), self._scratch[1:].copy_(gradient))
                 model.copy_(self._scratch[:1])
+
+    def _note_steps(self, rows: Sequence[int]) -> None:
+        """Note that these rows have stepped by writing to `tensors`, as a checkpoint lists the rows that have stepped."""
+        for row in rows if self._stateless is None else ():
+            self._prepare_worker(row)
 
     def _make_worker(self, start: Tensor) -> _WorkerOptimizer:
         return _WorkerOptimizer(self.factory, start, self._initial_options)

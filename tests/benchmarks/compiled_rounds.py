@@ -2,7 +2,9 @@
 
 Nine workers form a ring. Logistic regression takes one sample per step, from a9a if it is on this machine, and otherwise from
 the digits. The scripts get the toolkit's samples and noise as tables, and must reach its models in a short run. Only their QSGD
-draws its own dither. Times are processor times on one thread, and a round's ratio is the median of alternating turns after one
+draws its own dither. With stragglers, worker 0 is ten times slower, and the scripts are those of `main_job`.
+
+Times are processor times on one thread, and a round's ratio is the median of alternating turns after one
 that compiles. A sweep counts whole, with its start-up, and with compiling into an empty cache.
 """
 
@@ -25,12 +27,15 @@ import graphs
 from experiments.data.tasks.beer import A9A
 from tests.support.replay import Normalized, collect_warnings
 
+from . import main_job
 from . import plain_gossip as plain
 from .harness import Row, at_most
 from .main_job import KEPT, LR, NUMPY, Problem, make_logistic, make_quadratics
 
 N, ROUNDS, CHECKED_ROUNDS, LEVELS = 9, 2000, 30, 16
 GOALS = {"float32": 0.5, "float64": 0.7}
+STRAGGLER_GOALS = {main_job.DPSGD: 0.5, main_job.ADPSGD: 1.0}
+STRAGGLERS = gossip.Cost(gossip.work.Slow(gossip.work.Constant(main_job.STEP_SECONDS), main_job.SLOWDOWN, [0]))
 SGD = partial(torch.optim.SGD, lr=LR)
 ALGORITHMS = {
     "D-PSGD": gossip.DPSGD(SGD),
@@ -85,6 +90,26 @@ def measure_round(problem: Problem, method: str, goal: float, turns: int) -> Row
     error = (next(simulate(CHECKED_ROUNDS)).x - expected).norm() / expected.norm()
     tolerance = 1e-2 if method in COMPRESSORS else 1e-5  # rounding may flip a sign
     assert error < tolerance, f"{problem.name}: the models of {method} differ by {error:.1e}"
+    return time_turns(f"{problem.name}: {method}", simulate, script, goal, turns)
+
+
+def measure_stragglers(problem: Problem, method: str, goal: float, turns: int) -> Row:
+    algorithm = gossip.ADPSGD(SGD) if method == main_job.ADPSGD else gossip.DPSGD(SGD)
+
+    def simulate(every: int) -> Iterator[gossip.Record]:
+        rounds = (turns + 1) * every
+        return gossip.simulate(
+            problem.task, algorithm, graphs.ring(N), rounds, every=every, cost=STRAGGLERS, compile=True
+        )
+
+    script = main_job.make_script(problem, method, NUMPY)
+    expected = torch.from_numpy(script(CHECKED_ROUNDS))
+    error = (next(simulate(CHECKED_ROUNDS)).x - expected).norm() / expected.norm()
+    assert error < 1e-9, f"{problem.name}: the models of {method} differ by {error:.1e}"
+    return time_turns(f"{problem.name}: {method}, stragglers", simulate, script, goal, turns)
+
+
+def time_turns(name: str, simulate: Callable, script: Callable, goal: float, turns: int) -> Row:
     sides = (10 * ROUNDS, partial(next, simulate(10 * ROUNDS))), (ROUNDS, partial(script, ROUNDS))
     ours, theirs = [], []
     with collect_warnings() as warnings:
@@ -96,7 +121,7 @@ def measure_round(problem: Problem, method: str, goal: float, turns: int) -> Row
     assert not warnings, warnings
     ratio = median(a / b for a, b in zip(ours[1:], theirs[1:]))
     detail = f"{median(ours[1:]):.1f} against {median(theirs[1:]):.1f} µs a round"
-    return at_most(f"{problem.name}: {method}", NUMPY, ratio, goal, detail)
+    return at_most(name, NUMPY, ratio, goal, detail)
 
 
 def time_sweep(compile: bool) -> float:
@@ -120,6 +145,13 @@ def measure_rounds(turns: int = 3) -> Iterator[Row]:
                 yield measure_round(problem, method, goal, turns)
 
 
+def measure_rounds_with_stragglers(turns: int = 3) -> Iterator[Row]:
+    torch.set_num_threads(1)
+    problem = make_logistic(N, "float64", ROUNDS, "a9a" if A9A.find() else "digits")
+    for method, goal in STRAGGLER_GOALS.items():
+        yield measure_stragglers(problem, method, goal, turns)
+
+
 def measure_sweep() -> Row:
     compiled, ordinary = time_sweep(True), time_sweep(False)
     detail = f"{compiled:.0f} against {ordinary:.0f} s"
@@ -128,6 +160,7 @@ def measure_sweep() -> Row:
 
 def rows() -> Iterator[Row]:
     yield from measure_rounds()
+    yield from measure_rounds_with_stragglers()
     if A9A.find():
         yield measure_sweep()
     else:

@@ -7,8 +7,10 @@ from tests.tables import table
 
 ENTRY_POINTS = {"simulate": "`simulate`", "wrap": "`wrap`", "command": "the command"}
 CLOCKS = ("lockstep", "asynchronous", "simulated_live", "live")
-# The launch decides whether the live clock is simulated, and real workers ignore a cost model.
+# The launch decides whether the live clock is simulated, and real workers ignore a cost model. `compile` declines it.
 ELSEWHERE = [
+    ("live", "compile"),
+    ("simulated_live", "compile"),
     ("live", "here"),
     ("live", "cost"),
     *(("simulated_live", name) for name in ("blocks", "workers", "torchrun")),

@@ -13,6 +13,7 @@ import gossip
 import graphs
 from experiments.data.tasks.quadratic import quadratic
 from gossip import native
+from gossip.clocks.asynchronous.run import AsynchronousRun
 
 N, D = 5, 12
 SGD = partial(torch.optim.SGD, lr=0.02)
@@ -61,6 +62,7 @@ def compare(algorithm, task=None, mixing=RING, rounds=30, every=11, tolerance=1e
         found = list(gossip.simulate(task, algorithm, mixing, rounds, every=every, compile=True, **options))
     for ours, theirs in zip(found, expected, strict=True):
         assert (ours.round, ours.bits, ours.messages) == (theirs.round, theirs.bits, theirs.messages)
+        assert ours.seconds == pytest.approx(theirs.seconds, rel=0, abs=0, nan_ok=True)
         assert (ours.x - theirs.x).norm() <= tolerance * theirs.x.norm()
         assert ours.loss == pytest.approx(theirs.loss, rel=tolerance, nan_ok=True)
         assert ours.metrics == pytest.approx(theirs.metrics, rel=1000 * tolerance, nan_ok=True)
@@ -72,10 +74,12 @@ def compare(algorithm, task=None, mixing=RING, rounds=30, every=11, tolerance=1e
 
 @contextlib.contextmanager
 def count_ordinary_rounds():
-    """Yield a list that receives the number of each round that runs in Python and is kept."""
+    """Yield a list that receives the number of each round, or wave of events, that runs in Python and is kept."""
     rounds = []
     run_round = gossip.run.lockstep.LockstepRun.run_round
+    run_wave = AsynchronousRun._run_wave
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AsynchronousRun, "_run_wave", lambda run, wave: rounds.append(run.round) or run_wave(run, wave))
         patch.setattr(
             gossip.run.lockstep.LockstepRun, "run_round", lambda run: rounds.append(run.round) or run_round(run)
         )

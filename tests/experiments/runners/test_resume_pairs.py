@@ -38,6 +38,7 @@ OPTIONS = {
 }
 LEFT_OUT = {
     "live": "real time does not repeat",
+    "compile": "test_compiled_rounds.py resumes such runs",
     "timed_death": "real time does not repeat",
     "resume_average": "it is meant to change the run",
     "torchrun": "its ranks run the code of launch=workers",
