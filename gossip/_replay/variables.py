@@ -47,7 +47,7 @@ class Variables:
         tensors: the names of the user's tensors, by the address of their storage.
 
     Raises:
-        Declined: if there is an iterator, which a trial would advance for good.
+        Declined: if there is an iterator, which a trial would advance for good, or a NumPy view of the state.
 
     >>> calls = [0]
     >>> variables = Variables([lambda: calls.append(1)], [])
@@ -64,8 +64,8 @@ class Variables:
     ) -> None:
         self.tensors: dict[int, str] = {}
         self._lines: dict[str, str] = {}  # where the user's code first uses each name
-        self._state = {x.untyped_storage().data_ptr() for x in state}
-        self._packages = {_get_package(root) for root in roots} - {"torch", *sys.stdlib_module_names}
+        self._state = {x.untyped_storage().data_ptr(): x.untyped_storage().nbytes() for x in state}
+        self._packages = {_get_package(root) for root in roots}
         self._watched: list[tuple[str, Callable[[], bool], Callable[[], object]]] = []  # name, is unchanged, restore
         share = QUICK_SHARE if is_quick else 1
         self._free_bytes = share * MAX_COPIED_BYTES
@@ -178,8 +178,11 @@ class Variables:
         if issubclass(kind, dict | list | set | deque):
             if self._may_copy(64 * len(x)):
                 self._watch(name, partial(_list_contents, x), partial(_refill, x))
-        elif issubclass(kind, np.ndarray) and x.flags.writeable and self._may_copy(x.nbytes):
-            self._watch(name, x.copy, partial(np.copyto, x))
+        elif issubclass(kind, np.ndarray):
+            if any(0 <= x.ctypes.data - address < size for address, size in self._state.items()):
+                raise Declined(f"{self.describe(name)} is a NumPy view of the state. Use torch's operators, or copy it")
+            if x.flags.writeable and self._may_copy(x.nbytes):
+                self._watch(name, x.copy, partial(np.copyto, x))
         elif kind in (Tensor, torch.nn.Parameter) and x.layout == torch.strided and x.is_cpu:
             storage = x.untyped_storage()
             if storage.data_ptr() in self._state:
@@ -209,7 +212,7 @@ class Variables:
             module = code.__globals__.get("__name__", "")
         else:
             module = code.__name__ if isinstance(code, types.ModuleType) else getattr(code, "__module__", None)
-        return not is_library(str(module), frozenset(self._packages))
+        return not is_library(str(module), self._packages)
 
 
 def _get_package(x: Any) -> str:

@@ -140,13 +140,13 @@ def test_counter_in_an_attribute_is_declined(owner, caplog):
     class Counting(gossip.DPSGD):
         def communicate(self, state, net):
             attributes = vars({"self": self, "net": net, "state.x": state.x}[owner])
-            attributes["count"] = attributes.get("count", 0) + 1
-            state.x.mul_(0.5 if attributes["count"] == 7 else 1)
+            attributes["_count"] = attributes.get("_count", 0) + 1
+            state.x.mul_(0.5 if attributes["_count"] == 7 else 1)
             return super().communicate(state, net)
 
     gradient = lambda x, workers, step: x  # noqa: E731
     assert torch.equal(train(gradient, Counting(SGD), compile=True), train(gradient, Counting(SGD)))
-    assert "'count'" in caplog.text
+    assert "'_count'" in caplog.text
 
 
 def keep_snapshot(kept, x, step):
@@ -190,6 +190,21 @@ def test_kept_value_gives_the_ordinary_result(term, caplog):
 
     torch.testing.assert_close(run(compile=True), run(), rtol=0, atol=1e-14)
     assert "changes 'kept' (test_hidden_variables.py, line" in caplog.text
+
+
+def test_numpy_view_of_the_state_is_declined(caplog):
+    class Clipping(gossip.DPSGD):
+        def init(self, x, net):
+            vars(self)["view"] = x.numpy()[1:]
+            return super().init(x, net)
+
+        def compute(self, state, grad):
+            self.view.clip(-1.05, 1.05, out=self.view)
+            return super().compute(state, grad)
+
+    gradient = lambda x, workers, step: x - 9  # noqa: E731
+    assert torch.equal(train(gradient, Clipping(SGD), compile=True), train(gradient, Clipping(SGD)))
+    assert "is a NumPy view of the state" in caplog.text
 
 
 def test_state_that_cannot_be_restored_is_an_error(monkeypatch):
