@@ -57,6 +57,17 @@ def checked(W: Any) -> Tensor:
     return W
 
 
+def _align_columns(A: Any) -> Any:
+    """Put the columns of a DataFrame into the order of its index, if both have the same labels. Return anything else as it is."""
+    if not (hasattr(A, "iloc") and hasattr(A, "columns")):
+        return A
+    position = {str(label): k for k, label in enumerate(A.columns)}  # `read_csv` gives numbered columns as text
+    rows = [str(label) for label in A.index]
+    if len(position) != len(A.columns) or sorted(rows) != sorted(position):
+        return A
+    return A.iloc[:, [position[label] for label in rows]]
+
+
 def tensor(A: Any, name: str) -> Tensor:
     """Convert a tensor (any layout), array, nested list or scipy sparse matrix to a dense or sparse COO tensor on the CPU."""
     if isinstance(A, Tensor):
@@ -70,7 +81,7 @@ def tensor(A: Any, name: str) -> Tensor:
         indices = torch.as_tensor(np.stack(A.coords), dtype=torch.int64)
         return torch.sparse_coo_tensor(indices, values, A.shape, check_invariants=True)
     try:
-        array = np.asarray(A)
+        array = np.asarray(_align_columns(A))
         if array.dtype == object:
             array = array.astype(np.float64)
         return torch.as_tensor(np.require(array, requirements="W"))  # torch warns of arrays that are read-only

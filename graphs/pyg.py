@@ -48,7 +48,10 @@ def _repair_type_hints(inspector: Any) -> None:
         if hasattr(inspector, "eval_type"):
             inspector.eval_type(int, {})
     except TypeError:
-        inspector.eval_type = _evaluate_hint
+        original = inspector.eval_type
+        for name, module in list(sys.modules.items()):  # `nn.sequential` has imported the function by name
+            if name.startswith(f"{_PACKAGE}.") and getattr(module, "__dict__", {}).get("eval_type") is original:
+                vars(module)["eval_type"] = _evaluate_hint
 
 
 def _evaluate_hint(hint: Any, names: dict[str, Any]) -> Any:
