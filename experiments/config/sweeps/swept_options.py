@@ -13,14 +13,19 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
 from experiments._overrides import read_spelling
+from experiments.config.cli import diagnosis
+from experiments.config.cli.command_line import explain_hydra_error
 from experiments.config.options import compose_cached, replace_config_dir
+from experiments.config.sweeps import zipping
 from experiments.config.validation.schema import CONFIG_NAME, KEYS
 
 
 def mark_swept_options(words: Sequence[str], conf: Path) -> list[str]:
     """Prefix `++` to each override whose option exists in all jobs of the sweep, but not in the default choices.
 
-    Raises SystemExit if only some of the jobs have such an option.
+    A list `zip=[…]`, which Hydra would reject too, is rewritten as an axis.
+
+    Raises SystemExit if only some of the jobs have such an option, or if one of the choices is misspelt.
     """
     try:
         sources = [
@@ -36,10 +41,26 @@ def mark_swept_options(words: Sequence[str], conf: Path) -> list[str]:
         match = re.fullmatch(r"(\+?([\w/]+))=([\w/,.:-]+)", override)
         if match and any((folder / match[2]).is_dir() for folder in folders):
             choices[match[1]] = match[3].split(",")
+    if any(map(_is_zip_list, words)) and not _may_have_own_zip(words, choices, sources):
+        words = [zipping.as_axis(override) if _is_zip_list(override) else override for override in words]
     return [
         _mark_option(override, choices, sources) if _may_be_missing(override, choices) else override
         for override in words
     ]
+
+
+def _is_zip_list(override: str) -> bool:
+    return override.startswith("zip=[")
+
+
+def _may_have_own_zip(words: Sequence[str], choices: dict[str, list[str]], sources: Sequence[str]) -> bool:
+    """Return whether an override adds a key `zip`, or the config of the first job may have one."""
+    if any(re.match(r"\++zip=", override) for override in words):
+        return True
+    try:
+        return has_option("zip", [*sources, *(f"{group}={names[0]}" for group, names in choices.items())])
+    except ValueError:
+        return True
 
 
 def _list_folders(sources: Sequence[str]) -> list[Path]:
@@ -68,8 +89,11 @@ def _mark_option(override: str, choices: dict[str, list[str]], sources: Sequence
             return override
         jobs = list(itertools.product(*swept))
         lacking = [" ".join(job) for job in jobs if not has_option(key, [*fixed, *job])]
-    except ValueError:  # a misspelt choice, or a recipe file: Hydra decides
-        return override
+    except ValueError:
+        for choice in itertools.chain(*swept):
+            if missing := diagnosis.find_missing_choice([*fixed, choice]):  # Hydra would blame the option
+                raise SystemExit(f"error: {explain_hydra_error(missing)}") from None
+        return override  # such as with a recipe file: Hydra decides
     if len(lacking) == len(jobs):  # misspelt, or added by another override
         return override
     if lacking:

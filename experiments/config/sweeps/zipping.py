@@ -58,12 +58,27 @@ def _has_own_key(config: DictConfig, loader: Any, overrides: Sequence[str]) -> b
 def _parse_groups(override: str) -> list[str]:
     """Read `zip=a,b` as one group, and `zip=[a,b],[c,d]` as two, because a study's grid cannot repeat a key.
 
+    A list in YAML arrives as Python's text for it. It is one group, unless its items are lists or hold commas.
+
+    >>> _parse_groups("zip=['n', 'batch']"), _parse_groups("zip=[['a', 'b'], ['c', 'd']]"), _parse_groups("zip=['a,b', 'c,d']")
+    (['zip(n,batch)'], ['zip(a,b)', 'zip(c,d)'], ['zip(a,b)', 'zip(c,d)'])
     >>> _parse_groups("zip=n,task/model"), _parse_groups("zip=[n, batch], [algorithm, ++algorithm.gamma]")
     (['zip(n,task.model)'], ['zip(n,batch)', 'zip(algorithm,algorithm.gamma)'])
     """
     value = re.sub(r"\s", "", read_value(override))
-    groups = value[1:-1].split("],[") if re.fullmatch(r"\[.*\]", value) else [value]
+    value = re.sub(r"""(['"])(.*?)\1""", lambda item: f"[{item[2]}]" if "," in item[2] else item[2], value)
+    groups = re.split(r"\]+,\[*|,\[+", value.strip("[]"))
     return [f"zip({','.join(map(read_path, group.split(',')))})" for group in groups]
+
+
+def as_axis(override: str) -> str:
+    """Rewrite a list so that Hydra takes it for an axis, and not for the value of a key.
+
+    >>> as_axis("zip=[a,b]"), as_axis("zip=[[a,b],[c,d]]")
+    ('zip=a,b', 'zip=[a,b],[c,d]')
+    """
+    groups = [entry.removeprefix("zip(").removesuffix(")") for entry in _parse_groups(override)]
+    return "zip=" + (groups[0] if len(groups) == 1 else ",".join(f"[{group}]" for group in groups))
 
 
 def has_groups(overrides: Sequence[str]) -> bool:

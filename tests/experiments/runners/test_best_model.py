@@ -161,3 +161,25 @@ def test_a_repeated_sweep_says_which_finished_jobs_have_no_best_model(here, caps
         printed = capsys.readouterr().out
         assert "job 0: warning: keep_best=suboptimality saves no model" in printed
         assert "job 1: warning" not in printed
+
+
+@pytest.mark.parametrize("is_typed", [True, False])
+def test_a_repeated_sweep_says_which_finished_jobs_have_another_metric(is_typed, here, tmp_path, capsys):
+    sweep = (
+        "-m --config-dir conf study=a task=quadratic n=2 rounds=2 track=off hydra/launcher=basic hydra.sweep.dir=sweep"
+    )
+    (tmp_path / "conf/study").mkdir(parents=True)
+    for metric, seeds in (("suboptimality", "1"), ("distance", "0,1")):
+        (tmp_path / "conf/study/a.yaml").write_text("n: 2" if is_typed else f"keep_best: {metric}")
+        here(*sweep.split(), f"seed={seeds}", *[f"keep_best={metric}"] * is_typed)
+    printed = capsys.readouterr().out
+    assert "job 1: warning: keep_best=distance saves no model" in printed
+    assert "job 0: warning" not in printed
+    assert [records.read(tmp_path / "sweep" / job).config["keep_best"] for job in "01"] == ["distance", "suboptimality"]
+
+
+def test_a_sweep_over_two_metrics_is_not_continued_with_a_third(here):
+    sweep = ["-m", "task=quadratic", "n=2", "rounds=1", "track=off", "hydra/launcher=basic", "hydra.sweep.dir=sweep"]
+    here(*sweep, "keep_best=suboptimality,distance")
+    with pytest.raises(SystemExit, match="holds another sweep"):
+        here(*sweep, "keep_best=eval/mean/distance")

@@ -174,7 +174,35 @@ def test_a_users_own_key_zip_stays_an_axis(sweep, typed, seeds):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("group", ["[batch,seed]", "batch:seed"])
+@pytest.mark.parametrize(
+    ("in_grid", "typed"),
+    [
+        ("zip: [batch, seed]", "zip=[local_steps,evaluate_every]"),
+        ("zip: [[batch, seed], [local_steps, evaluate_every]]", ""),
+        ("force: false", "zip=[[batch,seed],[local_steps,evaluate_every]]"),
+    ],
+)
+def test_lists_mean_what_the_strings_mean(sweep, in_grid, typed):
+    write_study("a", "batch: 2,4", "seed: 0,1", "local_steps: 2", "evaluate_every: 3", in_grid)
+    assert sweep(f"study=a {typed}", "batch", "seed") == [(2, 0), (4, 1)]
+
+
+@pytest.mark.integration
+def test_a_users_own_key_zip_may_hold_a_list(sweep):
+    write_study("a", "batch: 2", options="zip: [0, 1]\nseed: ${zip.1}")
+    assert sweep("study=a zip=[3,4]", "seed") == [(4,)]
+
+
+@pytest.mark.integration
+def test_a_label_names_each_graph_once(sweep):
+    sweep("topology=ring,star,ring schedule=static,static,one_peer_exponential zip=topology,schedule")
+    table = str(experiments.compare("out", figure=False))
+    assert "ring static  " in table
+    assert "star static  " in table
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("group", ["[batch]", "batch:seed"])
 def test_other_spellings_get_the_usage(sweep, group, capsys):
     with pytest.raises(SystemExit) as stopped:
         sweep(f"batch=2,4 seed=0,1 zip={group}")
