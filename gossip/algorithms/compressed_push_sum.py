@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
+from gossip.algorithms.sgp import _describe_decay_of_numerators
 from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import compress, memory_of
 from gossip.network.network import Network
@@ -58,7 +59,8 @@ class CompressedPushSum(Algorithm):
     equal. The method does not support overlap.
 
     Args:
-        optimizer: a factory of the local optimizer; it steps the numerator x along gradients at z.
+        optimizer: a factory of the local optimizer; it steps the numerator x along gradients at z. Its weight decay acts on
+            x = w z, so worker i has the penalty w_i λ. These average to λ, but add a bias of order η, as heterogeneous data do.
         compressor: a contractive compressor, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
         gamma: consensus step size γ in (0, 2]; None takes the compressor's default, and "auto" probes for it
             (`gossip.probe`).
@@ -96,6 +98,9 @@ class CompressedPushSum(Algorithm):
 
     def unsent(self, state: State) -> Tensor:
         return state.x - state.w * state.c - state.hat
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        return _describe_decay_of_numerators(is_balanced, is_weighed)
 
     def init(self, x: Tensor, net: Network) -> State:
         zeros = torch.zeros_like

@@ -55,6 +55,7 @@ class DAMSGrad(Algorithm):
 
     Args:
         optimizer: a factory of the local optimizer. It gets the normalized direction, so use SGD with a learning rate for Adam.
+            Its weight decay is therefore decoupled: on one worker, it is that of AdamW with amsgrad=True, and not Adam's.
         beta1, beta2: the decay rates of the two moments.
         eps: ε, added to the denominator.
 
@@ -80,6 +81,9 @@ class DAMSGrad(Algorithm):
         within("beta1", self.beta1, 0, 1)
         within("beta2", self.beta2, 0, 1)
         within("eps", self.eps, 0, math.inf)
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        return "it is added to the normalized direction, and so is decoupled, as in AdamW"
 
     def init(self, x: Tensor, net: Network) -> State:
         u, m, v, hat, d = (torch.zeros_like(x) for _ in range(5))

@@ -59,7 +59,7 @@ class DeMo(Algorithm):
 
     Args:
         optimizer: a factory of the optimizer that gets the signs. Plain SGD gives the formula, and its weight decay is the
-            paper's.
+            paper's, which is decoupled, as in AdamW.
         compressor: C. The paper keeps the largest 32 of every 4,096 coefficients.
         beta: β in [0, 1).
         chunk: the number of elements that are transformed together.
@@ -121,6 +121,9 @@ class DeMo(Algorithm):
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.m,)
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        return "it is added to the signs, and so is decoupled, as in AdamW and in the paper"
 
     def init(self, x: Tensor, net: Network) -> State:
         if self.topk is not None:

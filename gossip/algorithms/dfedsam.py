@@ -21,7 +21,7 @@ class DFedSAM(Algorithm):
     A cost model charges both gradients only with `all_gradients=True`.
 
     Args:
-        optimizer: a factory of the local optimizer.
+        optimizer: a factory of the local optimizer. Its weight decay enters only the descent step, and not the ascent.
         rho: ρ ≥ 0, the length of the ascent step.
 
     >>> import gossip, graphs
@@ -40,6 +40,9 @@ class DFedSAM(Algorithm):
     def __post_init__(self) -> None:
         if not 0 <= self.rho < math.inf:
             raise ValueError(f"rho must be a finite number >= 0, got {self.rho!r}")
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        return "it enters only the descent step, while the ascent follows the loss alone" if self.rho else ""
 
     def init(self, x: Tensor, net: Network) -> ModelState:
         return ModelState(x, LocalOptimizer(self.optimizer, x))

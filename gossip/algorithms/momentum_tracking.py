@@ -42,7 +42,7 @@ class MomentumTracking(Algorithm):
 
     Args:
         optimizer: a factory of the local optimizer; it steps x along y, and needs no momentum of its own. Its weight decay
-            does not pass through the momentum. Divide it by 1 − β to get that of SGD with momentum.
+            λ does not pass through the momentum, and so acts as (1 − β) λ. Divide it by 1 − β to get that of SGD with momentum.
         beta: momentum β in [0, 1).
 
     >>> import torch, gossip, graphs
@@ -62,6 +62,14 @@ class MomentumTracking(Algorithm):
 
     def __post_init__(self) -> None:
         within("beta", self.beta, 0, 1)
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        if not self.beta:
+            return ""
+        return (
+            f"it does not pass through the momentum, and so acts as {1 - self.beta:g} times itself. Divide it by that factor "
+            "to get the decay of SGD with momentum"
+        )
 
     def init(self, x: Tensor, net: Network) -> State:
         opt = LocalOptimizer(self.optimizer, x, momentum=not self.beta)

@@ -44,7 +44,9 @@ class PushDIGing(Algorithm):
     stochastic it is `GradientTracking`. A message is two models and a number. It does not support overlap.
 
     Args:
-        optimizer: a factory of the local optimizer; it steps the numerator x along y.
+        optimizer: a factory of the local optimizer; it steps the numerator x along y. Its weight decay is an L2
+            penalty in synchronous rounds. Under the asynchronous clock with `weigh`, the decay acts on z, but y is about w times
+            the mean gradient, so the method is not exact. Put the penalty into the loss there.
 
     >>> import gossip, graphs
     >>> b = torch.arange(4.0, dtype=torch.float64)[:, None]                      # f_i(x) = (x − b_i)² / 2
@@ -61,6 +63,14 @@ class PushDIGing(Algorithm):
     mixes = ("x", "y", "w")  # x_i ← Σ_j P_ij x_j, and the same for y and w
     exact = True
     optimizer_input = "the tracked gradient"
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        if not is_weighed:
+            return ""
+        return (
+            "asynchronous pushes scale each tracked gradient by its worker's changing weight w, but not the decay, so the "
+            "models keep moving around another point. Put the penalty into the loss instead"
+        )
 
     def init(self, x: Tensor, net: Network) -> State:
         zeros = torch.zeros_like

@@ -37,7 +37,9 @@ class PushPull(Algorithm):
     models. It does not support overlap.
 
     Args:
-        optimizer: a factory of the local optimizer; it steps x along y.
+        optimizer: a factory of the local optimizer; it steps x along y. Its weight decay is an L2 penalty only if C is
+            doubly stochastic. Otherwise y_i tends to the mean gradient times a weight of worker i, which the decay lacks, and
+            the method is not exact. Put the penalty into the loss then, or use `PushDIGing`.
         pull, push: your own R and C, (n, n), on edges of the run's graph. In a round that lacks an edge, its weight moves to the
             diagonal. They need synchronous rounds and fixed workers. Some worker must reach all by R, and be reached by all by C.
 
@@ -101,6 +103,16 @@ class PushPull(Algorithm):
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.y,)
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        if self.push is not None:
+            is_balanced = all(abs(sum(row) - 1) < 1e-6 for row in self.push)
+        if is_balanced:
+            return ""
+        return (
+            "each tracked gradient tends to the mean gradient times a weight of its worker, which the decay lacks, so the "
+            "method is not exact. Put the penalty into the loss instead, or use PushDIGing"
+        )
 
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, torch.zeros_like(x), torch.zeros_like(x), LocalOptimizer(self.optimizer, x))

@@ -53,6 +53,7 @@ class QGAdam(Algorithm):
 
     Args:
         optimizer: a factory of the local optimizer. It gets the normalized direction, so use SGD with a learning rate for Adam.
+            Its weight decay is therefore decoupled, as in AdamW, whereas the authors' code adds it to the gradient.
         beta1, beta2: the decay rates of the two moments.
         eps: ε, added to the denominator.
 
@@ -84,6 +85,9 @@ class QGAdam(Algorithm):
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return ()  # The step direction includes normalized gossip updates, so no sum is conserved.
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        return "it is added to the normalized direction, and so is decoupled, as in AdamW"
 
     def init(self, x: Tensor, net: Network) -> State:
         m, v, d, s = (torch.zeros_like(x) for _ in range(4))

@@ -85,7 +85,8 @@ class RandomWalk(Walk, Algorithm):
     model. A round has one gradient and at most one message for each walking model. The method does not support overlap.
 
     Args:
-        optimizer: a factory of the local optimizer.
+        optimizer: a factory of the local optimizer. Its weight decay lacks the factor 1/(n π_i). Unless π is uniform, it is
+            therefore an L2 penalty only on average over the walk, and adds to the fluctuation.
         models: the number of walks, which start at evenly spaced workers.
         jump: p, the probability of a jump to any worker, which needs links between all.
 
@@ -110,6 +111,14 @@ class RandomWalk(Walk, Algorithm):
 
     def rate(self, W: Tensor) -> None:
         """Return None, because the models are passed on and not averaged, so there is no consensus rate."""
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        if is_balanced or self.jump == 1:
+            return ""
+        return (
+            "each gradient is divided by how often its worker is visited, but the decay is not. It is right on average over "
+            "the walk, and adds to the fluctuation of the model"
+        )
 
     def init(self, x: Tensor, net: Network) -> State:
         n = net.n

@@ -52,6 +52,9 @@ class RelaySGD(Algorithm):
     On `graphs.double_tree`, the even elements of the model are relayed over the first tree, and then the odd ones over the
     second. A round thus has two exchanges, whose messages are half a model and one number. Such a run stops at a failure.
 
+    After a drop of η the models leave the optimum for a while, because those that are still being relayed have taken their
+    steps at the earlier rate. There is no option `rescale`.
+
     Args:
         optimizer: a factory of the local optimizer.
         counts: divide by 1 + Σ c rather than fill up with x⁰.

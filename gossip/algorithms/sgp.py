@@ -13,6 +13,15 @@ from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
+def _describe_decay_of_numerators(is_balanced: bool, is_weighed: bool) -> str:
+    if is_balanced or is_weighed:
+        return ""
+    return (
+        "it acts on the push-sum numerator, so each worker has the decay times its weight w. The mean is right, but the "
+        "differences add a bias that is proportional to the learning rate"
+    )
+
+
 class State(NamedTuple):
     """The state of `SGP`.
 
@@ -41,7 +50,9 @@ class SGP(Algorithm):
     SGP with delay 1), stable for η h < 1 + λ_n when P is symmetric.
 
     Args:
-        optimizer: a factory of the local optimizer; it steps the numerator x along gradients at z.
+        optimizer: a factory of the local optimizer; it steps the numerator x along gradients at z. Its weight decay acts on
+            x = w z, so worker i has the penalty w_i λ. These average to λ, but add a bias of order η, as heterogeneous data do.
+            Under the asynchronous clock with `weigh`, every worker has λ.
         message_dtype: "bfloat16" or "float16" to send x rounded, as in `DPSGD`; w is exact, and both sums are conserved.
 
     >>> import torch, gossip, graphs
@@ -62,6 +73,9 @@ class SGP(Algorithm):
 
     def __post_init__(self) -> None:
         dtype_of(self.message_dtype)
+
+    def _describe_decay(self, is_balanced: bool, is_weighed: bool) -> str:
+        return _describe_decay_of_numerators(is_balanced, is_weighed)
 
     @net_optional
     def init(self, x: Tensor, net: Network) -> State:

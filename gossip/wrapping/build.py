@@ -16,6 +16,7 @@ from gossip.devices import host_as_default
 from gossip.network.transports.connecting import connect
 from gossip.network.transports.transport import Transport
 from gossip.privacy import warn_if_unclipped, with_clipped_examples
+from gossip.run._decay_meaning import warn_of_other_decay
 from gossip.run._imported_weights import make_run_schedule
 from gossip.run.used_mixing import warn_of_unused_mixing
 from gossip.wrapping._model.parameters import list_parameters, parameter_names
@@ -186,6 +187,7 @@ def wrap(
     _warn_of_weak_noise(algorithm, optimizer, options["seed"])
     if schedule.static and (options["clock"] != "live" or schedule.symmetric):  # the live clock refuses all others
         warn_of_unused_mixing(algorithm, schedule, "live" if options["clock"] == "live" else None)
+    warn_of_other_decay(algorithm, schedule, "live" if options["clock"] == "live" else None, optimizer)
     algorithm = _name_private_layer(algorithm, optimizer, options["model"])
     options["seed"] = whole("seed", options["seed"])  # Convert NumPy's integers to Python's.
     options["local_steps"] = int(options["local_steps"])

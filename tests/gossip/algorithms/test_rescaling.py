@@ -121,6 +121,18 @@ def test_only_rescale_follows_the_published_formula_under_warm_up_and_decay(algo
         assert same(found, expected) == rescale
 
 
+def test_the_correction_of_exact_diffusion_shrinks_with_the_rate_but_never_grows():
+    x, c, expected = np.zeros((N, D)), np.zeros((N, D)), []
+    for before, eta in zip([RATES[0], *RATES], RATES):
+        c = c * min(eta / before, 1)
+        phi = x - eta * gradient(x) + c
+        x = (phi + W @ phi) / 2
+        c = c + x - phi
+        expected.append(x)
+    found = trajectory(gossip.ExactDiffusion(DECAYING, rescale=True), RING, STEPS, PROBLEM)
+    assert same(found, torch.from_numpy(np.stack(expected)))
+
+
 @pytest.mark.parametrize(
     ("cls", "options"),
     [*((cls, {}) for cls in ALL), *((cls, {"clock": gossip.Asynchronous()}) for cls in (gossip.KGT, gossip.QGDSGDm))],
