@@ -2,7 +2,7 @@
 
 import dataclasses
 import traceback
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -47,7 +47,7 @@ def check_points(points: Sequence[Point]) -> bool:
         checked |= values
         try:
             with hint_on_errors(point.arguments):
-                call, config, *_ = compose_call(_make_call(point.arguments))
+                call, config, *_ = compose_call(_make_call(point))
             shows_progress |= bool(config["progress"])
             if isinstance(call.model, str):
                 factories._resolve(call.model)
@@ -59,11 +59,11 @@ def check_points(points: Sequence[Point]) -> bool:
     return shows_progress
 
 
-def _make_call(arguments: Mapping[str, Any]) -> Call:
+def _make_call(point: Point) -> Call:
     """Do this in the process that trains, as the marks of omitted arguments do not survive pickling."""
-    options = dict(arguments)
+    options = dict(point.arguments)
     names = [each.name for each in dataclasses.fields(Call) if not each.kw_only and each.name != "options"]
-    return Call(**{name: options.pop(name) for name in names if name in options}, options=options)
+    return Call(**{name: options.pop(name) for name in names if name in options}, options=options, labels=point.labels)
 
 
 def run_points(points: Sequence[Point], root: Path, processes: int) -> Outcomes:
@@ -83,7 +83,7 @@ def run_points(points: Sequence[Point], root: Path, processes: int) -> Outcomes:
 def _run_point(point: Point, folder: Path) -> Outcome:
     notes: list[str] = []
     try:
-        return Outcome(run_call(_make_call(point.arguments), SweepJob(folder, point.position, notes.append)), notes)
+        return Outcome(run_call(_make_call(point), SweepJob(folder, point.position, notes.append)), notes)
     except Exception as error:
         status = "incompatible" if isinstance(error, gossip.Incompatible) else "failed"
         return Outcome(None, notes, traceback.format_exc(), status)

@@ -79,7 +79,8 @@ def expand_short_keys(options: Mapping[str, Any], components: Mapping[str, Any])
 
 
 def names_option(word: str, chosen: Mapping[str, Any]) -> bool:
-    """Return whether a keyword is a key of the user's config files, or the last part of an option of the `chosen` components."""
+    """Return whether a keyword is a key of the user's config files, or ends an option of a component that is chosen by name."""
+    chosen = {key: value for key, value in chosen.items() if not (key in GROUPS and _is_object(value))}
     return not _exclude_user_keys([word], chosen) or bool(_find_dotted_options(word, chosen))
 
 

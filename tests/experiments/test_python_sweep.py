@@ -29,7 +29,7 @@ def test_names_become_labels_that_hide_no_other():
     over = {"train": {"clean": DATA}, "test": {"shifted": DATA}, "lr": {"slow": 0.1}, "graph": {"mine": None}}
     [point] = list_points(over, {"labels": {"graph_kind": "a"}}, "")
     labels = {"graph_kind": "a", "dataset": "clean", "test_name": "shifted", "lr_name": "slow", "graph": "mine"}
-    assert point.arguments["labels"] == labels
+    assert point.arguments["labels"] | point.labels == labels
 
 
 def test_a_users_own_key_labels_is_passed_on():

@@ -76,6 +76,7 @@ def test_graph_objects_name_rows_columns_and_notes(on):
     assert list_rows(runs) == [("dpsgd ring", 1), ("dpsgd star", 1), ("dpsgd path", 1)]
     assert list_rows(runs, where={"graph": "star"}, by="graph") == [("star", 1)]
     assert list(experiments.load(runs)["topology"].unique()) == ["ring", "star", "path"]
+    assert "(topology: path, ring, star)" in str(compare(runs, by="algorithm"))
     for options in ({}, {"columns": "graph"}, {"by": "algorithm"}, {"x": "spectral_gap"}):
         text = str(compare(runs, **options))
         assert "ring" in text
@@ -206,20 +207,23 @@ def test_names_and_labels_reach_wandb_but_not_identity_or_group(on, folder):
     assert torch.equal(labelled.models, on("ring").models)
 
 
-@pytest.mark.parametrize("value", [5.0, None])
-def test_users_own_key_labels_keeps_its_meaning(folder, tmp_path, value):
+@pytest.mark.parametrize(("default", "use", "value"), [("3", "labels", None), ("{a: 3}", "labels.a", {"a": 5.0})])
+def test_users_own_key_labels_keeps_its_meaning(folder, tmp_path, default, use, value):
     (tmp_path / "recipe").mkdir()
-    (tmp_path / "recipe" / "mine.yaml").write_text("# @package _global_\nlabels: 3\nclip: ${labels}\n")
-    options = {
-        "recipe": "mine",
-        "algorithm": "dpsgd",
-        "graph": "ring",
-        "n": 4,
-        "hydra.searchpath": [f"file://{tmp_path}"],
-    }
-    run = run_tiny(folder, labels=value, **options)
-    assert run.config["clip"] == value
-    assert run.labels == {}
+    (tmp_path / "recipe" / "mine.yaml").write_text(f"# @package _global_\nlabels: {default}\nclip: ${{{use}}}\n")
+    options = {"recipe": "mine", "algorithm": "dpsgd", "labels": value, "hydra.searchpath": [f"file://{tmp_path}"]}
+    options |= {"n": 4, "rounds": 1, "folder": folder, "progress": False}
+    single = experiments.run("logreg", CLEAN, CLEAN, graph="ring", **options)
+    (swept,) = experiments.sweep("logreg", CLEAN, CLEAN, over={"graph": {"loop": "ring"}}, **options)
+    assert single.config["clip"] == swept.config["clip"] == (value and value["a"])
+    assert (single.labels, swept.labels) == ({}, {"topology": "loop"})
+
+
+def test_argument_labels_of_a_partition_does_not_take_the_labels(folder):
+    def split(labels, n, seed):
+        return list(torch.arange(len(labels)).chunk(n))
+
+    assert run_tiny(folder, partition=split, labels={"fold": 1}).labels == {"fold": 1}
 
 
 @pytest.mark.parametrize(
