@@ -11,6 +11,7 @@ from experiments.record.provenance.settings import (
     CHANGED_VALUES,
     FORMER_CODES,
     HIDDEN_VALUES,
+    MOST_VALUES,
     OMITTED_VALUES,
     SECRET,
     flatten_config,
@@ -101,7 +102,20 @@ def _upgrade_values(runs: list[Run]) -> list[Run]:
     upgraded = []
     for run in runs:
         if _is_former(run) and (values := run.header.get(HIDDEN_VALUES)):
+            if len(values) >= MOST_VALUES:  # a newer record has room for further ones
+                values = _find_agreed_values(run, runs) | values
             values = {path: value for path, value in values.items() if not is_omitted(path, run)}
             run = replace(run, header=run.header | {HIDDEN_VALUES: values})
         upgraded.append(run)
     return upgraded
+
+
+def _find_agreed_values(run: Run, runs: list[Run]) -> dict[str, Any]:
+    """Return the values that all newer runs with this run's setting have."""
+    peers = [
+        other.header.get(HIDDEN_VALUES) or {}
+        for other in runs
+        if not _is_former(other) and other.setting == run.setting
+    ]
+    first = peers[0] if peers else {}
+    return {path: value for path, value in first.items() if all(path in each and each[path] == value for each in peers)}

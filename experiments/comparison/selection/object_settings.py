@@ -384,8 +384,10 @@ def describe_pooled_values(runs: list[Run]) -> list[str]:
             facts.append("initial weights")
         for path, is_by_seed in row[0].header.get(_IGNORED, {}).items():
             values = list(dict.fromkeys(labels.text_of(_get_values(run).get(path)) for run in row))
-            if is_by_seed and len(values) > 1 and "seed" not in path.lower():
-                facts.append(path if any(map(_is_hash, values)) else f"{path} ({join_labels(values, most=3)})")
+            differs = len({dump(_get_values(run).get(path)) for run in row}) > 1
+            if is_by_seed and differs and "seed" not in path.lower():
+                is_readable = len(values) > 1 and not any(map(_is_hash, values))  # two times may round to one text
+                facts.append(f"{path} ({join_labels(values, most=3)})" if is_readable else path)
     if not facts:
         return []
     fact = (

@@ -4,19 +4,24 @@ import argparse
 import enum
 import json
 import os
+from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
 import pytest
 import torch
+from omegaconf import OmegaConf
 from torch import nn
 from torch.optim import SGD, lr_scheduler
 
 import gossip
+from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import records
+from experiments.record.files import parse_json_object
 from experiments.record.provenance.built_optimizer import describe_built_optimizer
 from experiments.record.provenance.hidden_values import describe_objects
-from experiments.record.provenance.settings import encode
+from experiments.record.provenance.python_objects import describe_object
+from experiments.record.provenance.settings import encode, find_differences
 from experiments.record.tracking import make_wandb_config
 
 
@@ -146,3 +151,48 @@ def test_wandb_gets_hashes_of_the_strings_that_a_function_reads():
     uploaded = upload("Smith")
     assert [text in uploaded for text in ("Smith", "Bern", "0.25")] == [False, False, True]
     assert upload("Smith") == uploaded != upload("Jones")
+
+
+class Lazy(Sequence):
+    def __len__(self):
+        return 1000
+
+    def __getitem__(self, index):
+        pytest.fail("an item was loaded")
+
+
+def capture(value):
+    return lambda: value
+
+
+def test_endless_or_odd_contents_fit_into_a_record():
+    cyclic, doubling = [], []
+    cyclic.append(cyclic)
+    for _ in range(20):
+        doubling = [doubling] * 90_000
+    odd = [cyclic, doubling, range(10**20), Lazy(), torch.zeros(1).expand(10**12), torch.empty(2, device="meta")]
+    odd += [2**64 - 1, 10**5000, "\ud800", "a" * 10**6, {"a\nb": 1}, dict.fromkeys(range(3000)), partial(nn.ReLU())]
+    for each in odd:
+        config = describe_object({"closure": capture(each), "option": partial(max, default=each)})
+        records.validate_header(parse_json_object(json.dumps({"config": config}).encode()))
+    assert describe_object(capture(range(10**9))) != describe_object(capture(range(10**8)))
+
+
+def test_resume_compares_a_partial_hash_only_with_another():
+    whole, first, second = ({"task": describe_object(capture(range(size)))} for size in (10, 10**8, 10**9))
+    assert find_differences(whole, first) == find_differences(first, whole) == {}
+    assert find_differences(first, second).keys() == {"task.digest"}
+
+
+def test_interpolations_stay_unresolved(monkeypatch):
+    monkeypatch.setenv("SITE", "hunter2")
+    config = OmegaConf.create({"site": "${oc.env:SITE}", "sites": ["${site}"], "lost": "???", "rate": 0.5})
+    assert read(define("part = lambda: (c.site, c.sites[0], c.lost, c.rate)", c=config)) == {"c.rate": 0.5}
+    before = describe_object([partial(max, default=config), capture(config)])
+    monkeypatch.setenv("SITE", "other")
+    assert describe_object([partial(max, default=config), capture(config)]) == before
+    assert "hunter2" not in str(before)
+
+
+def test_our_task_has_only_the_numbers_of_its_constructor():
+    assert read(Quadratic(torch.ones(2, 3), sigma=0.5)) == {"sigma": 0.5, "seed": 0}
