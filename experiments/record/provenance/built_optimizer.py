@@ -11,6 +11,7 @@ import torch
 
 from experiments.record.provenance.python_objects import describe_object
 from experiments.record.provenance.settings import encode
+from gossip.state._groups import release_tensor_rates
 from gossip.state._options import get_options
 from gossip.traffic.dry_run import keep_generators
 
@@ -32,6 +33,8 @@ def describe_built_optimizer(factory: Any) -> tuple[dict[str, Any] | None, bool]
 
 def _describe_made(made: Any) -> dict[str, Any] | None:
     optimizer, scheduler = made if isinstance(made, tuple) else (made, None)
+    if scheduler is not None:
+        release_tensor_rates(optimizer)
     if not type(optimizer).__module__.startswith("torch.optim.") or len(optimizer.param_groups) > 1:
         return None
     if scheduler is None:

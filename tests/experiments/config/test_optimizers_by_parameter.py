@@ -27,6 +27,17 @@ class Clipping(torch.optim.SGD):
         torch.nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 1000)
         super().step()
 
+class Coarse(torch.optim.Optimizer):
+    def __init__(self, params, lr: float = 0.05):
+        super().__init__(params, {"lr": lr})
+        for p in self.param_groups[0]["params"]:
+            self.state[p]["scale"] = torch.ones_like(p)
+
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            total = self.state[p].setdefault("total", torch.zeros_like(p, dtype=torch.bfloat16))
+            p.data -= self.param_groups[0]["lr"] * total.add_(p.grad / p.grad.norm()) * self.state[p].get("scale", 1)
+
 def decay(optimizer):
     return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
 """
@@ -88,6 +99,19 @@ def test_workers_keep_their_own_optimizers_if_the_trial_now_finds_nothing(tmp_pa
     monkeypatch.setattr("gossip.state._by_parameter.look_for_difference", lambda *_: Finding.NOTHING)
     assert torch.equal(
         train(tmp_path / "rest", "optimizer=mine.py:Clipping", "rounds=4", resume=str(tmp_path / "half")), whole
+    )
+
+
+def test_buffers_resume_in_the_dtype_of_the_rows_and_without_the_initial_ones(tmp_path, monkeypatch):
+    def add_buffers(self, rows):  # as 0.14.0 did
+        self.buffers["total"] = torch.zeros_like(rows)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("gossip.state.by_shape._Part.add_buffers", add_buffers)
+        whole = train(tmp_path / "whole", "optimizer=mine.py:Coarse", "rounds=4")
+        train(tmp_path / "half", "optimizer=mine.py:Coarse", "rounds=2", "checkpoint_every=2")
+    assert torch.equal(
+        train(tmp_path / "rest", "optimizer=mine.py:Coarse", "rounds=4", resume=str(tmp_path / "half")), whole
     )
 
 
