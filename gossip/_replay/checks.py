@@ -23,7 +23,7 @@ MIN_CHANGE_GAP = 100  # the mean number of rounds between a script's changes bel
 TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
 LAST_DIGITS = 8  # a check that differs by more than this many rounding errors looks for a changed constant
 CHANGES_VARIABLE = (
-    "a round changes {}, which is outside the state. Keep counters and snapshots in tensors of the algorithm's state, "
+    "a round changes {}, outside the state. Keep counters and snapshots in tensors of the algorithm's state, "
     "and draw from gossip.rng and not from a generator"
 )
 KEEPS_TENSOR = "a round keeps a tensor outside the state{}. Make it a part of the algorithm's state"
@@ -59,7 +59,7 @@ class Checks:
         self.recordings.clear()
         self._changes += 1
         if self._changes > 10 + self._trials.round / MIN_CHANGE_GAP:
-            raise Declined(f"the script changes {name!r} so often that recording them again would not pay")
+            raise Declined(f"the script changes {name} so often that recording them again would not pay")
 
     def check(self, is_last: bool = False) -> bool:
         """Compare the next round with an ordinary one, and compile its path if it is new. Return whether it has a path.
@@ -134,7 +134,7 @@ class Checks:
     def _restore(self, variables: Variables) -> None:
         variables.restore()
         if name := variables.find_change():
-            raise self._fail(f"a trial has changed {variables.describe(name)} in a way that cannot be restored")
+            raise self._fail(f"a trial has changed {name} in a way that cannot be restored")
 
     def _allow_caches(self, before: Variables, expected: Outcome) -> Variables:
         """Return the variables after a first trial. Decline if it has changed one, unless the first round fills a cache."""
@@ -147,7 +147,7 @@ class Checks:
             if not (later := filled.find_change()) and again is not None and not self._find_difference(again, expected):
                 return filled
             name = later or name
-        raise Declined(CHANGES_VARIABLE.format(before.describe(name)))
+        raise Declined(CHANGES_VARIABLE.format(name))
 
     def _compile_path(self, expected: Outcome, variables: Variables) -> bool:
         """Add the next round's path to the loop. Return whether it accepts that round, which rounding may prevent."""
@@ -157,9 +157,9 @@ class Checks:
             if variables.find_change() is None:
                 raise
         if name := variables.find_change():
-            raise Declined(CHANGES_VARIABLE.format(variables.describe(name)))
+            raise Declined(CHANGES_VARIABLE.format(name))
         for address in recording.program.traces.written.keys() & variables.tensors.keys():
-            raise Declined(CHANGES_VARIABLE.format(variables.describe(variables.tensors[address])))
+            raise Declined(CHANGES_VARIABLE.format(variables.tensors[address]))
         self._refuse_shared_buffers(recording)
         self._loop.add(recording.program)
         self.recordings.append(recording)

@@ -113,13 +113,14 @@ def flatten(x: Ref) -> Ref:
 
 def overlaps(out: Ref, x: Ref) -> bool:
     """Return whether an elementwise operator reads an element of x that it writes at another index of `out`."""
-    if x.memory is not out.memory or x == out:
+    if x.memory is not out.memory or (x == out and is_contiguous(x)):
         return False
     if x.dtype != out.dtype:
         return True
     positions = torch.arange(max(_find_end(out), _find_end(x)))
     written, read = (positions.as_strided(ref.shape, ref.strides, ref.offset) for ref in (out, x))
-    return bool((torch.isin(read, written) & (read != written)).any())
+    is_written_twice = len(written.unique()) < written.numel()  # as in the windows of `unfold`
+    return is_written_twice or bool((torch.isin(read, written) & (read != written)).any())
 
 
 def _find_end(x: Ref) -> int:

@@ -29,7 +29,7 @@ _WRAPPERS = partial, property, staticmethod, classmethod, types.MethodType, type
 _NAMESPACES = types.SimpleNamespace, argparse.Namespace, Tensor, torch.nn.Module
 _MISSING = object()
 
-Found = list[tuple[str, Any]]  # objects, each with the name of the variable that holds it
+Found = list[tuple[str, Any]]  # objects, each with a description of the variable that holds it
 
 
 class Variables:
@@ -44,16 +44,16 @@ class Variables:
         is_quick: whether to save only as much as is quick to compare. Such a snapshot cannot restore large tensors.
 
     Attributes:
-        tensors: the names of the user's tensors, by the address of their storage.
+        tensors: the descriptions of the user's tensors, by the address of their storage.
 
     Raises:
         Declined: if there is an iterator, which a trial would advance for good, or a NumPy view of the state.
 
     >>> calls = [0]
-    >>> variables = Variables([lambda: calls.append(1)], [])
+    >>> variables = Variables([calls], [])
     >>> calls.append(1)
     >>> variables.find_change()
-    'calls'
+    'the list'
     >>> variables.restore()
     >>> calls
     [0]
@@ -63,7 +63,7 @@ class Variables:
         self, roots: Collection[Any], state: Iterable[Tensor], ignored: Iterable[object] = (), is_quick: bool = False
     ) -> None:
         self.tensors: dict[int, str] = {}
-        self._lines: dict[str, str] = {}  # where the user's code first uses each name
+        self._lines: dict[str, str] = {}  # a line of the user's code for each attribute's name
         self._state = {x.untyped_storage().data_ptr(): x.untyped_storage().nbytes() for x in state}
         self._packages = {_get_package(root) for root in roots}
         self._watched: list[tuple[str, Callable[[], bool], Callable[[], object]]] = []  # name, is unchanged, restore
@@ -71,7 +71,7 @@ class Variables:
         self._free_bytes = share * MAX_COPIED_BYTES
         # This keeps the objects alive, so no id is used twice.
         seen = {(id(x), is_near): x for x in ignored for is_near in (False, True)}
-        queue = deque((type(root).__name__, root, 0) for root in roots)
+        queue = deque((f"the {type(root).__name__}", root, 0) for root in roots)
         rest: deque[tuple[str, Any, int]] = deque()
         while (queue or rest) and len(seen) < share * MAX_OBJECTS:
             name, x, depth = (queue or rest).popleft()  # the depth counts a library's objects since the user's last
@@ -83,12 +83,9 @@ class Variables:
                 rest.extend(entries[FIRST_ITEMS:])
 
     def find_change(self) -> str | None:
-        """Return the name of a variable that has changed since the snapshot."""
-        return next((name for name, is_unchanged, _ in self._watched if not is_unchanged()), None)
-
-    def describe(self, name: str) -> str:
-        """Return a variable's name for a message, with a line that uses it."""
-        return repr(name) + self._lines.get(name, "")
+        """Return the name of a variable that has changed since the snapshot, with a line that uses it."""
+        name = next((name for name, is_unchanged, _ in self._watched if not is_unchanged()), None)
+        return name and name + self._lines.get(name, "")
 
     def restore(self) -> None:
         """Give each variable that has changed its former value, as far as possible."""
@@ -106,14 +103,12 @@ class Variables:
             return [(name, _read_cell(cell)) for cell in x.__closure__ or ()], depth + 1
         if issubclass(kind, type | types.ModuleType):
             owners = filter(self._is_users, getattr(x, "__mro__", ()) if issubclass(kind, type) else [x])
-            return [pair for owner in owners for pair in self._visit_attributes(owner.__name__, owner)], 0
+            return [pair for owner in owners for pair in self._visit_attributes(repr(owner.__name__), owner)], 0
         is_users = self._is_users(kind)
         if is_users or (kind is partial and self._is_users(x.func)):
             depth = 0
         if not depth and not is_users and _is_stream(x):
-            raise Declined(
-                f"{self.describe(name)} is an iterator, which trial rounds would advance. Index the data by the step"
-            )
+            raise Declined(f"{name} is an iterator, which trial rounds would advance. Index the data by the step")
         self._watch_generator(name, x)
         if not depth:
             self._watch_contents(name, x)
@@ -124,26 +119,34 @@ class Variables:
         if not depth and is_ours(kind):  # a script may count in an attribute of a built-in task
             for key, value in attributes.items():
                 if not key.startswith("_") and type(value) in (int, float):
-                    self._watch(key, partial(getattr, x, key), partial(_assign, x, key))
+                    self._watch(repr(key), partial(getattr, x, key), partial(_assign, x, key))
         return (found, depth) if found else ([(name, value) for value in attributes.values()], depth + 1)
 
     def _visit_function(self, function: Any) -> Found:
         code = function.__code__
-        found = list(zip(reversed(code.co_varnames[: code.co_argcount]), reversed(function.__defaults__ or ())))
-        found += (function.__kwdefaults__ or {}).items()
-        for name, cell in zip(code.co_freevars, function.__closure__ or ()):
-            found.append((name, self._watch(name, partial(_read_cell, cell), partial(_assign, cell, "cell_contents"))))
+        lines: dict[str, str] = {}
+        found: dict[str, Any] = dict(
+            zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1])
+        )
+        found |= function.__kwdefaults__ or {}
         module = function.__globals__
         for (operation, name), line in _list_uses(code).items():
-            if code.co_name not in ("__init__", "__post_init__", "init"):
-                self._lines.setdefault(name, line)
+            if operation.endswith("_ATTR"):
+                if code.co_name not in ("__init__", "__post_init__", "init"):
+                    self._lines.setdefault(repr(name), line)
+                continue
+            line = lines.setdefault(name, line)
             if operation == "IMPORT_NAME":
-                found.append((name, sys.modules.get(name)))
+                found.setdefault(name, sys.modules.get(name))
             elif operation.endswith("_GLOBAL"):
-                found.append(
-                    (name, self._watch(name, partial(module.get, name, _MISSING), partial(_put, module, name)))
-                )
-        return found + self._visit_attributes(function.__name__, function)
+                read = partial(module.get, name, _MISSING)
+                found[name] = self._watch(repr(name) + line, read, partial(_put, module, name))
+        for name, cell in zip(code.co_freevars, function.__closure__ or ()):
+            write = partial(_assign, cell, "cell_contents")
+            found[name] = self._watch(repr(name) + lines.get(name, ""), partial(_read_cell, cell), write)
+        start = format_line(code, code.co_firstlineno)
+        named = [(repr(name) + lines.get(name, start), value) for name, value in found.items()]
+        return named + self._visit_attributes(repr(function.__name__), function)
 
     def _visit_attributes(self, owner: str, x: Any) -> Found:
         attributes = _read_attributes(x)
@@ -153,9 +156,11 @@ class Variables:
                 _assign(x, name, _MISSING)
 
         for name in attributes:
-            self._watch(name, partial(_read_attribute, x, name), partial(_assign, x, name))
-        self._watched.append((f"vars({owner})", lambda: _read_attributes(x).keys() <= attributes.keys(), drop_new))
-        return list(attributes.items())
+            self._watch(repr(name), partial(_read_attribute, x, name), partial(_assign, x, name))
+        self._watched.append(
+            (f"the attributes of {owner}", lambda: _read_attributes(x).keys() <= attributes.keys(), drop_new)
+        )
+        return [(repr(name), value) for name, value in attributes.items()]
 
     def _watch(self, name: str, read: Callable[[], Any], write: Callable[[Any], object]) -> Any:
         saved = read()
@@ -180,7 +185,7 @@ class Variables:
                 self._watch(name, partial(_list_contents, x), partial(_refill, x))
         elif issubclass(kind, np.ndarray):
             if any(0 <= x.ctypes.data - address < size for address, size in self._state.items()):
-                raise Declined(f"{self.describe(name)} is a NumPy view of the state. Use torch's operators, or copy it")
+                raise Declined(f"{name} is a NumPy view of the state. Use torch's operators, or copy it")
             if x.flags.writeable and self._may_copy(x.nbytes):
                 self._watch(name, x.copy, partial(np.copyto, x))
         elif kind in (Tensor, torch.nn.Parameter) and x.layout == torch.strided and x.is_cpu:
@@ -190,8 +195,8 @@ class Variables:
             data = x.detach()
             self._watch(name, x.data_ptr, lambda _: setattr(x, "data", data))
             if x.is_leaf:
-                self._watch(f"{name}.grad", lambda: x.grad, partial(setattr, x, "grad"))
-                self._watch_contents(f"{name}.grad", x.grad)
+                self._watch(f"the grad of {name}", lambda: x.grad, partial(setattr, x, "grad"))
+                self._watch_contents(f"the grad of {name}", x.grad)
             if storage.nbytes() and storage.data_ptr() not in self.tensors:
                 self.tensors[storage.data_ptr()] = name
                 memory = torch.empty(0, dtype=torch.uint8).set_(storage)
