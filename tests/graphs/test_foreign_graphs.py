@@ -159,8 +159,7 @@ def test_arguments_as_in_networkx_get_our_call():
         graphs.random_regular(3, 16)
     with pytest.raises(TypeError, match=r"graphs.ring\(8\)"):
         graphs.cycle(8)
-    with pytest.raises(ValueError, match="graphs.metropolis"):
-        graphs.spectrum(nx.cycle_graph(4))
+    assert graphs.spectrum(nx.cycle_graph(4)).tolist() == pytest.approx([1, 1 / 3, 1 / 3, -1 / 3])
 
 
 # -- programs of earlier releases ------------------------------------------------------------------------------------
