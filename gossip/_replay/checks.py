@@ -154,10 +154,9 @@ class Checks:
         try:
             recording = self._record_without_hidden_tensors()
         except NotRepeatable:
-            if variables.find_change() is None:
-                raise
-        if name := variables.find_change():
-            raise Declined(CHANGES_VARIABLE.format(name))
+            _decline_if_changed(variables)  # what is found can be restored
+            raise
+        _decline_if_changed(variables)
         for address in recording.program.traces.written.keys() & variables.tensors.keys():
             raise Declined(CHANGES_VARIABLE.format(variables.tensors[address]))
         self._refuse_shared_buffers(recording)
@@ -294,6 +293,11 @@ class Checks:
             f"{finding}. A round may depend only on the state's tensors, the gradients, the rate and net. Keep what changes "
             "in a tensor of the state, draw from gossip.rng and not from a generator, or remove compile=true."
         )
+
+
+def _decline_if_changed(variables: Variables) -> None:
+    if name := variables.find_change():
+        raise Declined(CHANGES_VARIABLE.format(name))
 
 
 def explain(error: Exception) -> str:

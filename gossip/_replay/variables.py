@@ -254,7 +254,7 @@ def _list_uses(code: types.CodeType) -> dict[tuple[str, str], str]:
     uses: dict[tuple[str, str], str] = {}
     for each in dis.get_instructions(code):
         if each.opcode in dis.hasname or each.opname.endswith("_DEREF"):
-            uses.setdefault((each.opname, each.argval), format_line(code, each.positions and each.positions.lineno))
+            uses.setdefault((each.opname, each.argval), format_line(code, getattr(each.positions, "lineno", None)))
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             uses = _list_uses(constant) | uses
