@@ -194,7 +194,7 @@ class _RecordingPair(SubsetNetwork):
         def decline(first: int, count: int) -> NoReturn:
             raise Declined("an event reads net.round. Count in a tensor of the state")
 
-        self.enter(0, (0, 1), [(HALF, (0, 1))], (0, 0), HALF)
+        self.enter(0, (0, 1 % self.n), [(HALF, (0, 1))], (0, 0), HALF)
         _ = self.plan  # before `place`
         self.round = cast("int", Varying(decline))
         try:
