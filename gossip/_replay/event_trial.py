@@ -30,7 +30,7 @@ from gossip.clocks.asynchronous.table import (
     STEPS_FIRST,
     UPDATES,
     WORKER,
-    to_event,
+    list_events,
 )
 from gossip.clocks.gradient import BatchGradient
 from gossip.network.payload import refuse_in
@@ -58,7 +58,7 @@ class EventTrials(BaseTrials):
         algorithm = run.algorithm._copy_with(lag_watch=WatchLog()) if run.algorithm._get_lag_watch() else run.algorithm
         super().__init__(algorithm, find_task(run))
         self._run = run
-        self.rows = np.empty((0, 6), np.int64)
+        self.rows = np.empty(0, np.int64)
         self.first = self.position = 0
         self._optimizers = cast("dict[str, RowOptimizers]", tree.optimizers(run.progress.state))
         self._scheduled = {
@@ -68,6 +68,7 @@ class EventTrials(BaseTrials):
             for name, each in self._optimizers.items()
         }
         self._plain_net = SubsetNetwork(run.graph.schedule, seed=run.net.seed)
+        self._plain_net.enter(0, (0,), (), ())  # this sets all its attributes
         self._recording_net = _RecordingPair(run.graph.schedule, seed=run.net.seed)
         self._recording_net.meter = UnreadMeter(run.graph.n)
 
@@ -86,10 +87,11 @@ class EventTrials(BaseTrials):
     def run_ordinary(self, algorithm: Algorithm | None = None) -> Outcome:
         """Return the outcome of an ordinary event, which is undone."""
         row = self.rows[self.position - self.first]
+        ((event,),) = list_events(row[None])
         log = self._plain_net.meter.log = []
         with self.undone(), refusing_attributes([self._plain_net]):
             try:
-                self._run._try_event(to_event(row), int(row[STEP]), algorithm or self.algorithm, self._plain_net)
+                self._run._try_event(event, int(row[STEP]), algorithm or self.algorithm, self._plain_net)
             finally:  # this also moves the buffer of a worker's first step into the tensors that are restored
                 leaves = {name: leaf.clone() for name, leaf in tree.leaves(self.state).items()}
         is_peer = torch.arange(self._run.graph.n).ne(int(row[WORKER])).long()

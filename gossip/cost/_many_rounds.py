@@ -2,15 +2,14 @@
 
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from gossip.cost.compute import Constant, Exponential, LogNormal, Slow, Trace
 from gossip.cost.links import Links
-from gossip.cost.model import Cost
+from gossip.cost.model import _is_elementwise
 from gossip.cost.timeline import Sent, Timeline
 
 MARGIN = 4  # in periods; no time that a period computes on its way is further than this from the clocks
@@ -73,14 +72,6 @@ def _time_steps(timeline: Timeline, first: int, order: np.ndarray, kinds: Sequen
     if steps == 1:
         return seconds[:, 0].numpy()
     return torch.stack([each.sum(0) for each in seconds]).numpy()  # one sum over all rounds might add in another order
-
-
-def _is_elementwise(cost: Cost) -> bool:
-    """Return whether a step's seconds are sure to have the same bits, whichever other steps are in the call."""
-    work: Any = cost.work
-    while type(work) is Slow:
-        work = work.work
-    return type(cost) is Cost and type(work) in (Constant, Exponential, LogNormal, Trace)
 
 
 def _count_repeats(inputs: np.ndarray, period: int, times: np.ndarray, shift: float) -> int:

@@ -1,6 +1,7 @@
 """Compiled events give the ordinary run's models, traffic and queue, and a declined run has all its bits."""
 
 import copy
+import math
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -15,6 +16,8 @@ import gossip
 import graphs
 from gossip import work
 from gossip._replay import choice
+from gossip.clocks.asynchronous.events import EventQueue, Graph
+from gossip.clocks.asynchronous.table import list_events, tabulate
 from gossip.faults import Faults, Kill
 from tests.support import slow_unless
 from tests.support.replay import (
@@ -64,6 +67,16 @@ def test_gradient_function_may_draw_by_its_step_and_branch():
         return g.clamp(-3, 3) if g.abs().max() > 3 else g
 
     assert compare(gossip.ADPSGD(SGD), gradient, x0=START, cost=STRAGGLER) is None
+
+
+def test_table_gives_back_the_events_of_the_queue():
+    queue, twin = (EventQueue(Graph(RING), CARDS, bound=0, size=96) for _ in range(2))
+    found = list_events(tabulate(queue, 50, math.inf))
+    expected = []
+    while twin.updates < 50:
+        expected.append([event._replace(time=0.0) for event in twin.advance()])
+    assert found == list(filter(None, expected))
+    assert max(len(event.starting) for events in found for event in events) > 1
 
 
 def start(compile=True):
