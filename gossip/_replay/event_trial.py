@@ -18,8 +18,7 @@ from gossip._replay.varying import Feeding, Varying
 from gossip.algorithm import Algorithm, State
 from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous import subset_state
-from gossip.clocks.asynchronous.run import AsynchronousRun
-from gossip.clocks.asynchronous.table import (
+from gossip.clocks.asynchronous._table import (
     KIND,
     MIXES,
     NUMBER,
@@ -32,6 +31,7 @@ from gossip.clocks.asynchronous.table import (
     WORKER,
     list_events,
 )
+from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.clocks.gradient import BatchGradient
 from gossip.network.payload import refuse_in
 from gossip.network.routing import Edges

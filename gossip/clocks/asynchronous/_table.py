@@ -2,6 +2,7 @@
 
 from itertools import groupby
 from operator import itemgetter
+from typing import Any
 
 import numpy as np
 
@@ -36,7 +37,7 @@ def list_events(rows: np.ndarray) -> list[list[Event]]:
     return [[_join(list(same)) for _, same in groupby(call, itemgetter(NUMBER))] for _, call in calls]
 
 
-def _join(rows: list[list[int]]) -> Event:
+def _join(rows: list[Any]) -> Event:
     kind, worker, peer, number, updates, *_ = rows[0]
     mixing = (worker, peer) if kind & MIXES else ()
     stepping, starting = (tuple(row[WORKER] for row in rows if kind & bit) for bit in (STEPS, STARTS))
