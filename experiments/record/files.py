@@ -11,6 +11,7 @@ from typing import Any, BinaryIO
 
 MAX_DEPTH = 40  # the deepest allowed nesting of objects and lists
 MAX_INTEGER = 2**63  # the largest magnitude of an integer in JSON
+MAX_KEYS = 2000  # the largest number of metrics in an evaluation, or of options in a config group
 
 
 def read_regular_file(path: Path, limit: int, end: bool = False, *, first_line: bool = False) -> bytes:
