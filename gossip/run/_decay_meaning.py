@@ -1,7 +1,7 @@
 """Finds the runs in which the optimizer's weight decay λ does not act like the term (λ/2)‖x‖² in each worker's loss."""
 
 import logging
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 
@@ -16,6 +16,10 @@ from gossip.state.optimizer import LocalOptimizer
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
+_REWEIGHTED = (
+    "with reweight=True, the server multiplies each gradient by its worker's factor, but not the decay, so the model keeps "
+    "moving if the workers' speeds differ. Put the penalty into the loss instead"
+)
 
 
 @runtime_checkable
@@ -54,12 +58,24 @@ def describe_other_decay(
     >>> describe_other_decay(algorithm, graphs.as_schedule(graphs.ring(4)), None).caveat
     'the weight decay is not the given L2 penalty in this method'
     """
-    if not isinstance(algorithm, _ChangesDecay):
+    is_reweighted = isinstance(clock, Asynchronous) and clock.reweight and choose_exchange_kind(algorithm) == "server"
+    if not is_reweighted and not isinstance(algorithm, _ChangesDecay):
         return ""
     decays = find_decays(algorithm) if optimizer is None else list_decays(optimizer)
     coupled = [decay for decay, is_coupled in decays if is_coupled is not False]
     if not coupled:
         return ""
+    meaning = _REWEIGHTED if is_reweighted else _ask_algorithm(algorithm, schedule, clock)
+    if not meaning:
+        return ""
+    text = (
+        f"weight_decay={max(coupled):g} is not the penalty (λ/2)‖x‖² in {type(algorithm).__name__}: {meaning}. "
+        "evaluate_objective still counts it as that penalty, so its gradient norm may not reach 0"
+    )
+    return Caveat(text, "the weight decay is not the given L2 penalty in this method")
+
+
+def _ask_algorithm(algorithm: Any, schedule: Schedule, clock: Clock) -> str:
     is_weighed = False
     if clock == "live" or isinstance(clock, SimulatedLive):
         is_balanced = True
@@ -70,14 +86,7 @@ def describe_other_decay(
         is_weighed = clock.weigh and not is_balanced
     else:
         is_balanced = not clock._mixes_many or schedule.doubly_stochastic
-    meaning = algorithm._describe_decay(is_balanced, is_weighed)
-    if not meaning:
-        return ""
-    text = (
-        f"weight_decay={max(coupled):g} is not the penalty (λ/2)‖x‖² in {type(algorithm).__name__}: {meaning}. "
-        "evaluate_objective still counts it as that penalty, so its gradient norm may not reach 0"
-    )
-    return Caveat(text, "the weight decay is not the given L2 penalty in this method")
+    return algorithm._describe_decay(is_balanced, is_weighed)
 
 
 def warn_of_other_decay(

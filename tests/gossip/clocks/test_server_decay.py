@@ -80,3 +80,14 @@ def test_decay_of_an_unknown_kind_gets_a_caveat(caplog):
     train(partial(Own, weight_decay=DECAY))
     (text,) = [record.args[0] for record in caplog.records if "weight_decay=0.5" in record.getMessage()]
     assert text.caveat == "the server may have applied n times the weight decay"
+
+
+@pytest.mark.parametrize(("reweight", "decay"), [(False, DECAY), (True, 0.0), (True, DECAY)])
+def test_reweighting_leaves_the_decay_out_and_says_so(reweight, decay, caplog):
+    cost = gossip.Cost(gossip.work.Slow(gossip.work.Constant(), factor=3.0, workers=(1,)))
+    options = {"clock": gossip.Asynchronous(reweight=reweight), "cost": cost}
+    algorithm = gossip.AllReduce(sgd(decay))
+    *_, last = gossip.simulate(lambda x, *_: x - 3, algorithm, graphs.complete(N), 50, x0=ALL, every=50, **options)
+    differs = reweight and decay > 0
+    assert ((last.model - 3 / (1 + decay)).abs().max() > 1e-4) == differs
+    assert ("with reweight=True" in caplog.text) == differs
