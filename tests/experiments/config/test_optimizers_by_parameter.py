@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import experiments
 from experiments.config.options import make_config
 from experiments.record import records
 from experiments.train import run
@@ -121,3 +122,14 @@ def test_processes_agree_with_the_simulation(tmp_path):
         run(make_config([*RUN, "rounds=4", "checkpoint_every=2", f"launch={launch}"]), tmp_path / launch)
     here, real = (records.read(tmp_path / launch).rows[-1]["train/loss"] for launch in ("here", "workers"))
     assert real == pytest.approx(here, rel=1e-4)
+
+
+def test_an_optimizer_with_a_tensor_as_rate_equals_one_with_a_float():
+    data = torch.arange(16.0).sin().view(8, 2), torch.arange(8) % 2
+    model, rate = torch.nn.Linear(2, 2), torch.tensor(0.25)
+    optimizers = [torch.optim.SGD(model.parameters(), lr=lr) for lr in (rate, 0.25)]
+    runs = [
+        experiments.run(model, data, data, n=2, rounds=3, optimizer=each, scheduler="cosine") for each in optimizers
+    ]
+    torch.testing.assert_close(runs[0].model.weight, runs[1].model.weight)
+    assert rate == 0.25
