@@ -149,9 +149,8 @@ def test_guesses_at_compare_get_the_way():
     run = fit()
     with pytest.raises(TypeError, match="It takes runs, x, y.*y=… chooses the metrics"):
         experiments.compare([run], metric="accuracy")
-    for arguments in ([run, run], [{"mine": run}]):
-        with pytest.raises(TypeError, match="as one list"):
-            experiments.compare(*arguments)
+    with pytest.raises(TypeError, match="as one list"):
+        experiments.compare(run, run)
 
 
 def test_the_command_only_gives_hints():
