@@ -55,6 +55,8 @@ It also added `best` to the checkpoint of `keep_best`: its `metric`, `round` and
 
 Version 13 added optimizer buffers whose names end in `_packed`. A row of one joins the pieces of a worker's state that lack their
 parameters' shapes, such as Adafactor's factors.
+
+Version 14 keeps the dtype of each buffer of a worker's own optimizer. Earlier versions may hold it in the model's dtype.
 """
 
 import math

@@ -19,10 +19,8 @@ from experiments.record.provenance.settings import (
 )
 from experiments.record.records import Run
 
-# Format 13 has the attributes of our task objects. These hold a task's data, or follow from them.
-_OF_OUR_TASKS = re.compile(
-    r"model\.(views|whole|partition|layout|topology|between|size|batch_size|about|b|h|curvatures|optimum|start)\b"
-)
+# Format 13 has these attributes of `Nodes`, which follow from what the config describes.
+_OF_NODES = re.compile(r"model\.(views|whole|partition|layout|topology|between|size|batch_size|about)\b")
 
 
 def upgrade_objects(runs: list[Run]) -> list[Run]:
@@ -90,13 +88,8 @@ def _upgrade_values(runs: list[Run]) -> list[Run]:
     prefixes = tuple(f"{path}." for path in omitted)
 
     def is_omitted(path: str, run: Run) -> bool:
-        is_our_task = (
-            str(labels.get(run.config, "task.kind")).startswith("experiments.data.")
-            and "model" not in run.config["task"]
-        )
-        is_internal = f"{path.removesuffix(CALLED)}.".startswith(prefixes) or (
-            is_our_task and _OF_OUR_TASKS.match(path)
-        )
+        is_nodes = labels.get(run.config, "task.kind") == "experiments.data.tasks.nodes.Nodes"
+        is_internal = f"{path.removesuffix(CALLED)}.".startswith(prefixes) or (is_nodes and _OF_NODES.match(path))
         return bool(is_internal) and path not in kept
 
     upgraded = []

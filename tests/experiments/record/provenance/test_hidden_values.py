@@ -15,6 +15,7 @@ from torch import nn
 from torch.optim import SGD, lr_scheduler
 
 import gossip
+from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import records
 from experiments.record.files import parse_json_object
@@ -194,5 +195,8 @@ def test_interpolations_stay_unresolved(monkeypatch):
     assert "hunter2" not in str(before)
 
 
-def test_our_task_has_only_the_numbers_of_its_constructor():
-    assert read(Quadratic(torch.ones(2, 3), sigma=0.5)) == {"sigma": 0.5, "seed": 0}
+def test_our_task_has_only_the_numbers_and_tensors_of_its_constructor():
+    values = read(Quadratic(torch.ones(2, 1), h=3.0, sigma=0.5))
+    assert values == {"b": [1, 1], "h": [3, 3], "start": [0], "sigma": 0.5, "seed": 0}
+    values = read(Linear(torch.eye(4).numpy(), torch.ones(4).numpy(), 2, logistic=False, batch=2, l2=0.5))
+    assert values == {"n": 2, "y": [1] * 4, "logistic": False, "batch_size": 2, "l2": 0.5}
