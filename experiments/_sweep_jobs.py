@@ -83,7 +83,8 @@ def run_points(points: Sequence[Point], root: Path, processes: int) -> Outcomes:
 def _run_point(point: Point, folder: Path) -> Outcome:
     notes: list[str] = []
     try:
-        return Outcome(run_call(_make_call(point), SweepJob(folder, point.position, notes.append)), notes)
+        with hint_on_errors(point.arguments):
+            return Outcome(run_call(_make_call(point), SweepJob(folder, point.position, notes.append)), notes)
     except Exception as error:
         status = "incompatible" if isinstance(error, gossip.Incompatible) else "failed"
         return Outcome(None, notes, traceback.format_exc(), status)

@@ -124,3 +124,17 @@ def test_an_interrupt_names_the_folder_with_the_finished_runs(tmp_path):
     [folder] = tmp_path.glob("*/*")
     assert str(folder) in stop.value.__notes__[-1]
     assert records.read(folder / "0").complete
+
+
+@pytest.mark.integration
+def test_names_replace_the_classes_of_components_and_compare_takes_the_axes_as_spelt(tmp_path):
+    over = {"optimizer": {"plain": torch.optim.SGD, "Adam": torch.optim.Adam}, "weight_decay": [0.1, 0.2]}
+    runs = experiments.sweep("logreg", DATA, DATA, over=over | {"num_rounds": [2]}, n=4, folder=tmp_path)
+
+    def list_rows(**options):
+        return [row["label"] for row in experiments.compare(runs, figure=False, **options).rows]
+
+    assert list_rows() == [f"dpsgd {name} weight_decay={decay}" for name in ("plain", "Adam") for decay in (0.1, 0.2)]
+    assert list_rows(tuned="weight_decay", where={"num_rounds": 2}) == ["dpsgd plain", "dpsgd Adam"]
+    table = experiments.compare(runs, columns="optimizer", tuned="weight_decay", figure=False)
+    assert str(table).splitlines()[1].split() == ["algorithm", "plain", "Adam"]

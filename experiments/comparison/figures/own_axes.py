@@ -9,9 +9,9 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.text import Text
 
-_TITLES: "WeakKeyDictionary[Text, list[str]]" = (
-    WeakKeyDictionary()
-)  # the label of a y-axis → the metrics written into it
+NO_LEGEND = "_nolegend_"  # the only label that `ax.legend(texts)` skips as it pairs the texts with the artists
+# The label of a y-axis → the metrics written into it.
+_TITLES: "WeakKeyDictionary[Text, list[str]]" = WeakKeyDictionary()
 
 
 def get_figure(ax: "Axes", panels: int) -> Any:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from experiments._words import ALIASES
 from experiments.comparison.note import Note
 from experiments.comparison.selection import stated
 from experiments.comparison.selection.repeats import name_seed
@@ -158,6 +159,20 @@ def restore_values(runs: list[Run], keys: Collection[str] | None = None) -> list
                 header = _put(_put(header, path, value), ("config", path[1]), value)
         restored.append(run if header is run.header else replace(run, header=header))
     return restored
+
+
+def find_config_keys(runs: Sequence[Run]) -> dict[str, str]:
+    """Return the config key of each axis that a sweep has spelt in another way, such as "alpha" or "batch_size"."""
+    keys = defaultdict(set)
+    for run in runs:
+        for axis in run.header[SWEEP_POINT]["cell"] if SWEEP_POINT in run.header else ():
+            word = ALIASES.get(axis, axis)
+            if "." in word or word in run.config:
+                keys[axis].add(word)
+            else:
+                parts = (key for key, part in run.config.items() if isinstance(part, Mapping) and word in part)
+                keys[axis].update(f"{key}.{word}" for key in parts)
+    return {axis: found.pop() for axis, found in keys.items() if len(found) == 1}
 
 
 def separate_cells(runs: list[Run]) -> list[Run]:

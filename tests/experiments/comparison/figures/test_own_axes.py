@@ -60,6 +60,15 @@ def test_legend_of_the_user_names_the_curves_in_their_order(runs, ax, x):
     assert [handle.get_color() for handle in handles] == [curve.get_color() for curve in curves]
 
 
+@pytest.mark.parametrize("x", ["round", "graph"])
+def test_legend_of_the_user_skips_the_intervals_of_earlier_calls(runs, ax, x):
+    for y in ("loss", "eval/worst/loss"):
+        experiments.compare([*runs["ring"], *runs["star"]], x=x, y=y, by="algorithm", ax=ax)
+    curves, _ = ax.get_legend_handles_labels()
+    handles = ax.legend([f"curve {k}" for k in range(len(curves))]).legend_handles
+    assert [handle.get_color() for handle in handles] == [curve.get_color() for curve in curves]
+
+
 def test_settings_of_the_axes_stay(runs, ax):
     ax.set(title="mine", xlabel="steps", ylabel="error", yscale="log", xlim=(0, 7))
     experiments.compare(runs["star"], y="loss", ax=ax, target=0.01)
