@@ -3,18 +3,21 @@
 import gc
 import traceback
 import weakref
-from typing import Any, NoReturn
+from collections.abc import Callable
+from typing import Any, Generic, NoReturn, TypeVar
 
 import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip._replay.limits import DRAW_INSTEAD, MAX_PATHS, Declined, name_line
+from gossip._replay.limits import DRAW_INSTEAD, MAX_PATHS, Declined, find_obstacle, name_line
 from gossip._replay.loop import Loop
 from gossip._replay.stand_ins import get_constant_options
 from gossip._replay.trial import BaseTrials, Outcome, Recording
 from gossip._replay.variables import Variables
+from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.network.payload import NotFinite
+from gossip.run.lockstep import LockstepRun
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 
@@ -28,35 +31,51 @@ CHANGES_VARIABLE = (
 )
 KEEPS_TENSOR = "a round keeps a tensor outside the state{}. Make it a part of the algorithm's state"
 
+RunT = TypeVar("RunT", bound=LockstepRun | AsynchronousRun)
+TrialsT = TypeVar("TrialsT", bound=BaseTrials)
+
 
 class NotRepeatable(ValueError):
     """Raised if a round is no function of the state, so that compiled rounds would differ from ordinary ones."""
 
 
-class Checks:
-    """Gives a loop its paths, and checks them. All trials are undone.
+class Checks(Generic[RunT, TrialsT]):
+    """The base of both drivers. It gives their loop its paths, and checks them. All trials are undone.
 
     Attributes:
         recordings: one for each path of the loop.
         misses: the number of checks in a row that have failed. Unless it is 0, the next round must be checked too.
     """
 
-    def __init__(self, trials: BaseTrials, loop: Loop) -> None:
-        self._trials = trials
-        self._loop = loop
+    def __init__(self, run: RunT, rounds: int) -> None:
+        self._run = run
+        self._rounds = rounds
+        self._layout: object = None
+        self._trials: TrialsT
+        self._loop = Loop(rounds)
         self.recordings: list[Recording] = []
         self.misses = 0
         self._known: Variables | None = None  # as the recordings have seen them
         self._changes = 0
+
+    def follow_layout(self, state: Any, make_trials: Callable[[RunT], TrialsT]) -> None:
+        """Start with new trials and without paths if the state's tensors have moved. Call this before all other methods."""
+        layout = _describe_layout(state)
+        if layout == self._layout:
+            return
+        if obstacle := find_obstacle(self._run):
+            raise Declined(obstacle)
+        self._layout = layout
+        self._trials = make_trials(self._run)
+        self._loop = Loop(self._rounds)
+        self._drop_paths()
 
     def follow_script(self) -> None:
         """Drop all paths if the script has changed a variable that they may have read. Call this after each stop."""
         name = None if self._known is None else self._known.find_change()
         if name is None:
             return
-        self._known = None
-        self._loop.paths.clear()
-        self.recordings.clear()
+        self._drop_paths()
         self._changes += 1
         if self._changes > 10 + self._trials.round / MIN_CHANGE_GAP:
             raise Declined(f"the script changes {name} so often that recording them again would not pay")
@@ -94,6 +113,12 @@ class Checks:
         return self.recordings[path].outcome.losses if losses is None else losses
 
     # -- new paths -----------------------------------------------------------------------------------------------------
+
+    def _drop_paths(self) -> None:
+        self._loop.paths.clear()
+        self.recordings.clear()
+        self.misses = 0
+        self._known = None
 
     def _add_path(self) -> bool:
         """Compile the path of the next round. Return whether it accepts that round. If not, the user's variables are as before.
@@ -331,7 +356,7 @@ def _is_close(found: Tensor, expected: Tensor, distance: float) -> bool:
     return bool((((found - expected).abs() <= distance) | have_diverged).all())
 
 
-def describe_layout(state: Any) -> object:
+def _describe_layout(state: Any) -> object:
     """Return what the programs assume of the state. A checkpoint or an ordinary round may change it."""
     places = {name: (x.data_ptr(), x.shape, x.stride(), x.dtype) for name, x in tree.leaves(state).items()}
     optimizers = tree.optimizers(state).values()
