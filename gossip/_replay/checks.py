@@ -70,15 +70,16 @@ class Checks(Generic[RunT, TrialsT]):
         self._loop = Loop(self._rounds)
         self._drop_paths()
 
-    def follow_script(self) -> None:
-        """Drop all paths if the script has changed a variable that they may have read. Call this after each stop."""
+    def follow_script(self) -> str | None:
+        """Drop all paths if the script has changed a variable that they may have read, and name it. Call this after each stop."""
         name = None if self._known is None else self._known.find_change()
         if name is None:
-            return
+            return None
         self._drop_paths()
         self._changes += 1
         if self._changes > 10 + self._trials.round / MIN_CHANGE_GAP:
             raise Declined(f"the script changes {name} so often that recording them again would not pay")
+        return name
 
     def check(self, is_last: bool = False) -> bool:
         """Compare the next round with an ordinary one, and compile its path if it is new. Return whether it has a path.

@@ -167,7 +167,8 @@ def test_gradients_see_what_the_script_has_changed_before_their_start(caplog):
         return run.models
 
     torch.testing.assert_close(train(True), train(False), rtol=0, atol=1e-12)
-    assert caplog.text.count("Gradients that had started keep") == 1
+    assert caplog.text.count("those that had started keep") == 1
+    assert "has changed 'targets' (test_events.py, line" in caplog.text
 
 
 class Counted(NamedTuple):
