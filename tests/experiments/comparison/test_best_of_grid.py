@@ -140,7 +140,7 @@ def test_what_follows_from_a_tuned_key_does_not_split_the_grid(tmp_path):
     [
         ({"tuned": "seed"}, "luckiest"),
         ({"tuned": "optimizer"}, "config group"),
-        ({"tuned": "lr"}, "Did you mean optimizer.lr"),
+        ({"tuned": "learning_rate"}, "Did you mean optimizer.lr"),
         ({"tuned": "partition.alpha"}, "nothing to choose"),
         ({"tuned": RATE, "x": RATE}, "cannot name"),
         ({"tuned": RATE, "columns": RATE}, "cannot name"),
