@@ -21,6 +21,7 @@ import experiments, gossip
 from experiments.record import records
 
 print("the script runs")
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs begin with Ctrl-C ignored
 torch.set_default_dtype(torch.float64)  # changes the initial weights
 SMOOTHING = 0.1
 
