@@ -221,12 +221,13 @@ class ForMatrices(Stepping):
         ),  # as AdamP
     ],
 )
-def test_optimizers_that_seem_element_wise_on_two_short_rows(factory):
+def test_optimizers_that_seem_element_wise_on_two_short_rows(factory, caplog):
     task = Quadratic()
     task.b[0] *= 100
     assert step_by_parameter(gossip.DPSGD(factory), task.layout, task.layout.d).optimizer is not factory
     x = simulate(task, gossip.DPSGD(factory), graphs.path(N))
     torch.testing.assert_close(x, run_plain_loop(task, lambda model: factory(model.parameters())))
+    assert all("row_wise" in message for message in caplog.messages)  # only the note on the trial's decision
 
 
 @pytest.mark.parametrize(
