@@ -8,7 +8,6 @@ import io
 import random
 import sys
 import types
-import zlib
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache, partial
@@ -25,6 +24,7 @@ MAX_COPIED_BYTES = 1 << 28
 QUICK_SHARE = 1 / 256  # of these limits, for a snapshot that is compared at every record
 MAX_HASHED_BYTES = 1 << 23  # of an array that is not copied; a larger one is sampled
 HASHED_SAMPLES = 1 << 17
+HASHED_COLUMNS = 1021  # a prime, so that regular changes of the data do not cancel in the sums
 FIRST_ITEMS = 64  # the rest of a longer container, such as a data set, is searched last
 MAX_LIBRARY_DEPTH = 3  # how far a library's objects are searched for generators and for the user's objects
 _PLAIN = int, float, complex, str, bytes, type(None), np.generic
@@ -236,9 +236,14 @@ class Variables:
 
 
 def _hash_array(x: np.ndarray) -> int:
-    if x.nbytes > MAX_HASHED_BYTES:
-        x = x.flat[:: x.size // HASHED_SAMPLES | 1]
-    return zlib.crc32(x.tobytes("A"))
+    """Hash the row and column sums of a table of the array's 64-bit words. This runs at every record, where a CRC is too slow."""
+    x = np.asarray(x)
+    stride = x.size // HASHED_SAMPLES | 1 if x.nbytes > MAX_HASHED_BYTES else 1
+    elements = x.ravel("K") if x.flags.forc else x.flat
+    data = np.frombuffer(np.ascontiguousarray(elements[::stride]), np.uint8)
+    end = len(data) - len(data) % (8 * HASHED_COLUMNS)
+    table = data[:end].view(np.uint64).reshape(-1, HASHED_COLUMNS)
+    return hash((table.sum(0).tobytes(), table.sum(1).tobytes(), data[end:].tobytes()))
 
 
 def _get_package(x: Any) -> str:
