@@ -10,7 +10,7 @@ from torch.overrides import TorchFunctionMode
 
 from gossip._caveat import Caveat
 from gossip._once import warn_once
-from gossip.accumulation import _Around
+from gossip.accumulation import Accumulated, _Around
 from gossip.algorithm import State
 from gossip.clocks.rounds import CHANGED_MODELS, checked_gradient
 from graphs._origin import _OURS, is_defined_in
@@ -31,8 +31,8 @@ IGNORES_WORKERS = Caveat(
     "the gradient ignores `workers`, which is right only if all workers have the same objective",
 )
 CHANGES_INPUT = Caveat(
-    "The gradient function has changed its input in place, so the result is wrong if the algorithm uses that tensor again. "
-    "Use out-of-place operations, or x.numpy().copy().",
+    "The gradient function has changed its input in place, which may be the workers' models or serve further batches. "
+    "Unless you mean that, as in a projection, use out-of-place operations, or x.numpy().copy().",
     "the gradient function changes its input in place",
 )
 
@@ -45,7 +45,9 @@ class GradientWatch:
     """
 
     def __init__(self, gradient: TaskGradient, n: int) -> None:
+        self._accumulates = False
         while isinstance(wrapper := getattr(gradient, "__self__", None), _Around):
+            self._accumulates |= isinstance(wrapper, Accumulated)
             gradient = getattr(wrapper.task, "gradient", wrapper.task)
         self.is_quiet = False
         self._is_ours = is_defined_in(gradient, *_OURS)
@@ -58,12 +60,13 @@ class GradientWatch:
         if self._is_ours:
             return checked_gradient(gradient, x, workers, step)
         self._calls += 1
+        is_read_again = state is not None or self._accumulates
         # NumPy's writes raise no version. Later calls count too, since a product leaves a start at zero unchanged.
-        is_compared = state is not None and self._calls.bit_count() == 1 and x.is_cpu and x.numel()
+        is_compared = is_read_again and self._calls.bit_count() == 1 and x.is_cpu and x.numel()
         before = _sample_columns(x).clone() if is_compared else None
         result = self.call_unchecked(lambda *args: checked_gradient(gradient, *args), x, workers, step)
         if before is not None:
-            self._check_input(x, before, getattr(state, "x", None))
+            self._check_input(x, before, getattr(state, "x", None), result[0] if isinstance(result, tuple) else result)
         return result
 
     def call_unchecked(self, gradient: TaskGradient, x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
@@ -84,11 +87,12 @@ class GradientWatch:
             self._warn(IGNORES_WORKERS)
         return result
 
-    def _check_input(self, x: Tensor, before: Tensor, models: object) -> None:
+    def _check_input(self, x: Tensor, before: Tensor, models: object, g: Tensor) -> None:
+        """Refuse a gradient g that has overwritten the models. Any other write may be meant, as by `Embedding(max_norm=…)`."""
         rounding = 16 * torch.finfo(x.dtype).eps if x.is_floating_point() else 0  # as finite differences leave it
         if torch.allclose(_sample_columns(x), before, rounding, rounding, equal_nan=True):
             return
-        if isinstance(models, Tensor) and models.untyped_storage().data_ptr() == x.untyped_storage().data_ptr():
+        if isinstance(models, Tensor) and g.layout == torch.strided and g.data_ptr() == models.data_ptr():
             raise ValueError(CHANGED_MODELS)
         self._warn(CHANGES_INPUT)
 
@@ -102,7 +106,7 @@ def _sample_columns(x: Tensor) -> Tensor:
 
 
 def _add_hint(error: Exception, hint: str) -> None:
-    if type(error) is ValueError and len(error.args) == 1:  # the command prints only its message
+    if type(error) is ValueError and list(map(type, error.args)) == [str]:  # the command prints only its message
         error.args = (f"{error}\n{hint}",)
     else:
         error.add_note(hint)

@@ -10,7 +10,7 @@ import torch
 import experiments
 import gossip
 import graphs
-from gossip.clocks._gradient_watch import IGNORES_WORKERS
+from gossip.clocks._gradient_watch import CHANGES_INPUT, IGNORES_WORKERS
 from gossip.testing import check_algorithm
 from tests.support import slow_unless
 from tests.support.replay import make_task
@@ -111,13 +111,39 @@ def test_caveat_reaches_the_table_of_a_sweep(tmp_path):
     assert "ignores" not in str(experiments.compare(runs[0]))
 
 
-def test_numpy_write_is_refused_only_where_it_reaches_the_models():
+def test_gradient_that_overwrites_the_models_is_refused():
+    with pytest.raises(ValueError, match="changed its input in place"):
+        simulate(lambda x, workers, _: x.data.sub_(B[workers]))
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_gradient_may_project_the_models(accumulate, caplog):
+    def projecting(x, workers, step):
+        x.data.clamp_(max=0.5)
+        return x - B[workers]
+
+    found = simulate(projecting, algorithm=gossip.DPSGD(partial(torch.optim.SGD, lr=0.5)), accumulate=accumulate)
+    assert torch.allclose(found, (0.5 + B.mean(0)) / 2)
+    assert caplog.messages == [CHANGES_INPUT]
+
+
+def test_error_keeps_the_object_that_it_carries():
+    def stopping(x, workers, step):
+        raise ValueError(B)
+
+    with pytest.raises(ValueError, match="index the data") as caught:
+        simulate(stopping, algorithm=gossip.ADPSGD())
+    assert caught.value.args[0] is B
+
+
+def test_numpy_write_gets_a_warning_where_it_is_read_again(caplog):
     def doubling(x, workers, step):  # the first call, at zero, changes nothing
         x.numpy()[:] *= 2
         return x / 2 - B[workers]
 
-    with pytest.raises(ValueError, match="changed its input in place"):
-        simulate(doubling)
+    simulate(doubling)
+    simulate(doubling, algorithm=gossip.ADPSGD(), accumulate=2)
+    assert caplog.messages == [CHANGES_INPUT] * 2
     for algorithm in gossip.ADPSGD(), gossip.SGP():
         assert torch.equal(simulate(doubling, algorithm=algorithm), simulate(algorithm=algorithm))
 
