@@ -181,6 +181,13 @@ def test_results_keep_no_copy_of_the_samples(n_jobs):
     assert_same([runs[0], stored], 2 * [experiments.run(normed, sets[0], WHOLE, folder=None, **TINY)])
 
 
+def test_a_model_is_sent_with_its_own_optimizer_and_scheduler():
+    model = nn.Linear(2, 2)
+    model.scheduler = torch.optim.lr_scheduler.StepLR(torch.optim.SGD(model.parameters()), 1)
+    received = parcel.unpack(parcel.pack(model)[0])[0]
+    assert received.scheduler.optimizer.param_groups[0]["params"][0] is received.weight
+
+
 def test_slices_and_overlapping_windows_are_sent_once():
     x = torch.arange(100_000.0)
     views = [*x.chunk(16), x.unfold(0, 10, 1), x[::2]]
