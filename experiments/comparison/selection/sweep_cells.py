@@ -5,6 +5,7 @@ initial weights, a graph's draw, variables, and options of the task, the costs, 
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -30,12 +31,13 @@ Path = tuple[str, ...]  # the keys that lead from a header to a value
 
 # The config keys that may follow a seed
 _OF_PROBLEM = re.compile(r"(task(?!\.model\b)|cost|faults|attack)\..*(?<!_target_)(?<!kind)")
-_DRAWS = re.compile(r"(task\.model|partition)\.digest|partition\.path|.*_seed")
+_DRAWS = re.compile(r"(task\.model|partition)\.(.*\.)?(digest|random_state)|partition\.(path|.*\.shape)|.*_seed")
 OF_GRAPH = re.compile(r"(topology|weights|schedule)\.(.*\.)?(digest|edges|horizon|path|_args_)")
 _LENGTHS = re.compile(r"rounds|evaluate_every|local_steps|.*scheduler\.(T_max|steps)")
 # The hidden values that may not: a method's options, and a model's classes and code
 _CHOSEN = re.compile(r"algorithm\b(?!.*seed).*|model\b.*(\(\)|__code__)", re.IGNORECASE)
 _DATA = re.compile(r"task\.(data|samples|\w*path|graph_content\..*)|model\.data")
+_LEAST_OFFSET = 10  # of a seed. The depths 1, 2, 3 may well have the seeds 0, 1, 2
 
 
 def find_cells(runs: list[Run]) -> list[list[Run]]:
@@ -43,7 +45,7 @@ def find_cells(runs: list[Run]) -> list[list[Run]]:
     if has_only_seeds(runs[0]) or {*get_axis(runs[0])} <= {"seed", "train", "test"}:
         return [runs]  # all else follows from these
     changed = {key for run in runs for key in run.header.get(CHANGED_VALUES, ())}
-    cells = group_runs(runs, partial(_name_choices, ignored=changed | _find_seed_arguments(runs)))
+    cells = group_runs(runs, partial(_name_choices, ignored=changed | _find_drawn_arguments(runs)))
     for spell in _list_clues(runs, changed):
         cells = [part for cell in cells for part in _split_if_shared(cell, spell)]
     return [part for cell in cells for part in _split_jobs(cell, changed)]
@@ -54,18 +56,25 @@ def _flatten_options(run: Run) -> dict[str, Any]:
     options = flatten_config(extract_setting(with_formulas(run.config)))
     for key in ("task.model._args_", "partition._args_"):
         if isinstance(options.get(key), list):
-            options |= {f"{key}.{index}": value for index, value in enumerate(options.pop(key))}
+            options |= flatten_config({f"{key}.{index}": value for index, value in enumerate(options.pop(key))})
     return options
 
 
-def _find_seed_arguments(runs: list[Run]) -> set[str]:
-    """Return the options of the model and the partition that are the seed in every run, as in `partial(build, seed)`."""
-    keys, others = set(), set()
+def _find_drawn_arguments(runs: list[Run]) -> set[str]:
+    """Return the options of the model and the partition that hold a seed, as in `partial(build, seed + 100)`, or a split."""
+    keys = set()
+    offsets = defaultdict(set)
     for run in runs:
+        seed = run.config.get("seed")
         for key, value in _flatten_options(run).items():
-            if key.startswith(("task.model.", "partition.")):
-                (keys if dump(value) == dump(run.config.get("seed")) else others).add(key)
-    return keys - others
+            if key.startswith("partition.") and isinstance(value, list) and float not in map(type, value):
+                keys.add(key)  # the workers' indices or sizes
+            elif key.startswith(("task.model.", "partition.")):
+                offsets[key].add(value - seed if type(value) is int and type(seed) is int else None)
+    for key, (offset, *others) in offsets.items():
+        if not others and offset is not None and (offset == 0 or offset >= _LEAST_OFFSET):
+            keys.add(key)
+    return keys
 
 
 def _name_choices(run: Run, ignored: Collection[str]) -> str:
