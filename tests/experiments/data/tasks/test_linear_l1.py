@@ -140,13 +140,18 @@ def test_keyword_sets_the_penalty_of_the_task_and_the_method():
     assert run.config["task"]["l1"] == run.config["algorithm"]["l1"] == 0.05
 
 
-@pytest.mark.integration
-def test_own_option_named_l1_keeps_its_keyword_and_is_no_penalty(tmp_path):
-    file = tmp_path / "own_l1.py"
+def write_own_method(folder):
+    file = folder / "own_l1.py"
     file.write_text(
         "import dataclasses, gossip\n@dataclasses.dataclass(frozen=True)\nclass Mine(gossip.DPSGD):\n    l1: float = 0.0"
     )
-    runs = [experiments.run(task="least_squares", algorithm=f"{file}:Mine", l1=l1, **SHORT) for l1 in (0.1, 0.2)]
+    return f"{file}:Mine"
+
+
+@pytest.mark.integration
+def test_own_option_named_l1_keeps_its_keyword_and_is_no_penalty(tmp_path):
+    algorithm = write_own_method(tmp_path)
+    runs = [experiments.run(task="least_squares", algorithm=algorithm, l1=l1, **SHORT) for l1 in (0.1, 0.2)]
     assert [(run.config["task"]["l1"], run.config["algorithm"]["l1"]) for run in runs] == [(0, 0.1), (0, 0.2)]
     assert "not ranked" not in " ".join(experiments.compare(runs, y="objective", figure=False).notes)
 
@@ -155,3 +160,30 @@ def test_own_option_named_l1_keeps_its_keyword_and_is_no_penalty(tmp_path):
 def test_objectives_of_method_objects_with_different_penalties_are_not_ranked():
     runs = [experiments.run(task="least_squares", algorithm=gossip.ProxDGD(l1=l1), **SHORT) for l1 in (0.1, 0.2)]
     assert "different L1 penalties" in " ".join(experiments.compare(runs, y="objective", figure=False).notes)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("options", [{"lr": 0.2}, {"optimizer": sgd(0.2)}])
+def test_named_method_applies_the_penalty_of_a_task_object(options):
+    task = Linear(A, Y, 4, False, batch=None, l2=0, l1=0.1)
+    run = experiments.run(task, algorithm="prox_exact_diffusion", **SHORT | {"rounds": 200}, **options)
+    assert run.models[0].numpy() == pytest.approx(fit_elastic_net(A, Y, 0.1), abs=1e-6)
+    assert experiments.run(task, algorithm="pg_extra", l1=0, **SHORT, **options).config["algorithm"]["l1"] == 0
+
+
+@pytest.mark.integration
+def test_task_objects_with_different_penalties_are_no_repetitions():
+    runs = [experiments.run(Linear(A, Y, 4, False, l1=seed / 10), seed=seed, **SHORT) for seed in range(3)]
+    assert [run.config["task"].get("l1") for run in runs] == [None, 0.1, 0.2]
+    assert [row["runs"] for row in experiments.compare(runs, figure=False).rows] == [1, 1, 1]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_own", [False, True])
+def test_compare_takes_the_name_of_the_axis_l1(is_own, tmp_path):
+    algorithm = write_own_method(tmp_path) if is_own else "pg_extra"
+    runs = experiments.sweep(task="least_squares", algorithm=algorithm, over={"l1": [0.1, 0.2]}, **SHORT)
+    short, full = (
+        experiments.compare(runs, x=x, figure=False) for x in ("l1", "algorithm.l1" if is_own else "task.l1")
+    )
+    assert short.table() == full.table()
