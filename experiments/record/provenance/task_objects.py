@@ -12,7 +12,7 @@ from experiments.data.supervised import intake
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.linear_products import Dense
-from experiments.record.provenance.python_objects import describe_object, hash_tensors
+from experiments.record.provenance.python_objects import _describe_task_part, describe_object, hash_tensors
 from experiments.record.provenance.settings import TASK_DATA, TASK_SPLIT, hash_text
 from gossip.oracle.calls import tensors
 
@@ -44,7 +44,7 @@ def describe_task_data(task: object) -> dict[str, str]:
 def describe_loss(loss: Any) -> Any:
     """Describe a loss with its settings, such as `label_smoothing`, which torch leaves out of a module's text."""
     if not isinstance(loss, torch.nn.Module):
-        return describe_object(loss)
+        return _describe_task_part(loss)
     defaults = {name: each.default for name, each in inspect.signature(type(loss).__init__).parameters.items()}
     settings = {name: getattr(loss, name, None) for name in defaults}
     plain = {name: value for name, value in settings.items() if isinstance(value, str | int | float)}

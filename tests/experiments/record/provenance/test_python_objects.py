@@ -11,6 +11,7 @@ import torch
 
 import experiments
 import gossip
+from experiments.data.partition import by_label
 from experiments.record.provenance import python_objects
 from experiments.record.provenance.python_objects import describe_object
 from experiments.record.provenance.settings import find_differences
@@ -55,6 +56,26 @@ def test_the_seeds_of_two_processes_share_a_row(tmp_path):
         subprocess.run(command, env=os.environ | {"PYTHONHASHSEED": seed}, check=True, timeout=PATIENCE)
     [(first, second)] = experiments.compare(tmp_path, figure=False).members.values()
     assert first.header["hidden_values"] == second.header["hidden_values"]
+
+
+def make_net(width: int):
+    return torch.nn.Sequential(torch.nn.Linear(2, width), torch.nn.Linear(width, 2))
+
+
+def power_loss(outputs, targets, power):
+    return torch.nn.functional.cross_entropy(outputs, targets) ** power
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("argument", "function", "key"),
+    [("model", make_net, "width"), ("loss", power_loss, "power"), ("partition", by_label, "classes_per_worker")],
+)
+def test_a_numpy_argument_of_a_tasks_part_keeps_its_short_key(argument, function, key):
+    data = torch.linspace(-1, 1, 32).view(16, 2), torch.arange(16) % 2
+    over = {"model": ["logreg"], argument: [partial(function, **{key: each}) for each in np.arange(1, 3)]}
+    runs = experiments.sweep(train=data, test=data, over=over, n=4, rounds=2, folder=None, progress=False)
+    assert set(experiments.load(runs)[key]) == {1, 2}
 
 
 def make_factory(rate, kind="a"):
