@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 from torch.optim import SGD, AdamW
-from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
+from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import experiments
 import gossip
@@ -89,7 +89,9 @@ def test_graph(make):
     check(lambda make, k: graphs.as_schedule(make())(k).to_dense(), make, 1)
 
 
-OPTIMIZER = gossip.scheduled(partial(SGD, lr=0.125, momentum=0.5, weight_decay=0.25), partial(StepLR, step_size=2))
+OPTIMIZER = gossip.scheduled(
+    partial(SGD, lr=0.125, momentum=0.5, weight_decay=0.25), partial(CosineAnnealingLR, T_max=6)
+)
 METHODS = {
     "dpsgd": gossip.DPSGD(OPTIMIZER, gossip_steps=2),
     "choco": gossip.Choco(OPTIMIZER, compressor=gossip.Sign(bucket=8), gamma=0.25),

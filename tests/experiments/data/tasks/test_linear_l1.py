@@ -44,7 +44,8 @@ def test_logistic_regression_reaches_the_optimum_of_scikit_learn(method):
     options = {"solver": "saga", "fit_intercept": False, "tol": 1e-13, "max_iter": 10**4, "random_state": 0}
     if "penalty" in LogisticRegression().get_params():  # newer versions infer it
         options["penalty"] = "elasticnet"
-    expected = LogisticRegression(C=1 / (40 * 0.1), l1_ratio=0.5, **options).fit(A, np.sign(Y)).coef_[0]
+    options |= {"alpha": 40 * 0.1} if "alpha" in LogisticRegression().get_params() else {"C": 1 / (40 * 0.1)}
+    expected = LogisticRegression(l1_ratio=0.5, **options).fit(A, np.sign(Y)).coef_[0]
     task = Linear(A, np.sign(Y), 4, batch=None, l2=0.05, l1=0.05)
     *_, last = gossip.simulate(task, method(sgd(0.7), l1=0.05), graphs.ring(4), 400, every=400)
     assert 0 < np.count_nonzero(expected) < 6
