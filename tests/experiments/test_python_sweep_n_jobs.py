@@ -188,6 +188,16 @@ def test_a_model_is_sent_with_its_own_optimizer_and_scheduler():
     assert received.scheduler.optimizer.param_groups[0]["params"][0] is received.weight
 
 
+def test_an_optimizers_own_getstate_decides_what_is_sent():
+    class Logging(torch.optim.SGD):
+        def __getstate__(self):
+            return super().__getstate__() | {"lines": None}
+
+    optimizer = Logging(nn.Linear(2, 2).parameters())
+    optimizer.lines = (line for line in "a generator cannot be pickled")
+    assert parcel.unpack(parcel.pack(optimizer)[0])[0].lines is None
+
+
 def test_slices_and_overlapping_windows_are_sent_once():
     x = torch.arange(100_000.0)
     views = [*x.chunk(16), x.unfold(0, 10, 1), x[::2]]
