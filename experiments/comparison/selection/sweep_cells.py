@@ -63,7 +63,7 @@ def _flatten_options(run: Run) -> dict[str, Any]:
 def _find_drawn_arguments(runs: list[Run]) -> set[str]:
     """Return the options of the model and the partition that hold a seed, as in `partial(build, seed + 100)`, or a split."""
     keys = set()
-    offsets = defaultdict(set)
+    offsets, seeds = defaultdict(set), defaultdict(set)
     for run in runs:
         seed = run.config.get("seed")
         for key, value in _flatten_options(run).items():
@@ -71,8 +71,10 @@ def _find_drawn_arguments(runs: list[Run]) -> set[str]:
                 keys.add(key)  # the workers' indices or sizes
             elif key.startswith(("task.model.", "partition.")):
                 offsets[key].add(value - seed if type(value) is int and type(seed) is int else None)
+                seeds[key].add(dump(seed))
     for key, (offset, *others) in offsets.items():
-        if not others and offset is not None and (offset == 0 or offset >= _LEAST_OFFSET):
+        is_shifted = offset is not None and offset >= _LEAST_OFFSET and len(seeds[key]) > 1
+        if not others and (offset == 0 or is_shifted):
             keys.add(key)
     return keys
 
