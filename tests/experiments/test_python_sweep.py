@@ -162,7 +162,10 @@ def test_results_name_their_axes_and_point_to_load(tmp_path, caplog):
     table = pd.DataFrame(runs, columns=["run"])
     table.loc[0, "run"] = runs[1]
     assert table["run"][0] is runs[1]
-    assert list(runs[0]) == runs[0].keys()
+    run = runs[0]
+    for names in (run, pd.DataFrame(run)[0], pd.DataFrame(columns=run), run.history[run]):
+        assert list(names) == run.keys()
+    assert pd.Index(["round", "other"]).isin(run).tolist() == [True, False]
 
 
 @pytest.mark.integration
