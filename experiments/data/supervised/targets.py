@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from experiments.data.partition import Partition
-from experiments.data.sampling.sources import Source
 from gossip._caveat import Caveat
 
 FEW = 20  # whole numbers with at most this many distinct values look like classes
@@ -45,13 +44,9 @@ def are_distributions(rows: Tensor) -> bool:
     return rows.ndim > 1 and rows.shape[1] > 1 and bool((rows >= 0).all() & ((rows.sum(1) - 1).abs() < 1e-3).all())
 
 
-def find_one_hot_axis(first: Any, train: Any, test: Source) -> int | None:
-    """Return the axis, 1 or −1, along which the targets of the `first` batch, of `train` and of `test` are one-hot, or None."""
-    for axis in (1, -1):
-        is_candidate = is_one_hot(first, axis) and is_one_hot(train, axis)
-        if is_candidate and all(is_one_hot(block, axis) for block in test.all_targets()):
-            return axis
-    return None
+def find_one_hot_axis(*blocks: Any) -> int | None:
+    """Return the axis, 1 or −1, along which all blocks of targets are one-hot, or None."""
+    return next((axis for axis in (1, -1) if all(is_one_hot(block, axis) for block in blocks)), None)
 
 
 def count_float_classes(values: Tensor) -> int:

@@ -142,6 +142,48 @@ def test_multi_label_task_counts_each_output_also_if_its_test_set_is_one_hot(is_
     assert ("largest output" in caplog.text) != is_multi_label
 
 
+@pytest.mark.parametrize("classes", [2, 10])
+@pytest.mark.parametrize(
+    ("loss", "is_binary"),
+    [
+        (nn.MultiLabelSoftMarginLoss(), True),
+        (lambda o, t: -(50 * t * o.sigmoid().log() + (1 - t) * (1 - o.sigmoid()).log()).mean(), True),
+        (lambda o, t: (1 - (2 * t - 1) * o).relu().mean(), True),
+        (lambda o, t: 1 - 2 * (o.sigmoid() * t).sum() / (o.sigmoid() + t).sum(), True),
+        (soft_entropy, False),
+        (lambda o, t: (o.exp().sum(1).log() - (o * t).sum(1)).mean(), False),
+        (lambda o, t: ((1 - t + o).amax(1) - (o * t).sum(1)).mean(), False),
+        (lambda o, t: (o - t).square().mean(), False),
+    ],
+    ids=["soft margin", "weighted", "hinge", "dice", "softmax", "exponentials", "multiclass hinge", "squared"],
+)
+def test_one_hot_targets_count_each_output_only_under_a_binary_loss(loss, is_binary, classes, caplog):
+    model, targets = seeded(0, nn.Linear, 5, classes), F.one_hot(Y % classes)
+    task = make_task(model, targets, loss)
+    hits = (model(X) > 0) == targets if is_binary else model(X).argmax(1) == Y % classes
+    assert float(task.evaluate(task.initial()[None])["accuracy"]) == pytest.approx(float(hits.double().mean()))
+    assert ("largest output" in caplog.text) == is_binary
+
+
+@pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), nn.BCEWithLogitsLoss(), nn.MSELoss(), soft_entropy])
+def test_one_hot_test_set_is_read_as_often_as_any_other(loss):
+    class Counted(torch.utils.data.Dataset):
+        def __init__(self, targets):
+            self.targets, self.reads = targets, 0
+
+        def __len__(self):
+            return len(X)
+
+        def __getitem__(self, index):
+            self.reads += 1
+            return X[index], self.targets[index]
+
+    one_hot, smoothed = Counted(ONE_HOT.float()), Counted(0.9 * ONE_HOT + 0.01)
+    for test in (one_hot, smoothed):
+        own.of(nn.Linear(5, 10), (X, test.targets), test, 4, loss=loss).evaluate(torch.zeros(1, 60))
+    assert one_hot.reads == smoothed.reads
+
+
 def test_column_of_targets_causes_no_further_call_of_the_loss():
     calls = []
 
