@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from experiments._words import ALIASES
+from experiments.comparison.selection import labels
 from experiments.comparison.selection.graph_names import identify_network, name_family
 from experiments.comparison.selection.object_settings import group_runs
 from experiments.record.provenance.effective import with_formulas
@@ -24,7 +25,7 @@ from experiments.record.provenance.settings import (
     extract_setting,
     flatten_config,
 )
-from experiments.record.provenance.sweep_point import SWEEP_POINT
+from experiments.record.provenance.sweep_point import ARCHITECTURE, SWEEP_POINT
 from experiments.record.records import Run
 
 Path = tuple[str, ...]  # the keys that lead from a header to a value
@@ -37,7 +38,10 @@ _LENGTHS = re.compile(r"rounds|evaluate_every|local_steps|.*scheduler\.(T_max|st
 # The hidden values that may not: a method's options, and a model's classes and code
 _CHOSEN = re.compile(r"algorithm\b(?!.*seed).*|model\b.*(\(\)|__code__)", re.IGNORECASE)
 _DATA = re.compile(r"task\.(data|samples|\w*path|graph_content\..*)|model\.data")
-_LEAST_OFFSET = 10  # of a seed. The depths 1, 2, 3 may well have the seeds 0, 1, 2
+_FOLD = [("config", "task", "data"), ("config", "task", "samples")]
+_PATH = re.compile(r".*([/\\].*|\.[A-Za-z]\w*)")
+# The counts of steps that a user may compute from the size of each fold
+_STEPS = re.compile(r"rounds|evaluate_every|warmup_steps|.*(scheduler|optimizer)\..*(T_\w+|step\w*|iters|milestones.*)")
 
 
 def find_cells(runs: list[Run]) -> list[list[Run]]:
@@ -45,50 +49,77 @@ def find_cells(runs: list[Run]) -> list[list[Run]]:
     if has_only_seeds(runs[0]) or {*get_axis(runs[0])} <= {"seed", "train", "test"}:
         return [runs]  # all else follows from these
     changed = {key for run in runs for key in run.header.get(CHANGED_VALUES, ())}
-    cells = group_runs(runs, partial(_name_choices, ignored=changed | _find_drawn_arguments(runs)))
+    drawn = _find_drawn_arguments(runs)
+    unclear = _find_own_arguments(runs) - drawn
+    cells = group_runs(runs, partial(_name_choices, ignored=changed | drawn | unclear))
+    if any(key.startswith("task.model.") for key in unclear) and all(ARCHITECTURE in run.header for run in runs):
+        cells = [part for cell in cells for part in group_runs(cell, partial(spell_values, [(ARCHITECTURE,)]))]
     for spell in _list_clues(runs, changed):
         cells = [part for cell in cells for part in _split_if_shared(cell, spell)]
     return [part for cell in cells for part in _split_jobs(cell, changed)]
 
 
-def _flatten_options(run: Run) -> dict[str, Any]:
-    """Return a run's setting, with a key for each positional argument of its model's or its partition's function."""
-    options = flatten_config(extract_setting(with_formulas(run.config)))
-    for key in ("task.model._args_", "partition._args_"):
+def _list_choices(run: Run) -> dict[str, Any]:
+    """Return the values that follow the seed only if the runs show it. Each positional argument has its own key."""
+    setting = extract_setting(with_formulas(run.config))
+    options = flatten_config(setting | {BUILT_OPTIMIZER: run.header.get(BUILT_OPTIMIZER)})
+    for key in ("task.model._args_", "partition._args_", "algorithm.optimizer._args_"):
         if isinstance(options.get(key), list):
             options |= flatten_config({f"{key}.{index}": value for index, value in enumerate(options.pop(key))})
-    return options
+    chosen = {
+        key: value
+        for key, value in options.items()
+        if not (any(keys.fullmatch(key) for keys in (_OF_PROBLEM, _DRAWS, OF_GRAPH)) or is_length(key, run))
+    }
+    hidden = run.header.get(HIDDEN_VALUES) or {}
+    return chosen | {key: value for key, value in hidden.items() if _CHOSEN.fullmatch(key)}
+
+
+def _gather_choices(runs: list[Run]) -> dict[str, list[tuple[Run, Any]]]:
+    values = defaultdict(list)
+    for run in runs:
+        for key, value in _list_choices(run).items():
+            values[key].append((run, value))
+    return values
 
 
 def _find_drawn_arguments(runs: list[Run]) -> set[str]:
-    """Return the options of the model and the partition that hold a seed, as in `partial(build, seed + 100)`, or a split."""
+    """Return the options that hold the seed, the workers' indices or sizes, or one count of steps for each fold."""
     keys = set()
-    offsets, seeds = defaultdict(set), defaultdict(set)
-    for run in runs:
-        seed = run.config.get("seed")
-        for key, value in _flatten_options(run).items():
-            if key.startswith("partition.") and isinstance(value, list) and float not in map(type, value):
-                keys.add(key)  # the workers' indices or sizes
-            elif key.startswith(("task.model.", "partition.")):
-                offsets[key].add(value - seed if type(value) is int and type(seed) is int else None)
-                seeds[key].add(dump(seed))
-    for key, (offset, *others) in offsets.items():
-        is_shifted = offset is not None and offset >= _LEAST_OFFSET and len(seeds[key]) > 1
-        if not others and (offset == 0 or is_shifted):
+    for key, pairs in _gather_choices(runs).items():
+        if _STEPS.fullmatch(key):
+            counts = {(spell_values(_FOLD, run), dump(value)) for run, value in pairs}
+            is_drawn = 1 < len(counts) == len(dict(counts))
+        elif key.startswith("partition.") and any(isinstance(value, list) for _, value in pairs):
+            is_drawn = any(isinstance(value, list) and float not in map(type, value) for _, value in pairs)
+        else:
+            is_seed = all(type(value) is int and value == run.config.get("seed") for run, value in pairs)
+            is_drawn = is_seed and key.startswith(("task.model.", "partition."))
+        if is_drawn:
             keys.add(key)
+    return keys
+
+
+def _find_own_arguments(runs: list[Run]) -> set[str]:
+    """Return the arguments of a user's model or partition for which each seed has its own integer or path.
+
+    In `partial(build, seed + 1)`, that may be a seed or a depth. Only the model that was built can tell.
+    """
+    keys = set()
+    for key, pairs in _gather_choices(runs).items():
+        part = re.match(r"(task\.model|partition)\.(?!.*(_target_|kind|layers)$)", key)
+        if part and all(type(value) is int or (type(value) is str and _PATH.fullmatch(value)) for _, value in pairs):
+            function = str(labels.get(pairs[0][0].config, f"{part[1]}._target_"))
+            draws = {(dump(run.config.get("seed")), value) for run, value in pairs}
+            is_own = 1 < len(draws) == len({value for _, value in draws}) == len(dict(draws))
+            if is_own and not function.startswith("experiments.data."):
+                keys.add(key)
     return keys
 
 
 def _name_choices(run: Run, ignored: Collection[str]) -> str:
     """Return a text for all that must not follow the seed."""
-    options = {
-        key: value
-        for key, value in _flatten_options(run).items()
-        if not (any(keys.fullmatch(key) for keys in (_OF_PROBLEM, _DRAWS, OF_GRAPH)) or is_length(key, run))
-    }
-    options |= {key: value for key, value in (run.header.get(HIDDEN_VALUES) or {}).items() if _CHOSEN.fullmatch(key)}
-    chosen = {key: value for key, value in options.items() if key not in ignored}
-    return dump([chosen, run.header.get(BUILT_OPTIMIZER), name_family(run)])
+    return dump([{key: value for key, value in _list_choices(run).items() if key not in ignored}, name_family(run)])
 
 
 def _list_clues(runs: list[Run], changed: Collection[str]) -> Iterator[Callable[[Run], str]]:

@@ -3,6 +3,7 @@
 from typing import Any, TypedDict
 
 SWEEP_POINT = "sweep_point"
+ARCHITECTURE = "architecture"  # beside it if the model is on the seed's axis: a hash of that model without its weights
 
 
 class SweepPoint(TypedDict):

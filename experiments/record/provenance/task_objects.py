@@ -1,6 +1,7 @@
-"""Describes the samples, the split and the loss of a task in `experiments.run`."""
+"""Describes the samples, the split, the architecture and the loss of a task in `experiments.run`."""
 
 import inspect
+import re
 from typing import Any
 
 import torch
@@ -16,6 +17,8 @@ from experiments.record.provenance.python_objects import _describe_task_part, de
 from experiments.record.provenance.settings import TASK_DATA, TASK_SPLIT, hash_text
 from gossip.oracle.calls import tensors
 
+_NO_OPTION = re.compile(r"^_|^training$|seed|random_state|fold", re.IGNORECASE)
+
 
 def hash_samples(task: Any) -> dict[str, Any]:
     """Hash the task's data: all samples if they are in memory, or a subset if they are loaded batch by batch."""
@@ -23,6 +26,16 @@ def hash_samples(task: Any) -> dict[str, Any]:
     if all(isinstance(samples, Tensors) for samples in sets):
         return {"data": hash_tensors(*tensors([(samples.inputs, samples.targets) for samples in sets]))}
     return {"samples": "".join(map(intake.fingerprint, sets))}
+
+
+def hash_architecture(model: torch.nn.Module) -> str:
+    """Hash a model's layers, their shapes, and their integer options such as `num_heads`, but no seed that they keep."""
+    layers = []
+    for layer in model.modules():
+        options = {name: value for name, value in vars(layer).items() if isinstance(value, int | tuple)}
+        kept = {name: describe_object(value) for name, value in options.items() if not _NO_OPTION.search(name)}
+        layers.append([type(layer).__name__, kept, [each.shape for each in layer.parameters(recurse=False)]])
+    return hash_text(str(layers))
 
 
 def describe_task_data(task: object) -> dict[str, str]:
