@@ -105,7 +105,7 @@ class Accumulated(_Around):
         means = []
         for k in range(count):
             # Each batch gets a new view, or `backward` would add up their gradients in one `x.grad`.
-            result = self._inner(x.detach(), workers, count * step + k)
+            result = self._inner(x if x.requires_grad else x.detach(), workers, count * step + k)
             parts = result if isinstance(result, tuple) else (result,)
             # The sums are new tensors, because the wrapped task may reuse the ones that it returns.
             means = [mean + part / count for mean, part in zip(means or (0, 0), parts)]

@@ -229,3 +229,9 @@ def test_label_smoothing_affects_training_but_not_evaluation(name):
 def test_invalid_options_raise(tmp_path, options, words):
     with pytest.raises(ValueError, match=words):
         commanded(tmp_path, *options.split())
+
+
+def test_an_accumulated_gradient_can_be_differentiated():
+    x = torch.full((1, 1), 2.0, requires_grad=True)
+    task = with_accumulation(lambda x, workers, step: x**3 + step, 2)
+    assert torch.autograd.grad(task.gradient(x, torch.arange(1), 0), x)[0] == 12
