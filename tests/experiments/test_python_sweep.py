@@ -169,6 +169,14 @@ def test_results_name_their_axes_and_point_to_load(tmp_path, caplog):
 
 
 @pytest.mark.integration
+def test_the_model_of_a_result_follows_an_edit_of_its_models():
+    data = X, X.sum(1)
+    (run,) = experiments.sweep("logreg", data, data, over={"seed": [0]}, folder=None, **TINY)
+    run.models.fill_(3)
+    assert all((parameter == 3).all() for parameter in run.model.parameters())
+
+
+@pytest.mark.integration
 def test_a_graph_of_a_fixed_size_sets_n(tmp_path):
     (tmp_path / "edges.txt").write_text("0 1\n1 2\n2 0\n")
     over = [
