@@ -184,6 +184,42 @@ def test_one_hot_test_set_is_read_as_often_as_any_other(loss):
     assert one_hot.reads == smoothed.reads
 
 
+def test_one_hot_training_targets_go_with_class_numbers_in_a_test_dataset():
+    model = seeded(0, nn.Linear, 5, 10)
+    task = own.of(model, (X, ONE_HOT.float()), Loaded(list(zip(X, Y))), 4, loss=nn.CrossEntropyLoss())
+    expected = (model(X).argmax(1) == Y).double().mean()
+    assert float(task.evaluate(task.initial()[None])["accuracy"]) == pytest.approx(float(expected))
+
+
+@pytest.mark.parametrize(("function", "is_binary"), [(F.multilabel_soft_margin_loss, True), (soft_entropy, False)])
+def test_kind_of_a_loss_is_found_for_dict_outputs_and_without_changing_its_state(function, is_binary):
+    calls = []
+
+    def loss(outputs, targets):
+        calls.append(bool(outputs["logits"].any()))
+        return function(outputs["logits"], targets)
+
+    task = make_task(Net(10, lambda scores: {"logits": scores}), ONE_HOT, loss)
+    assert ("not_binary_logits" in get_traits(task)) != is_binary
+    assert all(calls)
+
+
+NOISE = torch.Generator()
+
+
+def test_looking_for_probabilities_leaves_a_layers_generator_alone():
+    class Noisy(nn.Linear):
+        def forward(self, x):
+            return super().forward(x + torch.randn(x.shape, generator=NOISE)).sigmoid()
+
+    states = []
+    for targets in (BINARY.float(), BINARY / 2):
+        NOISE.manual_seed(0)
+        make_task(Noisy(5, 1), targets.view(-1, 1), nn.MSELoss())
+        states.append(NOISE.get_state())
+    assert torch.equal(*states)
+
+
 def test_column_of_targets_causes_no_further_call_of_the_loss():
     calls = []
 
