@@ -14,7 +14,9 @@ from experiments.record.records import Run
 _DESCRIPTION = re.compile(r"graph of \d+ nodes, \d+ edges|matrix|schedule")  # stands in for a name
 _SEED = r"(?i:seed|draw|trial|run|fold)[ =_:#-]*\d+"
 # What differs between the draws of a family: the seed, the count of edges, or a number as in "draw 3", but not as in "p=1e-05"
-_OF_DRAW = re.compile(rf"[ ,_-]*(\({_SEED}\)|\[{_SEED}\]|{_SEED})|, \d+ edges|(?<=[A-Za-z])(?<!\de)[ _#-]*\d+$")
+_OF_DRAW = re.compile(
+    rf"[ ,_-]*(\({_SEED}\)|\[{_SEED}\]|{_SEED})|, \d+ edges|(?<=[A-Za-z])(?<!\de)[ _#-]*\d+(\.[a-z]+)?$| \(\d+\)$"
+)
 _SIDES = re.compile(r"(?:(?<=torus)|(?<=grid)) \d+(?:×\d+)*")
 
 

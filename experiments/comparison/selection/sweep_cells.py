@@ -31,17 +31,20 @@ from experiments.record.records import Run
 Path = tuple[str, ...]  # the keys that lead from a header to a value
 
 # The config keys that may follow a seed
-_OF_PROBLEM = re.compile(r"(task(?!\.model\b)|cost|faults|attack)\..*(?<!_target_)(?<!kind)")
-_DRAWS = re.compile(r"(task\.model|partition)\.(.*\.)?(digest|random_state)|partition\.(path|.*\.shape)|.*_seed")
+_OF_PROBLEM = re.compile(r"(task(?!\.model\b)|cost|faults|attack)\..*(?<!_target_)(?<!kind)|evaluate_with\..*")
+_DRAWS = re.compile(r"(task\.model|partition)\.(.*\.)?digest|partition\.(path|.*\.shape)|.*(_seed|\.random_state)")
 OF_GRAPH = re.compile(r"(topology|weights|schedule)\.(.*\.)?(digest|edges|horizon|path|_args_)")
 _LENGTHS = re.compile(r"rounds|evaluate_every|local_steps|.*scheduler\.(T_max|steps)")
 # The hidden values that may not: a method's options, and a model's classes and code
-_CHOSEN = re.compile(r"algorithm\b(?!.*seed).*|model\b.*(\(\)|__code__)", re.IGNORECASE)
+_CHOSEN = re.compile(r"algorithm\b(?!.*(seed|random_state)).*|model\b.*(\(\)|__code__)", re.IGNORECASE)
 _DATA = re.compile(r"task\.(data|samples|\w*path|graph_content\..*)|model\.data")
 _FOLD = [("config", "task", "data"), ("config", "task", "samples")]
 _PATH = re.compile(r".*([/\\].*|\.[A-Za-z]\w*)")
-# The counts of steps that a user may compute from the size of each fold
-_STEPS = re.compile(r"rounds|evaluate_every|warmup_steps|.*(scheduler|optimizer)\..*(T_\w+|step\w*|iters|milestones.*)")
+# What a user may compute from the size of each fold
+_STEPS = re.compile(
+    r"rounds|batch|evaluate_every|warmup_steps|.*scheduler\..*(T_\w+|step\w*|iters|milestones.*|digest)"
+    r"|algorithm\.optimizer\.(_args_\.)?1\..*(?<!__code__)"  # a scheduler's factory, whose result is recorded too
+)
 
 
 def find_cells(runs: list[Run]) -> list[list[Run]]:
@@ -52,7 +55,9 @@ def find_cells(runs: list[Run]) -> list[list[Run]]:
     drawn = _find_drawn_arguments(runs)
     unclear = _find_own_arguments(runs) - drawn
     cells = group_runs(runs, partial(_name_choices, ignored=changed | drawn | unclear))
-    if any(key.startswith("task.model.") for key in unclear) and all(ARCHITECTURE in run.header for run in runs):
+    # A function may fit its model to each fold, such as to its vocabulary.
+    may_fit_folds = "train" in get_axis(runs[0]) and not any(key.startswith("task.model.") for key in unclear)
+    if not may_fit_folds and all(ARCHITECTURE in run.header for run in runs):
         cells = [part for cell in cells for part in group_runs(cell, partial(spell_values, [(ARCHITECTURE,)]))]
     for spell in _list_clues(runs, changed):
         cells = [part for cell in cells for part in _split_if_shared(cell, spell)]

@@ -1,7 +1,6 @@
 """Describes the samples, the split, the architecture and the loss of a task in `experiments.run`."""
 
 import inspect
-import re
 from typing import Any
 
 import torch
@@ -17,8 +16,6 @@ from experiments.record.provenance.python_objects import _describe_task_part, de
 from experiments.record.provenance.settings import TASK_DATA, TASK_SPLIT, hash_text
 from gossip.oracle.calls import tensors
 
-_NO_OPTION = re.compile(r"^_|^training$|seed|random_state|fold", re.IGNORECASE)
-
 
 def hash_samples(task: Any) -> dict[str, Any]:
     """Hash the task's data: all samples if they are in memory, or a subset if they are loaded batch by batch."""
@@ -29,13 +26,10 @@ def hash_samples(task: Any) -> dict[str, Any]:
 
 
 def hash_architecture(model: torch.nn.Module) -> str:
-    """Hash a model's layers, their shapes, and their integer options such as `num_heads`, but no seed that they keep."""
-    layers = []
-    for layer in model.modules():
-        options = {name: value for name, value in vars(layer).items() if isinstance(value, int | tuple)}
-        kept = {name: describe_object(value) for name, value in options.items() if not _NO_OPTION.search(name)}
-        layers.append([type(layer).__name__, kept, [each.shape for each in layer.parameters(recurse=False)]])
-    return hash_text(str(layers))
+    """Hash a model's printed layers, and what that text may leave out: the shapes of its parameters, and its attention heads."""
+    shapes = [each.shape for each in model.parameters()]
+    heads = [layer.num_heads for layer in model.modules() if isinstance(layer, torch.nn.MultiheadAttention)]
+    return hash_text(str([describe_object(model).get("layers"), shapes, heads]))
 
 
 def describe_task_data(task: object) -> dict[str, str]:
