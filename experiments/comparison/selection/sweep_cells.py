@@ -56,12 +56,17 @@ def find_cells(runs: list[Run]) -> list[list[Run]]:
     unclear = _find_own_arguments(runs) - drawn
     cells = group_runs(runs, partial(_name_choices, ignored=changed | drawn | unclear))
     # A function may fit its model to each fold, such as to its vocabulary.
-    may_fit_folds = "train" in get_axis(runs[0]) and not any(key.startswith("task.model.") for key in unclear)
+    may_fit_folds = has_folds(runs) and not any(key.startswith("task.model.") for key in unclear)
     if not may_fit_folds and all(ARCHITECTURE in run.header for run in runs):
         cells = [part for cell in cells for part in group_runs(cell, partial(spell_values, [(ARCHITECTURE,)]))]
     for spell in _list_clues(runs, changed):
         cells = [part for cell in cells for part in _split_if_shared(cell, spell)]
     return [part for cell in cells for part in _split_jobs(cell, changed)]
+
+
+def has_folds(runs: list[Run]) -> bool:
+    """Return whether the data vary along the seed's axis, also inside task objects."""
+    return "train" in get_axis(runs[0]) or any(_DATA.fullmatch(get_key(path)) for path in list_varying(runs))
 
 
 def _list_choices(run: Run) -> dict[str, Any]:

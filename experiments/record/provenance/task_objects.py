@@ -1,6 +1,7 @@
 """Describes the samples, the split, the architecture and the loss of a task in `experiments.run`."""
 
 import inspect
+import re
 from typing import Any
 
 import torch
@@ -29,7 +30,8 @@ def hash_architecture(model: torch.nn.Module) -> str:
     """Hash a model's printed layers, and what that text may leave out: the shapes of its parameters, and its attention heads."""
     shapes = [each.shape for each in model.parameters()]
     heads = [layer.num_heads for layer in model.modules() if isinstance(layer, torch.nn.MultiheadAttention)]
-    return hash_text(str([describe_object(model).get("layers"), shapes, heads]))
+    layers = re.sub(r"(seed|random_state)\W*\d+", "", describe_object(model).get("layers", ""))
+    return hash_text(str([layers, shapes, heads]))
 
 
 def describe_task_data(task: object) -> dict[str, str]:
