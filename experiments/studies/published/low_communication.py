@@ -14,11 +14,12 @@ from experiments.studies.published.quadratics import sgd
 DELTA = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]], dtype=torch.float64)
 
 
-def two_quadratics(x: Tensor, workers: Tensor | slice = slice(None), *_: object) -> Tensor:
+def two_quadratics(x: Tensor, workers: object = None, *_: object) -> Tensor:
     """Return the gradients h_i (x − b_i) of two workers, with h = (1, 3) and b = (1, −1). A second coordinate has 2b."""
     h = torch.tensor([[1.0], [3.0]]).to(x)
     b = torch.tensor([[1.0, 2.0], [-1.0, -2.0]]).to(x)
-    return h[workers] * (x - b[workers, : x.shape[1]])
+    rows = workers if isinstance(workers, Tensor) else slice(None)
+    return h[rows] * (x - b[rows, : x.shape[1]])
 
 
 def streaming(overlap: int) -> float:

@@ -4,10 +4,12 @@ import math
 from functools import partial
 
 import pytest
+import torch
 
 from experiments.studies import __main__ as command
 from experiments.studies.published import designed_graphs, epfl_simulator, heterogeneity, robustness, spectra
 from experiments.studies.published.claim import Claim, checked
+from experiments.studies.published.low_communication import two_quadratics
 
 
 def test_disagreeing_result_is_reported_with_exit_code_1(capsys, monkeypatch):
@@ -88,3 +90,7 @@ def test_gaps_of_the_choco_paper_agree_even_without_a_whole_a9a(
     assert "Expected values from: paper 9\n" in said
     assert reason in said
     assert ("did not run" in said) == bool(reason)
+
+
+def test_two_quadratics_gives_both_gradients_without_a_tensor_of_workers():
+    assert two_quadratics(torch.zeros(2, 1), None, 0).tolist() == [[-1], [3]]
