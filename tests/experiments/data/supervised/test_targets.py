@@ -169,18 +169,18 @@ def test_one_hot_targets_count_each_output_only_under_a_binary_loss(loss, is_bin
 def test_one_hot_test_set_is_read_as_often_as_any_other(loss):
     class Counted(torch.utils.data.Dataset):
         def __init__(self, targets):
-            self.targets, self.reads = targets, 0
+            self.rows, self.reads = targets, 0
 
         def __len__(self):
             return len(X)
 
         def __getitem__(self, index):
             self.reads += 1
-            return X[index], self.targets[index]
+            return X[index], self.rows[index]
 
     one_hot, smoothed = Counted(ONE_HOT.float()), Counted(0.9 * ONE_HOT + 0.01)
     for test in (one_hot, smoothed):
-        own.of(nn.Linear(5, 10), (X, test.targets), test, 4, loss=loss).evaluate(torch.zeros(1, 60))
+        own.of(nn.Linear(5, 10), (X, test.rows), Loaded(test), 4, loss=loss).evaluate(torch.zeros(1, 60))
     assert one_hot.reads == smoothed.reads
 
 
