@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+import graphs as built_in
 from experiments.comparison.selection import labels
 from experiments.comparison.selection.repeats import name_seed
 from experiments.record.provenance.settings import GRAPH_NAME, LABEL, LABELS, dump, extract_part, hash_text
@@ -17,12 +18,38 @@ _SEED = r"(?i:seed|draw|trial|run|fold)[ =_:#-]*\d+"
 _OF_DRAW = re.compile(
     rf"[ ,_-]*(\({_SEED}\)|\[{_SEED}\]|{_SEED})|, \d+ edges|(?<=[A-Za-z])(?<!\de)[ _#-]*\d+(\.[a-z]+)?$| \(\d+\)$"
 )
+_INTEGER = re.compile(r"(?<![\d.=])0*(\d+)(?!\.?\d)")  # but no option, as in "k=4"
 _SIDES = re.compile(r"(?:(?<=torus)|(?<=grid)) \d+(?:×\d+)*")
 
 
 def name_family(run: Run) -> str:
     """Return the name that a run's graph object shares with other draws, such as "erdos_renyi p=0.5"."""
     return _OF_DRAW.sub("", run.header.get(GRAPH_NAME, ""))
+
+
+def name_families(runs: Sequence[Run]) -> list[str]:
+    """Return `name_family` of each run, without what only several draws show: their sizes, and a seed as in "WS(8,4,0.5,3)"."""
+    families = [name_family(run) for run in runs]
+    if len(set(families)) == 1:
+        return families
+    families = [re.sub(r"graph of \d+ nodes", "graph", family) for family in families]
+    seeds = defaultdict(set)
+    for run, family in zip(runs, families):
+        seeds[family].add(dump(run.config.get("seed")))
+    draws = defaultdict(set)
+    for run, family in zip(runs, families):
+        name = run.header[GRAPH_NAME] if has_own_graph(run) else ""
+        for number in _INTEGER.finditer(name):
+            if seeds[family] == {number[1]}:
+                draws[f"{name[: number.start()]}seed{name[number.end() :]}"].add(name)
+    shared = {name: family for family, names in draws.items() if len(names) > 1 for name in names}
+    return [shared.get(run.header.get(GRAPH_NAME), family) for run, family in zip(runs, families)]
+
+
+def has_own_graph(run: Run) -> bool:
+    """Return whether the user built the run's graph, so that even its size may be random, as a giant component's is."""
+    name = run.header.get(GRAPH_NAME, "")
+    return bool(_DESCRIPTION.search(name)) or re.split(r"[ (]", name)[0] not in ("", *built_in.__all__)
 
 
 def identify_network(run: Run) -> str:

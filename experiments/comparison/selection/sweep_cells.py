@@ -12,7 +12,7 @@ from typing import Any
 
 from experiments._words import ALIASES
 from experiments.comparison.selection import labels
-from experiments.comparison.selection.graph_names import identify_network, name_family
+from experiments.comparison.selection.graph_names import has_own_graph, identify_network, name_families
 from experiments.comparison.selection.object_settings import group_runs
 from experiments.record.provenance.effective import with_formulas
 from experiments.record.provenance.settings import (
@@ -29,11 +29,13 @@ from experiments.record.provenance.sweep_point import ARCHITECTURE, SWEEP_POINT
 from experiments.record.records import Run
 
 Path = tuple[str, ...]  # the keys that lead from a header to a value
+_Choices = dict[str, list[tuple[Run, Any]]]  # key → the runs that have it, with their values
 
 # The config keys that may follow a seed
 _OF_PROBLEM = re.compile(r"(task(?!\.model\b)|cost|faults|attack)\..*(?<!_target_)(?<!kind)|evaluate_with\..*")
 _DRAWS = re.compile(r"(task\.model|partition)\.(.*\.)?digest|partition\.(path|.*\.shape)|.*(_seed|\.random_state)")
 OF_GRAPH = re.compile(r"(topology|weights|schedule)\.(.*\.)?(digest|edges|horizon|path|_args_)")
+_SIZE = re.compile(r"n|(topology|weights|schedule)\.(.*\.)?(n|shape)")
 _LENGTHS = re.compile(r"rounds|evaluate_every|local_steps|.*scheduler\.(T_max|steps)")
 # The hidden values that may not: a method's options, and a model's classes and code
 _CHOSEN = re.compile(r"algorithm\b(?!.*(seed|random_state)).*|model\b.*(\(\)|__code__)", re.IGNORECASE)
@@ -52,9 +54,13 @@ def find_cells(runs: list[Run]) -> list[list[Run]]:
     if has_only_seeds(runs[0]) or {*get_axis(runs[0])} <= {"seed", "train", "test"}:
         return [runs]  # all else follows from these
     changed = {key for run in runs for key in run.header.get(CHANGED_VALUES, ())}
-    drawn = _find_drawn_arguments(runs)
-    unclear = _find_own_arguments(runs) - drawn
-    cells = group_runs(runs, partial(_name_choices, ignored=changed | drawn | unclear))
+    choices = _gather_choices(runs)
+    drawn = _find_drawn_arguments(choices)
+    unclear = _find_own_arguments(choices) - drawn
+    ignored = changed | drawn | unclear
+    families = dict(zip(map(id, runs), name_families(runs)))
+    cells = group_runs(runs, lambda run: families[id(run)] + _name_choices(run, ignored))
+    cells = [part for cell in cells for part in _split_sizes(cell)]
     # A function may fit its model to each fold, such as to its vocabulary.
     may_fit_folds = has_folds(runs) and not any(key.startswith("task.model.") for key in unclear)
     if not may_fit_folds and all(ARCHITECTURE in run.header for run in runs):
@@ -79,13 +85,13 @@ def _list_choices(run: Run) -> dict[str, Any]:
     chosen = {
         key: value
         for key, value in options.items()
-        if not (any(keys.fullmatch(key) for keys in (_OF_PROBLEM, _DRAWS, OF_GRAPH)) or is_length(key, run))
+        if not (any(keys.fullmatch(key) for keys in (_OF_PROBLEM, _DRAWS, OF_GRAPH, _SIZE)) or is_length(key, run))
     }
     hidden = run.header.get(HIDDEN_VALUES) or {}
     return chosen | {key: value for key, value in hidden.items() if _CHOSEN.fullmatch(key)}
 
 
-def _gather_choices(runs: list[Run]) -> dict[str, list[tuple[Run, Any]]]:
+def _gather_choices(runs: list[Run]) -> _Choices:
     values = defaultdict(list)
     for run in runs:
         for key, value in _list_choices(run).items():
@@ -93,10 +99,10 @@ def _gather_choices(runs: list[Run]) -> dict[str, list[tuple[Run, Any]]]:
     return values
 
 
-def _find_drawn_arguments(runs: list[Run]) -> set[str]:
+def _find_drawn_arguments(choices: _Choices) -> set[str]:
     """Return the options that hold the seed, the workers' indices or sizes, or one count of steps for each fold."""
     keys = set()
-    for key, pairs in _gather_choices(runs).items():
+    for key, pairs in choices.items():
         if _STEPS.fullmatch(key):
             counts = {(spell_values(_FOLD, run), dump(value)) for run, value in pairs}
             is_drawn = 1 < len(counts) == len(dict(counts))
@@ -110,13 +116,13 @@ def _find_drawn_arguments(runs: list[Run]) -> set[str]:
     return keys
 
 
-def _find_own_arguments(runs: list[Run]) -> set[str]:
+def _find_own_arguments(choices: _Choices) -> set[str]:
     """Return the arguments of a user's model or partition for which each seed has its own integer or path.
 
     In `partial(build, seed + 1)`, that may be a seed or a depth. Only the model that was built can tell.
     """
     keys = set()
-    for key, pairs in _gather_choices(runs).items():
+    for key, pairs in choices.items():
         part = re.match(r"(task\.model|partition)\.(?!.*(_target_|kind|layers)$)", key)
         if part and all(type(value) is int or (type(value) is str and _PATH.fullmatch(value)) for _, value in pairs):
             function = str(labels.get(pairs[0][0].config, f"{part[1]}._target_"))
@@ -128,8 +134,17 @@ def _find_own_arguments(runs: list[Run]) -> set[str]:
 
 
 def _name_choices(run: Run, ignored: Collection[str]) -> str:
-    """Return a text for all that must not follow the seed."""
-    return dump([{key: value for key, value in _list_choices(run).items() if key not in ignored}, name_family(run)])
+    """Return a text for the options that must not follow the seed."""
+    return dump({key: value for key, value in _list_choices(run).items() if key not in ignored})
+
+
+def _split_sizes(runs: list[Run]) -> list[list[Run]]:
+    """Split by the number of workers, unless that comes with each seed's own graph or data."""
+    axis = [ALIASES.get(word, word) for word in get_axis(runs[0])]
+    is_drawn = has_own_graph(runs[0]) if "graph" in axis else "n" not in axis and has_folds(runs)
+    if is_drawn and len(group_by_seed(runs)) == len(runs):
+        return [runs]
+    return group_runs(runs, partial(spell_values, [("config", "n")]))
 
 
 def _list_clues(runs: list[Run], changed: Collection[str]) -> Iterator[Callable[[Run], str]]:
