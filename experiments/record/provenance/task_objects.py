@@ -14,16 +14,20 @@ from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.linear_products import Dense
 from experiments.record.provenance.python_objects import _describe_task_part, describe_object, hash_tensors
-from experiments.record.provenance.settings import TASK_DATA, TASK_SPLIT, hash_text
+from experiments.record.provenance.settings import HIDDEN_VALUES, TASK_DATA, TASK_SPLIT, hash_text
 from gossip.oracle.calls import tensors
 
 
 def hash_samples(task: Any) -> dict[str, Any]:
     """Hash the task's data: all samples if they are in memory, or a subset if they are loaded batch by batch."""
     sets = task.train, task.test
-    if all(isinstance(samples, Tensors) for samples in sets):
+    if _is_in_memory(task):
         return {"data": hash_tensors(*tensors([(samples.inputs, samples.targets) for samples in sets]))}
     return {"samples": "".join(map(intake.fingerprint, sets))}
+
+
+def _is_in_memory(task: Any) -> bool:
+    return isinstance(task.train, Tensors) and isinstance(task.test, Tensors)
 
 
 def hash_architecture(model: torch.nn.Module) -> str:
@@ -41,13 +45,20 @@ def describe_task_data(task: object) -> dict[str, str]:
         matrix = [rows.a] if isinstance(rows, Dense) else [rows.begin, rows.column, rows.value]
         digests = describe_object([*matrix, task.y])
     elif isinstance(task, Supervised):
-        digests = hash_samples(task)
+        digests = hash_samples(task) if _is_in_memory(task) else None  # see `add_loaded_data`
     else:
         return {}
-    values = {TASK_DATA: hash_text(str(digests))}
+    values = {TASK_DATA: hash_text(str(digests))} if digests else {}
     if isinstance(partition := getattr(task, "partition", None), Partition):
         values[TASK_SPLIT] = get_rule(partition) or hash_text(hash_tensors(partition.sizes, *partition.parts))
     return values
+
+
+def add_loaded_data(header: dict[str, Any]) -> None:
+    """Describe a task object's Datasets by the header's `data_digest`. Another read would advance their own generators."""
+    if HIDDEN_VALUES in header and (digests := header["data_digest"]):
+        data = hash_text(digests["training set"] + digests["test set"])
+        header[HIDDEN_VALUES] = {TASK_DATA: data} | header[HIDDEN_VALUES]
 
 
 def describe_loss(loss: Any) -> Any:

@@ -24,11 +24,26 @@ def make_supervised(seed, scale=1, partition=iid):
     return own.of("logreg", (scale * X, Y), (X, Y), 2, partition, batch=4, seed=seed)
 
 
+class Noisy(torch.utils.data.Dataset):
+    def __init__(self, x, noise=0):
+        self.x, self.noise, self.generator = x, noise, torch.Generator().manual_seed(0)
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return self.x[index] + self.noise * torch.randn(3, generator=self.generator), Y[index]
+
+
+def make_loaded(seed, scale=1, partition=iid, noise=0):
+    return own.of("logreg", Noisy(scale * X, noise), Noisy(X, noise), 2, partition, batch=4, seed=seed)
+
+
 def train(make, seed, **options):
     return experiments.run(make(seed, **options), seed=seed, n=2, rounds=2, folder=None, progress=False, audit=False)
 
 
-@pytest.mark.parametrize("make", [make_linear, make_supervised])
+@pytest.mark.parametrize("make", [make_linear, make_supervised, make_loaded])
 @pytest.mark.parametrize(("options", "seeds"), [({"scale": 5}, (2, 3)), ({"partition": sorted_by_label}, (0, 1))])
 def test_tasks_with_other_data_or_splits_stay_apart(make, options, seeds):
     runs = [train(make, seed) for seed in (0, 1)] + [train(make, seed, **options) for seed in seeds]
@@ -64,3 +79,12 @@ def test_new_seeds_join_those_of_format_14(monkeypatch):
     monkeypatch.setattr(hidden_values, "describe_task_data", lambda task: {})
     runs += [train(make_linear, seed) for seed in (2, 3)]
     assert list(experiments.compare(runs, figure=False).members) == ["dpsgd"]
+
+
+@pytest.mark.filterwarnings("ignore:.* returns different samples")
+def test_describing_a_task_leaves_the_generators_of_its_data_alone(monkeypatch):
+    described = train(make_loaded, 0, noise=1)
+    monkeypatch.setattr(hidden_values, "describe_task_data", lambda task: {})
+    plain = train(make_loaded, 0, noise=1)
+    assert torch.equal(described.models, plain.models)
+    assert described["eval/average/loss"] == plain["eval/average/loss"]
