@@ -188,3 +188,18 @@ def test_compare_takes_the_name_of_the_axis_l1(is_own, tmp_path):
         experiments.compare(runs, x=x, figure=False) for x in ("l1", "algorithm.l1" if is_own else "task.l1")
     )
     assert short.table() == full.table()
+
+
+def make_lasso(l1=0.3, **options):
+    return least_squares(l1=l1, **options)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("line", "options", "l1"), [("", {}, 0.3), ("l1: 0.0", {}, 0), ("", {"+task.l1": 0.1}, 0.1)])
+def test_a_users_function_inherits_no_l1_from_a_built_in_file(tmp_path, line, options, l1):
+    (tmp_path / "task").mkdir()
+    text = f"defaults: [least_squares, _self_]\n_target_: {__name__}.make_lasso\n{line}"
+    (tmp_path / "task" / "lasso.yaml").write_text(text)
+    run = experiments.run(task="lasso", **{"hydra.searchpath": [f"file://{tmp_path}"]}, **options, **SHORT)
+    expected = experiments.run(task="least_squares", l1=l1, **SHORT)
+    assert run["eval/average/suboptimality"] == expected["eval/average/suboptimality"]
