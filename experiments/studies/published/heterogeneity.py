@@ -11,7 +11,7 @@ from torch import Tensor
 import gossip
 import graphs
 from experiments.studies.published.claim import CODE, Claim, each
-from experiments.studies.published.quadratics import sgd
+from experiments.studies.published.quadratics import _select_rows, sgd
 
 SOURCE = "RelaySGD, arXiv 2110.04175, figure 7"
 
@@ -24,8 +24,9 @@ class Quadratics(NamedTuple):
 
     def gradient(self, x: Tensor, workers: Tensor, step: int) -> Tensor:
         """Return each worker's step direction A_iᵀ (A_i x_i − b_i), which is half the gradient of its term of f."""
-        A = self.A[workers]
-        return (A.mT @ (A @ x[..., None] - self.b[workers])).squeeze(-1)
+        rows = _select_rows(workers)
+        A = self.A[rows]
+        return (A.mT @ (A @ x[..., None] - self.b[rows])).squeeze(-1)
 
     @property
     def optimum(self) -> Tensor:

@@ -9,7 +9,7 @@ from torch import Tensor
 import gossip
 import graphs
 from experiments.studies.published.claim import FORMULA, SPECIFICATION, Claim, each
-from experiments.studies.published.quadratics import sgd
+from experiments.studies.published.quadratics import _select_rows, sgd
 
 DELTA = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]], dtype=torch.float64)
 
@@ -18,7 +18,7 @@ def two_quadratics(x: Tensor, workers: object = None, *_: object) -> Tensor:
     """Return the gradients h_i (x − b_i) of two workers, with h = (1, 3) and b = (1, −1). A second coordinate has 2b."""
     h = torch.tensor([[1.0], [3.0]]).to(x)
     b = torch.tensor([[1.0, 2.0], [-1.0, -2.0]]).to(x)
-    rows = workers if isinstance(workers, Tensor) else slice(None)
+    rows = _select_rows(workers)
     return h[rows] * (x - b[rows, : x.shape[1]])
 
 

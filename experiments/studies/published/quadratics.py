@@ -19,6 +19,11 @@ def sgd(lr: float) -> gossip.OptimizerFactory:
     return partial(torch.optim.SGD, lr=lr)
 
 
+def _select_rows(workers: object) -> Tensor | slice:
+    """Return an index for the workers' data. A placeholder, such as None, stands for all workers."""
+    return workers if isinstance(workers, Tensor) else slice(None)
+
+
 def stability_limit(
     make: Make, W: Tensor = RING, *, overlap: bool = False, top: float = 4.0, rounds: int = 3000
 ) -> float:

@@ -14,7 +14,7 @@ from torch.nn import functional
 import gossip
 import graphs
 from experiments.studies.published.claim import SPECIFICATION, Claim, each
-from experiments.studies.published.quadratics import sgd
+from experiments.studies.published.quadratics import _select_rows, sgd
 from gossip import rng
 
 WORKERS = 9
@@ -37,8 +37,9 @@ class Digits(NamedTuple):
 
     def gradient(self, x: Tensor, workers: Tensor, step: int) -> Tensor:
         """Return each worker's full-batch gradient, shape (9, 64)."""
-        a = self.a[workers]
-        residuals = torch.sigmoid(-(a @ x[..., None]).squeeze(-1)) * self.weight[workers]
+        rows = _select_rows(workers)
+        a = self.a[rows]
+        residuals = torch.sigmoid(-(a @ x[..., None]).squeeze(-1)) * self.weight[rows]
         return x / self.m - (residuals[:, None] @ a).squeeze(1)
 
     def loss(self, x: Tensor) -> float:

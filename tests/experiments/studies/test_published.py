@@ -10,6 +10,7 @@ from experiments.studies import __main__ as command
 from experiments.studies.published import designed_graphs, epfl_simulator, heterogeneity, robustness, spectra
 from experiments.studies.published.claim import Claim, checked
 from experiments.studies.published.low_communication import two_quadratics
+from experiments.studies.published.regression import Digits
 
 
 def test_disagreeing_result_is_reported_with_exit_code_1(capsys, monkeypatch):
@@ -92,5 +93,8 @@ def test_gaps_of_the_choco_paper_agree_even_without_a_whole_a9a(
     assert ("did not run" in said) == bool(reason)
 
 
-def test_two_quadratics_gives_both_gradients_without_a_tensor_of_workers():
+def test_problems_give_all_gradients_without_a_tensor_of_workers():
     assert two_quadratics(torch.zeros(2, 1), None, 0).tolist() == [[-1], [3]]
+    ones, x = torch.ones(2, 1, 1), torch.zeros(2, 1)
+    assert heterogeneity.Quadratics(ones, 3 * ones).gradient(x, None, 0).tolist() == [[-3], [-3]]
+    assert Digits(ones, ones[0].expand(2, 1), 2).gradient(x, None, 0).tolist() == [[-0.5], [-0.5]]
