@@ -19,6 +19,8 @@ _OF_DRAW = re.compile(
     rf"[ ,_-]*(\({_SEED}\)|\[{_SEED}\]|{_SEED})|, \d+ edges|(?<=[A-Za-z])(?<!\de)[ _#-]*\d+(\.[a-z]+)?$| \(\d+\)$"
 )
 _INTEGER = re.compile(r"(?<![\d.=])0*(\d+)(?!\.?\d)")  # but no option, as in "k=4"
+# A user may name NetworkX's draws after these too. Ours have options behind them.
+_GENERATOR = re.compile(r"(erdos_renyi|watts_strogatz|barabasi_albert|random_regular|geometric)(?! \w+=)")
 _SIDES = re.compile(r"(?:(?<=torus)|(?<=grid)) \d+(?:×\d+)*")
 
 
@@ -46,10 +48,19 @@ def name_families(runs: Sequence[Run]) -> list[str]:
     return [shared.get(run.header.get(GRAPH_NAME), family) for run, family in zip(runs, families)]
 
 
+def name_draws(runs: Sequence[Run]) -> str:
+    """Return the words that the names of all draws have, or "" if these end inside brackets."""
+    names = [run.header.get(GRAPH_NAME, "").split() for run in runs]
+    common = " ".join(word for word in names[0] if all(word in name for name in names))
+    return common if common.count("(") == common.count(")") else ""
+
+
 def has_own_graph(run: Run) -> bool:
     """Return whether the user built the run's graph, so that even its size may be random, as a giant component's is."""
     name = run.header.get(GRAPH_NAME, "")
-    return bool(_DESCRIPTION.search(name)) or re.split(r"[ (]", name)[0] not in ("", *built_in.__all__)
+    if _DESCRIPTION.search(name) or _GENERATOR.match(name):
+        return True
+    return re.split(r"[ (]", name)[0] not in ("", *built_in.__all__)
 
 
 def identify_network(run: Run) -> str:

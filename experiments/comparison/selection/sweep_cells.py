@@ -60,13 +60,14 @@ def find_cells(runs: list[Run]) -> list[list[Run]]:
     ignored = changed | drawn | unclear
     families = dict(zip(map(id, runs), name_families(runs)))
     cells = group_runs(runs, lambda run: families[id(run)] + _name_choices(run, ignored))
-    cells = [part for cell in cells for part in _split_sizes(cell)]
+    cells = [part for cell in cells for part in ([cell] if _may_draw_size(cell) else _split_sizes(cell))]
     # A function may fit its model to each fold, such as to its vocabulary.
     may_fit_folds = has_folds(runs) and not any(key.startswith("task.model.") for key in unclear)
     if not may_fit_folds and all(ARCHITECTURE in run.header for run in runs):
         cells = [part for cell in cells for part in group_runs(cell, partial(spell_values, [(ARCHITECTURE,)]))]
     for spell in _list_clues(runs, changed):
         cells = [part for cell in cells for part in _split_if_shared(cell, spell)]
+    cells = [part for cell in cells for part in (_split_sizes(cell) if _repeats_seed(cell) else [cell])]
     return [part for cell in cells for part in _split_jobs(cell, changed)]
 
 
@@ -138,12 +139,16 @@ def _name_choices(run: Run, ignored: Collection[str]) -> str:
     return dump({key: value for key, value in _list_choices(run).items() if key not in ignored})
 
 
+def _may_draw_size(runs: list[Run]) -> bool:
+    """Return whether the number of workers may come with each seed's own graph or data."""
+    return has_own_graph(runs[0]) if "graph" in get_axis(runs[0]) else has_folds(runs)
+
+
+def _repeats_seed(runs: list[Run]) -> bool:
+    return len(group_by_seed(runs)) < len(runs)
+
+
 def _split_sizes(runs: list[Run]) -> list[list[Run]]:
-    """Split by the number of workers, unless that comes with each seed's own graph or data."""
-    axis = [ALIASES.get(word, word) for word in get_axis(runs[0])]
-    is_drawn = has_own_graph(runs[0]) if "graph" in axis else "n" not in axis and has_folds(runs)
-    if is_drawn and len(group_by_seed(runs)) == len(runs):
-        return [runs]
     return group_runs(runs, partial(spell_values, [("config", "n")]))
 
 
