@@ -203,3 +203,6 @@ def test_a_users_function_inherits_no_l1_from_a_built_in_file(tmp_path, line, op
     run = experiments.run(task="lasso", **{"hydra.searchpath": [f"file://{tmp_path}"]}, **options, **SHORT)
     expected = experiments.run(task="least_squares", l1=l1, **SHORT)
     assert run["eval/average/suboptimality"] == expected["eval/average/suboptimality"]
+    if not line:
+        typed = experiments.run(task="least_squares", **{"task._target_": f"{__name__}.make_lasso"}, **options, **SHORT)
+        assert typed["eval/average/suboptimality"] == expected["eval/average/suboptimality"]
