@@ -29,12 +29,16 @@ def name_family(run: Run) -> str:
     return _OF_DRAW.sub("", run.header.get(GRAPH_NAME, ""))
 
 
+def drop_size(family: str) -> str:
+    return re.sub(r"graph of \d+ nodes", "graph", family)
+
+
 def name_families(runs: Sequence[Run]) -> list[str]:
     """Return `name_family` of each run, without what only several draws show: their sizes, and a seed as in "WS(8,4,0.5,3)"."""
     families = [name_family(run) for run in runs]
     if len(set(families)) == 1:
         return families
-    families = [re.sub(r"graph of \d+ nodes", "graph", family) for family in families]
+    families = list(map(drop_size, families))
     seeds = defaultdict(set)
     for run, family in zip(runs, families):
         seeds[family].add(dump(run.config.get("seed")))
@@ -51,8 +55,11 @@ def name_families(runs: Sequence[Run]) -> list[str]:
 def name_draws(runs: Sequence[Run]) -> str:
     """Return the words that the names of all draws have, or "" if these end inside brackets."""
     names = [run.header.get(GRAPH_NAME, "").split() for run in runs]
-    common = " ".join(word for word in names[0] if all(word in name for name in names))
-    return common if common.count("(") == common.count(")") else ""
+    if len(set(map(len, names))) == 1:  # by position, as one draw may have 12 nodes and another 12 edges
+        common = " ".join(words[0] for words in zip(*names) if len(set(words)) == 1)
+    else:
+        common = " ".join(word for word in names[0] if all(word in name for name in names))
+    return common if sum(map(common.count, "([")) == sum(map(common.count, ")]")) else ""
 
 
 def has_own_graph(run: Run) -> bool:
