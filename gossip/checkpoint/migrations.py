@@ -59,6 +59,8 @@ parameters' shapes, such as Adafactor's factors.
 Version 14 keeps the dtype of each buffer of a worker's own optimizer. Earlier versions may hold it in the model's dtype.
 
 Version 15 has the values of options that are NumPy scalars in `run`. Earlier versions have only their type.
+
+Version 16 changed only the records beside the checkpoints.
 """
 
 import math
@@ -72,7 +74,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 15
+VERSION = 16
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
