@@ -8,6 +8,7 @@ from torch.optim import Optimizer
 
 from gossip._caveat import Caveat
 from gossip.accumulation import Accumulated
+from graphs._origin import is_defined_in
 
 
 @runtime_checkable
@@ -45,6 +46,12 @@ def describe_other_penalty(algorithm: object, task: object) -> str:
     measured, applied = get_task_l1(task), get_method_l1(algorithm)
     if measured is None or (applied is not None and math.isclose(applied, measured)):
         return ""
+    if not isinstance(algorithm, HasProx) and not is_defined_in(type(algorithm), "gossip"):
+        text = (
+            f"the suboptimality and the distance refer to the optimum with task.l1={measured:g}, which the gradients leave "
+            "out, so they may not reach 0 unless the method applies it itself"
+        )
+        return Caveat(text, text)
     if applied is None:
         method = "has its own prox"
     elif isinstance(algorithm, HasProx):

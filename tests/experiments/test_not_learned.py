@@ -52,6 +52,37 @@ def test_a_low_accuracy_gets_a_warning_only_with_unscaled_inputs(scale, noise, l
     assert "not standardized" in notes if warns else not notes
 
 
+class Scaling(nn.Linear):
+    def forward(self, inputs):
+        return super().forward(inputs / 10)
+
+
+class Scaled(nn.Sequential):
+    def forward(self, inputs):
+        return super().forward(inputs / 10)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("model", [Scaling(3, 2), Scaled(nn.Linear(3, 2))])
+def test_a_model_that_scales_its_inputs_gets_no_warning(model):
+    data = 10 * X[:, 1:], (X[:, 1] + 2 * X[:, 0] > 0).long()
+    result = experiments.run(model, data, data, lr=0.1, rounds=100, folder=None, **QUIET)
+    assert 0.6 < result["eval/average/accuracy"] < 0.74
+    assert not read_notes(result)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("loss", "scale", "warns"),
+    [(nn.SoftMarginLoss(), 4, False), (nn.L1Loss(), 1e-3, True), (lambda z, y: (z - y).square().mean(), 1e-3, True)],
+)
+def test_only_a_distance_is_judged_by_its_r2(loss, scale, warns):
+    data = scale * X, X[:, :1].sign()
+    result = experiments.run(nn.Linear(4, 1), data, data, loss=loss, lr=0.1, rounds=100, folder=None, **QUIET)
+    assert result["eval/average/r2"] < 0.01
+    assert ("no better than a constant" in read_notes(result)) == warns
+
+
 @pytest.mark.integration
 def test_a_diverged_run_names_the_rate_and_the_scale(caplog):
     data = 1000 * X, X[:, 0]

@@ -14,6 +14,8 @@ from experiments.data.models.factories import attribute, source
 from experiments.data.supervised.losses import Loss
 from experiments.data.supervised.probing import check_no_broadcasting, probe
 from gossip._caveat import Caveat
+from gossip.oracle.criteria import DISTANCES
+from gossip.oracle.dense import squared_error
 
 log = logging.getLogger(__name__)
 LossChoice = Loss | str | None
@@ -48,6 +50,12 @@ class _OfFlatOutputs(nn.Module):
 
     def forward(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return self.loss(outputs.reshape(targets.shape), targets)
+
+
+def is_distance(loss: Loss) -> bool:
+    """Return whether a loss is one of torch's distances between outputs and targets."""
+    loss = loss.loss if isinstance(loss, _OfFlatOutputs) else getattr(loss, "func", loss)
+    return loss in (squared_error, *DISTANCES) or type(loss) in (nn.MSELoss, nn.L1Loss, nn.HuberLoss, nn.SmoothL1Loss)
 
 
 def fit_to_regression(loss: Loss, device: torch.device) -> Loss:

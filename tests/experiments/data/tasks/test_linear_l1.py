@@ -103,6 +103,7 @@ class Nonnegative(gossip.ProxDGD):
         (0.1, gossip.DPSGD(), "not one of the proximal"),
         (0.1, gossip.Choco(gamma=0.5), "not one of the proximal"),
         (0.1, gossip.ADPSGD(), "not one of the proximal"),
+        (0.1, type("Mine", (gossip.DPSGD,), {})(), "unless the method applies it itself"),
         (0.1, Nonnegative(l1=0.1), "its own prox"),
         (0, gossip.PGEXTRA(l1=0.1), "without an L1 penalty"),
         (0.1, gossip.PGEXTRA(l1=0.1), ""),

@@ -1,6 +1,9 @@
 """The ε that a run records holds for the batches that it has drawn, and its secret is in no file."""
 
+import dataclasses
+import functools
 import math
+import types
 from functools import partial
 
 import pytest
@@ -112,6 +115,57 @@ def test_the_secret_does_not_reach_wandb(here, tmp_path):  # noqa: F811
     (run,) = tmp_path.rglob("*.wandb")
     assert b"privacy/epsilon" in run.read_bytes()
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"918273645" in path.read_bytes()]
+
+
+GENERATOR = torch.Generator()
+
+
+@dataclasses.dataclass(frozen=True)
+class Both(gossip.RobustGossip, gossip.PrivateSGD):
+    pass
+
+
+class Silent(gossip.PrivateSGD):
+    def compute(self, state, grad):
+        state.opt.step(state.x, grad(state.x))
+        return state
+
+
+class OwnNoise(gossip.PrivateSGD):
+    def compute(self, state, grad):
+        state.opt.step(state.x, grad(state.x) + self.sigma * torch.randn(state.x.shape, generator=GENERATOR))
+        return state
+
+
+class NoisyMessages(Silent):
+    def send(self, state, net):
+        net.send(state.x + self.sigma * torch.randn_like(state.x))
+
+
+class Delegating(gossip.PrivateSGD):
+    def compute(self, state, grad):
+        return super().compute(state, grad)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("cls", "has_noise"), [(Both, False), (Silent, False), (OwnNoise, True), (NoisyMessages, True), (Delegating, True)]
+)
+def test_only_a_class_that_adds_noise_records_an_epsilon(cls, has_noise, caplog):
+    warm_up = functools.partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: step / 100)
+    options = {"graph": "complete", "n": 4, "rounds": 2, "scheduler": warm_up, "folder": None, "progress": False}
+    result = experiments.run(task="digits", algorithm=cls(clip=1.0, sigma=2.0), **options)
+    assert ("privacy/epsilon" in result.rows[-1]) == has_noise
+    assert ("adds no noise" in caplog.text) != has_noise
+
+
+def test_the_search_for_noise_leaves_the_generators_alone():
+    before = GENERATOR.get_state(), torch.get_rng_state()
+    for cls in (OwnNoise, NoisyMessages):
+        assert not privacy.lacks_noise(
+            cls(clip=1.0, sigma=2.0), types.SimpleNamespace(initial=lambda: torch.ones(3)), 4
+        )
+    assert all(map(torch.equal, before, (GENERATOR.get_state(), torch.get_rng_state())))
 
 
 OWN = """

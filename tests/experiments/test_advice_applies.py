@@ -1,0 +1,86 @@
+"""Notes and errors give only advice that fits the run's method."""
+
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+import torch
+
+import experiments
+import gossip
+import graphs
+from experiments.config.options import make_config
+from experiments.config.validation.unused import describe_unused_compressor
+from experiments.record import records
+
+QUIET = {"n": 4, "rounds": 2, "folder": None, "progress": False}
+
+
+@dataclass(frozen=True)
+class OwnStep(gossip.Algorithm):
+    step: float = 1.0
+    mixes = ("x",)
+
+    def init(self, x, net):
+        return gossip.ModelState(x, None)
+
+    def compute(self, state, grad):
+        state.x.sub_(self.step * grad(state.x))
+        return state
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("algorithm", "warns"),
+    [(gossip.DPSGD(), True), (gossip.DPSGD(partial(torch.optim.SGD, lr=5.0)), False), (OwnStep(), False)],
+)
+def test_only_the_default_rate_is_called_poor(algorithm, warns):
+    result = experiments.run(task="logistic", algorithm=algorithm, **QUIET)
+    assert any("hardly learns" in note.text for note in records.read(result.folder).notes) == warns
+
+
+@pytest.mark.integration
+def test_a_method_without_an_optimizer_is_not_told_to_lower_its_rate():
+    result = experiments.run(task="quadratic", algorithm=OwnStep(1e30), **QUIET)
+    assert records.read(result.folder).status["reason"].endswith("; lower the method's step size")
+
+
+@pytest.mark.parametrize("name", ["x", "g"])
+def test_an_assignment_to_a_model_state_points_to_the_tutorial(name):
+    with pytest.raises(AttributeError, match=rf"state\.{name}.*gossip.Method.*own-algorithm.md"):
+        setattr(gossip.ModelState(torch.zeros(1, 1), None), name, 1)
+
+
+def test_a_subclass_of_model_state_takes_attributes():
+    state = type("Mine", (gossip.ModelState,), {})(torch.zeros(1, 1), None)
+    state.g = 1
+    assert state.g == 1
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("compressor", [lambda v: v.sign(), lambda v, key: v.sign(), torch.sign])
+def test_a_function_as_compressor_gets_one_error_on_the_interface(compressor, caplog):
+    choco = gossip.Choco(compressor=compressor, gamma=0.3)
+    with pytest.raises(TypeError, match=r"gossip.Payload.*extend.md"):
+        experiments.run(task="quadratic", algorithm=choco, **QUIET)
+    with pytest.raises(TypeError, match=r"gossip.Payload.*extend.md"):
+        list(gossip.simulate(lambda x, *_: x, choco, graphs.ring(4), 1, x0=torch.ones(5)))
+    assert "lower γ" not in caplog.text
+
+
+def test_an_error_inside_a_compressor_keeps_its_text():
+    choco = gossip.Choco(compressor=lambda v, key: len(1), gamma=0.3)
+    with pytest.raises(TypeError, match=r"^object of type"):
+        list(gossip.simulate(lambda x, *_: x, choco, graphs.ring(4), 1, x0=torch.ones(5)))
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ("algorithm=dpsgd", "algorithm=choco"),
+        ("algorithm=adpsgd", "algorithm=choco clock=asynchronous"),
+        ("algorithm=adpsgd launch=workers", "algorithm=choco clock=live"),
+    ],
+)
+def test_an_unused_compressor_names_the_method_that_uses_it(options, advice):
+    assert describe_unused_compressor(make_config([*options.split(), "compressor=topk"])).endswith(f"pass {advice}")
