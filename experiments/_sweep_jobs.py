@@ -2,12 +2,15 @@
 
 import dataclasses
 import traceback
+from collections import defaultdict
 from collections.abc import Generator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import gossip
+import graphs
+from experiments._words import ALIASES
 from experiments.config.call_hints import hint_on_errors
 from experiments.config.python_call import Call
 from experiments.config.sweeps.python_grid import Point
@@ -15,6 +18,7 @@ from experiments.data.models import factories
 from experiments.data.supervised.custom_loss import load_loss
 from experiments.jobs import parcel
 from experiments.notebook import SweepJob, compose_call, run_call
+from experiments.record.provenance.python_objects import describe_object
 from experiments.result import Result
 from experiments.runners.processes import pool
 
@@ -60,6 +64,25 @@ def check_points(points: Sequence[Point]) -> bool:
             error.add_note(f"This concerns the run with {point.title}. No run has started.")
             raise
     return shows_progress
+
+
+def describe_shared_schedule(points: Sequence[Point]) -> str:
+    """Return a note if several seeds get one schedule object that has no period, or equal built-in ones. Else return ""."""
+    schedules = {}
+    seeds = defaultdict(set)
+    for point in points:
+        seed = next((value for key, value in point.arguments.items() if ALIASES.get(key, key) == "seed"), 0)
+        for value in point.arguments.values():
+            if isinstance(value, graphs.Schedule) and value.period is None:
+                if id(value) not in schedules:
+                    schedules[id(value)] = repr(describe_object(value)) if value.name else id(value)
+                seeds[schedules[id(value)]].add(str(seed))
+    if all(len(each) == 1 for each in seeds.values()):
+        return ""
+    return (
+        "note: several seeds share a schedule object, so they mix by the same matrices. For a random schedule that follows "
+        'the seed, pass its graph and its name, as in graph=graphs.ring(8), schedule="pairwise"'
+    )
 
 
 def _make_call(point: Point) -> Call:
