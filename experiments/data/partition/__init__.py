@@ -5,6 +5,7 @@ only a few labels (McMahan et al. 2017, arXiv 1602.05629, without its unequal sh
 once.
 """
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -163,6 +164,13 @@ class Partition(Sequence):
                 cells = f"  {sum(count > 0 for count in row)}"
             lines.append(f"{workers[i]:>6} {int(sizes[i]):>7} {float(distance[i]):>8.3f}{cells}")
         return "\n".join(lines)
+
+
+def _drop_label_table(report: str) -> str:
+    """Return a task's report without the table of `Partition.report`. The summary above the table stays."""
+    return re.sub(
+        r"(\n\(the \d+ extreme workers.*)?\nworker samples distance.*(\n *\d+ +\d+ +\d\.\d{3}.*)*", "", report
+    )
 
 
 def _split_by_fractions(indices: np.ndarray, fractions: np.ndarray) -> list[np.ndarray]:
