@@ -1,0 +1,43 @@
+"""A caveat for runs in which no honest worker has a sample of some class."""
+
+import torch
+from torch import Tensor
+
+from experiments.data.partition import Partition
+from experiments.data.sampling.sources import Tensors
+from experiments.data.supervised.task import Supervised
+from experiments.data.tasks.linear import Linear
+from experiments.data.tasks.nodes import Nodes
+from experiments.runners.setup import Setup
+from gossip._caveat import Caveat
+from gossip.accumulation import Accumulated
+
+
+def describe_attackers_classes(setup: Setup) -> str:
+    """Return a caveat if only attackers hold a class. It omits the classes, so that a sweep over seeds prints it once."""
+    if setup.attack is None:
+        return ""
+    classes = _list_classes(setup.task.task if isinstance(setup.task, Accumulated) else setup.task)
+    honest = [each for worker, each in enumerate(classes) if worker not in setup.attack.workers]
+    if not honest or len(torch.cat(honest).unique()) == len(torch.cat(classes).unique()):
+        return ""
+    fact = "only attackers hold some classes"
+    return Caveat(
+        f"{fact}, so the honest workers cannot learn these. Attackers get their share of the data. Choose other "
+        "attack.workers, or a partition that gives each class to more workers",
+        fact,
+    )
+
+
+def _list_classes(task: object) -> list[Tensor]:
+    """Return the classes of each worker's samples, or [] without classes. A partition's labels may also be deciles or groups."""
+    if isinstance(task, Nodes):
+        return [view.y for view in task.views if view.y.ndim == 1 and not view.y.is_floating_point()]
+    if not isinstance(partition := getattr(task, "partition", None), Partition) or partition.reshuffle:
+        return []
+    labels = partition.labels if isinstance(task, Linear) and task.logistic else None
+    if isinstance(task, Supervised) and isinstance(first := task._decode(task._first_batch[1]), Tensor):
+        if first.ndim == 1 and ("accuracy" in task.metrics or not first.is_floating_point()):
+            is_stored = isinstance(task.train, Tensors) and not task._attackers  # and not flipped
+            labels = task._decode(task.targets).cpu() if is_stored else partition.labels
+    return [] if labels is None else [labels[part] for part in partition]
