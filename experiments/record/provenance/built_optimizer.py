@@ -13,6 +13,7 @@ from experiments.record.provenance.python_objects import describe_object
 from experiments.record.provenance.settings import encode
 from gossip.state._groups import release_tensor_rates
 from gossip.state._options import get_options
+from gossip.state.optimizer import split_made
 from gossip.traffic.dry_run import keep_generators
 
 _OFTEN_SWEPT = ("momentum", "weight_decay")  # listed at their defaults too, which a sweep over them often includes
@@ -29,6 +30,16 @@ def describe_built_optimizer(factory: Any) -> tuple[dict[str, Any] | None, bool]
         if node is not None and node == other:  # the options may depend on the number of parameters
             return node, "scheduler" not in node
     return None, False
+
+
+def describe_any_optimizer(factory: Any) -> dict[str, Any] | None:
+    """Return the class and the numeric options of an optimizer of any library, with its scheduler, or None if that fails."""
+    with contextlib.suppress(Exception), keep_generators():  # the run reports a faulty factory
+        optimizer, scheduler = split_made(factory([torch.nn.Parameter(torch.zeros(1, 1))]))
+        options = {key: value for key, value in optimizer.defaults.items() if isinstance(value, int | float | tuple)}
+        node = describe_object(partial(type(optimizer), **options))
+        return node if scheduler is None else node | {"scheduler": _describe_scheduler(scheduler)}
+    return None
 
 
 def _describe_made(made: Any) -> dict[str, Any] | None:
