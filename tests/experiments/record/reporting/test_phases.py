@@ -1,15 +1,20 @@
 """A run says what it trains, and where its time went."""
 
 import json
+import math
+import os
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
+import experiments
 from experiments import train
 from experiments.config.options import make_config
+from experiments.jobs import idle_cores
 from experiments.jobs.model_line import describe_model_and_schedule
 from experiments.record import metrics, records
-from experiments.record.reporting import phases
+from experiments.record.reporting import phases, round_counter
 from experiments.runners import loop, trainer
 
 pytestmark = pytest.mark.integration
@@ -91,6 +96,82 @@ def test_slow_evaluation_of_a_long_run_is_noted_before_the_second_one(round, eva
     said = []
     run(tmp_path, say=lambda text: said.append((clock.now, text)))
     assert [now for now, text in said if "a larger evaluate_every, evaluate_workers=false" in text] == noted_at
+
+
+@pytest.fixture
+def machine(clock, monkeypatch):
+    """The job runs on the first of four cores. It may also use the second, but not the two others, which are idle."""
+    machine = SimpleNamespace(idle=1.0, granted=2)
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setattr(idle_cores, "cores", lambda: machine.granted)
+    monkeypatch.setattr(idle_cores, "os", SimpleNamespace(environ=os.environ, sched_getaffinity=lambda pid: {0, 1}))
+
+    def cpu_times(percpu):
+        return [SimpleNamespace(idle=1000 + share * clock.now) for share in (0, machine.idle, 1, 1)]
+
+    monkeypatch.setattr(psutil, "cpu_times", cpu_times)
+    clock.evaluation = 1
+    return machine
+
+
+@pytest.mark.parametrize("method", ["algorithm=dpsgd", "algorithm=choco", "algorithm=adpsgd"])
+@pytest.mark.parametrize(("round", "noted_at"), [(10, [29]), (5, [])])
+def test_a_long_job_names_the_idle_cores_early_and_once(method, round, noted_at, clock, machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(round_counter, "EVERY", math.inf)
+    clock.round = round
+    said = []
+    run(tmp_path, method, say=lambda text: said.append((clock.now, text)))
+    assert [now for now, text in said if "launch.threads=null" in text] == noted_at
+
+
+def test_idle_cores_are_named_between_evaluations(clock, machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(round_counter, "EVERY", 0)
+    said = []
+    run(tmp_path, "evaluate_every=8", say=lambda text: said.append((clock.now, text)))
+    (noted_at,) = (now for now, text in said if "launch.threads=null" in text)
+    assert noted_at < 800
+
+
+@pytest.mark.parametrize("reason", ["busy", "one core", "OMP_NUM_THREADS", "stated", "sweep", "resumed at the end"])
+def test_no_note_on_idle_cores(reason, clock, machine, tmp_path, monkeypatch):
+    options = []
+    if reason == "busy":
+        machine.idle = 0.5
+    elif reason == "one core":
+        machine.granted = 1
+    elif reason == "OMP_NUM_THREADS":
+        monkeypatch.setenv(reason, "1")
+    elif reason == "stated":
+        options = ["launch.threads=1"]
+    elif reason == "resumed at the end":
+        run(tmp_path)
+        clock.round = 10
+        options = [f"resume={tmp_path}", "rounds=10"]
+    progress = "seed=0" if reason == "sweep" else ""
+    train.run(make_config([*SMALL, *options]), tmp_path, progress=progress, overrides=options)
+    assert idle_cores.IDLE_CORES not in records.read(tmp_path).notes
+
+
+@pytest.mark.parametrize(
+    "option", ["device=cuda", "launch=blocks", "launch=workers", "launch.threads=2", "launch.threads=null", "agent", ""]
+)
+def test_only_a_single_job_on_one_thread_of_the_cpu_is_watched(option, machine, monkeypatch):
+    if option == "agent":
+        monkeypatch.setenv("WANDB_SWEEP_ID", "sweep")
+    config = make_config([option] if "launch" in option else [])
+    if option == "device=cuda":
+        config["device"] = "cuda"  # after the check that there is one
+    assert idle_cores.has_default_thread(config, []) == (not option)
+
+
+def test_python_names_idle_cores_only_in_a_single_run_without_a_thread_count(machine, tmp_path, capsys):
+    options = {"task": "quadratic", "n": 2, "rounds": 2, "folder": tmp_path, "progress": False}
+    experiments.run(**options, **{"launch.threads": 1})
+    experiments.run(**options, launch={"threads": 1})
+    experiments.sweep(**options, over={"seed": [0]})
+    assert "launch.threads" not in "".join(capsys.readouterr())
+    experiments.run(**options)
+    assert "".join(capsys.readouterr()).count("launch.threads=null") == 1
 
 
 @pytest.mark.parametrize("options", ["launch=blocks launch.processes=2", "launch=workers clock=live"])
