@@ -1,9 +1,12 @@
 """What `make bench` says of its rows, and those of its measurements that depend on internals. Nothing is timed."""
 
+import time
+from functools import partial
+
 import pytest
 import torch
 
-from tests.benchmarks import engine, main_job, plain_gossip, wire
+from tests.benchmarks import engine, lenet_job, main_job, plain_gossip, wire
 from tests.benchmarks.harness import Row, compared
 
 
@@ -40,6 +43,18 @@ def test_main_job_fails_if_a_script_does_other_work(monkeypatch, dtype):
     problem = main_job.make_quadratics(5, dtype, main_job.CHECKED_ROUNDS)
     with pytest.raises(AssertionError, match="the models of CHOCO, signs in NumPy differ"):
         next(main_job.measure(problem, main_job.SIGNS, turns=1))
+
+
+@pytest.mark.integration
+def test_lenet_job_fails_unless_the_plain_loop_reaches_its_loss(monkeypatch):
+    options = "task=digits n=3 rounds=3 optimizer.lr=0.1 track=off progress=false"
+    threads = torch.get_num_threads()
+    sides = partial(lenet_job.run_job, options), lenet_job.make_plain_loop(options)
+    sides = [partial(side, time.process_time, threads) for side in sides]
+    assert len(lenet_job.take_turns(sides, 1)) == 2
+    monkeypatch.setattr(lenet_job, "RATE", 1.0)
+    with pytest.raises(AssertionError, match="different losses"):
+        lenet_job.take_turns(sides, 1)
 
 
 def test_operators_per_round_leave_out_the_set_up():

@@ -38,6 +38,7 @@ GROUPS = (
     "models",
     "large",
     "large_race",
+    "lenet_job",
     "live_memory",
     "main_job",
     "many_workers",
