@@ -11,6 +11,8 @@ COMMANDS = {
     "train": ("experiments.train", "train once, or run a sweep with -m"),
     "compare": ("experiments.compare", "compare recorded runs in a table and a figure"),
     "tune": ("experiments.tune", "search learning rates and other options"),
+    "graphs": ("graphs", "inspect, draw and design communication graphs"),
+    "consensus": ("experiments.consensus", "predict the rounds and bytes that methods need to agree on a graph"),
     "plan": ("experiments.plan", "choose a method and a graph for a network"),
     "data": ("experiments.data", "show or save how data are split among workers, or tokenise text"),
     "watch": ("experiments.watch", "show the progress of a run or a sweep"),
@@ -18,17 +20,19 @@ COMMANDS = {
     "calibrate": ("experiments.calibrate", "measure compute and link times for simulations"),
     "store": ("gossip.membership.store", "run the rendezvous store of an elastic run"),
     "doctor": ("experiments.doctor", "check the devices and the network of a machine or a cluster"),
-    "graphs": ("graphs", "inspect, draw and design communication graphs"),
-    "consensus": ("experiments.consensus", "predict the rounds and bytes that methods need to agree on a graph"),
     "studies": ("experiments.studies", "recompute published results and compare them with the papers"),
 }
+_MAIN_COMMANDS = ("train", "compare", "tune", "graphs", "consensus")
 
 
 def usage() -> str:
     """Return the text of `gossip-sgd --help`."""
-    rows = "\n".join(f"  {name:<11}{summary}" for name, (_, summary) in COMMANDS.items())
+    rows = {name: f"  {name:<11}{summary}\n" for name, (_, summary) in COMMANDS.items()}
+    main_rows = "".join(rows[name] for name in _MAIN_COMMANDS)
+    other_rows = "".join(row for name, row in rows.items() if name not in _MAIN_COMMANDS)
     return (
-        f"usage: gossip-sgd COMMAND [key=value ...]\n       gossip-sgd --version\n\n{rows}\n\n"
+        "usage: gossip-sgd COMMAND [key=value ...]\n       gossip-sgd --version\n\n"
+        f"main commands:\n{main_rows}\nother commands:\n{other_rows}\n"
         "gossip-sgd COMMAND --help lists the options of a command."
     )
 
