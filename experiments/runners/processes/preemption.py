@@ -34,25 +34,32 @@ def extend_deadline(seconds: float) -> None:
 
 @contextlib.contextmanager
 def deferred(active: bool) -> Iterator[None]:
-    """If `active`, defer SIGTERM to the end of the `with` block. Until then, the signal only makes `requested()` true."""
+    """If `active`, defer SIGTERM to the end of the `with` block. Until then, the signal only makes `requested()` true.
+
+    If the block has saved a checkpoint for the signal, the `KeyboardInterrupt` has its `Preempted` as the cause.
+    """
     global _sigterm
     if not active or _preemption_file is not None or threading.current_thread() is not threading.main_thread():
         yield
         return
     _sigterm = sigterm = Sigterm(chain=False)
-    stopped = False
+    stopped: Preempted | None = None
     try:
         with _postpone_submitit(lambda: sigterm.received is not None):
             yield
-    except Preempted:  # perhaps by a signal to another rank
-        stopped = True
+    except Preempted as preempted:  # perhaps by a signal to another rank
+        stopped = preempted
     finally:
         sigterm.close()
         _sigterm = None
-    if stopped or sigterm.received is not None:
+    if stopped is not None:
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        except KeyboardInterrupt as interrupt:
+            raise interrupt from stopped
+        raise make_interrupt(signal.SIGTERM) from stopped  # the handler has returned
+    if sigterm.received is not None:
         signal.raise_signal(signal.SIGTERM)
-    if stopped:  # the handler has returned
-        raise make_interrupt(signal.SIGTERM)
 
 
 def follow_launcher(request: Path) -> None:

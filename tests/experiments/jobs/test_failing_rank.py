@@ -10,7 +10,7 @@ import gossip
 from experiments.config.cli import command_line
 from experiments.jobs import job, recording
 from experiments.record import records, tracking
-from experiments.runners.processes import launch
+from experiments.runners.processes import launch, preemption
 from tests.support.configs import config
 
 
@@ -52,6 +52,21 @@ def test_sigterm_after_rank_failure_records_the_original_error(module, name, tmp
     status = records.read(tmp_path).status
     assert (status["status"], status["reason"].splitlines()[-1]) == ("failed", "rank 1 failed: the cause")
     assert signal.getsignal(signal.SIGTERM) is command_line._interrupt
+
+
+def test_sigterm_after_which_all_ranks_have_saved_is_an_interruption(tmp_path, monkeypatch, request, store):
+    store.delete_key("first")
+    former = signal.signal(signal.SIGTERM, command_line._interrupt)
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, former))
+
+    def save_on_sigterm(*arguments):
+        with preemption.deferred(True):
+            raise preemption.Preempted
+
+    monkeypatch.setattr(job, "run_rank", save_on_sigterm)
+    with pytest.raises(KeyboardInterrupt, match="SIGTERM"):
+        job.run(config("task=quadratic", "launch=blocks", "track=off", "progress=false"), tmp_path)
+    assert records.read(tmp_path).status["status"] == "interrupted"
 
 
 def test_divergence_at_another_rank_is_recorded_as_such(tmp_path, monkeypatch, store):
