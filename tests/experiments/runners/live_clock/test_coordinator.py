@@ -225,6 +225,38 @@ def test_after_sigterm_a_worker_saves_even_if_its_neighbour_is_stuck_in_a_step(s
     assert checkpoint.read(tmp_path / "live-1.pt")["steps"] == 1
 
 
+def test_after_sigterm_all_rounds_up_to_the_checkpoint_are_evaluated(start, tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    config = configs.config(*LIVE, "n=2", "rounds=100000", "checkpoint_every=100000")
+    run, setups, has_stepped = start(2), [build(config), build(config)], threading.Event()
+    links = [run.join(0), run.join(1)]
+    gradient = setups[0].task.gradient
+
+    def last_gradient(x, workers, step):
+        """Take one step each. That of worker 1 completes a round, of which worker 0 hears only when it has stopped."""
+        if int(workers) == 0:
+            assert has_stepped.wait(PATIENCE)
+            links[0].request_stop()
+            until(lambda: all(link.stop_requested for link in links))
+        else:
+            has_stepped.set()
+            until(lambda: stopping)
+        return gradient(x, workers, step)
+
+    stopping, save_and_stop = [], live_worker.WorkerLoop._save_and_stop
+    monkeypatch.setattr(
+        live_worker.WorkerLoop, "_save_and_stop", lambda loop: stopping.append(1) or save_and_stop(loop)
+    )
+    for setup in setups:
+        monkeypatch.setattr(setup.task, "gradient", last_gradient)
+    with ThreadPoolExecutor(2) as pool:
+        for i in range(2):
+            pool.submit(live_worker.train_worker, config, setups[i], i, links[i], str(tmp_path / "store"))
+    assert isinstance(run.result.exception(PATIENCE), Preempted)
+    assert [checkpoint.read(tmp_path / f"live-{i}.pt")["steps"] for i in range(2)] == [1, 1]
+    assert [row["round"] for row in run.emitted if "round" in row] == [0, 1]
+
+
 def test_a_checkpoint_that_cannot_be_written_fails_the_run(start, tmp_path):
     (tmp_path / "live-0.pt").mkdir()
     run = start(2)
