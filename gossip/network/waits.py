@@ -14,6 +14,7 @@ MAX_NAMED = 8  # the maximum number of ranks that an error message lists
 LONGEST_PAUSE = 0.25  # seconds between two reads of a store
 IDLE = "waits for nobody"
 CIRCLE = "a circle"
+SAME_CALLS = "Let every rank call step, save and average_model equally often, in the same order."
 _IDLE_NOTE = "/"  # a note has the form "peer/operation"
 
 
@@ -179,8 +180,11 @@ def suggest_remedy(why: str) -> str:
     'These ranks make different calls. Let every rank call step, save and average_model equally often, in the same order.'
     """
     if not why or isinstance(why, _Stalled):
-        return "Look at the log there, or raise the timeout."
-    return "These ranks make different calls. Let every rank call step, save and average_model equally often, in the same order."
+        return (
+            f"Look at the log there. {SAME_CALLS} If a rank is only slow, raise the timeout with gossip.connect(timeout=…) or "
+            "launch.timeout. That of init_process_group does not apply."
+        )
+    return f"These ranks make different calls. {SAME_CALLS}"
 
 
 def watch_waits(

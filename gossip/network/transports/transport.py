@@ -41,7 +41,7 @@ from gossip.network.transports.errors import PeerError
 from gossip.network.transports.nccl import START_ADVICE, Nccl, find_bound_device, find_obstacle
 from gossip.network.transports.sockets import Sockets
 from gossip.network.transports.tree import Tree, path
-from gossip.network.waits import Operation, WaitBoard, Waiting, logger, suggest_remedy, watch_waits
+from gossip.network.waits import SAME_CALLS, Operation, WaitBoard, Waiting, logger, suggest_remedy, watch_waits
 from graphs.numbers import _to_python
 
 TIMEOUT = 300.0  # seconds; long enough that a slow worker is not mistaken for a dead one
@@ -796,7 +796,7 @@ class Transport:
         details = f" ({why})" if why else ""
         return PeerError(
             f"rank {self.rank} lost {whom}{when} ({cause}) and could not {operation}. That process ended "
-            f"or gave up{details}. Look at its log first. {error}"
+            f"or gave up{details}. Look at its log first. {SAME_CALLS} {error}"
         )
 
 
