@@ -58,6 +58,7 @@ class GossipState:
                 f"The state holds {list(state_dict)}, and this is {self._key}. Each rank must load its own state."
             )
         saved, random = decode(state_dict[self._key][0].cpu().numpy().data)
-        self.optimizer.load_state_dict(saved)
+        with get_state_manager(self.optimizer).resuming():
+            self.optimizer.load_state_dict(saved)
         if self.random and random is not None:
             set_random_state(random)

@@ -131,6 +131,7 @@ class LiveManager(Manager):
             self.z = x.clone()
         row.bind(self.z)
         row.weights.refresh()
+        self._find_sharers()
 
     def become_member(self, worker: LiveWorker) -> None:
         """Take part in an elastic run, and wait until this worker is admitted."""
@@ -612,6 +613,13 @@ class LiveManager(Manager):
                     watcher.keep_copies()
                     self._written_at = self.steps
             return apply_write(live.algorithm, state, write._replace(weights=weights))
+
+    def expect_other_step(self) -> None:
+        """Keep a copy of the snapshot, or that step would replace what exchanges have added since. See `_merge_write`."""
+        weights = self.row.weights
+        assert weights.watcher is not None
+        if weights.watcher.before is None and not self.finished and weights.find_pending_write() is None:
+            weights.watcher.keep_copies()
 
     def _merge_write(self, x: Tensor, write: Write) -> Tensor:
         """Return the written weights plus what exchanges have added to x since the snapshot was taken.

@@ -67,6 +67,7 @@ class GossipOptimizer(WrappedOptimizer):
             self._manager.become_member(WrappedWorker(self))
         share_groups(self, optimizer)  # it may have loaded the state of rank 0
         self.row.changes.start(skipped=self.row.params)
+        self._state_manager.record_given_weights()
 
     @property
     def net(self) -> Network:

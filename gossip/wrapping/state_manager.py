@@ -4,11 +4,12 @@ Loading has three stages, so that `gossip.load` can ask all ranks before it chan
 (after `match_row`), and `load_state`.
 """
 
+import contextlib
 import logging
 import weakref
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 import torch
@@ -24,12 +25,18 @@ from gossip.devices import host_as_default
 from gossip.state import tree
 from gossip.wrapping._model.buckets import BucketRounds
 from gossip.wrapping._model.fitting import INTEGRATIONS, StateMismatch, check_changed, find_saved_row, fit_to_row
+from gossip.wrapping._model.parameters import local_shard
 from gossip.wrapping._model.row_state import capture_row, restore_row
+from gossip.wrapping._model.writes import distance, sketch
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.lockstep_manager import LockstepManager
 from gossip.wrapping.manager import Manager
 
 log = logging.getLogger("gossip")
+SAVE_ADVICE = (
+    "Take the optimizer's state before the block, and call torch.save inside it: afterwards, the tensors of model.state_dict() "
+    "show the worker's own weights again. Leave the block first only to call gossip.save, which stores all workers."
+)
 ClockManager = TypeVar("ClockManager", bound=Manager, covariant=True)
 
 
@@ -78,6 +85,8 @@ class StateManager(ABC, Generic[ClockManager]):
         self._row = manager.row
         self._optimizer_reference = weakref.ref(optimizer)
         self._hooks = hooks
+        self._given_weights: dict[Tensor, Tensor] = {}
+        self._is_resuming = False
 
     @property
     def _optimizer(self) -> torch.optim.Optimizer:
@@ -95,7 +104,7 @@ class StateManager(ABC, Generic[ClockManager]):
     @host_as_default()
     def capture_state(self) -> WorkerState:
         """Return everything that this worker needs to resume. Nothing is communicated, and the tensors are views."""
-        self._manager.refuse_inside_average("state_dict()")
+        self._manager.refuse_inside_average("state_dict()", SAVE_ADVICE)
         self._row.update_parameters()
         with self._manager.loaders.showing_position(self._row.optimizer.param_groups):
             row_fields = capture_row(self._row)
@@ -207,8 +216,40 @@ class StateManager(ABC, Generic[ClockManager]):
         """Load a result of `fit_state`. With `restart`, which all ranks must pass alike, the algorithm restarts at its x."""
         with torch.no_grad():
             self._load_clock(state, restart)
+        self.record_given_weights()
         for hook in self._hooks.after_load.values():
             hook(self._optimizer)
+
+    def record_given_weights(self) -> None:
+        """Remember the weights that `wrap` or a load has left, to tell later whether the loop has changed them."""
+        self._given_weights = self._sketch_weights()
+
+    def _sketch_weights(self) -> dict[Tensor, Tensor]:
+        return {p: sketch(local_shard(p)) for p in self._row.params}
+
+    @contextlib.contextmanager
+    def warning_of_lost_weights(self) -> Iterator[None]:
+        """Warn if a load in this context replaces weights that the loop has trained or written. Torch's would keep them."""
+        changed = {
+            p: now
+            for p, now in self._sketch_weights().items()
+            if p not in self._given_weights or distance(now, self._given_weights[p])
+        }
+        yield
+        if not self._is_resuming and any(distance(sketch(local_shard(p)), old) for p, old in changed.items()):
+            self._row.warn_once(
+                "optimizer.load_state_dict has also replaced the model's weights by those in the state, which holds the whole "
+                "worker. To keep other weights, load them afterwards. To reset only the moments, call optimizer.state.clear()."
+            )
+
+    @contextlib.contextmanager
+    def resuming(self) -> Iterator[None]:
+        """A context in which an integration means `load_state_dict` to replace the weights."""
+        self._is_resuming = True
+        try:
+            yield
+        finally:
+            self._is_resuming = False
 
     def load_counts(self, steps: list[int], wire_bytes: int, progress: dict[str, int] | None) -> None:
         """Load the counters that only a checkpoint of all workers has.
@@ -270,6 +311,8 @@ class LockstepStateManager(StateManager[LockstepManager]):
         # At an unchanged step, one rank alone may have reloaded what it has just saved, so the agreement must stay.
         if restart or run.steps != state.steps:
             run.forget_agreement()
+        manager.forget_start_writes()
+        manager.has_begun &= run.steps == state.steps
         run.steps = state.steps
         manager.skipped = state.skipped
         run.resumes_at = 0

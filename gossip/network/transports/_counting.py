@@ -10,11 +10,23 @@ from typing import Any
 import torch.distributed as dist
 
 _CALLS: Counter[int] = Counter()  # by thread
+_UNCOUNTED: set[int] = set()  # threads
 
 
 def count_call() -> None:
     """Note a collective of a transport, or a step of a wrapped optimizer that belongs to no loop over `epochs`."""
-    _CALLS[threading.get_ident()] += 1
+    thread = threading.get_ident()
+    _CALLS[thread] += thread not in _UNCOUNTED
+
+
+@contextlib.contextmanager
+def uncounted() -> Iterator[None]:
+    """A context for collectives that are part of a step, so that a rank without a batch makes them too."""
+    _UNCOUNTED.add(threading.get_ident())
+    try:
+        yield
+    finally:
+        _UNCOUNTED.remove(threading.get_ident())
 
 
 class ScriptCollectives:

@@ -22,7 +22,7 @@ def capture_row(row: ModelRow) -> dict[str, Any]:
     """Return the fields of a `WorkerState` that both clocks share. The tensors are views."""
     optimizer: Any = row.optimizer
     with row.in_place():
-        if _is_partitioned(optimizer):
+        if is_partitioned(optimizer):
             inner = torch.optim.Optimizer.state_dict(optimizer) | {"partition": optimizer.optim.state_dict()}
         else:
             inner = optimizer.state_dict()
@@ -48,7 +48,7 @@ def restore_row(row: ModelRow, state: WorkerState) -> None:
     """Load the user's optimizer, the buffers and the changed parameters from a state that `fit_to_row` has returned."""
     optimizer: Any = row.optimizer
     with row.in_place():
-        if _is_partitioned(optimizer) and "partition" in state.inner:
+        if is_partitioned(optimizer) and "partition" in state.inner:
             torch.optim.Optimizer.load_state_dict(optimizer, state.inner)
             optimizer.optim.load_state_dict(state.inner["partition"])
         else:
@@ -146,7 +146,7 @@ def _load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
             setattr(module, last, saved.to(device, copy=True))
 
 
-def _is_partitioned(optimizer: Any) -> bool:
+def is_partitioned(optimizer: Any) -> bool:
     """Return whether this is a ZeroRedundancyOptimizer.
 
     Its `state_dict()` cannot be used: it is that of the last consolidation, and exists at one rank only.
