@@ -130,7 +130,6 @@ RELOCATED = {
     "experiments.data.transformer": "experiments.data.models.transformer",
     "experiments.deprecated": "experiments._compat.deprecated",
     "experiments.jobs._evaluation_cost": "experiments.jobs.evaluation_cost",
-    "experiments.jobs._model_line": "experiments.jobs.model_line",
     "experiments.jobs._other_ranks": "experiments.jobs.other_ranks",
     "experiments.jobs._search_notes": "experiments.jobs.search_notes",
     "experiments.record._agent": "experiments.record.wandb_agent",

@@ -36,8 +36,14 @@ def _list_classes(task: object) -> list[Tensor]:
     if not isinstance(partition := getattr(task, "partition", None), Partition) or partition.reshuffle:
         return []
     labels = partition.labels if isinstance(task, Linear) and task.logistic else None
-    if isinstance(task, Supervised) and isinstance(first := task._decode(task._first_batch[1]), Tensor):
-        if first.ndim == 1 and ("accuracy" in task.metrics or not first.is_floating_point()):
-            is_stored = isinstance(task.train, Tensors) and not task._attackers  # and not flipped
-            labels = task._decode(task.targets).cpu() if is_stored else partition.labels
+    if isinstance(task, Supervised) and _has_one_class_per_sample(task):
+        has_true_targets = isinstance(task.train, Tensors) and not task._attackers  # who flip theirs
+        labels = task._decode(task.targets).cpu() if has_true_targets else partition.labels
     return [] if labels is None else [labels[part] for part in partition]
+
+
+def _has_one_class_per_sample(task: Supervised) -> bool:
+    targets = task._decode(task._first_batch[1])
+    if not isinstance(targets, Tensor) or targets.numel() != len(torch.atleast_1d(targets)):
+        return False
+    return "accuracy" in task.metrics or not targets.is_floating_point()

@@ -17,14 +17,13 @@ from tests.support.guides import README, page, parse
 NEEDS_NETWORK = re.compile(r"^pip install|^make |^wandb sync| wandb:")
 SECONDS = 1800  # for one command
 PROGRESS = r"(rounds|sweep): +\d+% \d+/\d+ \[.*\]"
-TABLE = [r"[\w ,.×-]*[\w-](  +[\w.*-]+( [\w.±*]+)*){3,}", r"[─ ]+", r"figure: \S+"]
+SETUP = [r"(setup|all jobs): (digits|your data), .*", r"in [\w ,.=:]+: [\w ,.=()]+"]
+TABLE = [r"[\w ,.×-]*[\w-](  +[\w.*-]+( [\w.±*]+)*){3,}", r"[─ ]+", r"figure: \S+", *SETUP]
 # The lines that a command may print, by a part of the command.
 EXPECTED = {
     "train": [
-        r"[\w ,]+; ring, 16 workers; SGD, lr [\d.]+; digits; 300 rounds",
-        r"model: mlp.*",
+        r"(data: digits|model: mlp|method: \w+|steps: SGD)[(,].*",
         r"16 workers hold .*",
-        r"(worker samples distance|\d+ )[\d .·]+",
         r"360 test samples, .*",
         PROGRESS,
         r"time: [\d.]+ s in all; .*",
@@ -32,7 +31,7 @@ EXPECTED = {
         r"(eval|consensus|idle)/\S+ [\d.e-]+",
         r"record: \S+",
     ],
-    "train -m": [r"sweep: \d+ jobs, .* at a time", r"all jobs: .*", r"sweep: \d+ done; records: \S+"],
+    "train -m": [r"sweep: \d+ jobs, .* at a time", *SETUP, r"sweep: \d+ done; records: \S+"],
     "-m algorithm=mine.py": [r"note: the jobs run one after the other, because they run your code .*"],
     ",3.2": [r"warning: the averaged model ended at chance.*\(jobs? with( [^;]*optimizer.lr=3.2[^;]*;?)+\)"],
     "compare": [

@@ -113,8 +113,10 @@ def test_the_sweep_prints_the_table(tmp_path, monkeypatch, capsys):
     assert "warning" not in "".join(capsys.readouterr())
     run(SWEEP[1:], tmp_path, monkeypatch)
     printed = capsys.readouterr().out
-    assert not find_stale_cells(TABLE, printed), printed
-    assert len(printed.splitlines()) == len(TABLE.splitlines()) + 1  # where the figure is
+    *table, shared, of_one_row = TABLE.splitlines()
+    assert not find_stale_cells("\n".join(table), printed), printed
+    assert printed.splitlines()[len(table)].startswith(shared.removesuffix("…"))
+    assert printed.splitlines()[-2] == of_one_row  # the last line says where the figure is
 
 
 @pytest.mark.integration
@@ -126,7 +128,7 @@ def test_the_python_examples_print_their_results_without_a_warning(tmp_path, mon
     exec(sweep, names)
     printed = capsys.readouterr().out
     assert not find_stale_cells(GRAPHS, printed), printed
-    assert len(printed.splitlines()) == len(GRAPHS.splitlines()) + 2  # the legend and the verdict
+    assert len(printed.splitlines()) == len(GRAPHS.splitlines()) + 3  # the legend, the verdict and the setup
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
 

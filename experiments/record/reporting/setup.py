@@ -31,7 +31,12 @@ _OFF: dict[str, Any] = {
     **dict.fromkeys(("validation", "worker_tests", "label_smoothing", "cosine_floor", "warmup_epochs", "l1"), 0),
     **dict.fromkeys(("accumulate", "local_steps", "gossip_steps", "fragments", "min_size"), 1),
     **dict.fromkeys(("decay_norms", "decay_biases", "wait", "weigh"), True),
-    "objective": "workers", "init": "common", "buffers": "local", "by": "ring", "indices": "auto", "split_seed": 0,
+    "objective": "workers",
+    "init": "common",
+    "buffers": "local",
+    "by": "ring",
+    "indices": "auto",
+    "split_seed": 0,
 }
 # What the run fills in, what changes no update, and what may be a password.
 _NOT_SHOWN = re.compile(
@@ -126,6 +131,8 @@ def _name_rows(labels: Sequence[str], rows: Collection[str]) -> str:
     telling = [word for word in common if any(word not in each for each in words.values())]
     if sum(set(telling) <= set(each) for each in words.values()) == len(labels):
         return printable(f"in {' '.join(telling)}", 200)
+    if len(rows) - len(labels) == 1 < len(labels) - 1:
+        return printable(f"in all but {next(label for label in rows if label not in labels)}", 200)
     more = f" and {len(labels) - 4} more" if len(labels) > 4 else ""
     return f"in {', '.join(printable(label, 100) for label in labels[:4])}{more}"
 
@@ -237,6 +244,9 @@ class _Reader:
         yield "n", f"{config.get('n')} workers"
         yield from self._read("faults", config.get("faults"), f"{class_of(config.get('faults'))} fault")
         yield from self._read("attack", config.get("attack"), f"{class_of(config.get('attack'))} attack")
+        match config.get("attack"):
+            case {"workers": list(workers)}:
+                yield "attack.count", "1 attacker" if len(workers) == 1 else f"{len(workers)} attackers"
 
     def read_steps(self) -> _Facts:
         config = self._config

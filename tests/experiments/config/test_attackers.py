@@ -76,7 +76,7 @@ def test_simulate_warns_of_more_attacking_neighbours_than_byzantine(options, gra
 def test_a_count_is_the_run_of_its_ids_and_excess_attackers_get_a_caveat(here, capsys):  # noqa: F811
     for name, option in {"count": "attack.count=3", "ids": "attack.workers=[0,3,6]"}.items():
         here(*SMALL, "algorithm=robust_gossip", "attack=dissensus", option, f"hydra.run.dir={name}")
-    assert capsys.readouterr().out.count("Dissensus attack, 3 attackers") == 2
+    assert capsys.readouterr().out.count("Dissensus attack(workers=[0, 3, 6], epsilon=1.5), 3 attackers") == 2
     assert records.read(Path("count")).config == records.read(Path("ids")).config
     notes = experiments.compare("count", figure=False).notes
     assert any("more neighbours attack than algorithm.byzantine" in note for note in notes)

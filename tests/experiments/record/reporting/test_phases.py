@@ -1,4 +1,4 @@
-"""A run says what it trains, and where its time went."""
+"""A run says where its time went."""
 
 import json
 import math
@@ -12,7 +12,6 @@ import experiments
 from experiments import train
 from experiments.config.options import make_config
 from experiments.jobs import idle_cores
-from experiments.jobs.model_line import describe_model_and_schedule
 from experiments.record import metrics, records
 from experiments.record.reporting import phases, round_counter
 from experiments.runners import loop, trainer
@@ -183,11 +182,3 @@ def test_processes_report_every_phase(options, tmp_path):
         assert said[-2].endswith("overlap training)")
     else:
         assert sum(seconds.values()) == pytest.approx(total, abs=1e-4)
-
-
-def test_the_second_line_names_the_model_its_inputs_and_the_schedule():
-    config = make_config(["scheduler=step", "warmup_epochs=5", "optimizer.momentum=0.9", "optimizer.nesterov=true"])
-    assert describe_model_and_schedule(config, trainer.build(config)) == (
-        "model: mlp(hidden=[128]), 9,610 parameters, inputs of 64; "
-        "schedule: StepLR(step_size=100, gamma=0.1), warm-up of 5 epochs, Nesterov momentum"
-    )

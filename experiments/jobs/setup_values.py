@@ -1,0 +1,147 @@
+"""Finds the values in effect that a run's config lacks. They go into the record's header, from which its setup is written."""
+
+import contextlib
+import inspect
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+import gossip
+from experiments._overrides import read_path
+from experiments.config import own_files
+from experiments.data.partition.rules import get_rule
+from experiments.data.protocols import batch_and_size, layout_of, model_of
+from experiments.data.tasks.beer import PENALTY, PenalizedLogistic
+from experiments.data.tasks.linear import Linear
+from experiments.data.tasks.nodes import Nodes
+from experiments.data.tasks.quadratic import Quadratic
+from experiments.record.provenance.built_optimizer import describe_any_optimizer
+from experiments.record.provenance.settings import BUILT_OPTIMIZER
+from experiments.record.reporting.setup import get_target
+from experiments.run_config import RunConfig
+from experiments.runners.setup import Setup
+from gossip.accumulation import Accumulated, batches_per_step
+from gossip.byzantine.robust import RULES
+from gossip.run.used_mixing import _list_modes
+from gossip.state.by_shape import bind_layout
+from gossip.step_size.correction import SHARE, default_correction
+from gossip.traffic.dry_run import keep_generators
+from graphs.mixing.given_weights import can_mix
+
+_WITH_DEFAULTS = ("algorithm", "scheduler", "partition", "topology", "weights", "schedule", "attack", "faults")
+
+
+def find_setup_values(config: RunConfig, setup: Setup, given: Sequence[str]) -> dict[str, Any]:
+    """Return the header's field `setup`. `given` are the user's overrides, or their keys."""
+    task = setup.task.task if isinstance(setup.task, Accumulated) else setup.task
+    optimizer = (setup.header or {}).get(BUILT_OPTIMIZER)
+    is_named = get_target(config["algorithm"].get("optimizer")).startswith(("torch.", "gossip.By", "gossip.state.by_"))
+    if optimizer is None and not is_named:
+        optimizer = describe_any_optimizer(bind_layout(setup.algorithm.get_optimizer(), None))
+    with keep_generators():
+        derived = _derive_options(config, setup)
+    return {
+        "given": sorted(set(map(read_path, given))),
+        "task": _describe_task(config, task),
+        "model": list(_describe_model(task)),
+        "weights": _name_weights(setup),
+        "optimizer": optimizer,
+        "defaults": dict(_list_defaults([optimizer, *map(config.get, _WITH_DEFAULTS)])),
+        "derived": derived,
+    }
+
+
+def _describe_task(config: RunConfig, task: Any) -> dict[str, Any]:
+    """Return what the task's node lacks. That of a task object has only its class."""
+    batch, size = (None, None) if isinstance(task, Quadratic | Nodes) else batch_and_size(task)
+    model = model_of(task)
+    values: dict[str, Any] = {"_size": size, "_class": model is not None and type(model).__name__}
+    if isinstance(task, Linear):
+        values |= {"_l2": task.l2, "_is_l2_default": task.l2 == 1 / len(task.y), "l1": task._get_l1_of_optimum()}
+    if "_target_" in config["task"] or "batch" in config["task"]:
+        return values
+    if isinstance(task, Quadratic | Linear):
+        values["_about"] = task.report() if isinstance(task, Quadratic) else task.about.partition(" of ")[0]
+    if batch:
+        values["batch"] = getattr(task, "_batch", batch / batches_per_step(task))
+    held_out = getattr(task, "held_out", None)
+    if rule := get_rule(getattr(held_out, "whole", None) or getattr(task, "partition", None)):
+        name, *options = rule.split()
+        values["partition"] = {"kind": name, **dict(each.split("=") for each in options if not each.endswith("=None"))}
+    return values
+
+
+def _describe_model(task: Any) -> Iterator[str]:
+    model = model_of(task)
+    if model is not None:  # not from `task.initial()`, in which a user's task may draw random numbers
+        yield f"{sum(p.numel() for p in model.parameters() if p.requires_grad):,} parameters"
+        rates = {each.p for each in model.modules() if isinstance(each, torch.nn.modules.dropout._DropoutNd) and each.p}
+        yield from (f"dropout {rate:g}" for rate in sorted(rates))
+    elif isinstance(task, Linear | Quadratic):
+        yield f"a vector of {len(task.optimum):,} parameters"
+    if shapes := [" × ".join(map(str, shape)) or "1" for shape in getattr(task, "_input_shapes", ())]:
+        yield f"inputs of {' and '.join(dict.fromkeys(shapes))}"
+    if type(model) is PenalizedLogistic:
+        yield f"penalty {PENALTY:g} Σ w² / (1 + w²)"
+
+
+def _name_weights(setup: Setup) -> str | None:
+    """Name the default weights of the run's topology. Return "" if the run uses only edges, and None without a topology."""
+    algorithm = setup.algorithm
+    topology = setup.topology
+    if algorithm._uses_only_edges() or _list_modes(algorithm, setup.clock) <= {"asynchronous"}:
+        return ""
+    if topology is None:
+        return None
+    if not topology.directed or topology.regular:
+        return "uniform" if topology.directed else "metropolis"
+    return "given" if can_mix(topology) else "pull"
+
+
+def _derive_options(config: RunConfig, setup: Setup) -> dict[str, dict[str, Any]]:
+    """Return the numbers that the algorithm and the attack use in place of an option that is null, or is a name."""
+    algorithm = setup.algorithm
+    options: dict[str, Any] = {}
+    if isinstance(gamma := algorithm.get_gamma(), float) and config["algorithm"].get("gamma") in (None, "auto"):
+        options["gamma"] = gamma
+    if isinstance(algorithm, gossip.ProxSkip) and algorithm.dual_step is None:
+        options["dual_step"] = algorithm.p
+    if isinstance(algorithm, gossip.RobustGossip):
+        options |= _read_defaults(RULES.get(algorithm.rule) if isinstance(algorithm.rule, str) else algorithm.rule)
+    if isinstance(algorithm, gossip.CorrectedChoco) and None in (algorithm.correction, algorithm.share):
+        layout = layout_of(setup.task)
+        d = len(setup.task.initial()) if layout is None else layout.d
+        correction = default_correction(setup.schedule, algorithm.compressor, d, algorithm.step, algorithm.beta)
+        defaults = {"correction": correction, "share": SHARE * correction}
+        options |= {name: value for name, value in defaults.items() if getattr(algorithm, name) is None}
+    derived = {"algorithm": options}
+    if isinstance(attack := setup.attack, gossip.attacks.ALittleIsEnough) and attack.z is None:
+        with contextlib.suppress(ValueError):  # the run reports too many attackers
+            derived["attack"] = {"z": attack.deviations(config["n"])}
+    return derived
+
+
+def _list_defaults(node: Any) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each class or function in a config with its numeric defaults, such as the weight decay of AdamW."""
+    if isinstance(node, Mapping):
+        module, _, attribute = get_target(node).rpartition(".")
+        target = own_files.target_of(node) if "_file_" in node else getattr(sys.modules.get(module), attribute, None)
+        # The arguments of an object that is no dataclass are unknown, and so are the names of positional ones.
+        is_known = ("_target_" in node or inspect.isfunction(target)) and "_args_" not in node
+        if is_known and (defaults := _read_defaults(target)):
+            yield get_target(node), defaults
+    if isinstance(node, Mapping | list):
+        for inner in node.values() if isinstance(node, Mapping) else node:
+            yield from _list_defaults(inner)
+
+
+def _read_defaults(target: Any) -> dict[str, Any]:
+    try:
+        parameters = inspect.signature(target).parameters
+    except (TypeError, ValueError):
+        return {}
+    defaults = {name: each.default for name, each in parameters.items()}
+    numbers = {name: value if isinstance(value, tuple) else (value,) for name, value in defaults.items()}
+    return {name: defaults[name] for name, values in numbers.items() if {*map(type, values)} <= {int, float}}
