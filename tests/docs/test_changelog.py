@@ -25,3 +25,9 @@ def test_each_table_lists_known_releases_from_the_newest():
 def test_releases_that_compare_names_have_results_to_compute_again():
     listed = {release for kind, rows in TABLES if kind == "compute again" for release in list_releases(rows)}
     assert {RELEASES[correction.revision] for correction in CORRECTIONS} <= listed
+
+
+def test_the_opening_counts_the_results_that_concern_defaults():
+    marked = sum(rows.count("| **Defaults:** ") for kind, rows in TABLES if kind == "compute again")
+    assert marked == PAGE.count("**Defaults:**")
+    assert f"Of the results to compute again, {marked} concern" in PAGE
