@@ -94,14 +94,18 @@ def write_runs(root, name, finals, *, megabytes=1.0, first_seed=0, every=10, cha
         record.finish(status if final is None else "done")
 
 
-def write_method(folder, name, price=1.0, rounds=100, every=10, lead=0.0, metrics=None, **config):
-    """Write three seeds whose accuracy is `lead` plus a thousandth of the megabytes, which grow by `price` in each round."""
+def write_method(folder, name, price=1.0, rounds=100, every=10, lead=0.0, metrics=None, spread=0.0, **config):
+    """Write three seeds whose accuracy is `lead` plus a thousandth of the megabytes, which grow by `price` in each round.
+
+    The seeds move each metric by −`spread`, 0 and `spread`.
+    """
     for seed in range(3):
         header = writing.make_header(setting(seed, name) | config, choices={})
         record = writing.Writer(folder / str(len(list(folder.glob("*")))), header, planned=rounds)
         for k in range(0, rounds + 1, every):
-            row = {"round": k, "megabytes": price * k, ACCURACY: lead + price * k / 1000}
-            record.log(row | (metrics(k) if metrics else {}))
+            values = {ACCURACY: lead + price * k / 1000} | (metrics(k) if metrics else {})
+            values = {key: value + spread * (seed - 1) for key, value in values.items()} if spread else values
+            record.log({"round": k, "megabytes": price * k} | values)
         record.finish("done")
 
 

@@ -1,8 +1,8 @@
 """Decides by significance tests over the seeds which rows of a table are bold or get an asterisk.
 
 Two rows differ significantly if the 95 % interval of their difference excludes zero, see `statistics.difference`. A single
-seed gives no interval, and is never significant. A row with a run that diverged, did not finish or missed the target is not
-tested, because its mean covers only the successful runs.
+seed gives no interval, and is never significant. Nor are two rows whose seeds changed nothing, except in a cost. A row with a run
+that diverged, did not finish or missed the target is not tested, because its mean covers only the successful runs.
 """
 
 import math
@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from experiments.comparison.note import Note
-from experiments.comparison.stats.statistics import Stat, estimate_difference
+from experiments.comparison.stats.statistics import Stat, estimate_difference, is_constant
 
 Name = TypeVar("Name")
 ENOUGH_SEEDS = 5
@@ -153,6 +153,17 @@ def describe_seeds(stats: Mapping[str, Stat], advice: str = "") -> list[str]:
             "seeds. Two rows are compared on the seeds that they share, or by Welch's unpaired test if they share few"
         )
     return notes
+
+
+def describe_constant(stats: Mapping[str, Stat], metric: str) -> list[str]:
+    """Return a note if several rows each have one value of a metric for all seeds."""
+    samples = {label: stat.sample for label, stat in stats.items() if is_testable(stat) and not stat.sample.is_cost}
+    constant = [label for label, sample in samples.items() if is_constant(sample.by_seed)]
+    if len(constant) < 2:
+        return []
+    rows = "any row" if len(constant) == len(stats) else join_labels(constant)
+    fact = f"{metric}: the seeds changed nothing in {rows}, so no difference between these rows counts as significant"
+    return [Note(fact, kind="cells")]
 
 
 def describe_leading(stats: Mapping[str, Stat], metric: str, grows: bool) -> list[str]:

@@ -100,10 +100,11 @@ class Stat:
         count = sum(v is not None for v in values)
         if not count:
             return cls(math.inf, math.nan, 0, len(values))
+        sample = Sample.collect(values, seeds)._replace(is_cost=True)
         if interval != "median":
-            return cls.over(values, interval, seeds)
+            return replace(cls.over(values, interval, seeds), sample=sample)
         stat = cls.over((math.inf if v is None else v for v in values), interval)
-        return cls(stat.mean, math.nan, count, len(values), stat.interval, Sample.collect(values, seeds))
+        return cls(stat.mean, math.nan, count, len(values), stat.interval, sample)
 
     def __str__(self) -> str:
         if not self.n:
@@ -179,6 +180,11 @@ def is_paired(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> bool:
     return shared == smaller or shared >= max(2, smaller / 2)
 
 
+def is_constant(sample: Mapping[Any, float]) -> bool:
+    """Return whether several seeds all have the same value."""
+    return len(sample) > 1 and math.isclose(min(sample.values()), max(sample.values()), rel_tol=1e-12)
+
+
 def estimate_difference(
     ours: Mapping[Any, float], theirs: Mapping[Any, float], *, is_cost: bool = False
 ) -> tuple[float, float, int]:
@@ -187,16 +193,20 @@ def estimate_difference(
     Samples that are not `is_paired` get Welch's interval (Welch 1947), which allows for unequal variances.
 
     A counted metric such as an accuracy can differ by the same amount on two seeds by chance, and the paired interval would
-    then have no width. So two equal differences get no interval, unless they are costs.
+    then have no width. So two equal differences get no interval, unless they are costs. Nor do two samples that
+    are each the same for all seeds, as these are copies of one run.
 
     >>> estimate_difference({0: 0.75, 1: 1.0}, {0: 0.5, 1: 0.75})
     (0.25, nan, 2)
     """
     if not ours or not theirs:
         return math.nan, math.nan, 0
+    are_copies = not is_cost and is_constant(ours) and is_constant(theirs)
     if is_paired(ours, theirs):
         differences = [ours[seed] - theirs[seed] for seed in ours if seed in theirs]
         mean, error = _mean_and_error(differences)
+        if are_copies and mean != 0:
+            return mean, math.nan, len(differences)
         if len(differences) == 2 and mean != 0 and not is_cost:
             largest = max(abs(value) for value in (*ours.values(), *theirs.values()))
             if error <= _ROUNDING * largest:
@@ -206,7 +216,7 @@ def estimate_difference(
         return mean, error, len(differences)
     our_mean, our_error = _mean_and_error(list(ours.values()))
     their_mean, their_error = _mean_and_error(list(theirs.values()))
-    error = math.hypot(our_error, their_error)
+    error = math.nan if are_copies and our_mean != their_mean else math.hypot(our_error, their_error)
     if 0 < error < math.inf:
         freedom = 1 / ((our_error / error) ** 4 / (len(ours) - 1) + (their_error / error) ** 4 / (len(theirs) - 1))
         error *= _t_quantile(freedom)

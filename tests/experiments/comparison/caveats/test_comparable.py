@@ -1,6 +1,7 @@
 """Rows get a verdict only if their values are read at the stated point, and belong to the same function."""
 
 import pickle
+from functools import partial
 
 import pytest
 import yaml
@@ -12,9 +13,11 @@ from experiments.comparison.tables.baselines import is_note
 from experiments.comparison.tables.table import best
 from experiments.record.evaluation.live_metrics import FINAL_ROUNDS
 from experiments.record.wandb_summary import read_status, summarize_status
-from tests.support.comparisons import ACCURACY, write_method
+from tests.support import comparisons
+from tests.support.comparisons import ACCURACY
 
 OBJECTIVE = "eval/average/objective"
+write_method = partial(comparisons.write_method, spread=2**-20)  # copies of one run would get no verdict
 
 
 def has_verdict(result):

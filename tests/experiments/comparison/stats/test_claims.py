@@ -304,3 +304,32 @@ def test_read_scores_rejects_mixed_settings_and_failed_runs(tmp_path):
     write_runs(tmp_path, "Crashed", [0.9, None], status="failed")
     with pytest.raises(ValueError, match="1 is failed. Every run of an entry must have ended"):
         read_scores({"crashed": tmp_path / "Crashed"}, [ACCURACY])
+
+
+@pytest.mark.parametrize("first_seed", [0, 10])
+def test_copies_of_one_run_give_no_interval_except_for_a_cost(first_seed):
+    ours, theirs = dict.fromkeys(range(5), 3.0), dict.fromkeys(range(first_seed, first_seed + 5), 1.0)
+    assert math.isnan(difference(ours, theirs).error)
+    assert difference(ours, theirs, is_cost=True).error == 0
+
+
+def test_rows_whose_seeds_changed_nothing_do_not_differ_significantly(tmp_path):
+    write_runs(tmp_path, "High", [0.99] * 5, megabytes=2.0)
+    write_runs(tmp_path, "Lower", [0.98] * 5)
+    result = compare(tmp_path, x="megabytes", baseline="Lower", figure=False)
+    assert "the seeds changed nothing in any row" in find_note(result, "counts as significant")
+    assert find_note(result, "difference:").endswith("not significant: High")
+    assert not bold_labels(result)
+    assert best(result.rows, "megabytes") == {1}
+    scores = read_scores(
+        {name: [run.folder for run in runs] for name, runs in result.members.items()}, [ACCURACY, "megabytes"]
+    )
+    assert [rank_entries(scores, key)[1].verdict for key in (ACCURACY, "megabytes")] == ["no difference shown", "worse"]
+
+
+def test_a_constant_row_is_tested_against_a_varying_one(tmp_path):
+    write_runs(tmp_path, "High", [0.99] * 5)
+    write_runs(tmp_path, "Behind", BEHIND)
+    assert compare(tmp_path, figure=False).notes == [
+        f"{ACCURACY}: High is significantly better (95 %) than every other row"
+    ]
