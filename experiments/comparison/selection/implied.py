@@ -94,6 +94,12 @@ def list_twins(run: Run, shown: Collection[str]) -> list[str]:
     return [key for key, label in run.header.get(_TWINS, {}).items() if label in shown]
 
 
+def list_synonyms(run: Run, keys: Collection[str]) -> list[str]:
+    """Return the labels that name the values of these keys, as "lr_name" does, and the keys that these labels name."""
+    groups = [[label, *named] for label, named in run.header.get(_ACCOUNTED, {}).items()]
+    return [key for group in groups if not set(group).isdisjoint(keys) for key in group if key not in keys]
+
+
 def is_accounted_for(key: str, run: Run, shown: Collection[str]) -> bool:
     """Return whether a shown label is called after the argument that this config key describes, and determines its value."""
     return any(key in keys and label in shown for label, keys in run.header.get(_ACCOUNTED, {}).items())

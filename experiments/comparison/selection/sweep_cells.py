@@ -49,15 +49,17 @@ _STEPS = re.compile(
 )
 
 
-def find_cells(runs: list[Run]) -> list[list[Run]]:
-    """Split runs that differ only along the seed's axis into cells."""
+def find_cells(runs: list[Run], pool: Sequence[str] = ()) -> tuple[list[list[Run]], set[str]]:
+    """Split runs that differ only along the seed's axis into cells. Also return the options that `pool` lets vary in these."""
     if has_only_seeds(runs[0]) or {*get_axis(runs[0])} <= {"seed", "train", "test"}:
-        return [runs]  # all else follows from these
+        return [runs], set()  # all else follows from these
     changed = {key for run in runs for key in run.header.get(CHANGED_VALUES, ())}
     choices = _gather_choices(runs)
     drawn = _find_drawn_arguments(choices)
     unclear = _find_own_arguments(choices) - drawn
     ignored = changed | drawn | unclear
+    stated = {key for key in choices.keys() - ignored if any(_is_named(key, name) for name in pool)}
+    ignored |= stated
     families = dict(zip(map(id, runs), name_families(runs)))
     cells = group_runs(runs, lambda run: families[id(run)] + _name_choices(run, ignored))
     cells = [part for cell in cells for part in ([cell] if _may_draw_size(cell) else _split_sizes(cell))]
@@ -68,7 +70,15 @@ def find_cells(runs: list[Run]) -> list[list[Run]]:
     for spell in _list_clues(runs, changed):
         cells = [part for cell in cells for part in _split_if_shared(cell, spell)]
     cells = [part for cell in cells for part in (_split_sizes(cell) if _repeats_seed(cell) else [cell])]
-    return [part for cell in cells for part in _split_jobs(cell, changed)]
+    return [part for cell in cells for part in _split_jobs(cell, changed)], stated
+
+
+def _is_named(key: str, name: str) -> bool:
+    """Return whether `pool=name` may concern a recorded option. A factory's record holds its rate in several forms."""
+    name = ALIASES.get(name, name)
+    if name == "lr" or name.startswith("optimizer"):
+        return "optimizer" in key
+    return f".{name}." in f".{key}."
 
 
 def has_folds(runs: list[Run]) -> bool:
