@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
+from typing import Any
 from unittest import mock
 
 import torch
@@ -50,7 +51,7 @@ def run_job(options: str, clock: Clock, threads: int) -> tuple[float, float]:
 def make_plain_loop(options: str) -> Callable[[Clock, int], tuple[float, float]]:
     """Return the counterpart of `run_job`, which gets the job's data, first model and samples as tensors."""
     config = make_config(options.split())
-    task = build(config).task
+    task: Any = build(config).task
     samples = torch.stack([task.batches(torch.arange(task.n), t).clone() for t in range(config["rounds"])])
     inputs, targets = task.inputs.float() * task.scale, task.targets
     tests, labels = (tensor.clone() for tensor in task.tested(0, task.test.size))
