@@ -6,11 +6,14 @@ because the fastest mixing matrices have them (`nonnegative` is a separate prope
 """
 
 import reprlib
+from collections.abc import Collection, Mapping
 from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from graphs._origin import is_defined_in
 
 __all__ = ["TOLERANCE", "Incompatible", "aperiodic", "offence", "strongly_connected"]
 
@@ -35,11 +38,18 @@ def checked(W: Any) -> Tensor:
         else:
             remedy = "schedule(k), or graphs.contraction(schedule)"
         raise ValueError(f"Expected an (n, n) mixing matrix, got {W!r}. Use {remedy}.")
-    W = tensor(W, "a mixing matrix")
+    given = W
+    W = tensor(given, "a mixing matrix")
     if W.ndim != 2 or W.shape[0] != W.shape[1] or W.shape[0] < 1:
+        advice = advise_on_form(given)
+        if W.ndim == 3 or lists_rounds(given):
+            advice = (
+                " Several rounds are a schedule, graphs.cycle(rounds), whose gap is 1 − graphs.contraction(schedule)."
+            )
+        elif W.ndim == 2 and 2 in W.shape and not advice:
+            advice = " For a list of edges, use graphs.from_edges."
         raise ValueError(
-            f"The mixing matrix must be square, with one row per receiving worker, got shape {tuple(W.shape)}"
-            + (". For a list of edges, use graphs.from_edges." if W.ndim == 2 and 2 in W.shape else "")
+            f"The mixing matrix must be square, with one row per receiving worker, got shape {tuple(W.shape)}.{advice}"
         )
     if not W.dtype.is_floating_point:
         raise ValueError(
@@ -55,6 +65,42 @@ def checked(W: Any) -> Tensor:
         i, j = invalid[:, 0].tolist()
         raise ValueError(f"W[{i}, {j}] is {W[i, j].item()}. Every weight must be finite.")
     return W
+
+
+def lists_rounds(value: Any) -> bool:
+    """Return whether `value` is a list of matrices or graphs, and not a matrix that is written as a list of rows."""
+    if not isinstance(value, list | tuple) or not value:
+        return False
+    first = value[0]
+    if isinstance(first, list | tuple):
+        return bool(first) and (isinstance(first[0], list | tuple) or getattr(first[0], "ndim", 0) == 1)
+    return getattr(first, "ndim", 0) == 2 or any(hasattr(first, key) for key in ("edge_index", "is_directed", "period"))
+
+
+def advise_on_form(value: Any) -> str:
+    """Return a further sentence for an error if `value` is a function or holds lists of neighbours, and otherwise ""."""
+    if callable(value):
+        name = getattr(value, "__name__", "")
+        if is_defined_in(value, "graphs"):
+            return f" Call it with its arguments, as in graphs.{name}(…)."
+        return (
+            f" If it returns the W of round k, pass graphs.Schedule(n, {name if name.isidentifier() else 'make'}, period=None) "
+            "for n workers. If the rounds repeat, give their period."
+        )
+    is_dict = isinstance(value, Mapping)
+    try:
+        rows = dict(value) if is_dict else dict(enumerate(value.tolist() if hasattr(value, "tolist") else value))
+        links = {(i, j) for i, row in rows.items() if isinstance(row, Collection) for j in row}
+    except (TypeError, RuntimeError):
+        return ""
+    if not links or not all(j in rows and not isinstance(j, float) for _, j in links):
+        return ""
+    is_symmetric = all((j, i) in links for i, j in links)
+    has_pairs = not is_dict and all(np.shape(row) == (2,) for row in rows.values())
+    if has_pairs and (not is_symmetric or any(i == j for i, j in links)):  # a list of edges
+        return ""
+    graph = f"networkx.{'Graph' if is_symmetric else 'DiGraph'}({'lists' if is_dict else 'dict(enumerate(lists))'})"
+    return f" If these are the neighbours of each worker, pass {graph}."
 
 
 def _align_columns(A: Any) -> Any:
@@ -80,15 +126,20 @@ def tensor(A: Any, name: str) -> Tensor:
         values = torch.as_tensor(A.data)
         indices = torch.as_tensor(np.stack(A.coords), dtype=torch.int64)
         return torch.sparse_coo_tensor(indices, values, A.shape, check_invariants=True)
+    if lists_rounds(A) and all(getattr(each, "ndim", 0) == 2 and each.shape == A[0].shape for each in A):
+        stack = [tensor(each, name) for each in A]
+        return torch.stack([each.to_sparse_coo() for each in stack] if any(each.is_sparse for each in stack) else stack)
     try:
         array = np.asarray(_align_columns(A))
+        if min(array.strides, default=0) < 0:  # torch has no reversed views
+            array = array.copy()
         if array.dtype == object:
             array = array.astype(np.float64)
         return torch.as_tensor(np.require(array, requirements="W"))  # torch warns of arrays that are read-only
     except (TypeError, ValueError) as error:
         raise ValueError(
             f"{reprlib.repr(A)} is not {name}. Pass numeric rows of equal length as a tensor, an array, a list or a scipy "
-            "sparse matrix."
+            f"sparse matrix.{advise_on_form(A)}"
         ) from error
 
 

@@ -16,6 +16,7 @@ from graphs.analysis.predict import (
     stationary,
 )
 from graphs.analysis.spectral import extremes, gap
+from graphs.io._stored_weights import orient_by_weights
 from graphs.io.convert import as_topology
 from graphs.mixing.fastest_weights import fdla
 from graphs.mixing.given_weights import can_mix, given
@@ -96,7 +97,10 @@ def sheet(graph: Topology | Schedule, rule: str | None = None) -> dict[str, Any]
     schedule = mixing(graph, rule)
     if isinstance(graph, Topology):
         row["messages a round"] = graph.messages
-        row["degree"] = [int(graph.in_degree.min()), int(graph.in_degree.max())]
+        degree = graph.in_degree
+        if graph.weights is not None and (rule or default_rule(graph)) == "given":
+            degree = orient_by_weights(graph, graph.weights)[1].bincount(minlength=graph.n)
+        row["degree"] = [int(degree.min()), int(degree.max())]
         row["connected"] = graph.connected
         row["diameter"] = graph.diameter if graph.connected and graph.n <= 5000 else None
         if graph.lengths is not None:

@@ -26,6 +26,7 @@ from graphs.properties import (
     entries,
     offence,
     strongly_connected,
+    without_drift,
     without_rounding,
 )
 
@@ -37,7 +38,7 @@ RESIDUAL = 1e-8
 
 def gap(W: Any) -> float:
     """Return the spectral gap of a mixing matrix. `graphs.gap` describes it, and takes graphs too."""
-    W = checked(W)
+    W = without_drift(checked(W))
     n = W.shape[0]
     by_rows = stochastic(W)
     if n == 1:
@@ -91,7 +92,7 @@ def extremes(W: Any) -> Extremes:
     >>> round(e.second, 6), round(e.last, 6), e.dominant
     (0.5, -0.5, 'second')
     """
-    W = checked(W)
+    W = without_drift(checked(W))
     problem = offence(W, "symmetric")
     if problem:
         raise Incompatible(
@@ -187,7 +188,7 @@ def extreme_deficits(W: Tensor, matrix: Any, both: bool = True) -> tuple[float, 
 
         # the eigenvalues of I − W, because bisection finds small ones to an absolute 1e-16
         diagonal = 1 - matrix.diagonal()
-        off_diagonal = -matrix.diagonal(1)
+        off_diagonal = -(matrix.diagonal(1) + matrix.diagonal(-1)) / 2
 
         def eigenvalue(index: int) -> float:
             return float(eigh(diagonal, off_diagonal, eigvals_only=True, select="i", select_range=(index, index))[0])

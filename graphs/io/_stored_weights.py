@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from graphs.properties import entries, matrix
+from graphs.mixing._balance import ROUNDING, measure_sums
+from graphs.properties import DUST, entries, matrix
 from graphs.topology import Topology
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,33 @@ def list_stored_weights(topology: Topology) -> list[Tensor]:
     if isinstance(topology, WeightsByRound):
         return list(topology.rounds)
     return [] if topology.weights is None else [topology.weights]
+
+
+def orient_by_weights(topology: Topology, W: Tensor) -> Tensor:
+    """Return the `edge_index` along which W sends: the topology's, or its reverse if that was read from W's entries."""
+    rows, columns, _ = entries(W)
+    used = (columns * topology.n + rows)[rows != columns]
+    forward = torch.isin(used, topology.source * topology.n + topology.target).all()
+    backward = torch.isin(used, topology.target * topology.n + topology.source).all()
+    return topology.edge_index.flip(0) if backward and not forward else topology.edge_index
+
+
+def reverses_links(topology: Topology) -> bool:
+    """Return whether the topology was read from a directed mixing matrix, whose messages run against its edges."""
+    W = topology.weights
+    if W is None or not topology.directed or min(measure_sums(W)) > ROUNDING + DUST:
+        return False
+    return not torch.equal(orient_by_weights(topology, W), topology.edge_index)
+
+
+def warn_of_reversed_links(topology: Topology) -> None:
+    """Log a warning if a weight rule is about to turn the links of a mixing matrix around."""
+    if reverses_links(topology):
+        log.warning(
+            "The weight rule reverses the links of this mixing matrix: j sends to i if W[i, j] is not 0, but a rule reads that "
+            "entry as an edge from i to j. To keep the links, use weights=given or graphs.given(topology), or give the rule the "
+            "adjacency matrix W.T != 0."
+        )
 
 
 def note_unread_weights(topology: Topology, reason: str) -> Topology:

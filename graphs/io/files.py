@@ -8,7 +8,7 @@ from graphs import delimited
 from graphs.delimited.sheet import add_report, is_reporting
 from graphs.io import edge_checks, notations
 from graphs.io._imported_weights import describe_sums, review_weights
-from graphs.io._stored_weights import WeightsByRound
+from graphs.io._stored_weights import WeightsByRound, reverses_links
 from graphs.io.edge_ends import names_ends
 from graphs.io.edge_list import read_edges
 from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix, read_graph
@@ -90,7 +90,8 @@ def from_file(
     topology, is_matrix, sheet = _read(path, n, directed, renumber, matrix, key=key, **form)
     topology = review_weights(topology, threshold, is_matrix, str(path))
     if is_reporting():  # str(topology) computes the connected components, so avoid it otherwise
-        notes = [describe_sums(topology), f"read as {str(topology).removeprefix('Topology: ')}"]
+        shown = Topology(topology.n, topology.edge_index.flip(0)) if reverses_links(topology) else topology
+        notes = [describe_sums(topology), f"read as {str(shown).removeprefix('Topology: ')}"]
         if threshold:
             notes.insert(0, f"weights below {threshold:g} are dropped")
         if isinstance(topology, WeightsByRound):

@@ -1,0 +1,226 @@
+"""The forms in which users give a schedule, and the messages for those that do not mean what they seem to."""
+
+import itertools
+import pickle
+import random
+import types
+from collections import Counter
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+import scipy.sparse
+import torch
+
+import gossip
+import graphs
+from graphs.__main__ import main
+
+RING, STAR = (graphs.metropolis(graph).to_dense().numpy() for graph in (graphs.ring(4), graphs.star(4)))
+X = torch.arange(4.0, dtype=torch.float64)
+GENERATOR = np.random.default_rng(0)
+CALLS = 0
+
+
+def blend(share):
+    return share * RING + (1 - share) * STAR
+
+
+@pytest.mark.parametrize(
+    ("make", "options", "warns"),
+    [
+        (lambda k: [RING, STAR][k % 2], {}, True),
+        (lambda k: [RING, STAR][k // 50 % 2], {}, True),
+        (lambda k: STAR if k % 10 == 9 else RING, {}, True),
+        (lambda k: [RING, STAR][k % 2], {"period": 1}, False),
+        (lambda k: [RING][k], {}, False),
+        (lambda k: RING.astype(np.float32), {}, False),
+        (lambda k: graphs.metropolis(graphs.from_networkx(nx.cycle_graph(4))), {}, False),
+    ],
+)
+def test_missing_period_is_named_once_and_the_result_stays(make, options, warns, caplog):
+    schedule = graphs.Schedule(4, make, **options)
+    assert gossip.consensus(X, schedule, 2).numpy() == pytest.approx(RING @ RING @ X.numpy())
+    assert type(schedule.period) is int
+    assert ["period=None" in text and "depends on" in text for text in caplog.messages] == [True] * warns
+
+
+def count_globally():
+    global CALLS
+    CALLS += 1
+    return 1 / CALLS
+
+
+class Sampler:
+    calls = 0
+
+    def draw(self):
+        return GENERATOR.random()
+
+    def count(self):
+        Sampler.calls += 1
+        return 1 / Sampler.calls
+
+
+def build_sources():
+    global GENERATOR, CALLS
+    GENERATOR = np.random.default_rng(0)
+    CALLS = Sampler.calls = 0
+    module = types.ModuleType("users_module")
+    module.generator = np.random.RandomState(0)
+    own, shares, counts, sampler = torch.Generator().manual_seed(0), [0.1 * i for i in range(9)], Counter(), Sampler()
+    array, tensor, graph, calls = np.ones(1), torch.ones(1), nx.path_graph(9), 0
+
+    def count():
+        nonlocal calls
+        calls += 1
+        return 1 / calls
+
+    return {
+        "global numpy": lambda: np.random.rand(),  # noqa: NPY002
+        "global torch": lambda: float(torch.rand(())),
+        "global python": lambda: random.random(),
+        "torch": lambda: float(torch.rand((), generator=own)),
+        "python": random.Random(0).random,
+        "method": np.random.default_rng(0).random,
+        "variable": lambda: GENERATOR.random(),
+        "module": lambda: module.generator.rand(),
+        "object": lambda: sampler.draw(),
+        "class": sampler.count,
+        "global counter": count_globally,
+        "closure": count,
+        "list": shares.pop,
+        "dict": lambda: counts.update("a") or 1 / counts["a"],
+        "array": lambda: np.multiply(array, 0.5, out=array).item(),
+        "tensor": lambda: tensor.mul_(0.5).item(),
+        "graph": lambda: graph.remove_edge(*next(iter(graph.edges))) or 1 / len(graph.edges),
+        "iterator": itertools.cycle([0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7]).__next__,
+    }
+
+
+@pytest.mark.parametrize("name", build_sources())
+def test_trying_other_rounds_leaves_no_trace_in_the_users_state(name, caplog):
+    def run(**options):
+        random.seed(0)
+        np.random.seed(0)  # noqa: NPY002
+        torch.manual_seed(0)
+        source = build_sources()[name]
+        x = gossip.consensus(X, graphs.Schedule(4, lambda k: blend(source()), **options), 3)
+        return x.tolist(), source(), source()
+
+    assert run() == run(period=1)
+    assert len(caplog.messages) == 1
+    assert ("were not tried" if name == "iterator" else "depends on the round") in caplog.text
+
+
+def test_function_may_overwrite_its_result_and_the_schedule_can_be_pickled():
+    W = torch.zeros(4, 4, dtype=torch.float64)
+    assert graphs.Schedule(4, lambda k: W.copy_(torch.tensor([RING, STAR][k % 2])))(1).numpy() == pytest.approx(RING)
+    assert W.numpy() == pytest.approx(RING)
+    assert pickle.loads(pickle.dumps(graphs.Schedule(4, graphs.static(RING)))).period == 1
+
+
+@pytest.mark.parametrize(
+    "rounds",
+    [
+        [RING, STAR],
+        (torch.tensor(RING), scipy.sparse.csr_array(STAR)),
+        [RING.tolist(), STAR.tolist()],
+        [graphs.ring(4), graphs.star(4)],
+        [nx.cycle_graph(4), pd.DataFrame(STAR)],
+    ],
+)
+def test_list_of_matrices_or_graphs_cycles(rounds):
+    expected = RING @ STAR @ RING @ X.numpy()
+    assert gossip.consensus(X, rounds, 3).numpy() == pytest.approx(expected)
+    assert graphs.predict_consensus(rounds, X, 3)[-1] == pytest.approx(expected.var())
+    assert graphs.compare([rounds])["period"].to_dict() == {"schedule": 2}
+    assert len(graphs.compare(rounds)) == 2
+
+
+@pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.ADPSGD()])
+def test_list_trains_as_a_stack_does(algorithm):
+    def train(mixing):
+        *_, last = gossip.simulate(lambda x, *_: x - X[:, None], algorithm, mixing, 5, x0=X[:, None])
+        return last.consensus
+
+    assert train([graphs.ring(4), STAR]) == train(np.stack([RING, STAR]))
+
+
+def test_list_of_rows_is_one_matrix_and_a_list_of_sparse_matrices_is_a_stack():
+    assert graphs.as_schedule(RING.tolist()).period == graphs.as_schedule(list(RING)).period == 1
+    stack = graphs.from_adjacency([graphs.metropolis(graphs.ring(4)), STAR])
+    assert graphs.given(stack).to_dense().numpy() == pytest.approx(np.stack([RING, STAR]))
+
+
+def test_dataframe_and_reversed_view_serve_as_matrices():
+    table = pd.DataFrame(STAR, list("abcd"), list("abcd"))[list("dcba")]
+    assert gossip.consensus(X, table, 1).numpy() == pytest.approx(STAR @ X.numpy())
+    assert graphs.lazy(table).to_dense().numpy() == pytest.approx((STAR + np.eye(4)) / 2)
+    assert graphs.gap(STAR[::-1, ::-1]) == pytest.approx(graphs.compare([table])["gap"].item())
+    assert graphs.as_schedule(nx.to_pandas_adjacency(nx.star_graph(3), dtype=int))(
+        0
+    ).to_dense().numpy() == pytest.approx(STAR)
+
+
+@pytest.mark.parametrize("use", [graphs.as_schedule, graphs.gap, graphs.plot_consensus])
+@pytest.mark.parametrize(
+    ("mixing", "advice"),
+    [
+        ([[1, 3], [0, 2], [1, 3], [0, 2]], "pass networkx.Graph(dict(enumerate(lists)))."),
+        (np.array([[1, 3], [0, 2], [1, 3], [0, 2]]), "pass networkx.Graph(dict(enumerate(lists)))."),
+        ([[1], [0, 2], [1]], "pass networkx.Graph(dict(enumerate(lists)))."),
+        ({"a": ["b"], "b": ["c"], "c": ["a"]}, "pass networkx.DiGraph(lists)."),
+        ([(0, 1), (1, 2), (2, 0)], "use graphs.from_edges."),
+        (blend, "graphs.Schedule(n, blend, period=None)"),
+        (lambda k: RING, "graphs.Schedule(n, make, period=None)"),
+        (graphs.ring, "graphs.ring(…)"),
+    ],
+)
+def test_refusal_names_the_cure(use, mixing, advice):
+    with pytest.raises(ValueError) as error:  # noqa: PT011
+        use(mixing)
+    assert advice in str(error.value)
+    assert ("from_edges" in str(error.value)) == ("from_edges" in advice)
+
+
+@pytest.mark.parametrize("W", [nx.to_numpy_array(nx.cycle_graph(4)), RING.round(2)])
+def test_prediction_warns_if_the_weights_do_not_sum_to_one(W, caplog):
+    graphs.predict_consensus(W, X, 2)
+    assert "neither the rows nor the columns sum to one" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "graph", [graphs.path(3000), nx.cycle_graph(np.random.RandomState(0).permutation(3000).tolist())]
+)
+def test_gap_of_float32_weights_is_that_of_a_run(graph):
+    W = graphs.metropolis(graph)
+    assert graphs.gap(W.float()) == pytest.approx(graphs.gap(W), rel=1e-4)
+
+
+def test_directed_mixing_file_has_the_degrees_of_its_weights_and_a_rule_says_that_it_reverses_them(
+    tmp_path, capsys, caplog
+):
+    graph = graphs.from_edges([(0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2), (0, 3)], directed=True)
+    W = graphs.push(graph).to_dense().numpy()
+    np.save(path := tmp_path / "W.npy", W)
+    assert main([str(path), "--no-figure"]) == 0
+    words = " ".join(capsys.readouterr().out.split())
+    assert "degree 1-2" in words
+    assert "in-degree 1 to 2" in words
+    graphs.push(graphs.from_adjacency((W.T != 0) & ~np.eye(5, dtype=bool)))
+    graphs.push(
+        graphs.from_data(types.SimpleNamespace(num_nodes=5, edge_index=np.array(W.T.nonzero()), weight=W.T[W.T != 0]))
+    )
+    assert not caplog.records
+    for rule in ("push", "uniform", "pull", "sinkhorn"):
+        caplog.clear()
+        assert main([str(path), "--no-figure", f"weights={rule}"]) == 0
+        assert "reverses the links" in caplog.text
+
+
+@pytest.mark.parametrize("words", ["compare ring star n=16,64", "erdos_renyi n=8 p=0.1,0.3"])
+def test_command_refuses_a_list_and_names_the_command_that_takes_it(words, capsys):
+    assert main(words.split()) == 2
+    assert "gossip-sgd consensus" in capsys.readouterr().out
