@@ -3,6 +3,7 @@
 from typing import Any
 
 import numpy as np
+import torch
 
 from gossip.algorithm import Algorithm
 from gossip.algorithms.adpsgd import ADPSGD
@@ -12,7 +13,7 @@ from gossip.cost.model import Cost
 from gossip.membership.schedules import drop_messages
 from gossip.multi_gossip import MultiGossip
 from gossip.rates.method import Method, find_rate_owner
-from graphs import Links, contraction
+from graphs import Links, Schedule, contraction, predict_consensus
 from graphs.analysis.moments import MAX_WORKERS, long_run_contraction
 from graphs.analysis.pair_averaging import contraction_at_random_times, contraction_in_turns, union_graph
 from graphs.analysis.spectral import DENSE
@@ -54,6 +55,25 @@ def compute_factor(method: Method) -> float | None:
     if steps > 1:
         schedule = schedule.map(lambda W: W.to_dense().matrix_power(steps))
     return contraction(schedule)
+
+
+def predict_first_rounds(method: Method, factor: float) -> tuple[float, ...]:
+    """Return the relative disagreement of random models after 0, 1, … rounds, if plain gossip may lag behind `factor`."""
+    schedule = method.schedule
+    if method.clock is not None or method.loss or not is_plain_gossip(method.algorithm) or schedule.n == 1:
+        return ()
+    if factor >= 1 or (schedule.period is None and factor > 0) or (schedule.period == 1 and schedule.symmetric):
+        return ()
+    steps = method.algorithm.get_gossip_steps()
+    period = schedule.period or schedule.sweep
+    rounds = max(2 * period, (256 if factor else schedule.n.bit_length()) // steps + 1)
+    by_step = Schedule(schedule.n, lambda k: schedule(k // steps), None, horizon=period * steps)
+    x0 = torch.from_numpy(np.random.RandomState(0).standard_normal((schedule.n, max(2, 8192 // schedule.n))))
+    distances = predict_consensus(by_step, x0, rounds * steps)[::steps]
+    curve = (distances / distances[0]).sqrt()
+    if factor == 0:
+        curve[curve < 1e-12] = 0  # an exact average, up to rounding
+    return tuple(curve.tolist()) if curve.isfinite().all() else ()  # a weight of push-sum may be 0
 
 
 def _estimate_factor(method: Method) -> float | None:

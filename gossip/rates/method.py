@@ -49,13 +49,19 @@ class ConsensusRate:
     def rounds(self, eps: float = 1e-3) -> float:
         """Return the rounds in which this rate shrinks the disagreement to the fraction `eps`: ⌈ln eps / ln factor⌉, or ∞.
 
-        Without a single rate, the rounds are read from the measured curve, which `factor` continues beyond its end.
+        Without a single rate, the rounds are read from the measured curve, which `factor` continues beyond its end. If the
+        graph changes or has a direction, the first rounds may be slower than the rate. The result is then the round in which
+        random models get there, such as 6 for `graphs.one_peer_exponential(64)`, whose factor is 0.
         """
         if not 0 < eps < 1:
             raise ValueError(f"eps must be strictly between 0 and 1, got {eps!r}")
         if self.factor >= 1 or self.floor > eps:
             return math.inf
-        return self._read_rounds(eps, (1.0,) if self.single_rate else self._curve or (1.0,))
+        by_rate = self._read_rounds(eps, (1.0,))
+        by_curve = self._read_rounds(eps, self._curve or (1.0,))
+        if not self.single_rate:
+            return by_curve
+        return max(by_rate, by_curve) if self.exact or self.factor == 0 else by_rate
 
     def _read_rounds(self, eps: float, curve: Sequence[float]) -> float:
         """Return the first round in which the disagreement `curve`, continued at this rate, is at most `eps`, or ∞."""

@@ -5,6 +5,7 @@ shrinks by the largest eigenvalue of that linear map.
 """
 
 import itertools
+import logging
 import math
 from collections.abc import Callable
 from functools import partial
@@ -12,10 +13,13 @@ from functools import partial
 import numpy as np
 import torch
 
+from graphs._origin import is_defined_in
 from graphs.analysis import solvers
 from graphs.mixing.schedules import Schedule
 
+log = logging.getLogger(__name__)
 MAX_WORKERS = 256  # the map acts on n² numbers
+_ENOUGH_ROUNDS = 1000
 
 
 class MomentMap(partial):
@@ -72,6 +76,55 @@ def long_run_contraction(schedule: Schedule) -> float | None:
     return rate ** (0.5 / schedule.sweep) if rate > 1e-24 else 0.0
 
 
+class ActualRun:
+    """Follows the product of the rounds that an estimate builds, as they may not be independent."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self._product = None if _has_independent_sweeps(schedule) else torch.from_numpy(_centre(np.eye(schedule.n)))
+        self._log_scale = 0.0
+        self._rounds = 0
+        self._probe = torch.from_numpy(np.random.RandomState(0).standard_normal(schedule.n))
+        self._fingerprints: list[int] = []
+
+    def mix(self, W: torch.Tensor, rounds: int = 1) -> None:
+        """Apply the matrix of the next `rounds` rounds."""
+        if self._product is None:
+            return
+        product = W @ self._product
+        product -= product.mean(0)
+        norm = float(product.norm())
+        self._product = product / norm if norm > 1e-13 else 0 * product  # an exact average
+        self._log_scale += math.log(max(norm, 1e-13))
+        self._rounds += rounds
+        self._fingerprints.append(hash((W @ self._probe).numpy().tobytes()))
+
+    def correct(self, estimate: float) -> float:
+        """Return the factor per round of the product's largest eigenvalue if it is slower, or if the rounds repeat."""
+        if self._product is None or not self._product.isfinite().all():
+            return estimate
+        radius = float(torch.linalg.eigvals(self._product).abs().max())
+        actual = math.exp((self._log_scale + math.log(radius)) / self._rounds) if radius else 0.0
+        seen = self._fingerprints
+        if any(seen[period:] == seen[:-period] for period in range(1, len(seen) // 4 + 1)):
+            return actual
+        is_connected = abs(actual - 1) > 1e-12
+        if 1 - actual < 0.8 * (1 - estimate) - 1e-9 and (self._rounds < _ENOUGH_ROUNDS or not is_connected):
+            log.warning(
+                "The gap of this schedule may be too large: its first %d rounds mix more slowly than independent ones would. "
+                "Give the Schedule its period if the rounds repeat, or a longer horizon.",
+                self._rounds,
+            )
+        return max(estimate, actual) if is_connected else estimate
+
+
+def _has_independent_sweeps(schedule: Schedule) -> bool:
+    """Return whether this library draws all that is random in the schedule."""
+    make = schedule.make
+    if not isinstance(make, partial) or not is_defined_in(make.func, "graphs", "gossip", "experiments"):
+        return schedule.period is not None
+    return all(_has_independent_sweeps(inner) for inner in make.args if isinstance(inner, Schedule))
+
+
 def sample_contraction(schedule: Schedule) -> float:
     """Estimate the long-run factor of √E‖x − x̄‖² per round, from about 2,000 rounds.
 
@@ -81,10 +134,12 @@ def sample_contraction(schedule: Schedule) -> float:
     if schedule.n > MAX_WORKERS:
         return _follow_one_run(schedule)
     matrices = map(schedule, itertools.count())
+    run = ActualRun(schedule)
 
     def mix(C: torch.Tensor) -> np.ndarray:
         for W in itertools.islice(matrices, schedule.sweep):
             C = W @ (W @ C).T
+            run.mix(W)
         return C.numpy()
 
     steps = max(4, 128 // schedule.sweep)
@@ -101,7 +156,7 @@ def sample_contraction(schedule: Schedule) -> float:
             log_scale += math.log(trace)
         log_eigenvalues.append(log_scale + math.log(np.linalg.eigvalsh(C)[-1]))
     rounds = 3 * steps * schedule.sweep
-    return math.exp((log_eigenvalues[1] - log_eigenvalues[0]) / rounds / 2)
+    return run.correct(math.exp((log_eigenvalues[1] - log_eigenvalues[0]) / rounds / 2))
 
 
 def _follow_one_run(schedule: Schedule) -> float:

@@ -179,6 +179,9 @@ def isotropic_rate(W: Any, eta: float, zeta: float) -> float:
     The noise level ζ is defined by E‖Hx‖² = ζ E‖x‖². The result is the largest r with r = 1 − (1−η)² − (ζ−1)η²/n_W(γ) at γ =
     (1−η)²/(1−r), or 0 if D-SGD diverges. Source: Vogels et al. 2022, arXiv 2206.03093.
 
+    The rate is exact only if all workers are alike, as on a ring, a torus or another vertex-transitive graph. On an irregular
+    graph it is an approximation that is too large, and may be positive although D-SGD diverges.
+
     >>> from graphs import metropolis, ring
     >>> round(isotropic_rate(metropolis(ring(32)), eta=0.0565, zeta=100), 4)
     0.0797
