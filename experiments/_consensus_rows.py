@@ -22,6 +22,7 @@ from gossip.rates.exact import is_plain_gossip
 from gossip.rates.measured import _MAX_ROUNDS, _trace, count_affordable_rounds, measure_bytes
 from gossip.rates.method import ConsensusRate, Method
 from gossip.rates.predict import find_rate
+from graphs import Schedule
 
 _METERED_ROUNDS = 32
 _HOPELESS_ROUNDS = 1000  # the length of a simulation that is not expected to reach the target
@@ -56,10 +57,23 @@ class Row:
         return (np.interp(rounds, np.arange(last + 1), self.sent) + beyond * per_round) / 1e6
 
 
-def analyse(graph: str, name: str, method: Method, model: Tensor, seed: int, eps: float, rounds: int | None) -> Row:
-    """Predict the rounds until the disagreement of models like `model` (d,) falls to `eps`, and check them with another seed."""
+def analyse(
+    graph: str,
+    name: str,
+    method: Method,
+    model: Tensor,
+    seed: int,
+    eps: float,
+    rounds: int | None,
+    other_draws: Schedule | None = None,
+) -> Row:
+    """Predict the rounds until the disagreement of models like `model` (d,) falls to `eps`, and check them with another seed.
+
+    The prediction uses `other_draws`, which is the method's random schedule with another seed.
+    """
     method = replace(method, d=len(model))
-    rate = find_rate(method, seed + 1, rounds)
+    drawn = other_draws or method.schedule
+    rate = find_rate(replace(method, schedule=drawn), seed + 1, rounds)
     short = shorten(method)
     if not rounds and count_steps(method) > 1 and _METERED_ROUNDS * _estimate_all_work(short) > _ABSURD_WORK:
         note = f"a round of {count_steps(method):,} steps takes too long to simulate. Set rounds= to do it anyway"
@@ -75,13 +89,13 @@ def analyse(graph: str, name: str, method: Method, model: Tensor, seed: int, eps
     dtype = model.dtype if is_true_model else torch.float64
     is_cut_short = not (rate.single_rate and rate.settled) and predicted.min() > eps and len(predicted) < limit
     if (rate.stand_in and simulated is method) or is_cut_short:
-        predicted = np.sqrt(_trace(simulated, seed + 1, limit, until=eps**2, dtype=dtype).distances)
+        predicted = np.sqrt(
+            _trace(replace(simulated, schedule=drawn), seed + 1, limit, until=eps**2, dtype=dtype).distances
+        )
     curve = _trace(simulated, seed, limit, until=eps**2, dtype=dtype)
     disagreement = np.sqrt(curve.distances)
     measured_rounds = len(disagreement) - 1 if disagreement[-1] <= eps else None
-    predicted_rounds = rate._read_rounds(eps, predicted.tolist())
-    if rate.exact and rate.factor == 0:  # an exact average, but not necessarily in one round
-        predicted_rounds = measured_rounds or method.schedule.exact_after or predicted_rounds
+    predicted_rounds = rate.rounds(eps) if rate.exact else rate._read_rounds(eps, predicted.tolist())
 
     sent = np.array(curve.sent)
     if rate.exact:
@@ -89,7 +103,10 @@ def analyse(graph: str, name: str, method: Method, model: Tensor, seed: int, eps
     elif not is_true_model:
         sent = _rescale(sent, method, model.dtype, seed)
     row = Row(graph, name, rate, predicted, predicted_rounds, disagreement, measured_rounds, sent, [])
-    return replace(row, notes=[*_describe_curve(row, eps), *_describe_stand_in(rate, method, simulated)])
+    notes = [*_describe_curve(row, eps), *_describe_stand_in(rate, method, simulated)]
+    if drawn.period is None and other_draws is None and not rate.exact:
+        notes.append("the prediction and its check use the same graphs, as the schedule has no option seed")
+    return replace(row, notes=notes)
 
 
 def _estimate_all_work(method: Method) -> int:

@@ -1,15 +1,15 @@
 """The figure of `gossip-sgd graphs`: each graph, the spectra, and the predicted and measured consensus curves."""
 
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
 
-from graphs.analysis.pictures import CYCLE, STYLES, draw, plot_consensus, plot_spectrum, start
-from graphs.analysis.predict import needs_push_sum
+from graphs.analysis.pictures import draw, plot_consensus, plot_spectrum, start
+from graphs.analysis.predict import contraction, needs_push_sum
 from graphs.mixing.schedules import Schedule
 from graphs.topology import Topology
 
@@ -42,7 +42,7 @@ def save_overview(by_name: Mapping[str, Topology | Schedule], schedules: Mapping
         *panels, spectra, curves = figure.subplots(1, 3)
         [schedule] = schedules.values()
         plot_consensus(schedule, measured=measured(schedule), ax=curves)
-        plot_spectrum(dict([_label_matrix("W", schedule)]), ax=spectra)
+        _plot_spectra({"W": schedule}, spectra)
     else:
         rows = math.ceil(len(by_name) / 4)
         columns = math.ceil(len(by_name) / rows)
@@ -52,8 +52,11 @@ def save_overview(by_name: Mapping[str, Topology | Schedule], schedules: Mapping
         panels = [figure.add_subplot(grid[k]) for k in range(len(by_name))]
         lower = halves[1].subgridspec(1, 2)
         spectra, curves = figure.add_subplot(lower[0]), figure.add_subplot(lower[1])
-        _plot_curves(schedules, curves)
-        plot_spectrum(dict(_label_matrix(name, schedule) for name, schedule in schedules.items()), ax=spectra)
+        # A legend would leave out a name that starts with an underscore, and read dollars as a formula.
+        labelled = {re.sub("^_", " _", name).replace("$", r"\$"): each for name, each in schedules.items()}
+        plot_consensus(labelled, measured={name: measured(each) for name, each in labelled.items()}, ax=curves)
+        curves.get_legend().set_title("dots: measured in float32")
+        _plot_spectra(labelled, spectra)
     for panel, (name, graph) in zip(panels, by_name.items()):
         schedule = schedules[name]
         mean = sum((schedule(k).to_dense() for k in schedule.rounds), torch.zeros(())) / len(schedule.rounds)
@@ -68,20 +71,11 @@ def save_overview(by_name: Mapping[str, Topology | Schedule], schedules: Mapping
     figure.savefig(path, dpi=150)
 
 
-def _label_matrix(name: str, schedule: Schedule) -> tuple[str, Tensor]:
-    label = name.replace("$", r"\$")
-    if schedule.period == 1:
-        return label, schedule(0)
-    return f"{label}, product of {len(schedule.rounds)} rounds", schedule.product()
-
-
-def _plot_curves(schedules: Mapping[str, Schedule], ax: Any) -> None:
-    for k, (name, schedule) in enumerate(schedules.items()):
-        plot_consensus(schedule, measured=measured(schedule), ax=ax)
-        for line in ax.lines[:]:
-            if str(line.get_label()).startswith(("bound", "below")):
-                line.remove()
-        ax.lines[-2].set(label=name.replace("$", r"\$"), color=CYCLE[k % len(CYCLE)], linestyle=STYLES[k % 4])
-        last = k == len(schedules) - 1
-        ax.lines[-1].set(label="dots: measured in float32" if last else "_", color=CYCLE[k % len(CYCLE)])
-    ax.legend(frameon=False)
+def _plot_spectra(schedules: Mapping[str, Schedule], ax: Any) -> None:
+    """Plot the spectrum of each W, or of the product of a schedule's rounds. The legend has the gap of one round."""
+    plot_spectrum({name: each(0) if each.period == 1 else each.product() for name, each in schedules.items()}, ax=ax)
+    for text, (name, schedule) in zip(ax.get_legend().get_texts(), schedules.items()):
+        if schedule.period != 1:
+            text.set_text(
+                f"{name}, product of {len(schedule.rounds)} rounds: gap {1 - contraction(schedule):.3g} a round"
+            )

@@ -160,6 +160,7 @@ def test_command_tabulates_and_plots_rounds_and_bytes(capsys, monkeypatch):
     for row in (dpsgd, adpsgd):
         assert 0.8 < int(row[5]) / int(row[4]) <= 1
         assert float(row[6]) == pytest.approx(int(row[5]) * 2 * 50 * 4 / 1e6)  # two models in float32 per round
+    assert (dpsgd[1].split(",")[0], adpsgd[1].split(",")[0]) == ("D-PSGD", "AD-PSGD")
     assert other_graph[0] == "florentine, 15 workers"
     assert "AllReduce has no consensus rate" in text
     assert "have no effect: batch=8" in text
@@ -176,6 +177,25 @@ def test_command_gives_an_added_option_only_to_the_methods_that_take_it(capsys):
 def test_command_counts_the_rounds_of_a_finite_time_schedule(capsys):
     assert consensus.main([*SMALL, "schedule=one_peer_exponential", "out=null"]) == 0
     assert read_rows(capsys.readouterr().out)[0][2:6] == ["1", "exact", "4", "4"]
+
+
+def test_graphs_of_one_method_share_a_panel_and_their_lines_meet_the_markers(monkeypatch):
+    figures = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: figures.append(figure))
+    assert consensus.main([*SMALL, "schedule=static,one_peer_exponential"]) == 0
+    by_round, _ = figures[0].axes
+    assert [text.get_text().count("one_peer") for text in figures[0].legends[0].get_texts()] == [0, 1]
+    predicted, measured = by_round.lines[2:4]
+    assert predicted.get_ydata()[:4] == pytest.approx(measured.get_ydata(), rel=0.2)
+
+
+def test_prediction_for_a_random_schedule_uses_the_draws_of_the_next_seed(capsys):
+    rounds = []
+    for seed in (0, 1):
+        assert consensus.main([*SMALL, "schedule=matcha", "n=8", f"seed={seed}", "out=null"]) == 0
+        rounds.append([int(cell) for cell in read_rows(capsys.readouterr().out)[0][4:6]])
+    assert rounds[0][0] == pytest.approx(rounds[1][1], abs=1)
+    assert abs(rounds[0][0] - rounds[0][1]) > 5
 
 
 @pytest.mark.parametrize(

@@ -20,16 +20,20 @@ from graphs import (  # noqa: E402
     complete,
     draw,
     exponential,
+    from_adjacency,
     from_edges,
     from_file,
     from_networkx,
     geant,
     germany50,
+    grid,
+    layout,
     metropolis,
     one_peer_exponential,
     path,
     plot_consensus,
     plot_spectrum,
+    push,
     ring,
     star,
     torus,
@@ -82,7 +86,7 @@ def test_long_legend_of_a_complex_spectrum_fits_its_panel():
 
 def test_spectrum_and_consensus_plots_have_expected_data_and_labels():
     ax = plot_spectrum({"ring": metropolis(ring(8)), "path": metropolis(path(8))})
-    assert [text.get_text() for text in ax.get_legend().get_texts()] == ["ring: SLEM 0.8047", "path: SLEM 0.9493"]
+    assert [text.get_text() for text in ax.get_legend().get_texts()] == ["ring: gap 0.195", "path: gap 0.0507"]
     assert plot_spectrum(uniform(exponential(8))).get_xlabel() == "real part"
     x0 = torch.arange(8.0, dtype=torch.float64)
     _, distances = gossip.consensus(x0, ring(8), rounds=20, history=True)
@@ -141,6 +145,8 @@ def test_graphs_command_plots_measured_curves_that_match_predictions(tmp_path, m
     assert main(["compare", "ring", "one_peer_exponential", "equidyn", "n=8"]) == 0
     assert main(["equidyn", "n=8"]) == 0
     compared, single = (figure.axes[-1].lines for figure in figures)
+    *compared, floor = compared
+    assert floor.get_label().endswith("or 0")
     assert len(compared) == 6
     for line, dots in [*zip(compared[::2], compared[1::2]), (single[0], single[1])]:
         rounds = dots.get_xdata()
@@ -249,3 +255,48 @@ def test_arrows_lie_where_matplotlibs_own_style_puts_them(dpi):
         arrow.set_connectionstyle("arc3")
     assert len(ours) == 5
     np.testing.assert_allclose(ours, [arrow.get_window_extent().extents for arrow in ax.patches], atol=0.05)
+
+
+@pytest.mark.parametrize("sides", [(3, 3), (4, 4), (2, 8), (20, 20), None])
+def test_grid_is_drawn_flat(sides):
+    graph = grid(*sides or (5, 5))
+    if sides is None:
+        graph = from_edges(np.random.RandomState(0).permutation(25)[graph.edge_index.T.numpy()], directed=True)
+    points = layout(graph)
+    distances = np.linalg.norm(points[:, None] - points, axis=2) + 9 * np.eye(graph.n)
+    assert distances[tuple(graph.edge_index.numpy())].max() < 1.2 * distances.min()
+
+
+def test_round_of_pairs_shows_its_edges_and_the_labels_of_idle_workers():
+    ax = draw(metropolis(from_edges([(0, 1), (2, 3)], n=6)))
+    assert [np.linalg.norm(a - b) for a, b in ax.collections[0].get_segments()] == pytest.approx([1, 1])
+    assert [text.get_text() for text in ax.texts if text.get_color() != "white"] == ["4", "5"]
+
+
+def test_only_positions_on_a_map_are_taken_for_degrees():
+    square = nx.cycle_graph(4)
+    nx.set_node_attributes(square, dict(enumerate([(0, 0), (80, 0), (80, 80), (0, 80)])), "pos")
+    assert np.ptp(layout(square), axis=0).tolist() == [80, 80]
+    assert np.ptp(layout(germany50())[:, 0]) < 0.7 * np.ptp(germany50().positions[:, 0].numpy())
+
+
+def test_arrows_of_a_mixing_matrix_follow_its_weights():
+    W = push(from_edges([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)], directed=True))
+    read = from_adjacency(W)
+
+    def list_arrows(ax):
+        ax.figure.draw_without_rendering()
+        return sorted((*np.round(arrow.get_path().vertices[0], 3), arrow.get_linewidth()) for arrow in ax.patches)
+
+    assert list_arrows(draw(read)) == list_arrows(draw(read, W)) == list_arrows(draw(W))
+
+
+def test_named_graphs_share_a_panel_of_consensus():
+    named = {"ring": ring(8), "one peer": one_peer_exponential(16)}
+    ax = plot_consensus(named, rounds=2, measured={"ring": [5.0, 4.0]})
+    assert [text.get_text() for text in ax.get_legend().get_texts()] == list(named)
+    first, dots, second = ax.lines
+    assert first.get_color() == dots.get_color() != second.get_color()
+    assert second.get_ydata() == pytest.approx(plot_consensus(named["one peer"], rounds=2).lines[0].get_ydata())
+    with pytest.raises(ValueError, match="measured as a dict"):
+        plot_consensus(named, measured=[1.0])
