@@ -55,7 +55,7 @@ def save_overview(by_name: Mapping[str, Topology | Schedule], schedules: Mapping
         # A legend would leave out a name that starts with an underscore, and read dollars as a formula.
         labelled = {re.sub("^_", " _", name).replace("$", r"\$"): each for name, each in schedules.items()}
         plot_consensus(labelled, measured={name: measured(each) for name, each in labelled.items()}, ax=curves)
-        curves.get_legend().set_title("dots: measured in float32")
+        curves.legend(title="dots: measured in float32", frameon=False, loc="upper left", bbox_to_anchor=(1, 1))
         _plot_spectra(labelled, spectra)
     for panel, (name, graph) in zip(panels, by_name.items()):
         schedule = schedules[name]

@@ -259,7 +259,7 @@ def test_labels_stay_text_everywhere(tmp_path):
         ({"seed": range(2)}, 'over={"seed"'),
         ({"lr": [0.1, 0.3]}, 'over={"lr"'),
         ({"algorithm": ["dpsgd", "choco"]}, 'over={"algorithm"'),
-        ({"graph": [GRAPHS["ring"], GRAPHS["star"]]}, 'over={"graph"'),
+        ({"graph": ["ring", "star"]}, 'over={"graph"'),
         ({"graph": {"ring": GRAPHS["ring"]}}, 'over={"graph"'),
         ({"partition": "dirichlet", "alpha": [0.1, 1]}, 'over={"alpha"'),
         ({"+dataset": "clean"}, 'labels={"dataset"'),
