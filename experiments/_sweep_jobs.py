@@ -1,5 +1,6 @@
 """Checks and runs the jobs of `experiments.sweep`, in this process or in the pool of processes."""
 
+import contextlib
 import dataclasses
 import traceback
 from collections import defaultdict
@@ -123,11 +124,12 @@ def _run_here(points: Sequence[Point], root: Path) -> Outcomes:
 
 
 def _run_in_pool(points: Sequence[Point], root: Path, processes: int, packed: bytes, known: list[Any]) -> Outcomes:
+    devices = {str(point.arguments.get("device", "cpu")) for point in points}
     with pool.end_new_fork_server_on_interrupt():
         workers = pool.open_pool(
             _run_received,
             processes,
-            partial(_receive, packed),
+            partial(_receive, packed, devices.pop() if len(devices) == 1 else "cpu"),
             has_ranks=True,
             imports_main=False,
             survives_exits=True,
@@ -144,7 +146,9 @@ def _run_in_pool(points: Sequence[Point], root: Path, processes: int, packed: by
                     yield index, parcel.unpack_reply(reply, known)
 
 
-def _receive(packed: bytes) -> None:
+def _receive(packed: bytes, device: str) -> None:
+    with contextlib.suppress(ValueError):  # each run reports a device that does not exist
+        gossip.local_device(device)  # first, because unpacking the caller's tensors may use GPU 0
     try:
         points, known, caller = parcel.unpack(packed)
     except Exception as error:

@@ -20,6 +20,7 @@ import experiments
 import gossip
 from experiments.data.tasks import own
 from experiments.jobs import parcel
+from tests.support import script
 from tests.support.problem_forms import SUPERVISED
 
 X = torch.randn(67, 5, generator=torch.Generator().manual_seed(0))
@@ -196,6 +197,28 @@ def test_an_optimizers_own_getstate_decides_what_is_sent():
     optimizer = Logging(nn.Linear(2, 2).parameters())
     optimizer.lines = (line for line in "a generator cannot be pickled")
     assert parcel.unpack(parcel.pack(optimizer)[0])[0].lines is None
+
+
+def test_a_function_may_mention_torchs_backends():
+    def read():
+        return torch.backends.cudnn.deterministic
+
+    assert parcel.unpack(parcel.pack(read)[0])[0]() == read()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("setting", ["fp32_precision = 'ieee'", "cuda.matmul.fp32_precision = 'tf32'"])
+def test_each_level_of_precision_reaches_another_process(setting, tmp_path):
+    start = (
+        "import pathlib, torch\nfrom experiments.jobs import parcel\nb, file = torch.backends, pathlib.Path('parcel')\n"
+    )
+    levels = "[each.fp32_precision for each in (b, b.cudnn, b.cudnn.conv, b.cudnn.rnn, b.cuda.matmul, b.mkldnn.matmul)]"
+    for program in (
+        f"b.{setting}\nfile.write_bytes(parcel.pack({levels})[0])",
+        f"sent = parcel.unpack(file.read_bytes())[0]\nassert sent == {levels}, sent",
+    ):
+        exitcode, printed = script(start + program, tmp_path)
+        assert exitcode == 0, printed
 
 
 def test_slices_and_overlapping_windows_are_sent_once():

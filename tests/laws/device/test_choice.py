@@ -1,6 +1,7 @@
 """Each process gets its own GPU under every launcher, and NCCL is taken where it can be."""
 
 import contextlib
+import functools
 import io
 import logging
 import multiprocessing
@@ -13,8 +14,10 @@ from unittest import mock
 import pytest
 import torch
 
+import experiments
 import gossip
-from experiments import doctor, train
+from experiments import _sweep_jobs, doctor, train
+from experiments.jobs import parcel
 from experiments.record import records
 from experiments.runners.devices import devices_of, reserve_gpus
 from experiments.runners.processes import launch as launcher
@@ -126,6 +129,29 @@ def sweeps(job, size, store, kind, folder):
 @emulated_only
 def test_sweep_jobs_use_free_gpus(tmp_path):
     assert values(launch_on_accelerator(sweeps, 3, tmp_path, tmp_path)) == [[0, 1], [2, 3], [2]]
+
+
+class OnFirstGpu:
+    def __init__(self, kind):
+        self.kind = kind
+
+    def __reduce__(self):
+        return functools.partial(torch.zeros, 1, device=f"{self.kind}:0"), ()
+
+
+def runs_job(rank, size, store, kind, receives_gpu_data):
+    os.environ["LOCAL_RANK"] = "1"
+    if receives_gpu_data:
+        _sweep_jobs._receive(parcel.pack(OnFirstGpu(kind))[0], kind)
+    data = torch.randn(16, 2), torch.arange(16) % 2
+    options = {"n": 2, "rounds": 1, "audit": False, "folder": None, "progress": False}
+    return experiments.run(torch.nn.Linear(2, 2), data, data, device=kind, **options).models.device.index
+
+
+@emulated_only
+@pytest.mark.parametrize("receives_gpu_data", [False, True])
+def test_a_process_of_a_python_sweep_takes_its_own_gpu(receives_gpu_data, tmp_path):
+    assert values(launch_on_accelerator(runs_job, 1, tmp_path, receives_gpu_data, devices=2)) == [1]
 
 
 def attached_child(*args):
