@@ -23,7 +23,7 @@ OPTIONS = {"n": 4, "partition": "dirichlet", "alpha": 0.3, "worker_tests": 0.2, 
 
 def train(**options):
     data = torch.arange(240.0).view(60, 4).sin(), torch.eye(5)[torch.arange(60) % 5]
-    return experiments.run("logreg", data, data, loss=torch.nn.CrossEntropyLoss(), **OPTIONS, **options)
+    return experiments.run("logreg", data, data, loss=torch.nn.CrossEntropyLoss(), **OPTIONS | options)
 
 
 def identify(name):

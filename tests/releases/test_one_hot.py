@@ -41,6 +41,10 @@ def test_search_repeats_only_the_affected_trials():
     assert identify("rows") in trials
 
 
-def test_continued_sweep_warns():
+def test_continued_sweep_warns_once_a_new_job_has_found_one_hot_rows():
+    Path("run").rename("sweep/1")
+    assert not _warn_of_corrections(Path("sweep"))
+    train(rounds=1, seed=0, folder="sweep")
     with pytest.warns(UserWarning, match="one-hot rows"):
-        _warn_of_corrections(Path("sweep"))
+        said = _warn_of_corrections(Path("sweep"))
+    assert not _warn_of_corrections(Path("sweep"), said)
