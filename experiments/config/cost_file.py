@@ -1,6 +1,7 @@
 """Writes and reads the file of `cost=file`, which holds step times and the links' latency and bandwidth as plain data."""
 
 import os
+import re
 import shlex
 import time
 from collections.abc import Sequence
@@ -20,6 +21,15 @@ from gossip.cost.model import AVERAGES
 
 FIELDS = ("latency", "bandwidth", "nic", "crowding", "burst", "per_message", "handshake")
 LARGEST = 2**26  # bytes; two tables for 1,000 workers have 40 MB
+
+
+class _Loader(yaml.SafeLoader):
+    """Also reads 125e6 and 2e-3 as numbers, which YAML 1.1 takes for text."""
+
+
+_Loader.add_implicit_resolver(
+    "tag:yaml.org,2002:float", re.compile(r"[-+]?(\d+\.?\d*|\.\d+)[eE][-+]?\d+$"), "-+.0123456789"
+)
 
 
 def format_cost_file(steps: Sequence[Sequence[float]], links: gossip.Links, config: RunConfig) -> str:
@@ -54,7 +64,7 @@ def read(path: str, processing: float = 0.0, relay: bool = True, *, all_gradient
         data = read_regular_file(Path(path), LARGEST)
         if b"&" in data or data.count(b"[") > 10**4:  # a short file with aliases can expand to more than the memory
             raise ValueError("it has anchors, or more lists than two tables of 1,000 workers")
-        node = yaml.safe_load(data)
+        node = yaml.load(data, _Loader)
         work = node["work"]
         links = node["links"]
         average = node.get("average", "ring")
@@ -80,7 +90,7 @@ def read(path: str, processing: float = 0.0, relay: bool = True, *, all_gradient
 
 def exchange_seconds(path: str) -> dict[str, float]:
     """Return each method's CPU seconds per exchange, if the planner stored them. `read` must have validated the file."""
-    return yaml.safe_load(read_regular_file(Path(path), LARGEST)).get("exchange", {})
+    return yaml.load(read_regular_file(Path(path), LARGEST), _Loader).get("exchange", {})
 
 
 def _is_numeric(key: str, value: Any, depth: int = 2) -> bool:

@@ -17,6 +17,7 @@ from experiments.config.validation.schema import KEYS
 from experiments.record.provenance.settings import format_override
 from experiments.record.provenance.user_code import is_user_code
 from experiments.run_config import GROUPS
+from gossip.run._penalty import HasProx
 
 # The choice that None stands for.
 _NO_CHOICE = {"compressor": "identity", "scheduler": "constant", "cost": "none", "faults": "none", "attack": "none"}
@@ -107,6 +108,10 @@ def _find_dotted_options(word: str, chosen: Mapping[str, Any]) -> list[str]:
     if "task.l1" in paths:
         if "task.l1" in str(named.get("algorithm", {}).get("l1")):  # a proximal method follows the task
             paths.remove("algorithm.l1")
+        elif isinstance(objects.get("algorithm"), HasProx):  # it has its own l1 already
+            paths = [path for path in paths if path != "algorithm.l1"]
+        elif "algorithm" in objects and "algorithm.l1" in paths:
+            return paths
         elif len(paths) > 1 and not is_user_code(named.get("task", {})):  # a user's component keeps its word
             paths.remove("task.l1")
     return paths

@@ -20,7 +20,8 @@ from experiments.data.partition import iid
 from experiments.data.supervised.losses import accuracy, same
 from experiments.data.supervised.task import Supervised
 from gossip._caveat import Caveat
-from graphs.delimited.decoding import OPENERS
+from graphs.delimited.decoding import _COPIES, OPENERS
+from graphs.limits import check_memory
 
 
 def text(path: str, **run: Any) -> Supervised:
@@ -42,6 +43,7 @@ def text(path: str, **run: Any) -> Supervised:
             ),
             stacklevel=2,
         )
+    _check_size(path, sum(file.stat().st_size for file in files))
     return next_character([read(file) for file in files], {"file": names}, path, **run)
 
 
@@ -60,13 +62,21 @@ def text_files(path: str) -> list[Path]:
 def read(path: Path) -> str:
     """Read a UTF-8 text file, which may be compressed."""
     if path.suffix.lower() in OPENERS:
-        return "".join(read_pieces(existing(path), 1 << 20))
+        pieces = []
+        for piece in read_pieces(existing(path), 1 << 20):
+            _check_size(path, (len(pieces) << 20) + len(piece))
+            pieces.append(piece)
+        return "".join(pieces)
     try:
         return existing(path).read_text("utf-8-sig")
     except UnicodeDecodeError as error:
         raise ValueError(
             f"{path} is not UTF-8 text (byte {error.start} is {error.object[error.start]:#x}). Convert or remove the file."
         ) from None
+
+
+def _check_size(path: Path | str, size: int) -> None:
+    check_memory(f"Reading {path}", _COPIES * size, "Use a part of the text, or task=tokens")
 
 
 def next_character(

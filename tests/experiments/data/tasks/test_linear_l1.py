@@ -1,5 +1,7 @@
 """`task.l1` moves the optimum of a linear task to that of scikit-learn, and the metrics follow."""
 
+import dataclasses
+
 import numpy as np
 import pytest
 import torch
@@ -148,6 +150,15 @@ def write_own_method(folder):
         "import dataclasses, gossip\n@dataclasses.dataclass(frozen=True)\nclass Mine(gossip.DPSGD):\n    l1: float = 0.0"
     )
     return f"{file}:Mine"
+
+
+@pytest.mark.integration
+def test_l1_beside_a_method_object_is_that_of_the_task():
+    run = experiments.run(task="least_squares", algorithm=gossip.PGEXTRA(l1=0.05), l1=0.05, **SHORT)
+    assert run.config["task"]["l1"] == 0.05
+    own = dataclasses.make_dataclass("Mine", [("l1", float, 0.0)], bases=(gossip.DPSGD,), frozen=True)
+    with pytest.raises(ValueError, match="may mean task.l1 or algorithm.l1"):
+        experiments.run(task="least_squares", algorithm=own(), l1=0.05, **SHORT)
 
 
 @pytest.mark.integration
