@@ -133,15 +133,26 @@ def check_containers(train: Any, test: Any, n: int) -> Iterator[Caveat]:
                     "them by name, as in x_test[x_train.columns]."
                 )
                 yield Caveat(text, "the test columns are in another order than the training columns")
-    elif isinstance(train, list | tuple) and len(train) > 1 and all(map(_is_pair_of_arrays, train)):
+    elif isinstance(train, list | tuple) and len(train) > 1:
+        is_zipped = _holds_lists_of_parts(train)
+        pairs = list(zip(*train)) if is_zipped else train
         test = getattr(test, "tensors", test)
-        has_extra_axis = _is_pair_of_arrays(test) and train[0][0].ndim == test[0].ndim
-        if train[0][0].ndim > 1 and (has_extra_axis or len(train) <= n):
+        if len(pairs) < 2 or not all(map(_is_pair_of_arrays, pairs)) or pairs[0][0].ndim < 2:
+            return
+        if len(pairs) <= n or (_is_pair_of_arrays(test) and pairs[0][0].ndim == test[0].ndim):
             text = (
-                f"train holds {len(train)} pairs (x, y), which do not count as the data of {len(train)} workers. If each is "
-                "a worker's data, pass [TensorDataset(x, y) for x, y in train]."
+                f"train holds {len(pairs)} pairs (x, y), which do not count as the data of {len(pairs)} workers. If each is "
+                f"a worker's data, pass [TensorDataset(x, y) for x, y in {'zip(*train)' if is_zipped else 'train'}]."
             )
             yield Caveat(text, "each pair (x, y) in train counted as one sample")
+
+
+def _holds_lists_of_parts(data: Any) -> bool:
+    """Return whether `data` is ([x0, x1, …], [y0, y1, …]), rather than pairs (x, y)."""
+    if len(data) != 2 or not all(isinstance(part, list) and part for part in data):
+        return False
+    shapes = [getattr(part[0], "shape", ())[1:] for part in data]
+    return len(data[0]) == len(data[1]) and (len(data[0]) != 2 or shapes[0] != shapes[1])
 
 
 def _is_pair_of_arrays(data: Any) -> bool:

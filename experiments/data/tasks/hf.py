@@ -39,7 +39,7 @@ from experiments.data.supervised.task import Supervised
 from experiments.data.tabular import hf_splits
 from experiments.data.tabular.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
 from experiments.data.tabular.hf_tables import read_tables
-from experiments.data.tasks.images import pixels_of
+from experiments.data.tasks.images import pixels_of, warn_of_lost_bits
 from experiments.data.tasks.text import entropy
 from experiments.data.tasks.wikitext import next_token
 from experiments.data.text import chat_template, completion_notes, completions
@@ -427,6 +427,8 @@ def _image_task(
     run |= preprocessing(x, model=model, **pixel_options)
     shape = _find_input_shape(run, x.shape[1:])
     warn_of_thumbnails(side, shape, (max(parts[0][i][column].size) for i in range(0, len(parts[0]), step)))
+    if parts[0][0][column].mode[0] == "I":
+        warn_of_lost_bits(parts[0][i][column] for i in range(0, len(parts[0]), step))
     make_model = maker(model, shape, outputs)
     if is_large:
         return Supervised(make_model, train, test, **run)

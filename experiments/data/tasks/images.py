@@ -1,6 +1,8 @@
 """A folder of images, task=images: a class per subfolder, or train/ and test/ (or val/) with such subfolders each."""
 
+import logging
 import re
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +13,10 @@ from experiments.data.files.paths import existing
 from experiments.data.supervised import samples
 from experiments.data.supervised.task import Supervised
 from experiments.data.transforms.custom_transforms import TRIALS, warn_of_thumbnails
+from gossip._caveat import Caveat
 from graphs import delimited
 
+log = logging.getLogger(__name__)
 Labelled = list[tuple[Path, str]]  # files with their classes
 # Patterns for folder names. Those for the test set are in order of preference.
 TRAIN = "train(ing)?"
@@ -49,7 +53,8 @@ def images(
     about += "\n" + samples.describe_split(targets, is_test, "split by folder" if testing else None)
     task = samples.split(torch.from_numpy(pixels), targets, is_test, about=about, scale=1 / 255).task(**run)
     probed = files[:: max(1, len(files) // TRIALS)]
-    warn_of_thumbnails(size, task._input_shapes[0], (_read_longer_side(file) for file, _ in probed))
+    warn_of_thumbnails(size, task._input_shapes[0], (max(image.size) for image in _open_each(probed)))
+    warn_of_lost_bits(_open_each(probed))
     return task
 
 
@@ -63,12 +68,14 @@ def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
         for name in (TRAIN, *TESTS)
     )
     if len(train) != 1 or not any(test_folders) or not _subfolders(train[0]):
+        _warn_of_nested_classes(folder)
         return _by_subfolder(folder), [], []
-    training = _by_subfolder(train[0])
+    _warn_of_nested_classes(_unwrap(train[0]))
+    training = _by_subfolder(_unwrap(train[0]))
     notes = []
     classes = {label for _, label in training}
     for part in (part for parts in test_folders for part in parts):
-        for testing in (_by_subfolder(part), _by_annotation(part)):
+        for testing in (_by_subfolder(_unwrap(part)), _by_annotation(part)):
             labels = {label for _, label in testing}
             if classes & labels:
                 if unknown := sorted(labels - classes):
@@ -76,6 +83,25 @@ def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
                 return training, testing, [*notes, f"tested on {part.name}/"]
         notes.append(f"{part.name}/ is left out, as it has none of the classes of {train[0].name}/")
     return training, [], [*notes, "tested on a held-out fraction of the training images"]
+
+
+def _unwrap(folder: Path) -> Path:
+    """Return train/train/ for train/ if an archive has left it there."""
+    inner = folder / folder.name
+    return inner if _subfolders(folder) == [inner] and _subfolders(inner) else folder
+
+
+def _warn_of_nested_classes(folder: Path) -> None:
+    """Warn if all folders of classes have the same subfolders, as those of domains or clients do."""
+    classes = _subfolders(folder)
+    inner = {tuple(part.name for part in _subfolders(each)) for each in classes}
+    if len(classes) > 1 and len(inner) == 1 and len(names := inner.pop()) > 1:
+        text = (
+            f"The folders in {folder} count as {samples.describe_classes([each.name for each in classes])}, but all have the "
+            f"same subfolders, such as {names[0]}/ and {names[1]}/. If those are the classes, set task.path to one folder, merge "
+            "the folders, or name them train/ and test/."
+        )
+        log.warning(Caveat(text, "the classes of the images may be domains, clients or splits"))
 
 
 def _subfolders(folder: Path) -> list[Path]:
@@ -102,11 +128,23 @@ def _by_annotation(folder: Path) -> Labelled:
     return [(file, labels[file.name]) for file in _image_files(folder) if file.name in labels] if labels else []
 
 
-def _read_longer_side(file: Path) -> int:
+def _open_each(files: Labelled) -> Iterator[Any]:
     from PIL import Image
 
-    with Image.open(file) as image:
-        return max(image.size)
+    for file, _ in files:
+        with Image.open(file) as image:
+            yield image
+
+
+def warn_of_lost_bits(probed: Iterable[Any]) -> None:
+    """Warn if those PIL images that have 16 bits use at most 14, so that `pixels_of` leaves them few grey levels."""
+    largest = max((int(np.asarray(image).max()) for image in probed if image.mode[0] == "I"), default=0)
+    if 0 < largest < 2**14:
+        text = (
+            f"Images of 16 bits are divided by 257, but a sample of these reaches only {largest}, so they keep "
+            f"{largest // 257 + 1} of 256 grey levels. Scale the files to reach 65535, or use task=arrays with floats."
+        )
+        log.warning(Caveat(text, "images of 16 bits lost most of their grey levels"))
 
 
 def _pixels(file: Path, size: int, grey: bool) -> np.ndarray:

@@ -249,3 +249,35 @@ def test_broadcasting_gets_a_warning_and_a_ranking_loss_none(function, broadcast
 def test_cross_entropy_over_one_output_is_not_refused_beside_other_terms(caplog):
     make_task(nn.Linear(5, 1), X[:, :1], lambda o, t: F.cross_entropy(o, t) + (o - t).square().mean())
     assert "always 0" in caplog.text
+
+
+def test_a_stated_loss_confirms_a_problem_without_accuracy(caplog):
+    masks = (X > 0).float()
+    make_task(nn.Sequential(nn.Linear(5, 5), nn.Sigmoid()), masks, lambda o, t: 1 - 2 * (o * t).sum() / (o + t).sum())
+    ratings = (Y % 5 * (torch.arange(len(Y)) % 7 == 0)).float()[:, None]
+    make_task(nn.Linear(5, 1), ratings, nn.MSELoss(), partition=partial(dirichlet, alpha=1.0))
+    assert not caplog.text
+    make_task(nn.Sequential(nn.Linear(5, 5), nn.Sigmoid()), masks, None)
+    assert "no accuracy" in caplog.text
+
+
+def test_several_labels_are_not_called_one_hot():
+    with pytest.raises(ValueError, match=r"\)\. For several labels.*BCEWithLogitsLoss"):
+        make_task(nn.Linear(5, 5), (X > 0).long(), None)
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_lists_of_the_workers_inputs_and_targets_get_a_caveat(workers, caplog):
+    train = list(X.chunk(workers)), list(X[:, :1].chunk(workers))
+    forget_warnings()
+    own.of(nn.Linear(5, 1), train, (X, X[:, :1]), 2)
+    assert f"{workers} workers" in caplog.text
+    assert "zip(*train)" in caplog.text
+
+
+def test_lists_of_sequences_and_their_targets_get_none(caplog):
+    data = list(X.chunk(30)), list(X[:, :1].chunk(30))
+    forget_warnings()
+    own.of(nn.Linear(5, 1), data, (X.view(30, 10, 5), X[:, :1].view(30, 10, 1)), 4)
+    own.of(nn.Linear(5, 1), data, data, 4)
+    assert not caplog.text
