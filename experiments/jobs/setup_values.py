@@ -3,13 +3,13 @@
 import contextlib
 import inspect
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 
 import gossip
-from experiments._overrides import read_path
+from experiments._overrides import read_path, split_override
 from experiments.config import own_files
 from experiments.data.partition.rules import get_rule
 from experiments.data.protocols import batch_and_size, layout_of, model_of
@@ -23,14 +23,20 @@ from experiments.record.reporting.setup import get_target
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
 from gossip.accumulation import Accumulated, batches_per_step
-from gossip.byzantine.robust import RULES
 from gossip.run.used_mixing import _list_modes
 from gossip.state.by_shape import bind_layout
-from gossip.step_size.correction import SHARE, default_correction
 from gossip.traffic.dry_run import keep_generators
+from graphs import Schedule
 from graphs.mixing.given_weights import can_mix
 
 _WITH_DEFAULTS = ("algorithm", "scheduler", "partition", "topology", "weights", "schedule", "attack", "faults")
+
+
+@runtime_checkable
+class _DerivesOptions(Protocol):
+    def _derive_options(self, schedule: Schedule, count_parameters: Callable[[], int]) -> dict[str, float]:
+        """Return the numbers that the algorithm uses although no option holds them."""
+        ...
 
 
 def find_setup_values(config: RunConfig, setup: Setup, given: Sequence[str]) -> dict[str, Any]:
@@ -69,7 +75,10 @@ def _describe_task(config: RunConfig, task: Any) -> dict[str, Any]:
     held_out = getattr(task, "held_out", None)
     if rule := get_rule(getattr(held_out, "whole", None) or getattr(task, "partition", None)):
         name, *options = rule.split()
-        values["partition"] = {"kind": name, **dict(each.split("=") for each in options if not each.endswith("=None"))}
+        values["partition"] = {
+            "kind": name,
+            **dict(split_override(each) for each in options if not each.endswith("=None")),
+        }
     return values
 
 
@@ -106,16 +115,9 @@ def _derive_options(config: RunConfig, setup: Setup) -> dict[str, dict[str, Any]
     options: dict[str, Any] = {}
     if isinstance(gamma := algorithm.get_gamma(), float) and config["algorithm"].get("gamma") in (None, "auto"):
         options["gamma"] = gamma
-    if isinstance(algorithm, gossip.ProxSkip) and algorithm.dual_step is None:
-        options["dual_step"] = algorithm.p
-    if isinstance(algorithm, gossip.RobustGossip):
-        options |= _read_defaults(RULES.get(algorithm.rule) if isinstance(algorithm.rule, str) else algorithm.rule)
-    if isinstance(algorithm, gossip.CorrectedChoco) and None in (algorithm.correction, algorithm.share):
+    if isinstance(algorithm, _DerivesOptions):
         layout = layout_of(setup.task)
-        d = len(setup.task.initial()) if layout is None else layout.d
-        correction = default_correction(setup.schedule, algorithm.compressor, d, algorithm.step, algorithm.beta)
-        defaults = {"correction": correction, "share": SHARE * correction}
-        options |= {name: value for name, value in defaults.items() if getattr(algorithm, name) is None}
+        options |= algorithm._derive_options(setup.schedule, lambda: layout.d if layout else len(setup.task.initial()))
     derived = {"algorithm": options}
     if isinstance(attack := setup.attack, gossip.attacks.ALittleIsEnough) and attack.z is None:
         with contextlib.suppress(ValueError):  # the run reports too many attackers

@@ -1,6 +1,7 @@
 """Corrected CHOCO: CHOCO-SGD with a drift correction that needs no extra traffic (Liu et al. 2025, arXiv 2501.05701)."""
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from gossip.algorithms.choco import Choco
 from gossip.network.network import Network
 from gossip.network.payload import Update
 from gossip.step_size.correction import SHARE, default_correction
+from graphs import Schedule
 from graphs.numbers import within
 
 log = logging.getLogger("gossip")
@@ -111,6 +113,13 @@ class CorrectedChoco(Choco):
 
     def invariant(self, state: Any) -> tuple[Tensor, ...]:
         return state.x, state.e, state.p
+
+    def _derive_options(self, schedule: Schedule, count_parameters: Callable[[], int]) -> dict[str, float]:
+        unset = {name: factor for name, factor in (("correction", 1), ("share", SHARE)) if getattr(self, name) is None}
+        if not unset:
+            return {}
+        derived = default_correction(schedule, self.compressor, count_parameters(), self.step, self.beta)
+        return {name: factor * derived for name, factor in unset.items()}
 
     def init(self, x: Tensor, net: Network) -> Any:
         """Return the state of `Choco` with e = p = 0, and derive κ and s unless they are given."""

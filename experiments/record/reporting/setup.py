@@ -160,7 +160,7 @@ def list_facts(config: Mapping[str, Any], header: Mapping[str, Any]) -> list[Fac
     parts = reader.read_data(), reader.read_model(), reader.read_method(), reader.read_steps()
     facts = []
     for line, own in zip(_OPTIONS, parts):
-        facts += [Fact(line, *fact) for fact in own]
+        facts += [Fact(line, *map(str, fact)) for fact in own]
         for key in _OPTIONS[line]:
             if not _is_off(key, value := config.get(key)):
                 facts.append(Fact(line, key, key if value is True else f"{key}={_format_value(value)}"))

@@ -173,6 +173,10 @@ STEP = partial(torch.optim.lr_scheduler.StepLR, step_size=3)
         ({"algorithm": Scaled()}, "method: Scaled(length=5, shift=0), ring, metropolis weights, 4 workers\n"),
         ({"algorithm": gossip.ProxSkip(p=0.3)}, "ProxSkip(p=0.3, chi=1, dual_step=0.3)"),
         ({"algorithm": gossip.Choco(compressor=gossip.Sign())}, "Choco(gamma=0.5), Sign, ring"),
+        (
+            {"algorithm": gossip.RobustGossip(rule="geometric_median"), "graph": "complete"},
+            "steps=8, nu=0.1), complete, 4",
+        ),
         ({"algorithm": gossip.ADPSGD()}, "ADPSGD, asynchronous clock, ring, 4 workers"),
         ({"algorithm": "allreduce"}, "method: AllReduce, 4 workers\n"),
         ({"algorithm": gossip.DPSGD(gossip.clipped(gossip.sgd, 2.0))}, "clip=2, SGD(lr=0.1), no scheduler"),
@@ -274,3 +278,25 @@ def by_class(labels, n):
 def test_a_caveat_says_if_only_attackers_hold_a_class(data, options, is_warned):
     run = experiments.run("logreg", data, data, n=3, **{"attack": "noise"} | options, **QUIET)
     assert ("only attackers hold some classes" in str(experiments.compare([run], figure=False))) == is_warned
+
+
+def list_damaged(node):
+    for key, value in node.items():
+        yield from (
+            node | {key: junk} for junk in (None, -1.5, "\x1b[31m\n", [[1], {}], {"kind": ["_pair"], "_args_": 1})
+        )
+        if isinstance(value, dict):
+            yield from (node | {key: inner} for inner in list_damaged(value))
+
+
+def test_any_readable_record_has_a_printable_setup():
+    run = experiments.run(model, DATA, DATA, n=4, attack="noise", scheduler=STEP, optimizer="adam", **QUIET)
+    header = records.read(run.folder).header
+    for damaged in list_damaged({key: header[key] for key in ("config", "setup", "built_optimizer")}):
+        try:
+            records.validate_header(damaged)
+        except ValueError:
+            continue
+        lines = format_setup(damaged["config"], damaged).splitlines()
+        assert len(lines) <= 4
+        assert all(map(str.isprintable, lines))
