@@ -83,6 +83,11 @@ class Twin(LocalOptimizer):
             super().__init__(original.factory, original._param.data, probe=False)
             self.load(original.tensors, copy.deepcopy(original.plain))
         self.last_tick = original.last_tick
+        self._original = original
+
+    def step(self, x: Tensor, g: Tensor) -> None:
+        super().step(x, g)
+        self._original._has_stepped = True  # compiled rounds never call it
 
 
 def _copy_optimizer(original: LocalOptimizer, params: Any) -> Any:
@@ -121,6 +126,9 @@ class RecordingOptimizer(Twin):
         self.scheduler = None
         super().step(x, g)
         self.scheduler = scheduler
+        self._leave_out_step()
+
+    def _leave_out_step(self) -> None:
         self.steps += 1
         self._set_options()
 

@@ -17,6 +17,7 @@ from gossip.checkpoint._mismatch import OptionMismatch
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import drop_former_scratch
 from gossip.clocks._kept_gradient import protect_gradient
+from gossip.clocks._unused_optimizer import OptimizerWatch
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.finite import WorkerNotFinite, is_finite
 from gossip.clocks.live import _meeting, _rules
@@ -219,6 +220,8 @@ class Live:
         self._final_model: Tensor | None = None  # the model after `finish`
         net = self._make_network(-1, Meter(topology.n))
         self.state = algorithm.init(x, net) if start is None else start(net)
+        self._optimizer_watch = OptimizerWatch(algorithm)
+        self._computed = 0  # the calls of `compute` in this process
         self._free_common_start()
         del net  # it holds the common start
         self.per_edge = algorithm.memory | find_in_flight_leaves(algorithm, self.state)
@@ -357,6 +360,8 @@ class Live:
                 self.state = self.algorithm.skip(self.state)
             else:
                 self.state = self.algorithm.compute(self.state, protect_gradient(self.algorithm, grad))
+                self._computed += 1
+                self._optimizer_watch.look(self.state, self._computed)
             if before is not None:
                 scale_step_(getattr(self.state, "x", self.x), before, scale)
             self.stepped(snapshot)
@@ -550,6 +555,7 @@ class Live:
         """
         if self.ending:
             return self.report() | {"averaged": self._averaged}
+        self._optimizer_watch.look(self.state, self._computed, is_end=True)
         self._await_finish(timeout)
         begun = time.perf_counter()
         self._end_threads()

@@ -25,6 +25,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient, State, has_method
 from gossip.checkpoint.schema import hash_tensor
 from gossip.clocks._falling_rate import RateWatch
+from gossip.clocks._unused_optimizer import PATIENCE_OF_LOOPS, OptimizerWatch
 from gossip.clocks.rounds import Rounds
 from gossip.devices import CPU
 from gossip.network.network import Network
@@ -61,6 +62,8 @@ class ModelRounds(Rounds):
         super().__init__(algorithm, net, state, **options)
         self.row = row
         self._rate_watch = RateWatch(algorithm)
+        self._optimizer_watch = OptimizerWatch(algorithm, PATIENCE_OF_LOOPS, holds_all=net.n == 1)
+        self._computed = 0  # the calls of `compute` with a gradient in this process
         self.moved_anchors = False
         self.anchors_may_differ = False
         self.forget_agreement()
@@ -79,6 +82,7 @@ class ModelRounds(Rounds):
     def compute(self, grad: Gradient | None, counts: bool = True) -> None:
         if grad is not None:
             self._rate_watch.before_step(self.state)
+            self._computed += counts
         if not (self._shares_anchors or (self._shares_direction and self.overlap)):  # these wait for a vote
             self._clear_momenta(self._find_frozen())
         super().compute(grad, counts)
@@ -87,6 +91,19 @@ class ModelRounds(Rounds):
             self._active.update(i for i, p in params if p.requires_grad or p.grad is not None)
         elif self._shares_direction and grad is not None:
             self._active.update(i for i, p in params if _has_gradient(p))
+
+    def exchange(self) -> bool:
+        has_exchanged = super().exchange()
+        self._watch_optimizer(is_end=False)
+        return has_exchanged
+
+    def flush(self) -> None:
+        super().flush()
+        self._watch_optimizer(is_end=True)
+
+    def _watch_optimizer(self, is_end: bool) -> None:
+        self._optimizer_watch.algorithm = self.algorithm  # a row that grows gets a new one
+        self._optimizer_watch.look(self.state, self._computed / self.local_steps, is_end)
 
     def send(self) -> None:
         if self._shares_direction:

@@ -1,0 +1,73 @@
+"""What the clocks and the trials need to know of a `Method`. They are imported before it, so they cannot name its class."""
+
+import dataclasses
+from typing import Any, NamedTuple, TypeVar
+
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from gossip.network.network import Network
+from graphs import Incompatible
+
+A = TypeVar("A")
+_usages = WeakIdKeyDictionary()
+
+
+def is_method(algorithm: object) -> bool:
+    """Return whether the algorithm is a `Method`, or a dry run's stand-in for one."""
+    return getattr(algorithm, "_is_method", False) is True
+
+
+def refuse_method(algorithm: object, clock: str) -> None:
+    """Raise `Incompatible` for a `Method`, which cannot run under a clock without rounds."""
+    if is_method(algorithm):
+        raise Incompatible(
+            f"{type(algorithm).__name__} cannot run under the {clock} clock, because a gossip.Method has synchronous rounds. "
+            "Use clock=lockstep, or write it as a subclass of gossip.Algorithm."
+        )
+
+
+class GradientOnNetwork(NamedTuple):
+    """The `grad` of a local step, with the network in that step's round, and the local rows that take the step."""
+
+    grad: Any
+    net: Network
+    rows: slice | Tensor
+
+
+def on_network(algorithm: Any, grad: Any, net: Network, round: int, rows: slice | Tensor = slice(None)) -> Any:
+    """Return the `grad` for `algorithm.compute`. Unlike other algorithms, a `Method` can read its graph in a local step."""
+    if not (is_method(algorithm) and algorithm.steps_locally):
+        return grad
+    net.begin(round)
+    return GradientOnNetwork(grad, net, rows)
+
+
+@dataclasses.dataclass
+class Usage:
+    """What a method's formulas have read in one run. Each of the run's warnings is given once about this object.
+
+    Attributes:
+        reads_rate: whether a step or a round has read `run.lr`.
+        reads_slots: whether any formula has read `run.edges` or `run.weights`.
+    """
+
+    reads_rate: bool = False
+    reads_slots: bool = False
+
+
+def get_usage(method: object) -> Usage:
+    """Return the usage of a method, of which `gossip.prepare` gives each run its own copy."""
+    if (usage := _usages.get(method)) is None:
+        usage = _usages[method] = Usage()
+    return usage
+
+
+def replace_options(algorithm: A, **changes: Any) -> A:
+    """Return `dataclasses.replace(algorithm, **changes)`. A `Method` stays bound to its model, and in its run."""
+    original: Any = algorithm
+    replaced = dataclasses.replace(original, **changes)
+    if is_method(algorithm):
+        vars(replaced).update(_shapes=original._shapes, _size=original._size)
+        _usages[replaced] = get_usage(algorithm)
+    return replaced
