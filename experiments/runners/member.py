@@ -131,6 +131,7 @@ class MemberRun(SynchronousRun):
         engine.resumes_at = math.ceil(engine.resumes_at / self.local_steps) * self.local_steps
         while engine.steps < engine.resumes_at:
             self.compute()
+        self._gradients.restart()
         # Under AllReduce, the scheduler advances during the exchange, which was skipped.
         for name, lag in self._scheduler_lags.items():
             self._local_optimizers()[name].catch_up(engine.steps - lag)

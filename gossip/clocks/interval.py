@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip._method.engine import on_network
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.asynchronous.subset_state import write_back
@@ -85,7 +86,10 @@ def _compute_rows(engine: Rounds, ranges: list[tuple[slice, Gradient]]) -> None:
         ranges = [(slice(0, 0), torch.zeros_like)]
     for number, (rows, grad) in enumerate(ranges, 1):
         part = _view_rows(engine.state, rows, copy_scalars=number < len(ranges))
-        write_back(part, engine.algorithm.compute(part, protect_gradient(engine.algorithm, grad)))
+        grad = on_network(
+            engine.algorithm, protect_gradient(engine.algorithm, grad), engine.net, engine.rounds - 1, rows
+        )
+        write_back(part, engine.algorithm.compute(part, grad))
 
 
 def _view_rows(state: State, rows: slice, copy_scalars: bool) -> State:

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip._method.engine import on_network
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks._kept_gradient import protect_gradient
 from gossip.clocks.gradient import Aside, BatchGradient
@@ -135,7 +136,9 @@ class Rounds:
         if grad is None:
             state = self.algorithm.skip(self.state)
         elif self.stepped is None:
-            state = self.algorithm.compute(self.state, self._protect(grad))
+            state = self.algorithm.compute(
+                self.state, on_network(self.algorithm, self._protect(grad), self.net, self.rounds)
+            )
         else:
             state = compute_active_rows(self.algorithm, self.state, grad, self.stepped)
         self.state = self._require_state(state, "compute")

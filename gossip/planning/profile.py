@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import graphs
+from gossip._method.engine import on_network
 from gossip.algorithm import Algorithm
 from gossip.cost.measured import settle
 from gossip.devices import CPU, fork_rng
@@ -65,7 +66,7 @@ def time_exchange(algorithm: Algorithm, d: int, device: torch.device) -> float:
     durations = []
     for k in range(4):
         net.begin(k)
-        state = algorithm.compute(state, lambda x: change)
+        state = algorithm.compute(state, on_network(algorithm, lambda x: change, net, k))
         settle(change)
         start = time.perf_counter()
         state = algorithm.communicate(state, net)

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip._caveat import Caveat
+from gossip._method.engine import is_method
 from gossip._once import warn_once
 from gossip.algorithm import Algorithm
 from gossip.cost.model import Cost
@@ -25,6 +26,8 @@ class GradientCount:
 
     def __init__(self, algorithm: Algorithm, n: int, cost: Cost | None) -> None:
         self._name = type(algorithm).__name__
+        self._is_method = is_method(algorithm)
+        self._may_start = False  # whether the next step also serves the `start` of a `Method`
         self._is_free = cost is not None and not charges_all_gradients(cost)
         self._offered = 0  # the workers' steps, with or without a call
         self._steps = 0
@@ -36,10 +39,18 @@ class GradientCount:
         """The mean number of calls in a worker's step."""
         return self._calls / self._steps if self._steps else 1.0
 
+    def restart(self) -> None:
+        """Expect a `Method` to start again, and forget the steps whose round a failure has dropped."""
+        self._may_start = self._is_method
+        if self._is_method:
+            self._offered = self._steps
+
     def watch(self, evaluate: Callable[[Tensor], Any], workers: Tensor) -> Callable[[Tensor], Any]:
         """Return `evaluate`, which serves one step of `workers`, with its calls counted."""
         self._offered += workers.shape[0]
         is_first = True
+        may_start = self._may_start
+        self._may_start = False
 
         def counted(x: Tensor) -> Any:
             nonlocal is_first
@@ -48,7 +59,9 @@ class GradientCount:
                 self._steps += workers.shape[0]
                 is_first = False
             else:
-                self._count_further(workers)
+                self._further[workers] += 1
+                if not may_start:
+                    self._warn_of_free_gradients()
             return evaluate(x)
 
         return counted
@@ -58,8 +71,9 @@ class GradientCount:
         self._offered += offered
         self._steps += steps
         self._calls += calls
-        if calls > steps:
+        if calls > steps and not self._may_start:
             self._warn_of_free_gradients()
+        self._may_start = False
         self.warn_of_unused_batches()
 
     def pop_factors(self, workers: Tensor, steps: int | Tensor) -> Tensor:
@@ -70,16 +84,16 @@ class GradientCount:
 
     def warn_of_unused_batches(self) -> None:
         """Warn if some of the steps so far have called `grad`, and others have not."""
-        if 0 < self._steps < self._offered:
-            text = (
-                f"{self._name}.compute does not call grad in every step, but samples, epochs and the simulated time count a "
-                "batch for each. To leave out such steps, define select_active_rows(state), which marks the workers that step."
-            )
-            warn_once(log, Caveat(text, "samples and time include steps without a gradient"))
-
-    def _count_further(self, workers: Tensor) -> None:
-        self._further[workers] += 1
-        self._warn_of_free_gradients()
+        if not 0 < self._steps < self._offered:
+            return
+        if self._is_method:
+            fact = f"{self._name} does not call run.grad or run.loss in every step"
+            remedy = "A round may hold several exchanges."
+        else:
+            fact = f"{self._name}.compute does not call grad in every step"
+            remedy = "To leave out such steps, define select_active_rows(state), which marks the workers that step."
+        text = f"{fact}, but samples, epochs and the simulated time count a batch for each. {remedy}"
+        warn_once(log, Caveat(text, "samples and time include steps without a gradient"))
 
     def _warn_of_free_gradients(self) -> None:
         if self._is_free:

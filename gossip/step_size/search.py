@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip._method.engine import is_method, replace_options
 from gossip._once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.caching import cache_by_value
@@ -213,6 +214,8 @@ def _run_trial(trial: _Trial) -> bool:
             try:
                 state = algorithm.communicate(algorithm.skip(state), net)
             except NotFinite:
+                if is_method(algorithm) and k < 2:  # its formulas divide by the missing gradient, whatever γ is
+                    raise
                 return False
             # Measure throughout the fifth and the last tenth of the trial, and otherwise only at the start of a tenth.
             tenth, offset = divmod(10 * k, rounds)
@@ -260,23 +263,25 @@ def prepare(
     """
     options = _fields(algorithm)
     compressor = options.get("compressor")
+    if is_method(algorithm):
+        algorithm = algorithm._copy_with(_size=as_schedule(mixing).n)
     if layout is not None:
         algorithm = algorithm.bind(named or layout)
     if layout is not None and hasattr(compressor, "bind"):
-        algorithm = dataclasses.replace(algorithm, compressor=compressor.bind(layout))  # type: ignore[type-var]
+        algorithm = replace_options(algorithm, compressor=compressor.bind(layout))
     if layout is not None:
         for name in {"optimizer", "outer"} & options.keys():
             factory = bind_layout(options[name], layout)
             if layout and name == "optimizer":
                 factory = skip_unused(factory, layout)
-            algorithm = dataclasses.replace(algorithm, **{name: factory})  # type: ignore[type-var]
+            algorithm = replace_options(algorithm, **{name: factory})
     if options.get("gamma") == "auto":
         log.info("probing γ of %s with %s: some seconds", type(algorithm).__name__, compressor)
-        algorithm = dataclasses.replace(algorithm, gamma=probe(algorithm, mixing, d).gamma)  # type: ignore[type-var]
+        algorithm = replace_options(algorithm, gamma=probe(algorithm, mixing, d).gamma)
     elif options.get("gamma", 0) is None and hasattr(compressor, "gamma"):
         gamma = step_size(None, _fields(algorithm)["compressor"], d)
         gamma = min(gamma, algorithm.safe_gamma(as_schedule(mixing)))
-        algorithm = dataclasses.replace(algorithm, gamma=gamma)  # type: ignore[type-var]
+        algorithm = replace_options(algorithm, gamma=gamma)
     return attach_watch(algorithm, named or layout, d, check_gamma=partial(_check_gamma_aside, mixing=mixing, d=d))
 
 

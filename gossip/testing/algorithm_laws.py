@@ -12,6 +12,8 @@ from torch import Tensor, nn
 
 import graphs
 from gossip import checkpoint
+from gossip._method.engine import is_method, on_network
+from gossip._once import in_trial
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.gradient import BatchGradient
@@ -178,6 +180,7 @@ def rows(case: Case) -> None:
         results = []
         for workers in (subset, run.net.workers):
             grad = BatchGradient(partial(run.problem.evaluate, workers=workers, step=9))
+            grad = on_network(run.algorithm, grad, run.net, run.rounds, workers)
             results.append(tree.leaves(copy.deepcopy(run.algorithm).compute(tree.take(run.state, workers), grad)))
         for name, leaf in results[1].items():
             what = f"in a step {when}, state.{name} of workers {subset.tolist()}"
@@ -247,7 +250,7 @@ def metering(case: Case) -> None:
         # These flags keep a method from the clocks under which workers exchange in pairs.
         may_gather = run.algorithm.follows_rounds and not run.algorithm.overlaps and not net.averaged
         expect(
-            run.algorithm.averages_all or may_gather or not net.collective,
+            run.algorithm.averages_all or may_gather or is_method(run.algorithm) or not net.collective,
             "the algorithm exchanges with all workers, but averages_all is False",
         )
         metered = int(net.meter.bits.sum())
@@ -383,6 +386,7 @@ def exact(case: Case) -> None:
     "restart keeps state that belongs to the previous graph. If that cannot be fixed, set restarts = False. "
     + _FILTERING_HINT,
 )
+@in_trial()  # a `Method` would note its restart
 def restart(case: Case) -> None:
     """After a worker fails, the others continue, keep the sums of invariant(state), and approach each other."""
     if case.n < 3:

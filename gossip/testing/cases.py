@@ -12,6 +12,7 @@ from torch import Tensor
 
 import graphs
 from gossip import rng
+from gossip._method.engine import replace_options
 from gossip.algorithm import Algorithm, check
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.rounds import Rounds
@@ -118,7 +119,7 @@ class Case:
         options = dataclasses.fields(algorithm) if dataclasses.is_dataclass(algorithm) else ()
         if not any(option.name == "optimizer" for option in options):
             return self
-        plain: Any = dataclasses.replace(algorithm, optimizer=functools.partial(torch.optim.SGD, lr=lr))
+        plain: Any = replace_options(algorithm, optimizer=functools.partial(torch.optim.SGD, lr=lr))
         return dataclasses.replace(self, algorithm=plain)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from gossip._method.engine import replace_options
 from gossip.compress.compressor import counting
 from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout
@@ -78,7 +79,7 @@ def _bind(algorithm: Any, layout: Layout) -> Any:
         changes["by"] = "ring"
     if not changes:
         return algorithm
-    return dataclasses.replace(algorithm, **changes)
+    return replace_options(algorithm, **changes)
 
 
 def _measure_period(algorithm: Any, layout: Layout, workers: int, n: int) -> list[float]:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossip._method.engine import on_network
 from gossip.network.network import Network
 from gossip.network.routing import Edges, RoutingPlan
 from gossip.state import tree
@@ -166,7 +167,10 @@ def record_exchanges(
     state = algorithm.init(x.expand(n, -1).clone(), net)
     stop_schedulers(state)
     while True:
-        state = algorithm.skip(state) if gradient is None else algorithm.compute(state, gradient)
+        if gradient is None:
+            state = algorithm.skip(state)
+        else:
+            state = algorithm.compute(state, on_network(algorithm, gradient, net, net.round))
         recording = Recording(net)
         state = algorithm.communicate(state, net)
         yield recording.finish(), net

@@ -24,7 +24,7 @@ needs_compiler = pytest.mark.skipif(native.compiler() is None, reason="needs a C
 
 @dataclass(frozen=True)
 class Normalized(gossip.Algorithm):
-    """The README's example."""
+    """A user's simplest subclass of `Algorithm`."""
 
     optimizer: gossip.OptimizerFactory = SGD
     mixes = ("x",)

@@ -1,5 +1,6 @@
 """Checks that reject algorithms and compressors that cannot run under the asynchronous clock."""
 
+from gossip._method.engine import refuse_method
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.groups import Graph
 from gossip.clocks.gradient import needs_lockstep
@@ -9,6 +10,7 @@ from graphs import Incompatible, pairwise
 
 def refuse_without_rounds(algorithm: Algorithm) -> None:
     """Raise `Incompatible` if an algorithm needs all workers at once, rounds, or an exchange after every step."""
+    refuse_method(algorithm, "asynchronous")
     name = type(algorithm).__name__
     if algorithm.averages_all:
         raise Incompatible(

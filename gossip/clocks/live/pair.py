@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip._method.engine import refuse_method
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import FiniteNetwork, is_finite
 from gossip.clocks.gradient import needs_lockstep
@@ -235,6 +236,7 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
     Traceback (most recent call last):
     graphs.properties.Incompatible: GradientTracking has no overlapped form. ...
     """
+    refuse_method(algorithm, "live")
     name = type(algorithm).__name__
     remedy = "Use DPSGD, or Choco for compressed exchanges, or clock=lockstep."
     if algorithm.averages_all:

@@ -1,0 +1,168 @@
+"""Runs the formulas of one worker for all local workers at once, under `torch.vmap`.
+
+The network and the gradient need all rows, so they leave `vmap`. They use torch's private functions for that, because the public
+way, an `autograd.Function`, takes longer than two whole rounds of a small task.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch._C import _functorch
+
+from gossip import rng
+
+functorch: Any = _functorch
+_DRAW = "Use run.randn_like, run.rand_like or run.coin, which follow the run's seed."
+_HINTS = {  # by the words of torch's error
+    "data-dependent control flow": "Workers cannot branch on their own values. Use torch.where, run.k or run.coin.",
+    ".item()": "Keep a worker's numbers as tensors, and use torch's functions on them, such as torch.sqrt and clamp.",
+    "random operation": _DRAW,
+    "inplace arithmetic": "Write a = a + b in place of a += b, or start with a = torch.zeros_like(s.x).",
+    "match the broadcast shape": "Check the shapes. If a is a new tensor, write a = a + b in place of a += b.",
+    "dynamic shape": "Workers cannot select different numbers of elements. Multiply by the mask, or use torch.where.",
+    "data pointer": "Use torch's functions in place of NumPy's, and tensors in place of arrays and lists.",
+}
+
+
+class Variables:
+    """The argument `s` of a method's formulas."""
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            known = ", ".join(f"s.{each}" for each in vars(self))
+            raise AttributeError(f"s.{name} has no value. Give it its first one in start. So far there are {known}.")
+
+
+class RestartedVariables(Variables):
+    """The `s` of a `start` after the first round, which cannot replace the model."""
+
+    @property
+    def x(self) -> Tensor:
+        return vars(self)["x"].clone()
+
+    @x.setter
+    def x(self, value: object) -> None: ...
+
+
+class Workers:
+    """The m local workers during one call of a method's formulas.
+
+    Args:
+        name: the method's name, for errors.
+        x: the models (m, d).
+        watches_draws: whether to refuse formulas that draw from the global generator of Python or NumPy.
+    """
+
+    def __init__(self, name: str, x: Tensor, watches_draws: bool = False) -> None:
+        self.name = name
+        self.x = x
+        self._watches_draws = watches_draws
+        self._generators: object = None
+        self._level: int | None = None
+        self._has_failed_outside = False
+
+    def evaluate(self, formulas: Callable[[Any], object], s: Variables, rows: Mapping[str, Tensor]) -> dict[str, Any]:
+        """Call `formulas(s)` with each worker's part of the tensors `rows` (m, …) in s. Return what s then holds.
+
+        Tensors come back with their rows, and plain numbers as they are.
+        """
+        variables = vars(s)
+        names: list[str] = []
+
+        def of_one_worker(*values: Tensor) -> tuple[Tensor, ...]:
+            self._level = functorch.maybe_current_level()
+            variables.update(zip(rows, values))
+            self._note_generators()
+            if formulas(s) is not None:
+                raise TypeError(f"{self.name} returns a value, which is not used. Assign it, as in s.x = ….")
+            self._check_generators()
+            self._check_values(variables)
+            names.extend(name for name, value in variables.items() if isinstance(value, Tensor))
+            return tuple(variables[name] for name in names)
+
+        try:
+            results = torch.vmap(of_one_worker)(*rows.values())
+        except RuntimeError as error:
+            hint = next((hint for words, hint in _HINTS.items() if words in str(error)), None)
+            if hint is None or self._has_failed_outside:
+                raise
+            raise TypeError(f"{self.name} does something that its workers cannot do together. {hint}") from error
+        finally:
+            self._level = None
+        return variables | dict(zip(names, results))
+
+    def evaluate_on_copy(
+        self, formulas: Callable[[Any], object], s: Variables, rows: Mapping[str, Tensor]
+    ) -> dict[str, Any]:
+        """Call `evaluate` with a copy of the models. If the formulas leave it alone, the result has the original."""
+        copy = rows["x"].clone()
+        values = self.evaluate(formulas, s, {**rows, "x": copy})
+        if values["x"] is copy and not copy.is_inference() and not copy._version:
+            values["x"] = rows["x"]
+        return values
+
+    def on_rows(self, function: Callable[..., Any], *values: object) -> Any:
+        """Call `function` with the rows (m, …) of each value. Return this worker's part of each tensor that it returns."""
+        level = self._level
+        if level is None or level != functorch.maybe_current_level():
+            raise TypeError(
+                f"{self.name} uses run after the call that it was given to, or inside a transform such as torch.vmap. Use a "
+                "loop, as in torch.stack([run.loss(x) for x in models])."
+            )
+        self._check_generators()
+        rows = [functorch._remove_batch_dim(self._as_tensor(value), level, self.x.shape[0], 0) for value in values]
+        layer = functorch.pop_dynamic_layer_stack()
+        try:
+            result = function(*(each.contiguous() for each in rows))
+        except RuntimeError:
+            self._has_failed_outside = True
+            raise
+        finally:
+            functorch.push_dynamic_layer_stack(layer)
+        self._note_generators()
+        if isinstance(result, tuple):
+            return tuple(functorch._add_batch_dim(each, 0, level) for each in result)
+        return functorch._add_batch_dim(result, 0, level) if isinstance(result, Tensor) else result
+
+    def _as_tensor(self, value: object) -> Tensor:
+        if isinstance(value, Tensor):
+            return value.to(self.x.device)
+        if not is_number(value):
+            raise TypeError(f"{self.name} gives run a {type(value).__name__}. It takes tensors and numbers.")
+        return make_tensor(value, self.x)
+
+    def _check_values(self, variables: Mapping[str, object]) -> None:
+        if not isinstance(variables.get("x"), Tensor):
+            raise TypeError(f"{self.name} must keep a tensor in s.x.")
+        for name, value in variables.items():
+            if not (isinstance(value, Tensor) or is_number(value)):
+                raise TypeError(
+                    f"{self.name} sets s.{name} to a {type(value).__name__}, but a variable is a tensor or a number. Start a "
+                    "vector with torch.zeros_like(s.x), and split it with run.layers."
+                )
+
+    def _note_generators(self) -> None:
+        if self._watches_draws:
+            self._generators = rng.host_generators()
+
+    def _check_generators(self) -> None:
+        if self._watches_draws and self._generators != rng.host_generators():
+            raise TypeError(
+                f"{self.name} draws from NumPy or from Python's random, so all workers of a process get the same numbers. {_DRAW}"
+            )
+
+
+def is_number(value: object) -> bool:
+    """Return whether this is a number of Python or NumPy."""
+    return isinstance(value, int | float | np.number | np.bool_)
+
+
+def make_tensor(number: Any, x: Tensor) -> Tensor:
+    """Return a number as a tensor without axes, beside the models x. Only a truth value has another dtype."""
+    if isinstance(number, bool | np.bool_):
+        return x.new_full((), bool(number), dtype=torch.bool)
+    return x.new_zeros(()) + number

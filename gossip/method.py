@@ -1,0 +1,243 @@
+"""`Method`: a synchronous algorithm that is written for one worker, as its paper prints it."""
+
+import dataclasses
+from collections import namedtuple
+from collections.abc import Callable
+from functools import cache
+from typing import Any, ClassVar, NamedTuple, dataclass_transform
+
+import torch
+from torch import Tensor
+
+from gossip._method.definition import define
+from gossip._method.engine import GradientOnNetwork
+from gossip._method.rows import RestartedVariables, Variables, Workers, make_tensor
+from gossip._method.sgd import refuse_other_steps
+from gossip._recording import is_recording
+from gossip.algorithm import Algorithm, Gradient
+from gossip.compress.compressor import memory_of, refuse_classes
+from gossip.devices import CPU
+from gossip.method_run import Round, Step, _Batch, _DryRound, _DryStep
+from gossip.network.network import Network
+from gossip.state.layout import Layout
+from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+
+
+class _Fields(NamedTuple):
+    x: Tensor
+    variables: Any
+    steps: Tensor  # (m,) on the CPU: 0 while `start` is due, and then 1 plus the calls of `local_step`
+    own: Any  # the compressor's memory
+    opt: Any
+
+
+class _State(_Fields):
+    """The state of a `Method`. The last step's batch is no field, as it only waits for the round and is never saved."""
+
+    batch: _Batch | None = None
+
+
+@dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(dataclasses.field,))
+@dataclasses.dataclass(frozen=True)
+class Method(Algorithm):
+    """A synchronous algorithm, given by the formulas of one worker, in the order of its paper.
+
+    Define `round`. If the method has further variables, give them their first values in `start`. `s.x` is the worker's model, a
+    vector (d,), and `run` is a `Round`, with the gradient, the learning rate and the exchanges. Each annotated attribute of the
+    class is a keyword-only option. The example is gradient tracking (Nedić et al. 2017, arXiv 1607.03218):
+
+    .. math:: x_i^{k+1} = Σ_j W_{ij} x_j^k − η y_i^k, \\quad y_i^{k+1} = Σ_j W_{ij} y_j^k + g_i(x_i^{k+1}) − g_i(x_i^k)
+
+    The formulas run under `torch.vmap`. So they use torch's functions, and branch only on what all workers share, such as
+    `run.k`. A variable is a tensor of a fixed shape, and a number becomes one.
+
+    The flags of `Algorithm` apply, such as `requires` for the graph. A method that keeps a variable for each neighbour should
+    require "static". Under `wrap`, a momentum keeps moving parameters that the loop freezes, unless the flag `momenta` names
+    it, as in `momenta = ("variables.m",)`. `state_metrics` finds the variables (m, …) in `state.variables`.
+
+    Args:
+        optimizer: a factory of plain SGD. It only supplies the learning rate, its scheduler and the weight decay.
+
+    >>> import gossip, graphs
+    >>> class Tracking(gossip.Method):
+    ...     def start(self, s, run):
+    ...         s.y = s.g = run.grad(s.x)
+    ...     def round(self, s, run):
+    ...         s.x = run.mix(s.x) - run.lr * s.y
+    ...         g = run.grad(s.x)
+    ...         s.y = run.mix(s.y) + g - s.g
+    ...         s.g = g
+    >>> b = torch.arange(4.0)[:, None]  # f_i(x) = (x − b_i)² / 2
+    >>> *_, last = gossip.simulate(lambda x, workers, step: x - b[workers], Tracking(), graphs.ring(4), 300, x0=b[0])
+    >>> last.x.flatten().round(decimals=3).tolist()
+    [1.5, 1.5, 1.5, 1.5]
+    """
+
+    optimizer: OptimizerFactory = sgd
+
+    one_step = "defines no local_step"
+    reevaluates = True
+    follows_rounds = True  # pyrefly: ignore[bad-override]
+    _is_method: ClassVar[bool] = True
+    # `gossip.prepare` sets these on its copy: the shapes of the model's parameters, and the number of workers before any fails.
+    _shapes: ClassVar[tuple[torch.Size, ...]] = ()
+    _size: ClassVar[int] = 0
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        cls.steps_locally = cls.local_step is not Method.local_step
+        define(cls, Method)
+
+    def start(self, s: Any, run: Round) -> None:
+        """Optional: give the variables their first values. It shares its batch with the first step.
+
+        After a worker or a link has failed or returned, it runs again, and its assignments to `s.x` are then ignored. Before
+        training, it also runs on placeholders, to find the shapes of the variables.
+        """
+
+    def local_step(self, s: Any, run: Step) -> None:
+        """Optional: take one of the run's `local_steps` before each round, on a new batch. `start` then cannot communicate."""
+
+    def round(self, s: Any, run: Round) -> None:
+        """Take one iteration, with gradients and exchanges in any order. After local steps, it has the batch of the last."""
+
+    def bind(self, layout: Layout) -> Algorithm:
+        return self._copy_with(_shapes=tuple(map(torch.Size, layout.shapes)))
+
+    def rate(self, W: Tensor) -> None:
+        return None
+
+    def init(self, x: Tensor, net: Network) -> _State:
+        name = type(self).__name__
+        if type(self).round is Method.round:
+            raise TypeError(f"{name} must define round(self, s, run).")
+        if (compressor := self.get_compressor()) is not None:
+            refuse_classes(compressor)
+        opt = LocalOptimizer(self.optimizer, x)
+        refuse_other_steps(name, opt.optimizer)
+        steps = torch.zeros(len(x), dtype=torch.int64, device=CPU)
+        state = _State(x, None, steps, memory_of(compressor, x), opt)
+        run = (_DryStep if self.steps_locally else _DryRound)(self, state, _Batch(None, opt.lr), net)
+        run._workers = Workers(name, x)
+        values = _call_start(self, run, Variables())
+        variables = {key: _allocate(value, x) for key, value in values.items() if key != "x"}
+        for key in variables:
+            if key.startswith("_"):
+                raise TypeError(f"{name} sets s.{key}, but the name of a variable must begin with a letter.")
+        return state._replace(variables=_make_tuple_class(tuple(variables))(**variables))
+
+    def compute(self, state: _State, grad: Gradient) -> _State:
+        refuse_other_steps(
+            type(self).__name__, state.opt.optimizer
+        )  # a scheduler or the user's loop may have changed it
+        if isinstance(grad, GradientOnNetwork):
+            state.batch = _Batch(grad.grad, state.opt.lr)
+            _advance(self, self.local_step, state, Step(self, state, state.batch, grad.net, grad.rows))
+            state.steps.add_(1)
+        elif self.steps_locally:
+            raise TypeError(
+                f"The local steps of {type(self).__name__} need a run. Use gossip.simulate or gossip.lockstep."
+            )
+        else:
+            state.batch = _Batch(grad, state.opt.lr)
+        state.opt._leave_out_step()
+        return state
+
+    def skip(self, state: _State) -> _State:
+        state.batch = None
+        return state
+
+    def communicate(self, state: _State, net: Network) -> _State:
+        batch = state.batch or _Batch(None, state.opt.lr)
+        state.batch = None
+        _advance(self, self.round, state, Round(self, state, batch, net))
+        return state
+
+    def send(self, state: _State, net: Network) -> None:
+        self.communicate(state, net)
+
+    def receive(self, state: _State, net: Network) -> _State:
+        return state
+
+
+def _refuse_assignment(self: Method, name: str, value: object) -> None:
+    raise dataclasses.FrozenInstanceError(
+        f"{type(self).__name__} assigns to self.{name}, which all workers share and no checkpoint holds. Keep a variable in "
+        f"s.{name}, or declare an option in the class, as in `{name}: float = 0.9`."
+    )
+
+
+Method.__setattr__ = _refuse_assignment  # a frozen dataclass cannot define it in its body
+
+
+def _advance(method: Method, formulas: Callable[[Any, Any], None], state: _State, run: Step) -> None:
+    """Run the formulas, after `start` if that is due, and store their results."""
+    name = type(method).__name__
+    is_simulated = isinstance(state.opt, LocalOptimizer)
+    # Looking at the generators takes time, and under `wrap`, the threads of a data loader may draw from them.
+    watches_draws = is_simulated and not is_recording() and (run.k + 1).bit_count() == 1
+    run._workers = Workers(name, state.x, watches_draws)
+    stored = {"x": state.x, **state.variables._asdict()}
+    if not state.steps[0]:
+        is_restart = bool(run.k > 0)
+        values = _call_start(method, run, RestartedVariables() if is_restart else Variables())
+        if is_restart:
+            del values["x"]
+        _store(name, values, stored)
+        state.steps.fill_(1)
+        if is_restart and state.variables:
+            names = ", ".join(f"s.{key}" for key in state.variables._fields)
+            run._warn(f"{name} restarts, as it does after a failure. Its start has reset {names}, and the models stay.")
+    if isinstance(run, Round):
+        run._memory = state.own
+    # Under `wrap`, the model's parameters are views of x, and must keep the values at which the loop has its gradient.
+    evaluate = run._workers.evaluate if is_simulated else run._workers.evaluate_on_copy
+    _store(name, evaluate(lambda s: formulas(s, run), Variables(), stored), stored)
+    run._finish()
+
+
+def _call_start(method: Method, run: Any, s: Variables) -> dict[str, Any]:
+    """Return the variables after `start`, which sees only the models. A rate that it reads follows no scheduler."""
+    reads_rate = run._usage.reads_rate
+    values = run._workers.evaluate_on_copy(lambda s: method.start(s, run), s, {"x": run._state.x})
+    run._usage.reads_rate = reads_rate
+    return values
+
+
+def _allocate(value: Any, x: Tensor) -> Tensor:
+    """Return the rows (m, …) of a new variable, at least as precise as the models x (m, d)."""
+    rows = value if isinstance(value, Tensor) else make_tensor(value, x).expand(len(x))
+    dtype = torch.promote_types(rows.dtype, x.dtype) if rows.is_floating_point() else rows.dtype
+    return rows.nan_to_num().to(x.device, dtype, copy=True, memory_format=torch.contiguous_format)
+
+
+def _store(name: str, values: dict[str, Any], stored: dict[str, Tensor]) -> None:
+    """Copy the values (m, …) or numbers into the tensors of the state."""
+    changed = {key: value for key, value in values.items() if value is not stored.get(key)}
+    addresses = {rows.untyped_storage().data_ptr() for rows in stored.values()}
+    for key, value in changed.items():
+        if key not in stored:
+            raise TypeError(
+                f"{name} sets s.{key}, which start does not. Give it a first value there, or use a local variable."
+            )
+        target = stored[key]
+        if not isinstance(value, Tensor):
+            value = changed[key] = make_tensor(value, stored["x"]).expand(target.shape)
+        if not torch.can_cast(value.dtype, target.dtype):
+            raise TypeError(
+                f"{name} gives s.{key} values of {value.dtype}, but it began with {target.dtype}. Start it with floats."
+            )
+        if value.shape != target.shape:
+            raise TypeError(
+                f"{name} gives s.{key} the shape {tuple(value.shape[1:])}, but it began with {tuple(target.shape[1:])}. "
+                "Start a vector with torch.zeros_like(s.x), and a number with 0."
+            )
+        if value.untyped_storage().data_ptr() in addresses:  # as after s.old = s.x
+            changed[key] = value.clone()
+    for key, value in changed.items():
+        stored[key].copy_(value)
+
+
+@cache
+def _make_tuple_class(names: tuple[str, ...]) -> Any:
+    return namedtuple("Variables", names)  # pyrefly: ignore[bad-class-definition]

@@ -1,0 +1,204 @@
+"""What a run says of a `Method` that may be wrong, and what happens after a failure."""
+
+import logging
+from functools import partial
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR
+
+import gossip
+import graphs
+from gossip._caveat import Caveat
+from gossip._once import forget_warnings
+from gossip.faults import Drop, Kill
+from tests.support import methods
+from tests.support.replay import needs_compiler
+
+N, D = 5, 8
+B = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+COSINE = gossip.scheduled(gossip.sgd, partial(CosineAnnealingLR, T_max=10))
+MODES = [False, pytest.param(True, marks=[needs_compiler, pytest.mark.integration])]
+
+
+@pytest.fixture
+def said(caplog):
+    """Return a function that simulates, and returns the texts of the warnings."""
+
+    def simulate(method, graph=None, rounds=6, **options):
+        forget_warnings()
+        caplog.clear()
+        with caplog.at_level(logging.WARNING, "gossip"):
+            gradient = lambda x, workers, step: x - B[workers]  # noqa: E731
+            simulate.records = list(
+                gossip.simulate(gradient, method, graph or graphs.ring(N), rounds, x0=B[0], **options)
+            )
+        return [record.args[0] if record.msg == "%s" else record.getMessage() for record in caplog.records]
+
+    return simulate
+
+
+class PrintedChoco(gossip.Method):
+    compressor: gossip.Compressor = gossip.TopK(0.25)
+
+    def start(self, s, run):
+        s.hat = torch.zeros_like(s.x)
+
+    def round(self, s, run):
+        x = s.x - run.lr * run.grad(s.x)
+        s.hat = s.hat + run.compress(x - s.hat)
+        s.x = x + 0.2 * (run.mix(s.hat) - s.hat)
+
+
+class Quantized(gossip.Method):
+    compressor: gossip.Compressor = gossip.TopK(0.25)
+    changes: bool = False
+
+    def round(self, s, run):
+        q = run.compress(s.x)
+        if self.changes:
+            q *= 0.5
+        if run.k % 2:
+            s.x = s.x + 0.1 * (run.mix(q) - q)
+        s.x = s.x - run.lr * run.grad(s.x)
+
+
+@pytest.mark.parametrize("compile", MODES)
+def test_compressed_tensor_that_is_not_sent_gets_a_caveat_in_each_run(said, compile):
+    method = PrintedChoco()
+    for _ in range(2):
+        [text] = said(method, compile=compile)
+        assert "does not send a result of run.compress" in text
+        assert isinstance(text, Caveat)
+    assert said.records[-1].bits == 6 * 2 * N * D * 64
+    assert said(PrintedChoco(compressor=gossip.Identity())) == []
+
+
+def test_only_an_unchanged_compressed_tensor_travels_compressed(said):
+    assert said(Quantized()) == []
+    assert said.records[-1].bits == 3 * 2 * N * gossip.TopK(0.25)(B).bits
+    assert len(said(Quantized(changes=True))) == 1
+    assert said.records[-1].bits == 3 * 2 * N * D * 64
+
+
+@pytest.mark.parametrize("options", [{"graph": graphs.pairwise(graphs.ring(N))}, {"faults": Drop(0.2)}])
+def test_compressed_messages_on_a_changing_graph_get_one_warning_and_no_caveat(said, options):
+    [text] = said(Quantized(), **options)
+    assert "That is right if it uses them only in their round" in text
+    assert not isinstance(text, Caveat)
+
+
+class Unmasked(gossip.Method):
+    def round(self, s, run):
+        s.x = s.x + 0.1 * (run.neighbours(s.x) - s.x).sum(0)
+
+
+class MaskedFromTheStart(gossip.Method):
+    def start(self, s, run):
+        s.mask = run.edges
+
+    def round(self, s, run):
+        s.x = s.x + 0.1 * s.mask @ (run.neighbours(s.x) - s.x)
+
+
+def test_empty_slots_without_a_mask_get_one_warning_and_no_caveat(said):
+    [text] = said(Unmasked(), graphs.star(N))
+    assert "right only if their zeros do no harm" in text
+    assert not isinstance(text, Caveat)
+    assert said(Unmasked()) == []
+    assert said(MaskedFromTheStart(), graphs.star(N)) == []
+
+
+class OwnRate(gossip.Method):
+    first_read: int = 100
+
+    def start(self, s, run):
+        s.eta = run.lr
+
+    def round(self, s, run):
+        s.x = run.mix(s.x - (run.lr if run.k >= self.first_read else s.eta) * run.grad(s.x))
+
+
+@pytest.mark.parametrize("compile", MODES)
+def test_scheduler_that_no_round_reads_gets_a_caveat(said, compile):
+    [text] = said(OwnRate(optimizer=COSINE), compile=compile)
+    assert text.caveat == "the method does not read run.lr, so the scheduler has no effect"
+    assert said(OwnRate(), compile=compile) == []
+    assert said(OwnRate(optimizer=COSINE, first_read=5), compile=compile) == []
+
+
+class GradientAtStart(gossip.Method):
+    def start(self, s, run):
+        s.g = run.grad(s.x)
+
+    def round(self, s, run):
+        s.x = run.mix(s.x - run.lr * (run.grad(s.x) + (run.grad(s.g) if self.is_due(run) else 0)))
+
+    def is_due(self, run):
+        return False
+
+
+class TwoGradients(GradientAtStart):
+    def is_due(self, run):
+        return run.k > 0
+
+
+@pytest.mark.parametrize("compile", MODES)
+def test_gradient_in_start_is_charged_but_is_no_second_gradient_of_each_step(said, compile):
+    cost = partial(gossip.Cost, gossip.work.Constant(1.0))
+    assert said(GradientAtStart(), cost=cost(), compile=compile) == []
+    assert "several gradients" in said(TwoGradients(), cost=cost(), compile=compile)[0]
+    assert said(TwoGradients(), cost=cost(all_gradients=True), compile=compile) == []
+    assert said.records[-1].seconds == pytest.approx(12)
+
+
+def test_round_without_a_gradient_is_named_in_the_words_of_the_interface(said):
+    class Sometimes(gossip.Method):
+        def round(self, s, run):
+            s.x = run.mix(s.x) if run.k % 2 else s.x - run.lr * run.grad(s.x)
+
+    [text] = said(Sometimes())
+    assert text.startswith("Sometimes does not call run.grad or run.loss in every step")
+    assert "select_active_rows" not in text
+
+
+class Counting(gossip.Method):
+    def start(self, s, run):
+        s.x = torch.zeros_like(s.x)
+        s.x += 1
+        s.first, s.count = s.x[0], 0
+
+    def round(self, s, run):
+        s.count += 1
+        s.x = torch.stack((s.x[0] + 1, s.first, s.count, run.i, 0 * run.i + run.n, *run.grad(s.x)[:3]))
+
+
+def test_start_after_a_failure_resets_the_variables_but_not_the_models(said):
+    cost = gossip.Cost(gossip.work.Constant(1.0))
+    [text] = said(Counting(), faults=[Kill(0, round=2), Kill(3, round=4)], graph=graphs.complete(N), cost=cost)
+    assert (
+        text
+        == "Counting restarts, as it does after a failure. Its start has reset s.first, s.count, and the models stay."
+    )
+    assert said.records[-1].x[[1, 2, 4], :5].tolist() == [[7, 5, 2, i, N] for i in (1, 2, 4)]
+
+
+def test_start_sets_the_models_if_a_worker_is_absent_from_the_beginning(said):
+    assert said(Counting(), faults=Kill(0, round=0)) == []
+    assert said.records[-1].x[1, 0] == 7
+
+
+def test_method_without_variables_restarts_in_silence(said):
+    assert said(methods.DPSGD(), faults=Kill(0, round=2)) == []
+
+
+def test_trial_of_gamma_does_not_blame_gamma_for_a_missing_gradient():
+    class Normalized(Quantized):
+        gamma: float = 0.1
+
+        def round(self, s, run):
+            g = run.grad(s.x)
+            s.x = run.mix(s.x - g / g.norm())
+
+    with pytest.raises(gossip.NotFinite):
+        gossip.gamma_is_unstable(Normalized(), graphs.ring(N), D)
