@@ -42,6 +42,7 @@ GROUPS = (
     "live_memory",
     "main_job",
     "many_workers",
+    "method",
     "nodes",
     "peers",
     "python_sweep",
