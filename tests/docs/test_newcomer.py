@@ -16,7 +16,7 @@ from tests.support import PATIENCE, launch, until, values
 from tests.support.guides import blocks, page, ran
 
 PACKAGE = Path(gossip.__file__).parent
-ALGORITHM, _, SCRIPT, *_ = blocks(page("tutorials/own-algorithm.md"))
+*_, ALGORITHM, SCRIPT = blocks(page("tutorials/own-algorithm.md"))
 WALK = page("development/architecture.md").partition("## One step of D-PSGD")[2].partition("\n## ")[0]
 SIZE, ROUNDS, BETA = 3, 100, 0.3
 

@@ -17,7 +17,7 @@ from tests.support.guides import blocks, page, parse, ran
 
 TEXT = page("tutorials/own-algorithm.md") + page("reference/example-algorithms.md")
 FILES = {block.argument: block.code for block in parse(TEXT) if block.directive == "file"}
-FILE_OF = {re.search(r"class (\w+)\(gossip.Algorithm", code)[1]: file for file, code in FILES.items()}
+FILE_OF = {re.search(r"class (\w+)\(gossip.(Algorithm|Method)", code)[1]: file for file, code in FILES.items()}
 del FILE_OF["Teleportation"]  # test_idle_workers.py tests it
 N, D = 6, 8
 B = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
@@ -70,7 +70,7 @@ def test_example_runs_under_the_clocks_that_the_table_names(name):
     }
     for clock, check in checks.items():
         listed = re.search(rf"^\| {clock} \|.*\| (.*) \|$", TEXT, re.MULTILINE)[1]
-        if (name in listed) != listed.startswith("all but"):
+        if (name in listed) != listed.startswith("all but") and not issubclass(example(name), gossip.Method):
             check(example(name)())
         else:
             with pytest.raises(gossip.Incompatible):
@@ -85,7 +85,7 @@ def test_compressed_example_is_choco_sgd():
 
 
 def test_separate_compressed_messages_arrive_decoded():
-    [code] = [block for block in blocks(TEXT) if block.startswith("keys =")]
+    [code] = [block for block in blocks(page("reference/algorithm-interface.md")) if block.startswith("keys =")]
     net = gossip.Network(graphs.as_schedule(graphs.path(3)))
     messages = torch.arange(1.0, 49.0).view(3, 2, 8)
     exec(code, {"gossip": gossip, "net": net, "messages": messages, "self": gossip.Choco(compressor=gossip.RandK(0.5))})
@@ -95,13 +95,21 @@ def test_separate_compressed_messages_arrive_decoded():
     assert torch.equal(received[2, 0][kept], messages[1, 1][kept])
 
 
-def test_layerwise_example_keeps_a_norm_for_each_layer():
-    algorithm = example("Layerwise")().bind(gossip.Layout.of(torch.nn.Linear(3, 2)))
-    state = algorithm.init(START.clone(), gossip.Network(graphs.as_schedule(graphs.ring(N))))
-    algorithm.compute(state, lambda x: B)
-    norms = 0.9 + 0.1 * torch.stack([B[:, :6].norm(dim=1), B[:, 6:].norm(dim=1)], 1)
-    torch.testing.assert_close(state.norms, norms)
-    torch.testing.assert_close(state.x, -0.1 * B / norms.repeat_interleave(torch.tensor([6, 2]), 1))
+def test_clipped_example_matches_a_plain_loop_on_a_graph_with_empty_slots():
+    neighbours = [range(1, N), *[[0]] * (N - 1)]
+    x = START
+    for _ in range(10):
+        x = x - 0.1 * (x - B)
+        clipped = [[(x[j] - x[i]) * min(1, 0.2 / (x[j] - x[i]).norm()) for j in neighbours[i]] for i in range(N)]
+        x = x + torch.stack([sum(each) / (1 + len(each)) for each in clipped])
+    torch.testing.assert_close(simulate(example("Clipped")(tau=0.2), graphs.star(N)).x, x)
+
+
+def test_local_momentum_example_is_gossip_on_models_and_momenta():
+    library = gossip.StateGossip(partial(torch.optim.SGD, lr=0.1, momentum=0.5))
+    ours, theirs = (simulate(each, graphs.star(N), local_steps=3) for each in (example("LocalMomentum")(), library))
+    torch.testing.assert_close(ours.x, theirs.x)
+    assert ours.bits == theirs.bits
 
 
 def test_pushing_example_sends_one_message_per_step_and_gets_no_reply():
@@ -136,3 +144,34 @@ def test_check_refuses_messages_to_all_from_a_method_that_claims_to_need_no_roun
     for flags in ({"follows_rounds": False}, {"overlaps": True}):
         with pytest.raises(AssertionError, match="exchanges with all workers"):
             check_algorithm(type("Careless", (example("FollowBest"),), flags)(), only=["metering"])
+
+
+FORMER_README = """
+from dataclasses import dataclass
+import torch, gossip
+
+
+@dataclass(frozen=True)
+class Normalized(gossip.Algorithm):
+    optimizer: gossip.OptimizerFactory = gossip.sgd
+    length: float = 5.0
+    mixes = ("x",)
+
+    def init(self, x, net):
+        return gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state, grad):
+        direction = torch.nn.functional.normalize(grad(state.x), dim=1)
+        state.opt.step(state.x, self.length * direction)
+        return state
+"""
+
+
+def test_class_from_the_readme_of_0_16_matches_a_plain_loop(caplog):
+    W = graphs.metropolis(graphs.star(N)).to_dense()
+    x = START
+    for _ in range(10):
+        x = W @ (x - 0.1 * (4 * (x - B) / (x - B).norm(dim=1, keepdim=True) + 0.5 * x))
+    algorithm = ran(FORMER_README)[0]["Normalized"](partial(torch.optim.SGD, lr=0.1, weight_decay=0.5), length=4)
+    torch.testing.assert_close(simulate(algorithm, graphs.star(N)).x, x)
+    assert not caplog.messages
