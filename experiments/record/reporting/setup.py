@@ -236,6 +236,8 @@ class _Reader:
             yield from self._read("topology", topology)
         if is_derived(config):
             yield from self._read("schedule", config["schedule"])
+            if "topology" in config["schedule"] and "weights" not in config["schedule"]:  # it makes its own
+                weights = None
         if weights and weights != topology:
             if self._values.get("weights") != "":
                 yield from self._read("weights", weights, f"{class_of(weights)} weights")

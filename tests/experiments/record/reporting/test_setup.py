@@ -186,6 +186,8 @@ STEP = partial(torch.optim.lr_scheduler.StepLR, step_size=3)
         ({"optimizer": "muon", "lr": 2.0}, "matrices Muon(lr=0.04, weight_decay=0.1"),
         ({"scheduler": schedulers.inverse_time}, "inverse_time(offset=100)"),
         ({"scheduler": lambda optimizer: STEP(optimizer)}, "StepLR(step_size=3, gamma=0.1)"),
+        ({"schedule": "pairwise"}, "DPSGD, ring, pairwise, 4 workers"),
+        ({"graph": graphs.ring(4), "schedule": "drop"}, "ring, drop(p=0.1), metropolis weights"),
         ({"graph": graphs.exponential(4)}, "exponential, uniform weights"),
         ({"graph": graphs.pairwise(graphs.ring(4))}, "DPSGD, pairwise(ring), 4 workers"),
         ({"loss": torch.nn.CrossEntropyLoss(label_smoothing=0.1)}, "dropout 0.3, inputs of 4, loss CrossEntropyLoss(l"),
