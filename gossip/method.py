@@ -1,8 +1,9 @@
 """`Method`: a synchronous algorithm that is written for one worker, as its paper prints it."""
 
+import contextlib
 import dataclasses
 from collections import namedtuple
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any, ClassVar, NamedTuple, dataclass_transform
 
@@ -17,8 +18,9 @@ from gossip._recording import is_recording
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress.compressor import memory_of, refuse_classes
 from gossip.devices import CPU
-from gossip.method_run import Round, Step, _Batch, _DryRound, _DryStep
+from gossip.method_run import Round, Step, _Batch, _DryRound
 from gossip.network.network import Network
+from gossip.network.payload import NotFinite, refuse_in
 from gossip.state.layout import Layout
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
@@ -37,6 +39,16 @@ class _State(_Fields):
     batch: _Batch | None = None
 
 
+class _Ones:
+    """The `grad` of a `start` that only shows the shapes of its variables."""
+
+    def __call__(self, x: Tensor) -> Tensor:
+        return torch.ones_like(x)
+
+    def loss(self, x: Tensor) -> Tensor:
+        return x.new_ones(len(x))
+
+
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(dataclasses.field,))
 @dataclasses.dataclass(frozen=True)
 class Method(Algorithm):
@@ -49,14 +61,19 @@ class Method(Algorithm):
     .. math:: x_i^{k+1} = Σ_j W_{ij} x_j^k − η y_i^k, \\quad y_i^{k+1} = Σ_j W_{ij} y_j^k + g_i(x_i^{k+1}) − g_i(x_i^k)
 
     The formulas run under `torch.vmap`. So they use torch's functions, and branch only on what all workers share, such as
-    `run.k`. A variable is a tensor of a fixed shape, and a number becomes one.
+    `run.k`. A variable is a tensor of a fixed shape, and a number becomes one. The run evaluates and saves `s.x`, so push-sum
+    keeps its ratio there, and its numerator in another variable.
 
-    The flags of `Algorithm` apply, such as `requires` for the graph. A method that keeps a variable for each neighbour should
-    require "static". Under `wrap`, a momentum keeps moving parameters that the loop freezes, unless the flag `momenta` names
-    it, as in `momenta = ("variables.m",)`. `state_metrics` finds the variables (m, …) in `state.variables`.
+    The flag `requires` names the properties that the mixing matrices need: by default "doubly_stochastic" and "contractive".
+    Push-sum sets `requires = frozenset({"column_stochastic", "contractive"})`. Others are "row_stochastic", "nonnegative",
+    "symmetric" and "static", which a variable for each neighbour needs.
+
+    Under `wrap`, a momentum keeps moving parameters that the loop freezes, unless the flag `momenta` names it, as in
+    `momenta = ("variables.m",)`. `state_metrics` finds the variables (m, …) in `state.variables`.
 
     Args:
-        optimizer: a factory of plain SGD. It only supplies the learning rate, its scheduler and the weight decay.
+        optimizer: a factory of plain SGD, such as `functools.partial(torch.optim.SGD, lr=0.1)`. It only supplies the learning
+            rate, its scheduler and the weight decay.
 
     >>> import gossip, graphs
     >>> class Tracking(gossip.Method):
@@ -91,6 +108,8 @@ class Method(Algorithm):
     def start(self, s: Any, run: Round) -> None:
         """Optional: give the variables their first values. It shares its batch with the first step.
 
+        If the method defines `local_step`, `run` is only a `Step` here, which cannot communicate.
+
         After a worker or a link has failed or returned, it runs again, and its assignments to `s.x` are then ignored. Before
         training, it also runs on placeholders, to find the shapes of the variables.
         """
@@ -117,7 +136,7 @@ class Method(Algorithm):
         refuse_other_steps(name, opt.optimizer)
         steps = torch.zeros(len(x), dtype=torch.int64, device=CPU)
         state = _State(x, None, steps, memory_of(compressor, x), opt)
-        run = (_DryStep if self.steps_locally else _DryRound)(self, state, _Batch(None, opt.lr), net)
+        run = (Step if self.steps_locally else _DryRound)(self, state, _Batch(_Ones(), opt.lr), net)
         run._workers = Workers(name, x)
         values = _call_start(self, run, Variables())
         variables = {key: _allocate(value, x) for key, value in values.items() if key != "x"}
@@ -148,9 +167,13 @@ class Method(Algorithm):
         return state
 
     def communicate(self, state: _State, net: Network) -> _State:
-        batch = state.batch or _Batch(None, state.opt.lr)
+        batch = state.batch
         state.batch = None
-        _advance(self, self.round, state, Round(self, state, batch, net))
+        if batch is not None:
+            _advance(self, self.round, state, Round(self, state, batch, net))
+            return state
+        with _explaining_nan(type(self).__name__, state.x):
+            _advance(self, self.round, state, Round(self, state, _Batch(None, state.opt.lr), net))
         return state
 
     def send(self, state: _State, net: Network) -> None:
@@ -168,6 +191,22 @@ def _refuse_assignment(self: Method, name: str, value: object) -> None:
 
 
 Method.__setattr__ = _refuse_assignment  # a frozen dataclass cannot define it in its body
+
+
+@contextlib.contextmanager
+def _explaining_nan(name: str, x: Tensor) -> Iterator[None]:
+    """Explain a NaN in a round without a batch. Only models that were huge before may have diverged instead."""
+    is_moderate = (x.abs() < 1e9).all()
+    try:
+        yield
+        refuse_in(x)
+    except NotFinite as error:
+        if not is_moderate:
+            raise
+        raise ValueError(
+            f"{name} computes NaN if run.grad returns 0, as it does after an overflow, after a worker's last batch and in a "
+            "trial without gradients. Guard each division, as in g / (g.norm() + 1e-12)."
+        ) from error
 
 
 def _advance(method: Method, formulas: Callable[[Any, Any], None], state: _State, run: Step) -> None:

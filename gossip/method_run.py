@@ -51,7 +51,7 @@ class Step(AttributeHints):
 
     _attribute_hints = {
         "^(mix|neighbou?rs|exchange|average|compress|coin)$": (
-            "A method that defines local_step communicates only in round, and not in start or local_step."
+            "A method that defines local_step communicates only in round. For a first exchange, write `if run.k == 0`."
         )
     }
     _default_hint = "It has grad, loss, lr, k, i, n, weights, edges, randn_like, rand_like and layers."
@@ -81,7 +81,10 @@ class Step(AttributeHints):
 
     @property
     def i(self) -> Tensor:
-        """The worker's number, from 0 to n − 1. It is a tensor, with which you can index another, as in `rates[run.i]`."""
+        """The worker's number, from 0 to n − 1. It is a tensor, with which you can index another, as in `rates[run.i]`.
+
+        With torch 2.9, write `rates[run.i[None]][0]`.
+        """
         return self._on_rows(lambda: upload(self._list_ids(), self._state.x.device))
 
     @property
@@ -105,6 +108,7 @@ class Step(AttributeHints):
         Under `wrap`, any other x than the step's first `s.x` needs `optimizer.step(closure)`. A worker that has no batch, as
         after the end of its data, gets 0.
         """
+        self._usage.reads_gradient = True
         return self._on_rows(self._grad, x)
 
     def loss(self, x: Tensor) -> Tensor:
@@ -239,6 +243,7 @@ class Round(Step):
     def compress(self, v: Tensor) -> Tensor:
         """Return C(v) in the shape of v, where C is the method's option `compressor`.
 
+        Declare it as in `compressor: gossip.Compressor = gossip.TopK(0.1)`.
         If this very tensor goes to `mix` or `neighbours` in this round, the message has the compressed size. Any tensor that is
         computed from it travels whole.
         """
@@ -347,15 +352,8 @@ class Round(Step):
             )
 
 
-class _DryStep(Step):
-    """Lets `start` show the shapes of its variables before there is a batch."""
-
-    def _grad(self, x: Tensor) -> Tensor:
-        return torch.ones_like(self._as_models("grad", x))
-
-
-class _DryRound(_DryStep, Round):
-    """A `_DryStep` in which each message comes back to its sender, without the network."""
+class _DryRound(Round):
+    """Lets `start` show the shapes of its variables. Each message comes back to its sender, without the network."""
 
     def _mix(self, *values: Tensor) -> tuple[Tensor, ...]:
         return tuple(map(self._copy_as_floats, values))

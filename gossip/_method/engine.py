@@ -49,10 +49,12 @@ class Usage:
 
     Attributes:
         reads_rate: whether a step or a round has read `run.lr`.
+        reads_gradient: whether any formula has called `run.grad`.
         reads_slots: whether any formula has read `run.edges` or `run.weights`.
     """
 
     reads_rate: bool = False
+    reads_gradient: bool = False
     reads_slots: bool = False
 
 

@@ -1,5 +1,6 @@
 """Warns if a user's algorithm leaves out what the run's optimizer would do, such as its scheduler or its momentum."""
 
+import contextlib
 import logging
 from collections.abc import Iterator
 
@@ -12,8 +13,10 @@ from gossip.algorithm import Algorithm, State
 from gossip.clocks.idle import has_idle_workers
 from gossip.state import tree
 from gossip.state._decay_parts import _get_hooks, _list_parts, list_decays
+from gossip.state.by_shape import bind_layout
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer, _Clipping
 from gossip.state.row_optimizers import RowOptimizers
+from gossip.traffic.dry_run import keep_generators
 from graphs._origin import is_defined_in
 
 log = logging.getLogger("gossip")
@@ -43,9 +46,12 @@ class OptimizerWatch:
         if not (self.is_watching and round - self._first_round >= (1 if is_end else self._patience)):
             return
         self.is_watching = False
-        describe = _describe_unread_rate if is_method(self.algorithm) else _describe_missing_steps
-        if text := describe(self.algorithm, state):
-            warn_once(log, text, about=self)
+        checks = (
+            (_describe_unread_rate, _describe_unread_decay) if is_method(self.algorithm) else (_describe_missing_steps,)
+        )
+        for describe in checks:
+            if text := describe(self.algorithm, state):
+                warn_once(log, text, about=self)
 
 
 def _describe_unread_rate(method: Algorithm, state: State) -> str:
@@ -59,10 +65,25 @@ def _describe_unread_rate(method: Algorithm, state: State) -> str:
     )
 
 
+def _describe_unread_decay(method: Algorithm, state: State) -> str:
+    if get_usage(method).reads_gradient or not any(list_decays(state.opt.optimizer)):
+        return ""
+    return Caveat(
+        f"The run has a weight decay, but {type(method).__name__} has not called run.grad, which adds it. Put the penalty "
+        "into the formulas, and leave out the weight decay.",
+        "the method does not call run.grad, so the weight decay has no effect",
+    )
+
+
 def _describe_missing_steps(algorithm: Algorithm, state: State) -> str:
     optimizers = tree.optimizers(state)
     outer = algorithm.list_outer_optimizers(state)
     local = [each for name, each in optimizers.items() if name not in outer]
+    if (
+        not optimizers and (factory := algorithm.get_optimizer()) is not None
+    ):  # it has the option, and makes no use of it
+        with contextlib.suppress(Exception), keep_generators():  # a run must not fail for the sake of a note
+            local = [LocalOptimizer(bind_layout(factory, None), torch.zeros(1, 1), probe=False)]
     if not local or any(map(_may_have_stepped, local)):
         return ""
     *others, last = list(dict.fromkeys(_list_losses(local[0]))) or [""]

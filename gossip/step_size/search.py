@@ -214,8 +214,6 @@ def _run_trial(trial: _Trial) -> bool:
             try:
                 state = algorithm.communicate(algorithm.skip(state), net)
             except NotFinite:
-                if is_method(algorithm) and k < 2:  # its formulas divide by the missing gradient, whatever γ is
-                    raise
                 return False
             # Measure throughout the fifth and the last tenth of the trial, and otherwise only at the start of a tenth.
             tenth, offset = divmod(10 * k, rounds)

@@ -91,6 +91,20 @@ def test_only_a_class_without_steps_is_told_in_every_kind_of_run(mode, caplog):
     assert len(simulate(ByHand(decaying), caplog, **MODES[mode])) == 1
 
 
+def test_class_that_makes_no_optimizer_from_its_option_is_told(caplog):
+    class Without(Normalized):
+        def init(self, x, net):
+            return gossip.ModelState(x, None)
+
+        def compute(self, state, grad):
+            state.x.sub_(0.1 * grad(state.x))
+            return state
+
+    assert simulate(Without(SGD), caplog) == []
+    [text] = simulate(Without(gossip.scheduled(SGD, HALVING)), caplog)
+    assert "loses the scheduler." in text
+
+
 def test_scheduler_that_the_asynchronous_clock_steps_is_not_lost(caplog):
     assert simulate(ByHand(gossip.scheduled(SGD, HALVING)), caplog, clock=gossip.Asynchronous()) == []
 

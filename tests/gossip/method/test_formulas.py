@@ -61,7 +61,7 @@ OPERATIONS = {
     "norm": (lambda x, run: x / x.norm(), X / X.norm(dim=1, keepdim=True)),
     "mean": (lambda x, run: x - x.mean(0), X - X.mean(1, keepdim=True)),
     "loss": (lambda x, run: x * run.loss(x), X * B.square().sum(1, keepdim=True) / 2),
-    "i and n": (lambda x, run: B[run.i] * run.n, N * B),
+    "i and n": (lambda x, run: B[run.i[None]][0] * run.n, N * B),
     "edges": (lambda x, run: run.edges @ run.neighbours(x), ADJACENCY @ X),
     "weights": (lambda x, run: x + run.weights @ (run.neighbours(x) - x), W @ X),
     "exchange": (lambda x, run: run.exchange(run.weights.outer(x)).sum(0), (W * ADJACENCY) @ X),
@@ -285,6 +285,25 @@ def test_annotated_attributes_are_the_only_options():
     torch.testing.assert_close(simulate(Decorated(beta=0.25, needed=2)).x, B)
     with pytest.raises(TypeError, match="It takes optimizer, beta, needed. That is an option of the optimizer"):
         Damped(lr=0.1)
+
+
+def test_subclass_and_mixin_set_options():
+    class Scaling:
+        needed: int = 4
+
+    class Ablation(Scaling, Damped):
+        beta = 0.125
+        optimizer = partial(torch.optim.SGD, lr=0.5)
+
+    assert (Ablation().beta, Ablation().optimizer.keywords, Ablation(needed=3).needed) == (0.125, {"lr": 0.5}, 3)
+    torch.testing.assert_close(simulate(Ablation()).x, B)
+
+
+def test_refusals_of_local_steps_and_of_push_weights_name_the_change_in_the_class():
+    with pytest.raises(gossip.Incompatible, match="move its step into local_step"):
+        simulate(methods.DPSGD(), local_steps=2)
+    with pytest.raises(gossip.Incompatible, match="give it requires = "):
+        simulate(methods.DPSGD(), graph=graphs.push(GRAPH))
 
 
 def test_run_leaves_the_method_unchanged_and_it_can_be_copied():

@@ -200,5 +200,27 @@ def test_trial_of_gamma_does_not_blame_gamma_for_a_missing_gradient():
             g = run.grad(s.x)
             s.x = run.mix(s.x - g / g.norm())
 
-    with pytest.raises(gossip.NotFinite):
+    with pytest.raises(ValueError, match="computes NaN if run.grad returns 0"):
         gossip.gamma_is_unstable(Normalized(), graphs.ring(N), D)
+
+
+def test_trial_of_gamma_finds_a_method_that_diverges():
+    class Overshooting(Quantized):
+        gamma: float = 0.1
+
+        def round(self, s, run):
+            s.x = s.x + 1000 * (run.mix(s.x) - s.x) - run.grad(s.x)
+
+    assert gossip.gamma_is_unstable(Overshooting(), graphs.ring(N), D)
+
+
+def test_weight_decay_gets_a_caveat_without_a_gradient(said):
+    class Still(gossip.Method):
+        def round(self, s, run):
+            s.x = run.mix(s.x)
+
+    decaying = partial(gossip.sgd, weight_decay=0.1)
+    assert [text.caveat for text in said(Still(optimizer=decaying))] == [
+        "the method does not call run.grad, so the weight decay has no effect"
+    ]
+    assert said(Still()) == said(methods.DPSGD(optimizer=decaying)) == []
