@@ -1,6 +1,7 @@
 """Saves the generators and the variables that a user's function can reach, so that a trial call leaves no trace in them."""
 
 import contextlib
+import dis
 import gc
 import io
 import logging
@@ -9,7 +10,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,18 @@ _MOST_OBJECTS = 200_000
 _MOST_BYTES = 2**28
 _LIBRARIES = sys.stdlib_module_names | {"torch", "numpy", "scipy", "networkx", "pandas"}
 _GENERATORS = random.Random | np.random.RandomState | np.random.BitGenerator | torch.Generator
+
+
+def only_looks_up(function: Callable[..., Any]) -> bool:
+    """Return whether a function ignores its argument and neither calls nor assigns anything, so that it needs no trial."""
+    if not isinstance(function, FunctionType | MethodType) or not (code := getattr(function, "__code__", None)):
+        return False
+    argument = set(code.co_varnames[isinstance(function, MethodType) :][:1])
+    for step in dis.get_instructions(code):
+        names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
+        if step.opname.startswith(("CALL", "STORE", "FOR_ITER")) or argument.intersection(names):
+            return False
+    return True
 
 
 def save_state(function: Callable[..., Any]) -> contextlib.ExitStack | None:

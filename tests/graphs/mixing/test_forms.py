@@ -46,6 +46,22 @@ def test_missing_period_is_named_once_and_the_result_stays(make, options, warns,
     assert ["period=None" in text and "depends on" in text for text in caplog.messages] == [True] * warns
 
 
+def test_constant_method_of_an_object_with_an_iterator_is_silent(caplog):
+    class Trainer:
+        batches = iter(range(9))
+
+        def constant(self, k):
+            return RING
+
+        def changing(self, k):
+            return STAR if k else RING
+
+    graphs.Schedule(4, Trainer().constant)(0)
+    assert not caplog.records
+    graphs.Schedule(4, Trainer().changing)(0)
+    assert "period=None" in caplog.text
+
+
 def count_globally():
     global CALLS
     CALLS += 1
