@@ -300,3 +300,7 @@ def test_named_graphs_share_a_panel_of_consensus():
     assert second.get_ydata() == pytest.approx(plot_consensus(named["one peer"], rounds=2).lines[0].get_ydata())
     with pytest.raises(ValueError, match="measured as a dict"):
         plot_consensus(named, measured=[1.0])
+
+
+def test_path_is_drawn_as_an_open_ring():
+    assert layout(path(16)) == pytest.approx(layout(ring(16)))
