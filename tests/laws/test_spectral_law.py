@@ -155,7 +155,8 @@ def test_consensus_rate_is_that_of_a_numpy_loop(kind, has_period, seed, caplog):
         assert rate.rounds(1e-3) == needed
     else:
         assert math.floor((0.97 if rate.exact else 0.7) * needed) <= rate.rounds(1e-3) <= 1.5 * needed
-    assert not caplog.records
+    # The few graphs that a measurement sees of a slow schedule each have their own rate, and a message may say so.
+    assert all(kind.startswith("slowly") and "no single rate" in text for text in caplog.messages)
 
 
 @pytest.mark.integration
