@@ -209,15 +209,14 @@ def test_a_function_may_mention_torchs_backends():
 @pytest.mark.integration
 @pytest.mark.parametrize("setting", ["fp32_precision = 'ieee'", "cuda.matmul.fp32_precision = 'tf32'"])
 def test_each_level_of_precision_reaches_another_process(setting, tmp_path):
-    start = (
-        "import pathlib, torch\nfrom experiments.jobs import parcel\nb, file = torch.backends, pathlib.Path('parcel')\n"
-    )
+    start = "import pathlib, sys, torch\nfrom experiments.jobs import parcel\n"
+    start += "b, file = torch.backends, pathlib.Path(sys.argv[1])\n"
     levels = "[each.fp32_precision for each in (b, b.cudnn, b.cudnn.conv, b.cudnn.rnn, b.cuda.matmul, b.mkldnn.matmul)]"
     for program in (
         f"b.{setting}\nfile.write_bytes(parcel.pack({levels})[0])",
         f"sent = parcel.unpack(file.read_bytes())[0]\nassert sent == {levels}, sent",
     ):
-        exitcode, printed = script(start + program, tmp_path)
+        exitcode, printed = script(start + program, tmp_path, str(tmp_path / "parcel"))
         assert exitcode == 0, printed
 
 
