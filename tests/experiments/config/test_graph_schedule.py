@@ -57,6 +57,12 @@ def test_the_seeds_of_a_named_schedule_share_a_row_without_a_note(capsys):
     assert "note" not in capsys.readouterr().out
 
 
+def test_graph_objects_alone_keep_the_labels_that_programs_spell():
+    runs = experiments.sweep(over={"graph": [graphs.ring(4), graphs.star(4)]}, **QUIET)
+    table = experiments.compare(runs, by="topology,schedule", names={"star star": "Star"}, figure=False)
+    assert set(table.members) == {"ring ring", "Star"}
+
+
 @pytest.mark.parametrize(
     ("over", "count"),
     [
