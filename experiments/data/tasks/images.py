@@ -70,12 +70,13 @@ def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
     if len(train) != 1 or not any(test_folders) or not _subfolders(train[0]):
         _warn_of_nested_classes(folder)
         return _by_subfolder(folder), [], []
-    _warn_of_nested_classes(_unwrap(train[0]))
-    training = _by_subfolder(_unwrap(train[0]))
+    root = _unwrap(train[0])
+    _warn_of_nested_classes(root)
+    training = _by_subfolder(root)
     notes = []
     classes = {label for _, label in training}
     for part in (part for parts in test_folders for part in parts):
-        for testing in (_by_subfolder(_unwrap(part)), _by_annotation(part)):
+        for testing in (_by_subfolder(part if root == train[0] else _unwrap(part)), _by_annotation(part)):
             labels = {label for _, label in testing}
             if classes & labels:
                 if unknown := sorted(labels - classes):

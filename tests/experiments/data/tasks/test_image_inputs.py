@@ -57,6 +57,11 @@ def read_folders(root, folders, pixels=np.zeros((4, 4), np.uint8)):  # noqa: B00
     return images(str(root), size=4, n=2)
 
 
+def test_a_doubled_test_folder_is_read_only_beside_a_doubled_training_folder(tmp_path):
+    assert "held-out" in read_folders(tmp_path / "a", "train/cat train/dog test/test/cat").about
+    assert "held-out" not in read_folders(tmp_path / "b", "train/train/cat train/train/dog test/test/cat").about
+
+
 @pytest.mark.parametrize(("largest", "levels"), [(254, 1), (4095, 16), (65535, None)])
 def test_images_of_16_bits_say_how_many_levels_they_keep(largest, levels, tmp_path, caplog):
     read_folders(tmp_path, "a b", np.full((4, 4), largest, np.uint16))
