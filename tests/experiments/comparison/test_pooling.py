@@ -163,7 +163,7 @@ def test_tuned_chooses_among_pooled_runs(grid):
 
 
 def test_a_pool_without_effect_or_key_is_reported(grid):
-    assert "pool= joins nothing, as no row has runs that differ in algorithm" in compare(grid, pool="algorithm").notes
+    assert "pool= joins nothing, as no runs differ in algorithm alone. Also" in str(compare(grid, pool="algorithm"))
     with pytest.raises(ValueError, match="Did you mean width"):
         compare(grid, pool="widht")
 
