@@ -137,6 +137,13 @@ class OwnNoise(gossip.PrivateSGD):
         return state
 
 
+class ClassNoise(Silent):
+    generator = torch.Generator()
+
+    def send(self, state, net):
+        net.send(state.x + self.sigma * torch.randn(state.x.shape, generator=self.generator))
+
+
 class NoisyMessages(Silent):
     def send(self, state, net):
         net.send(state.x + self.sigma * torch.randn_like(state.x))
@@ -160,12 +167,13 @@ def test_only_a_class_that_adds_noise_records_an_epsilon(cls, has_noise, caplog)
 
 
 def test_the_search_for_noise_leaves_the_generators_alone():
-    before = GENERATOR.get_state(), torch.get_rng_state()
-    for cls in (OwnNoise, NoisyMessages):
+    generators = GENERATOR, ClassNoise.generator, torch.default_generator
+    before = [each.get_state() for each in generators]
+    for cls in (OwnNoise, ClassNoise, NoisyMessages):
         assert not privacy.lacks_noise(
             cls(clip=1.0, sigma=2.0), types.SimpleNamespace(initial=lambda: torch.ones(3)), 4
         )
-    assert all(map(torch.equal, before, (GENERATOR.get_state(), torch.get_rng_state())))
+    assert all(map(torch.equal, before, [each.get_state() for each in generators]))
 
 
 OWN = """
