@@ -13,6 +13,7 @@ from experiments._overrides import read_path, split_override
 from experiments.config import own_files
 from experiments.data.partition.rules import get_rule
 from experiments.data.protocols import batch_and_size, layout_of, model_of
+from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.beer import PENALTY, PenalizedLogistic
 from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.nodes import Nodes
@@ -71,7 +72,7 @@ def _describe_task(config: RunConfig, task: Any) -> dict[str, Any]:
     if isinstance(task, Quadratic | Linear):
         values["_about"] = task.report() if isinstance(task, Quadratic) else task.about.partition(" of ")[0]
     if batch:
-        values["batch"] = getattr(task, "_batch", batch / batches_per_step(task))
+        values["batch"] = task._batch if isinstance(task, Linear | Supervised) else batch / batches_per_step(task)
     held_out = getattr(task, "held_out", None)
     if rule := get_rule(getattr(held_out, "whole", None) or getattr(task, "partition", None)):
         name, *options = rule.split()

@@ -36,7 +36,13 @@ def describe_any_optimizer(factory: Any) -> dict[str, Any] | None:
     """Return the class and the numeric options of an optimizer of any library, with its scheduler, or None if that fails."""
     with contextlib.suppress(Exception), keep_generators():  # the run reports a faulty factory
         optimizer, scheduler = split_made(factory([torch.nn.Parameter(torch.zeros(1, 1))]))
-        options = {key: value for key, value in optimizer.defaults.items() if isinstance(value, int | float | tuple)}
+        if scheduler is not None:
+            release_tensor_rates(optimizer)
+        group = next(group for group in optimizer.param_groups if group["params"])  # it overrides the defaults
+        options = {key: group[key] for key in optimizer.defaults}
+        if options.get("lr") is not None:
+            options["lr"] = float(group.get("initial_lr", group["lr"]))
+        options = {key: value for key, value in options.items() if isinstance(value, int | float | tuple)}
         node = describe_object(partial(type(optimizer), **options))
         return node if scheduler is None else node | {"scheduler": _describe_scheduler(scheduler)}
     return None

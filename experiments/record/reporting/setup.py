@@ -88,16 +88,19 @@ def format_shared_setup(rows: Mapping[str, Sequence[Run]], shown: Collection[str
     """
     known: dict[str, list[Fact]] = {}
     holders: dict[Fact, dict[str, None]] = {}
+    # What earlier records lack would read as a difference between the runs.
+    left_out = {} if all(SETUP in run.header for runs in rows.values() for run in runs) else {SETUP: {}}
     for label, runs in rows.items():
         for run in runs:
             values = run.header.get(SETUP, {})
             by_seed = run.config.get("topology"), run.config.get("rounds"), run.header.get(GRAPH_NAME), values
             if (likeness := repr((label, run.setting, by_seed))) in known:
                 continue
-            known[likeness] = list_facts(run.config, run.header)
+            known[likeness] = list_facts(run.config, {**run.header, **left_out})
             given = {
                 "algorithm",
                 "rounds",
+                "samples",  # no default, and a validation set's size varies by seed
                 *shown,
                 *values.get("given", map(read_path, run.status.get("overrides", ()))),
             }
@@ -123,18 +126,23 @@ def format_shared_setup(rows: Mapping[str, Sequence[Run]], shown: Collection[str
 
 
 def _name_rows(labels: Sequence[str], rows: Collection[str]) -> str:
-    """Name some rows by the words that only they have in common, or else one by one."""
+    """Name some rows by the words that only they have in common, or that only the others have, or else one by one."""
     if len(labels) == len(rows):
         return "by run"
+    if words := _find_telling_words(labels, rows):
+        return printable(f"in {words}", 200)
+    if len(labels) > 2 and (words := _find_telling_words([label for label in rows if label not in labels], rows)):
+        return printable(f"in all but {words}", 200)
+    more = f" and {len(labels) - 4} more" if len(labels) > 4 else ""
+    return f"in {', '.join(printable(label.replace(', ', ' '), 100) for label in labels[:4])}{more}"
+
+
+def _find_telling_words(labels: Sequence[str], rows: Collection[str]) -> str:
+    """Return the words that these rows have in common, or "" if another row has them too."""
     words = {label: label.replace(" = ", "=").replace(", ", " ").split() for label in rows}
     common = [word for word in words[labels[0]] if all(word in words[label] for label in labels)]
     telling = [word for word in common if any(word not in each for each in words.values())]
-    if sum(set(telling) <= set(each) for each in words.values()) == len(labels):
-        return printable(f"in {' '.join(telling)}", 200)
-    if len(rows) - len(labels) == 1 < len(labels) - 1:
-        return printable(f"in all but {next(label for label in rows if label not in labels)}", 200)
-    more = f" and {len(labels) - 4} more" if len(labels) > 4 else ""
-    return f"in {', '.join(printable(label, 100) for label in labels[:4])}{more}"
+    return " ".join(telling) if sum(set(telling) <= set(each) for each in words.values()) == len(labels) else ""
 
 
 def _join(facts: Iterable[Fact]) -> str:
@@ -187,11 +195,11 @@ class _Reader:
         options = {key: value for key, value in task.items() if key not in _OF_TASK_NOT_SHOWN}
         yield from self._read("task", source | options, "your data" if is_own else task.get("_about") or class_of(task))
         if isinstance(size := task.get("_size"), int):
-            yield "task", f"{size:,} samples"
+            yield "samples", f"{size:,} samples"
         if task.get("split_by", "partition") == "partition":
             yield from self._read("partition", self._config.get("partition") if is_own else task.get("partition"))
         if "batch" in task:
-            yield "batch", "full batches" if task["batch"] is None else f"batch {task['batch']}"
+            yield "batch", "full batches" if task["batch"] is None else f"batch {_format_value(task['batch'])}"
 
     def read_model(self) -> _Facts:
         task = self._task
@@ -204,7 +212,7 @@ class _Reader:
         for key in ("lora", "loss"):
             node = task.get(key)
             if isinstance(node, Mapping):
-                yield from self._read(f"task.{key}", node, f"{key} {class_of(node)}".strip())
+                yield from self._read(f"task.{key}", node, f"{key} {_name_component(node)}" if class_of(node) else key)
             elif node:
                 yield f"task.{key}", f"{key} {_format_value(node)}"
         if task.get("_l2"):
@@ -270,9 +278,12 @@ class _Reader:
         yield from self._read("optimizer", built)
         if not isinstance(scheduler, Mapping) or "digest" in scheduler:  # a lambda has no options
             scheduler = built_scheduler or scheduler
+        elif class_of(built_scheduler) not in ("", "LambdaLR", class_of(scheduler)) and not _is_ours(scheduler):
+            yield from self._read("scheduler", scheduler)  # a user's function, and then what it builds
+            scheduler = built_scheduler
         if isinstance(scheduler, Mapping):
             yield from self._read("scheduler", _drop_implied(scheduler, config))
-        elif built or re.match(r"torch\.|gossip\.", get_target(optimizer)):  # any other factory may bring one
+        elif built or _is_ours(optimizer):  # any other factory may bring one
             yield "scheduler", "no scheduler"
         yield "rounds", f"budget {config['budget']}" if config.get("budget") else f"{config.get('rounds')} rounds"
 
@@ -315,6 +326,10 @@ class _Reader:
 def get_target(node: Any) -> str:
     """Return the full name of a node's class or function, under which the header has its defaults."""
     return str(node.get("_file_") or node.get("_target_") or node.get("kind")) if isinstance(node, Mapping) else ""
+
+
+def _is_ours(node: Any) -> bool:
+    return get_target(node).startswith(("torch.", "gossip.", "experiments."))
 
 
 def _is_off(option: str, value: Any) -> bool:

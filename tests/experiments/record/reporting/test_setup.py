@@ -18,7 +18,7 @@ from experiments.data.tasks.linear import least_squares
 from experiments.data.tasks.quadratic import quadratic
 from experiments.record import records
 from experiments.record.provenance.upgrade import _load_file
-from experiments.record.reporting.setup import format_setup
+from experiments.record.reporting.setup import format_setup, format_shared_setup
 
 QUIET = {"rounds": 2, "folder": None, "progress": False}
 X = torch.linspace(-1, 1, 96).reshape(24, 4)
@@ -167,6 +167,14 @@ class Signed(torch.optim.Optimizer):
 STEP = partial(torch.optim.lr_scheduler.StepLR, step_size=3)
 
 
+def step_down(optimizer):
+    return STEP(optimizer)
+
+
+def in_groups(parameters):
+    return torch.optim.SGD([{"params": []}, {"params": parameters, "lr": 0.3, "weight_decay": 0.05}], lr=0.1)
+
+
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -186,6 +194,9 @@ STEP = partial(torch.optim.lr_scheduler.StepLR, step_size=3)
         ({"optimizer": "muon", "lr": 2.0}, "matrices Muon(lr=0.04, weight_decay=0.1"),
         ({"scheduler": schedulers.inverse_time}, "inverse_time(offset=100)"),
         ({"scheduler": lambda optimizer: STEP(optimizer)}, "StepLR(step_size=3, gamma=0.1)"),
+        ({"scheduler": step_down}, "step_down, StepLR(step_size=3, gamma=0.1)"),
+        ({"optimizer": in_groups}, "steps: in_groups, SGD(lr=0.3, weight_decay=0.05), no scheduler"),
+        ({"loss": lambda outputs, y: torch.nn.functional.cross_entropy(outputs, y)}, "loss your function\n"),
         ({"schedule": "pairwise"}, "DPSGD, ring, pairwise, 4 workers"),
         ({"graph": graphs.ring(4), "schedule": "drop"}, "ring, drop(p=0.1), metropolis weights"),
         ({"graph": graphs.exponential(4)}, "exponential, uniform weights"),
@@ -196,6 +207,38 @@ STEP = partial(torch.optim.lr_scheduler.StepLR, step_size=3)
 )
 def test_a_run_from_python_shows_the_defaults_of_its_objects(options, text):
     assert text in experiments.run(model, DATA, DATA, n=4, **options, **QUIET).setup
+
+
+def test_writing_the_setup_leaves_a_rate_that_is_a_tensor():
+    rate = torch.tensor(0.25)
+
+    def warming_up(parameters):
+        optimizer = Signed(parameters, lr=rate)
+        return optimizer, torch.optim.lr_scheduler.ConstantLR(optimizer, factor=0.5)
+
+    run = experiments.run(model, DATA, DATA, n=4, optimizer=warming_up, **QUIET)
+    assert rate == 0.25
+    assert "Signed(lr=0.25, beta=0.7), ConstantLR(factor=0.5" in run.setup
+
+
+def test_a_task_object_shows_the_batch_size_that_it_states():
+    class Own:
+        n = 4
+        batch_size = 8
+
+        def _batch(self, x):
+            return x - 1
+
+        def initial(self):
+            return torch.zeros(3)
+
+        def gradient(self, x, workers, step):
+            return self._batch(x), self._batch(x).square().sum(1)
+
+        def evaluate(self, x):
+            return {"loss": self._batch(x).square().sum(-1)}
+
+    assert experiments.run(Own(), **QUIET).setup.startswith("data: Own, batch 8\n")
 
 
 def test_derived_strengths_are_those_that_the_run_uses():
@@ -226,11 +269,25 @@ def test_a_comparison_says_what_all_rows_share_and_which_defaults_only_some_have
     assert capsys.readouterr().out.splitlines()[-2:] == expected
 
 
+def test_the_cells_of_a_grid_are_named_by_the_row_that_lacks_a_default():
+    over = {"algorithm": ["dpsgd", "extra", "allreduce"], "graph": ["ring", "complete"]}
+    runs = experiments.sweep(task="quadratic", n=4, over=over, **QUIET)
+    assert "in all but allreduce: metropolis weights" in str(
+        experiments.compare(runs, columns="topology", figure=False)
+    )
+
+
 def test_what_seeds_draw_anew_is_not_called_shared():
     over = {"topology.seed": [1, 2]}
     runs = experiments.sweep(task="quadratic", graph="erdos_renyi", n=4, p=0.9, over=over, **QUIET)
     assert "erdos_renyi(p=0.9), " in str(runs)
     assert "erdos_renyi(p=0.9, seed=2)" in runs[1].setup
+
+
+def test_a_comparison_lists_no_sample_counts_that_vary_by_seed():
+    runs = experiments.sweep(task="digits", partition="dirichlet", validation=0.1, over={"seed": [0, 1]}, **QUIET)
+    assert runs[0].setup != runs[1].setup
+    assert "samples" not in str(runs)
 
 
 def test_an_earlier_record_says_only_what_it_holds():
@@ -242,6 +299,14 @@ def test_an_earlier_record_says_only_what_it_holds():
         "method: DPSGD, ring, 4 workers",
         "steps: AdamW(lr=0.001), no scheduler, 2 rounds",
     ]
+
+
+def test_what_an_earlier_record_lacks_is_no_difference():
+    run = experiments.run(task="least_squares", optimizer="adamw", n=4, **QUIET)
+    earlier, later = records.read(run.folder), records.read(run.folder)
+    del earlier.header["setup"]
+    (line,) = format_shared_setup({"earlier": [earlier], "later": [later]}, (), "setup")
+    assert "ridge term l2 = 1/N" in line
 
 
 def test_the_records_of_every_release_have_a_setup():
