@@ -166,6 +166,18 @@ def test_only_a_class_that_adds_noise_records_an_epsilon(cls, has_noise, caplog)
     assert ("adds no noise" in caplog.text) != has_noise
 
 
+@pytest.mark.parametrize("noise", [0.0, 1.0])
+def test_noise_is_looked_for_in_a_class_that_divides_by_its_gradient(noise):
+    class Normalizing(gossip.PrivateSGD):
+        def compute(self, state, grad):
+            g = grad(state.x)
+            state.opt.step(state.x, g / g.norm(dim=1, keepdim=True) + noise * torch.randn_like(g))
+            return state
+
+    task = types.SimpleNamespace(initial=lambda: torch.ones(3))
+    assert privacy.lacks_noise(Normalizing(clip=1.0, sigma=2.0), task, 4) == (not noise)
+
+
 def test_the_search_for_noise_leaves_the_generators_alone():
     generators = GENERATOR, ClassNoise.generator, torch.default_generator
     before = [each.get_state() for each in generators]
