@@ -617,9 +617,14 @@ class LiveManager(Manager):
     def expect_other_step(self) -> None:
         """Keep a copy of the snapshot, or that step would replace what exchanges have added since. See `_merge_write`."""
         weights = self.row.weights
-        assert weights.watcher is not None
-        if weights.watcher.before is None and not self.finished and weights.find_pending_write() is None:
-            weights.watcher.keep_copies()
+        watcher = weights.watcher  # None inside average_model()
+        if (
+            watcher is not None
+            and watcher.before is None
+            and not self.finished
+            and weights.find_pending_write() is None
+        ):
+            watcher.keep_copies()
 
     def _merge_write(self, x: Tensor, write: Write) -> Tensor:
         """Return the written weights plus what exchanges have added to x since the snapshot was taken.

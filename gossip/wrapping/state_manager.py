@@ -228,19 +228,24 @@ class StateManager(ABC, Generic[ClockManager]):
         return {p: sketch(local_shard(p)) for p in self._row.params}
 
     @contextlib.contextmanager
-    def warning_of_lost_weights(self) -> Iterator[None]:
+    def warning_of_lost_weights(self, state: WorkerState) -> Iterator[None]:
         """Warn if a load in this context replaces weights that the loop has trained or written. Torch's would keep them."""
+        is_meant = self._is_resuming or self._may_show_snapshot_of(state)
         changed = {
             p: now
             for p, now in self._sketch_weights().items()
             if p not in self._given_weights or distance(now, self._given_weights[p])
         }
         yield
-        if not self._is_resuming and any(distance(sketch(local_shard(p)), old) for p, old in changed.items()):
+        if not is_meant and any(distance(sketch(local_shard(p)), old) for p, old in changed.items()):
             self._row.warn_once(
                 "optimizer.load_state_dict has also replaced the model's weights by those in the state, which holds the whole "
                 "worker. To keep other weights, load them afterwards. To reset only the moments, call optimizer.state.clear()."
             )
+
+    def _may_show_snapshot_of(self, state: WorkerState) -> bool:
+        """Return whether the model may hold the weights that it showed when `state` was saved, even if those in it differ."""
+        return False
 
     @contextlib.contextmanager
     def resuming(self) -> Iterator[None]:
@@ -312,7 +317,6 @@ class LockstepStateManager(StateManager[LockstepManager]):
         if restart or run.steps != state.steps:
             run.forget_agreement()
         manager.forget_start_writes()
-        manager.has_begun &= run.steps == state.steps
         run.steps = state.steps
         manager.skipped = state.skipped
         run.resumes_at = 0
@@ -346,6 +350,12 @@ class LiveStateManager(StateManager[LiveManager]):
             for name, leaf in self._capture_leaves(live._before_answers).items():  # as of the meeting, if it rests
                 saved["leaves"][name].copy_(leaf)
             return saved | {"meter": live.meter.state_dict()}
+
+    def _may_show_snapshot_of(self, state: WorkerState) -> bool:
+        """A saved row holds the exchanges since the last step, which the model that was saved with it did not show yet."""
+        if self._manager.schedule.n == 1 or not state.steps:
+            return False
+        return state.steps == self._manager.steps or self._row.weights.find_pending_write() is not None
 
     def _load_clock(self, state: WorkerState, restart: bool) -> None:
         """Load the tensors, the step count and the meter. `restart` is ignored, as no per-edge state is saved."""

@@ -2,6 +2,7 @@
 
 import copy
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from torch import nn
 import gossip
 import graphs
 from gossip.integrations.dcp import GossipState
-from tests.support import NEVER, launch, values
+from tests.support import NEVER, launch, until, values
 from tests.support.single_worker import ONE, net, trained
 from tests.support.single_worker import alone as alone  # a fixture
 from tests.support.timing import shorten_timeouts
@@ -56,6 +57,66 @@ def test_ordinary_resumes_do_not_warn_of_replaced_weights(alone, caplog, tmp_pat
     trained(model, optimizer)
     stateful.load_state_dict(entry)
     assert REPLACED not in caplog.text
+
+
+def resume_live(rank, size, store):
+    transport = gossip.connect(rank, size, store)
+
+    def start():
+        model = nn.Linear(1, 1)
+        sgd = torch.optim.SGD(model.parameters(), lr=1)
+        return model, gossip.wrap(sgd, gossip.ADPSGD(), graphs.ring(size), model=model, transport=transport)
+
+    def step():
+        model(torch.tensor([rank + 1.0])).backward()
+        optimizer.step()
+
+    model, optimizer = start()
+    fresh = optimizer.state_dict()
+    step()
+    transport.barrier()
+    if rank == 1:
+        step()
+    else:  # an exchange arrives that the model does not show
+        until(lambda: optimizer.worker_state().leaves["x"][0, 0] != model.weight[0, 0])
+    transport.barrier()
+    weights, state = copy.deepcopy(model.state_dict()), optimizer.state_dict()
+    with mock.patch("gossip.wrapping._model.model_row.ModelRow.warn_once") as warn:
+        optimizer.load_state_dict(state)
+        optimizer.finish()
+        model, optimizer = start()
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+        ordinary = str(warn.call_args_list)
+        step()
+        optimizer.load_state_dict(fresh)
+    optimizer.finish()
+    gossip.disconnect()
+    return REPLACED in ordinary, REPLACED in str(warn.call_args_list)
+
+
+@pytest.mark.integration
+def test_a_live_resume_does_not_warn_of_exchanges_that_the_saved_model_lacks_but_a_reset_warns(tmp_path):
+    assert values(launch(resume_live, 2, tmp_path)) == [(False, True)] * 2
+
+
+def test_an_optimizer_may_step_inside_the_average_of_a_live_one_with_its_parameters(alone):
+    model = net()
+    live, other = wrap(model, alone, clock="live"), wrap(model, alone)
+    with live.average_model():
+        trained(model, other)
+    live.finish()
+    assert other.steps > 0
+
+
+def test_torch_can_swap_the_parameters_of_a_wrapped_model(alone, monkeypatch):
+    monkeypatch.setattr(torch.__future__, "_swap_module_params_on_conversion", True)
+    model, twin = net(), net()
+    optimizer = wrap(model, alone)
+    model.load_state_dict(twin.state_dict())
+    trained(model, optimizer)
+    trained(twin, torch.optim.Adam(twin.parameters()))
+    torch.testing.assert_close(model.state_dict(), twin.state_dict())
 
 
 def test_clearing_the_state_resets_only_the_moments(alone):

@@ -91,6 +91,38 @@ def test_only_the_first_step_after_an_init_that_communicates_has_a_collective(al
     assert wrapped_in_threads(3, count) == [expected] * 3
 
 
+@pytest.mark.parametrize(
+    ("name", "call", "options"),
+    [("Choco", call, {}) for call in ("average_model", "consensus_distance", "barrier")]
+    + [("Choco", "step", {"overlap": True})]
+    + [(name, "step", {}) for name in ("DeepSqueeze", "NoLoCo", "CompressedPushSum")],
+)
+def test_a_rank_without_local_steps_is_not_awaited_and_the_written_start_holds(name, call, options, caplog):
+    def train(transport, late):
+        algorithm = getattr(gossip.algorithms, name)(compressor=CHOCO.compressor)
+        p, optimizer = start(transport, algorithm, late, force=True, **options)
+        with optimizer.no_sync():
+            for _ in range(transport.rank):
+                step(p, optimizer, transport.rank)
+        seen = None
+        if call == "average_model":
+            with optimizer.average_model():
+                seen = p.detach().clone()
+        elif call == "consensus_distance":
+            seen = optimizer.consensus_distance()
+        elif call == "barrier":
+            assert transport.gather("barrier") == ["barrier"] * 3
+        for _ in range(2):
+            step(p, optimizer, transport.rank)
+        return p.detach(), seen
+
+    expected = wrapped_in_threads(3, lambda transport: train(transport, False))
+    torch.testing.assert_close(
+        wrapped_in_threads(3, lambda transport: train(transport, True)), expected, rtol=0, atol=0
+    )
+    assert "written different weights" not in caplog.text
+
+
 def test_public_copies_start_at_zero_with_a_warning_if_the_ranks_write_different_weights(caplog):
     def train(transport):
         p, optimizer = start(transport, CHOCO, late=False, local_steps=2)
@@ -146,8 +178,21 @@ def train_in_processes(rank, size, store, folder):
         gossip.load(folder / "run.pt", optimizer)
         plain(p, optimizer)
 
+    def within_interval(p, optimizer, end=gossip.GossipOptimizer.finish):
+        for _ in range(rank):
+            step(p, optimizer, rank)
+        end(optimizer)
+
+    def averaged(p, optimizer):
+        within_interval(p, optimizer, gossip.average_)
+
+    def saved(p, optimizer):
+        within_interval(p, optimizer, lambda _: gossip.save(folder / "run.pt", optimizer))
+        optimizer.finish()
+
     cases = [(CHOCO, loop, {}) for loop in (plain, uneven, skipping, resumed)]
     cases += [(Mixing(), plain, {}), (Summing(), plain, {}), (CHOCO, uneven, {"interval": 1e-9})]
+    cases += [(CHOCO, loop, {"interval": 1e6}) for loop in (within_interval, averaged, saved)]
     for i, (algorithm, loop, options) in enumerate(cases):
         for late in (False, True):
             p, optimizer = start(transport, algorithm, late, **options)
