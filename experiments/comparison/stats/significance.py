@@ -7,6 +7,7 @@ that diverged, did not finish or missed the target is not tested, because its me
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TypeVar
 
 from experiments.comparison.note import Note
@@ -75,11 +76,17 @@ def find_leading(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
     return [leader, *(name for name in ranked if name != leader and not beats(leader, name))]
 
 
+def mark_costs(stats: Mapping[Name, Stat]) -> dict[Name, Stat]:
+    """Return the cells as costs, whose differences count even if all seeds give the same."""
+    return {name: replace(stat, sample=stat.sample._replace(is_cost=True)) for name, stat in stats.items()}
+
+
 def find_undominated(costs: Mapping[Name, Stat], qualities: Mapping[Name, Stat], grows: bool) -> list[Name]:
     """Return the names on the Pareto front of cost and quality.
 
     A name is excluded if a rival is, with 95 % confidence, at least as good in both and better in one.
     """
+    costs = mark_costs(costs)
     rivals = _rank_testable(qualities, grows)
 
     def dominates(rival: Name, name: Name) -> bool:
@@ -108,6 +115,7 @@ def find_trade_offs(costs: Mapping[Name, Stat], qualities: Mapping[Name, Stat], 
     >>> find_trade_offs(costs, qualities, grows=True)
     []
     """
+    costs = mark_costs(costs)
     names = [name for name in costs if is_testable(costs[name]) and is_testable(qualities[name])]
 
     def is_cheaper(name: Name, other: Name) -> bool:
