@@ -573,6 +573,8 @@ def _diverges(rank, size, store):
     for algorithm in (gossip.Choco(compressor=gossip.TopK(0.5)), gossip.EFDPSGD(), gossip.AllReduce()):
         model = Net()
         optimizer = gossip.wrap(SGD(model.parameters(), lr=0.1), algorithm, graphs.ring(size), transport=transport)
+        _backward(model, rank, 0)
+        optimizer.step()  # in the first step, the ranks of CHOCO-SGD agree on their start
         if rank == 1:
             _backward(model, 0, 0)
             model.second.weight.grad[1, 2] = torch.nan
