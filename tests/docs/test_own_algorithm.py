@@ -55,9 +55,11 @@ def test_example_passes_check_algorithm_on_all_graphs_and_in_processes(name):
 def test_example_trains_on_digits_from_its_file(name, tmp_path):
     (tmp_path / FILE_OF[name]).write_text(FILES[FILE_OF[name]], encoding="utf-8")
     options = [f"algorithm={tmp_path / FILE_OF[name]}:{name}", "n=4", "rounds=60", "optimizer.lr=0.3"]
-    options += {"Pushing": ["clock=asynchronous"], "Compressed": ["compressor=block_sign", "algorithm.gamma=1"]}.get(
-        name, []
-    )
+    options += {
+        "Pushing": ["clock=asynchronous"],
+        "Compressed": ["compressor=block_sign", "algorithm.gamma=1"],
+        "Tracking": ["optimizer.lr=0.1"],  # like the built-in DIGing, it needs a smaller rate
+    }.get(name, [])
     job.run(make_config([*options, "track=off", "progress=false"]), tmp_path / "run")
     assert records.read(tmp_path / "run").rows[-1]["eval/mean/accuracy"] > 0.6
 
