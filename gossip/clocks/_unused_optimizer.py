@@ -1,6 +1,5 @@
 """Warns if a user's algorithm leaves out what the run's optimizer would do, such as its scheduler or its momentum."""
 
-import contextlib
 import logging
 from collections.abc import Iterator
 
@@ -50,7 +49,12 @@ class OptimizerWatch:
             (_describe_unread_rate, _describe_unread_decay) if is_method(self.algorithm) else (_describe_missing_steps,)
         )
         for describe in checks:
-            if text := describe(self.algorithm, state):
+            try:
+                text = describe(self.algorithm, state)
+            except Exception as error:  # a user's state may be anything, and a run must not fail for the sake of a note
+                log.debug("The use of the optimizer is unknown.", exc_info=error)
+                return
+            if text:
                 warn_once(log, text, about=self)
 
 
@@ -77,12 +81,14 @@ def _describe_unread_decay(method: Algorithm, state: State) -> str:
 
 def _describe_missing_steps(algorithm: Algorithm, state: State) -> str:
     optimizers = tree.optimizers(state)
-    outer = algorithm.list_outer_optimizers(state)
-    local = [each for name, each in optimizers.items() if name not in outer]
+    local = [each for each in optimizers.values() if not hasattr(each, "factory")]  # the loop's own, under `wrap`
+    if not local:
+        outer = algorithm.list_outer_optimizers(state)
+        local = [each for name, each in optimizers.items() if name not in outer]
     if (
         not optimizers and (factory := algorithm.get_optimizer()) is not None
     ):  # it has the option, and makes no use of it
-        with contextlib.suppress(Exception), keep_generators():  # a run must not fail for the sake of a note
+        with keep_generators():
             local = [LocalOptimizer(bind_layout(factory, None), torch.zeros(1, 1), probe=False)]
     if not local or any(map(_may_have_stepped, local)):
         return ""

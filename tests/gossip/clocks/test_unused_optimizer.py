@@ -31,10 +31,11 @@ MODES = {
 
 @dataclass(frozen=True)
 class ByHand(Normalized):
+    scale: float = 1.0
     overlaps = True
 
     def compute(self, state, grad):
-        state.x.sub_(state.opt.lr * grad(state.x))
+        state.x.sub_(self.scale * state.opt.lr * grad(state.x))
         return state
 
 
