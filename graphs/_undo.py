@@ -82,6 +82,8 @@ def _list_reachable(function: Callable[..., Any]) -> list[Any] | None:
                 pending += item.__bases__
         elif isinstance(item, np.random.Generator):
             pending.append(item.bit_generator)
+        elif type(item) is partial:  # once its `__dict__` exists, a partial of it is no longer flattened
+            pending += gc.get_referents(item)
         elif not isinstance(item, _GENERATORS):
             pending += [getattr(item, "__dict__", None), *gc.get_referents(item)]
     return list(found.values())

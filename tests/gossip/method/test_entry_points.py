@@ -188,3 +188,11 @@ def test_parallel_sweep_of_a_local_class_equals_dpsgd_and_names_no_hidden_differ
     for ours, theirs in zip(runs[:2], runs[2:], strict=True):
         torch.testing.assert_close(ours.models, theirs.models)
     assert "also differ" not in str(experiments.compare(runs))
+
+
+@pytest.mark.integration
+@needs_compiler
+def test_compiling_leaves_a_factory_as_it_was():
+    factory = partial(torch.optim.SGD, lr=0.02)
+    assert compare(methods.DPSGD(optimizer=factory), rounds=3) is None
+    assert partial(factory, lr=0.1).func is torch.optim.SGD  # or a later run is described otherwise, and cannot resume
