@@ -72,7 +72,10 @@ def _describe_task(config: RunConfig, task: Any) -> dict[str, Any]:
     if isinstance(task, Quadratic | Linear):
         values["_about"] = task.report() if isinstance(task, Quadratic) else task.about.partition(" of ")[0]
     if batch:
-        values["batch"] = task._batch if isinstance(task, Linear | Supervised) else batch / batches_per_step(task)
+        has_option = isinstance(task, Linear | Supervised) and hasattr(
+            task, "_batch"
+        )  # not with a loader for each worker
+        values["batch"] = task._batch if has_option else batch / batches_per_step(task)
     held_out = getattr(task, "held_out", None)
     if rule := get_rule(getattr(held_out, "whole", None) or getattr(task, "partition", None)):
         name, *options = rule.split()

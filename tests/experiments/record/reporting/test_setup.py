@@ -367,3 +367,10 @@ def test_any_readable_record_has_a_printable_setup():
         lines = format_setup(damaged["config"], damaged).splitlines()
         assert len(lines) <= 4
         assert all(map(str.isprintable, lines))
+
+
+def test_run_goes_on_with_a_note_if_its_objects_cannot_be_read(monkeypatch, capsys):
+    monkeypatch.setattr("experiments.jobs.setup_values._describe_task", lambda config, task: 1 / 0)
+    run = experiments.run(task="quadratic", n=4, rounds=2, folder=None, progress=False)
+    assert "SGD(lr=0.1)" in run.setup
+    assert "the setup shows only what the config holds" in "".join(capsys.readouterr())
