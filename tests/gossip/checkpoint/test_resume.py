@@ -166,9 +166,9 @@ def _refusals(rank, transport, folder):
     _told(TypeError, r"got a SGD.*save its state_dict\(\)", gossip.load, path, optimizer.inner)
     made = (lambda: 0) if rank == 1 else None  # not even to be sent
     _told(TypeError, "rank 1: made is of type function", gossip.save, path, optimizer, made=made)
-    optimizer.run.steps += rank == 1
-    _told(ValueError, r"The ranks have taken \[0, 1, 0, 0\] steps", gossip.save, path, optimizer)
-    optimizer.run.steps -= rank == 1
+    optimizer.run.steps += 1 + (rank == 1)  # a first step is one that all ranks take
+    _told(ValueError, r"The ranks have taken \[1, 2, 1, 1\] steps", gossip.save, path, optimizer)
+    optimizer.run.steps -= 1 + (rank == 1)
     if rank == 0:
         fsync, os.fsync = os.fsync, lambda fd: (_ for _ in ()).throw(OSError("disk full"))
     _told(OSError, "disk full", gossip.save, path, optimizer)
