@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gossip._method.definition import define
-from gossip._method.engine import GradientOnNetwork
+from gossip._method.engine import GradientOnNetwork, MethodBase
 from gossip._method.rows import RestartedVariables, Variables, Workers, make_tensor
 from gossip._method.sgd import refuse_other_steps
 from gossip._recording import is_recording
@@ -51,7 +51,7 @@ class _Ones:
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(dataclasses.field,))
 @dataclasses.dataclass(frozen=True)
-class Method(Algorithm):
+class Method(Algorithm, MethodBase):
     """A synchronous algorithm, given by the formulas of one worker, in the order of its paper.
 
     Define `round`. If the method has further variables, give them their first values in `start`. `s.x` is the worker's model, a
@@ -95,7 +95,6 @@ class Method(Algorithm):
     one_step = "defines no local_step"
     reevaluates = True
     follows_rounds = True  # pyrefly: ignore[bad-override]
-    _is_method: ClassVar[bool] = True
     # `gossip.prepare` sets these on its copy: the shapes of the model's parameters, and the number of workers before any fails.
     _shapes: ClassVar[tuple[torch.Size, ...]] = ()
     _size: ClassVar[int] = 0

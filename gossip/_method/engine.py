@@ -13,9 +13,13 @@ A = TypeVar("A")
 _usages = WeakIdKeyDictionary()
 
 
+class MethodBase:
+    """A base class of `Method` alone."""
+
+
 def is_method(algorithm: object) -> bool:
-    """Return whether the algorithm is a `Method`, or a dry run's stand-in for one."""
-    return getattr(algorithm, "_is_method", False) is True
+    """Return whether the algorithm is a `Method`."""
+    return isinstance(algorithm, MethodBase)
 
 
 def refuse_method(algorithm: object, clock: str) -> None:

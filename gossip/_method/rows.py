@@ -10,11 +10,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch._C import _functorch
 
 from gossip import rng
 
-functorch: Any = _functorch
 _DRAW = "Use run.randn_like, run.rand_like or run.coin, which follow the run's seed."
 _HINTS = {  # by the words of torch's error
     "data-dependent control flow": "Workers cannot branch on their own values. Use torch.where, run.k or run.coin.",
@@ -60,6 +58,7 @@ class Workers:
     def __init__(self, name: str, x: Tensor, watches_draws: bool = False) -> None:
         self.name = name
         self.x = x
+        self._functorch: Any = torch._C._functorch
         self._watches_draws = watches_draws
         self._generators: object = None
         self._level: int | None = None
@@ -74,7 +73,7 @@ class Workers:
         names: list[str] = []
 
         def of_one_worker(*values: Tensor) -> tuple[Tensor, ...]:
-            self._level = functorch.maybe_current_level()
+            self._level = self._functorch.maybe_current_level()
             variables.update(zip(rows, values))
             self._note_generators()
             if formulas(s) is not None:
@@ -107,6 +106,7 @@ class Workers:
 
     def on_rows(self, function: Callable[..., Any], *values: object) -> Any:
         """Call `function` with the rows (m, …) of each value. Return this worker's part of each tensor that it returns."""
+        functorch = self._functorch
         level = self._level
         if level is None or level != functorch.maybe_current_level():
             raise TypeError(

@@ -86,8 +86,26 @@ def instances(tmp_path_factory):
         gossip.disconnect()
 
 
+def read_in_formulas(cls):
+    """Return the names of the properties that the formulas of a method have read from an instance of this class."""
+    names = []
+
+    class Reading(gossip.Method):
+        def local_step(self, s, run):
+            if type(run) is cls:
+                names.extend(name for name in list_properties(cls) if getattr(run, name) is not None)
+
+        round = local_step
+
+    next(gossip.simulate(lambda x, *_: x, Reading(), graphs.ring(4), 1, x0=torch.ones(1)))
+    return names
+
+
 @pytest.mark.parametrize("cls", sorted(EXPORTED, key=str), ids=lambda cls: cls.__name__)
 def test_every_public_property_can_be_read(instances, cls):
+    if cls in (gossip.Step, gossip.Round):  # they work only inside the formulas of a method
+        assert read_in_formulas(cls) == list_properties(cls)
+        return
     found = [instance for instance in instances if type(instance) is cls]
     assert found, "Add an instance to the fixture."
     for name in list_properties(cls):
