@@ -231,8 +231,6 @@ class _Reader:
         algorithm = {key: value for key, value in config["algorithm"].items() if key != "optimizer"}
         if (gamma := fields_of(self._header)["gamma"]) is not None:
             algorithm["gamma"] = gamma
-        if class_of(algorithm.get("compressor")) == "Identity" and algorithm.get("_target_") == "gossip.DiLoCo":
-            algorithm["beta"] = None  # of the error feedback
         yield from self._read("algorithm", algorithm)
         if clock := class_of(config.get("clock")):
             yield from self._read("clock", config["clock"], f"{clock.lower()} clock")

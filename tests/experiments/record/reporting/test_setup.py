@@ -35,7 +35,7 @@ LEFT_OUT = {
     "it says how a file is parsed, which the run reports": (
         *("task.separator", "task.decimal", "task.header", "task.encoding", "task.kind"),
     ),
-    "it applies only to other values of the component": ("scheduler.unit of multistep", "algorithm.beta of diloco"),
+    "it applies only to other values of the component": ("scheduler.unit of multistep",),
     "it names the component": ("clock.kind",),
 }
 # The top-level options that the setup leaves out. Any other must change it.
