@@ -290,9 +290,13 @@ def _list_uses(code: types.CodeType) -> dict[tuple[str, str], str]:
 def _read_attributes(x: Any) -> dict[str, Any]:
     """Return an object's own attributes, without running its properties. Of Python's special ones, only methods count."""
     attributes: dict[str, Any] = {}
-    with contextlib.suppress(AttributeError):
-        # Once the `__dict__` of a partial exists, a partial of it is no longer flattened, and gets another description.
-        attributes |= (x.__reduce__()[2][3] or {}) if type(x) is partial else object.__getattribute__(x, "__dict__")
+    if type(x) is partial:
+        # Once its `__dict__` exists, a partial of it is no longer flattened, and gets another description.
+        reduced: Any = x.__reduce__()
+        attributes |= reduced[2][3] or {}
+    else:
+        with contextlib.suppress(AttributeError):
+            attributes |= object.__getattribute__(x, "__dict__")
     for cls in type(x).__mro__:
         if "__slots__" in vars(cls):
             slots = [name for name, member in vars(cls).items() if type(member) is types.MemberDescriptorType]
