@@ -128,3 +128,8 @@ class Smoothed(_Around):
         if len(x):
             seen.refuse_unused()
         return result
+
+
+def _without_accumulation(task: Any) -> Any:
+    """Return the task inside an `Accumulated`, or any other task as it is."""
+    return task.task if isinstance(task, Accumulated) else task

@@ -10,14 +10,14 @@ from experiments.data.tasks.linear import Linear
 from experiments.data.tasks.nodes import Nodes
 from experiments.runners.setup import Setup
 from gossip._caveat import Caveat
-from gossip.accumulation import Accumulated
+from gossip.accumulation import _without_accumulation
 
 
 def describe_attackers_classes(setup: Setup) -> str:
     """Return a caveat if only attackers hold a class. It omits the classes, so that a sweep over seeds prints it once."""
     if setup.attack is None:
         return ""
-    classes = _list_classes(setup.task.task if isinstance(setup.task, Accumulated) else setup.task)
+    classes = _list_classes(_without_accumulation(setup.task))
     honest = [each for worker, each in enumerate(classes) if worker not in setup.attack.workers]
     if not honest or len(torch.cat(honest).unique()) == len(torch.cat(classes).unique()):
         return ""

@@ -23,7 +23,7 @@ from experiments.record.provenance.settings import BUILT_OPTIMIZER
 from experiments.record.reporting.setup import get_target
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
-from gossip.accumulation import Accumulated, batches_per_step
+from gossip.accumulation import _without_accumulation, batches_per_step
 from gossip.run.used_mixing import _list_modes
 from gossip.state.by_shape import bind_layout
 from gossip.traffic.dry_run import keep_generators
@@ -42,7 +42,7 @@ class _DerivesOptions(Protocol):
 
 def find_setup_values(config: RunConfig, setup: Setup, given: Sequence[str]) -> dict[str, Any]:
     """Return the header's field `setup`. `given` are the user's overrides, or their keys."""
-    task = setup.task.task if isinstance(setup.task, Accumulated) else setup.task
+    task = _without_accumulation(setup.task)
     optimizer = (setup.header or {}).get(BUILT_OPTIMIZER)
     is_named = get_target(config["algorithm"].get("optimizer")).startswith(("torch.", "gossip.By", "gossip.state.by_"))
     if optimizer is None and not is_named:
