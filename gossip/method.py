@@ -14,11 +14,11 @@ from gossip._method.definition import define
 from gossip._method.engine import GradientOnNetwork, MethodBase
 from gossip._method.rows import RestartedVariables, Variables, Workers, make_tensor
 from gossip._method.sgd import refuse_other_steps
+from gossip._method_run import Round, Step, _Batch, _DryRound
 from gossip._recording import is_recording
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress.compressor import memory_of, refuse_classes
 from gossip.devices import CPU
-from gossip.method_run import Round, Step, _Batch, _DryRound
 from gossip.network.network import Network
 from gossip.network.payload import NotFinite, refuse_in
 from gossip.state.layout import Layout
