@@ -77,6 +77,30 @@ def test_weights_loaded_at_one_rank_and_broadcast_are_the_start(name, call, capl
     assert set(caplog.messages) == said
 
 
+@pytest.mark.parametrize("call", ["average_model", "consensus_distance"])
+def test_state_after_an_evaluation_of_written_weights_resumes_from_that_start(call):
+    def train(transport, late):
+        p, optimizer = start(transport, CHOCO, late)
+        if call == "average_model":
+            with optimizer.average_model():
+                pass
+        else:
+            optimizer.consensus_distance()
+        state = optimizer.state_dict()
+        p = nn.Parameter(torch.zeros_like(LOADED))
+        optimizer = wrap(p, CHOCO, transport)
+        optimizer.load_state_dict(state)
+        assert torch.equal(optimizer.run.state.hat[0], LOADED)
+        for _ in range(3):
+            step(p, optimizer, transport.rank)
+        return p.detach()
+
+    expected = wrapped_in_threads(3, lambda transport: train(transport, False))
+    torch.testing.assert_close(
+        wrapped_in_threads(3, lambda transport: train(transport, True)), expected, rtol=0, atol=0
+    )
+
+
 @pytest.mark.parametrize(("algorithm", "expected"), [(CHOCO, [1, 0, 0]), (gossip.DPSGD(), [0, 0, 0])])
 def test_only_the_first_step_after_an_init_that_communicates_has_a_collective(algorithm, expected):
     def count(transport):
