@@ -6,11 +6,13 @@ import inspect
 import itertools
 import logging
 import weakref
+import zlib
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -271,6 +273,18 @@ class StaleStorageGuard:
             self._views = []
 
 
+def _sample_gradients(params: list[Tensor]) -> list[Tensor]:
+    return [local_shard(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in params if p.grad is not None]
+
+
+def have_same_gradient(params: list[Tensor], group: dist.ProcessGroup) -> bool:
+    """Return whether all ranks of `group` hold the same gradient, as after an all-reduce. Each of them must call it."""
+    digest = zlib.crc32(repr(compute_seal(_sample_gradients(params))).encode())
+    extremes = torch.tensor([digest, -digest], device=params[0].device)
+    dist.all_reduce(extremes, dist.ReduceOp.MAX, group)
+    return int(extremes.sum()) == 0
+
+
 class SameGradientGuard:
     """Warns, once, if all workers had the same gradient in their first step.
 
@@ -288,7 +302,7 @@ class SameGradientGuard:
         """Store a digest of the parameters' gradients, unless an earlier step has done so, or they have overflowed."""
         if self.compared or self._digest:
             return
-        grads = [local_shard(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in params if p.grad is not None]
+        grads = _sample_gradients(params)
         if grads and all(bool(grad.isfinite().all()) for grad in grads):
             self._digest = compute_seal(grads)
 

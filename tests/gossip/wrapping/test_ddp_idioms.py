@@ -151,14 +151,19 @@ def train_with_zero(rank, size, store):
     transport = gossip.connect(rank, size, store)
     own_group = [dist.new_group([each]) for each in range(size)][rank]
 
-    def train(algorithm, group=None, ddp=False):
+    def train(algorithm, group=None, averaged=None):
         model = nn.Linear(1, 1)
-        forward = nn.parallel.DistributedDataParallel(model) if ddp else model
+        forward = nn.parallel.DistributedDataParallel(model) if averaged == "by DDP" else model
         zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, process_group=group, lr=0.2)
         optimizer = gossip.wrap(zero, algorithm, graphs.ring(size), transport=transport)
+        if averaged == "by later DDP":
+            forward = nn.parallel.DistributedDataParallel(model)
         for _ in range(40):
             optimizer.zero_grad()
             (forward(torch.tensor([[-1.0], [1.0]]))[:, 0] - torch.tensor([0, 20.0 * rank])).square().mean().backward()
+            if averaged == "by hand":
+                for p in model.parameters():
+                    dist.all_reduce(p.grad.div_(size))
             optimizer.step()
         return [p.item() for p in model.parameters()]
 
@@ -166,7 +171,7 @@ def train_with_zero(rank, size, store):
         with pytest.raises(ValueError, match="ZeroRedundancyOptimizer lets one rank update"):
             train(algorithm)
     ends = [train(gossip.AllReduce()), train(gossip.PowerSGD()), train(gossip.DPSGD(), own_group)]
-    ends.append(train(gossip.DPSGD(), ddp=True))
+    ends += [train(gossip.DPSGD(), averaged=way) for way in ("by DDP", "by later DDP", "by hand")]
     gossip.disconnect()
     return ends
 
@@ -174,7 +179,7 @@ def train_with_zero(rank, size, store):
 @pytest.mark.integration
 def test_zero_across_workers_is_refused_unless_they_step_along_one_gradient(tmp_path):
     for ends in values(launch(train_with_zero, 2, tmp_path)):
-        assert ends == [pytest.approx([5, 5], abs=1e-3)] * 4
+        assert ends == [pytest.approx([5, 5], abs=1e-3)] * 6
 
 
 def average_at_rank_0(rank, size, store, algorithm, others):
