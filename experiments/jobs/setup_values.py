@@ -66,7 +66,7 @@ def _describe_task(config: RunConfig, task: Any) -> dict[str, Any]:
     model = model_of(task)
     values: dict[str, Any] = {"_size": size, "_class": model is not None and type(model).__name__}
     if isinstance(task, Linear):
-        values |= {"_l2": task.l2, "_is_l2_default": task.l2 == 1 / len(task.y), "l1": task._get_l1_of_optimum()}
+        values |= {"_l2": task.l2, "_is_l2_default": bool(task.l2 == 1 / len(task.y)), "l1": task._get_l1_of_optimum()}
     if "_target_" in config["task"] or "batch" in config["task"]:
         return values
     if isinstance(task, Quadratic | Linear):

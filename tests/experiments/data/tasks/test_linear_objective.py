@@ -87,3 +87,14 @@ def test_a_subclass_with_its_own_gradient_is_refused(tmp_path):
 
     with pytest.raises(ValueError, match="objective=samples is not supported by task=Own"):
         run(make_task(kind=Own), tmp_path, objective="samples")
+
+
+@pytest.mark.parametrize(("l2", "text"), [(np.float64(0.01), "l2 = 0.01"), (np.float64(1 / 12), "l2 = 1/N = 0.0833")])
+def test_ridge_weight_may_be_a_numpy_number(l2, text):
+    task = Linear(A, Y, 4, False, l2=l2, batch=None)
+    assert text in task.report()
+    given, plain = (
+        experiments.run(each, rounds=2, folder=None, progress=False)
+        for each in (task, Linear(A, Y, 4, False, l2=float(l2), batch=None))
+    )
+    assert given.setup == plain.setup
