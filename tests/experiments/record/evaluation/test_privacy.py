@@ -178,12 +178,23 @@ def test_noise_is_looked_for_in_a_class_that_divides_by_its_gradient(noise):
     assert privacy.lacks_noise(Normalizing(clip=1.0, sigma=2.0), task, 4) == (not noise)
 
 
+def test_noise_is_found_in_a_step_that_is_a_multiple_of_the_model():
+    class Pruned(gossip.PrivateSGD):
+        def compute(self, state, grad):
+            is_kept = state.x != 0
+            super().compute(state, grad).x.mul_(is_kept)
+            return state
+
+    task = types.SimpleNamespace(initial=lambda: torch.ones(3))
+    assert not privacy.lacks_noise(Pruned(clip=1.0, sigma=2.0), task, 4)
+
+
 def test_the_search_for_noise_leaves_the_generators_alone():
     generators = GENERATOR, ClassNoise.generator, torch.default_generator
     before = [each.get_state() for each in generators]
     for cls in (OwnNoise, ClassNoise, NoisyMessages):
         assert not privacy.lacks_noise(
-            cls(clip=1.0, sigma=2.0), types.SimpleNamespace(initial=lambda: torch.ones(3)), 4
+            cls(clip=1.0, sigma=2.0), types.SimpleNamespace(initial=lambda: torch.randn(3)), 4
         )
     assert all(map(torch.equal, before, [each.get_state() for each in generators]))
 
