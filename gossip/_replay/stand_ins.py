@@ -87,7 +87,7 @@ class Twin(LocalOptimizer):
 
     def step(self, x: Tensor, g: Tensor) -> None:
         super().step(x, g)
-        self._original._has_stepped = True  # compiled rounds never call it
+        self._original._stepped_by_algorithm = True  # compiled rounds never call it
 
 
 def _copy_optimizer(original: LocalOptimizer, params: Any) -> Any:

@@ -97,16 +97,16 @@ def _describe_missing_steps(algorithm: Algorithm, state: State) -> str:
         return ""
     lost = f"{', '.join(others)} and {last}" if others else last
     return Caveat(
-        f"{type(algorithm).__name__} has not stepped its optimizer, so the run loses {lost}. Pass the direction to "
-        "state.opt.step(state.x, direction) in place of subtracting it, or write a gossip.Method, whose run.lr follows the "
-        "scheduler and whose run.grad has the weight decay.",
-        f"the algorithm does not step its optimizer, so it loses {lost}",
+        f"{type(algorithm).__name__} has not stepped its optimizer. Unless it does that work itself, the run loses {lost}. "
+        "To leave that work to the optimizer, call state.opt.step(state.x, direction) in place of subtracting, or write a "
+        "gossip.Method, whose run.lr follows the scheduler and whose run.grad has the weight decay.",
+        f"the algorithm does not step its optimizer, so it loses {lost} unless it does that work itself",
     )
 
 
 def _may_have_stepped(opt: RowOptimizer) -> bool:
     """A subclass may have its own `step`, and an algorithm may call that of the torch optimizer inside."""
-    if not is_defined_in(type(opt), "gossip") or opt._has_stepped:
+    if not is_defined_in(type(opt), "gossip") or opt._stepped_by_algorithm:
         return True
     return any(opt.optimizer.state.values())
 

@@ -210,7 +210,7 @@ class RowOptimizers(LocalOptimizer):
 
     def step_rows(self, rows: Sequence[int], x: Tensor, g: Tensor) -> None:
         """Update the models x (k, d) of these k rows in place with the gradients g (k, d)."""
-        self._has_stepped = True
+        self._stepped_by_algorithm = True
         options = self._get_options(rows)
         if self._stateless is not None and rows and all(each is options[0] for each in options):
             self._stateless.follow(options[0])
@@ -390,7 +390,7 @@ class RowOptimizers(LocalOptimizer):
         taken = rows.tolist()
         new = RowOptimizers(self.factory, self._start.expand(len(taken), -1))
         new.loads_early = self.loads_early
-        new._has_stepped = self._has_stepped
+        new._stepped_by_algorithm = self._stepped_by_algorithm
         saved_rows = [self._capture_row(row, for_file=False) for row in taken]
         new.load(self.copy_buffers(taken), copy_value(self.shared_plain) | {"rows": saved_rows})
         return new

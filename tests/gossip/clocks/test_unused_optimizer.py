@@ -78,8 +78,9 @@ def simulate(algorithm, caplog, rounds=6, **options):
 def test_caveat_names_what_is_lost_and_the_cure(optimizer, lost, caplog):
     [text] = simulate(ByHand(optimizer), caplog)
     assert text.startswith(
-        f"ByHand has not stepped its optimizer, so the run loses {lost}. Pass the direction to state.opt"
+        f"ByHand has not stepped its optimizer. Unless it does that work itself, the run loses {lost}. To leave that work"
     )
+    assert "call state.opt.step(state.x, direction)" in text
 
 
 @pytest.mark.parametrize(
