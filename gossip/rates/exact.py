@@ -14,6 +14,7 @@ from gossip.membership.schedules import drop_messages
 from gossip.multi_gossip import MultiGossip
 from gossip.rates.method import Method, find_rate_owner
 from graphs import Links, Schedule, contraction, predict_consensus
+from graphs.analysis import cayley
 from graphs.analysis.moments import MAX_WORKERS, long_run_contraction
 from graphs.analysis.pair_averaging import contraction_at_random_times, contraction_in_turns, union_graph
 from graphs.analysis.spectral import DENSE
@@ -62,7 +63,9 @@ def predict_first_rounds(method: Method, factor: float) -> tuple[float, ...]:
     schedule = method.schedule
     if method.clock is not None or method.loss or not is_plain_gossip(method.algorithm) or schedule.n == 1:
         return ()
-    if factor >= 1 or (schedule.period is None and factor > 0) or (schedule.period == 1 and schedule.symmetric):
+    if factor >= 1 or (schedule.period is None and factor > 0):
+        return ()
+    if schedule.period == 1 and (schedule.symmetric or cayley.group(schedule(0))):  # a normal W never lags
         return ()
     steps = method.algorithm.get_gossip_steps()
     period = schedule.period or schedule.sweep

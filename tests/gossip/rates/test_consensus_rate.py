@@ -187,3 +187,11 @@ def test_adpsgd_with_cards_neither_raises_nor_warns_where_workers_nearly_take_tu
     estimate = rate(cost=cost)
     assert (estimate.factor, estimate.exact) == (rate().factor, False)
     assert "assumes that the workers take turns" in caplog.text
+
+
+def test_directed_circulant_graph_needs_no_curve_as_it_never_lags_behind_its_rate():
+    rate = consensus_rate(DPSGD(), graphs.exponential(16))
+    assert not rate._curve
+    x = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
+    curve = graphs.predict_consensus(graphs.exponential(16), x, 20).sqrt()
+    assert (curve <= curve[0] * rate.factor ** torch.arange(21.0) + 1e-6).all()
