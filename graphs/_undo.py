@@ -3,8 +3,8 @@
 import contextlib
 import dis
 import gc
-import io
 import logging
+import queue
 import random
 import sys
 from collections import deque
@@ -23,6 +23,7 @@ _MOST_OBJECTS = 200_000
 _MOST_BYTES = 2**28
 _LIBRARIES = sys.stdlib_module_names | {"torch", "numpy", "scipy", "networkx", "pandas"}
 _GENERATORS = random.Random | np.random.RandomState | np.random.BitGenerator | torch.Generator
+_CONSUMED = Iterator | queue.Queue | queue.SimpleQueue | np.random.SeedSequence  # an open file is an iterator
 
 
 def only_looks_up(function: Callable[..., Any]) -> bool:
@@ -61,9 +62,9 @@ def _list_reachable(function: Callable[..., Any]) -> list[Any] | None:
     while pending:
         item = pending.pop()
         key = (id(item), len(names)) if isinstance(item, ModuleType) else id(item)
-        if key in found or isinstance(item, str | int | float | logging.Logger | io.IOBase):
+        if key in found or isinstance(item, str | int | float | logging.Logger):
             continue
-        if isinstance(item, Iterator | np.random.SeedSequence) or len(found) > _MOST_OBJECTS:
+        if isinstance(item, _CONSUMED) or len(found) > _MOST_OBJECTS:
             return None
         found[key] = item
         if isinstance(item, FunctionType):

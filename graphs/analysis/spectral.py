@@ -92,12 +92,13 @@ def extremes(W: Any) -> Extremes:
     >>> round(e.second, 6), round(e.last, 6), e.dominant
     (0.5, -0.5, 'second')
     """
-    W = without_drift(checked(W))
+    W = checked(W)
     problem = offence(W, "symmetric")
     if problem:
         raise Incompatible(
             f"{problem}. λ₂ and λₙ need a symmetric W. For other matrices, use graphs.slem, graphs.gap or graphs.spectrum."
         )
+    W = without_drift(W)
     stochastic(W)
     if W.shape[0] == 1:
         return Extremes(0.0, 0.0, "second")

@@ -67,9 +67,9 @@ def warn_of_reversed_links(topology: Topology) -> None:
     """Log a warning if a weight rule is about to turn the links of a mixing matrix around."""
     if reverses_links(topology):
         log.warning(
-            "The weight rule reverses the links of this mixing matrix: j sends to i if W[i, j] is not 0, but a rule reads that "
-            "entry as an edge from i to j. To keep the links, use weights=given or graphs.given(topology), or give the rule the "
-            "adjacency matrix W.T != 0."
+            "A weight rule reads the entry [i, j] as an edge from i to j, which is right for an adjacency matrix. If this is a "
+            "mixing matrix, in which j sends to i, the rule reverses the links. Then use weights=given or "
+            "graphs.given(topology), or give the rule W.T != 0 without its diagonal."
         )
 
 

@@ -1,7 +1,9 @@
 """The forms in which users give a schedule, and the messages for those that do not mean what they seem to."""
 
+import io
 import itertools
 import pickle
+import queue
 import random
 import types
 from collections import Counter
@@ -88,6 +90,10 @@ def build_sources():
     own, shares, counts, sampler = torch.Generator().manual_seed(0), [0.1 * i for i in range(9)], Counter(), Sampler()
     array, tensor, graph, calls = np.ones(1), torch.ones(1), nx.path_graph(9), 0
 
+    file, waiting = io.StringIO("123456789"), queue.Queue()
+    for share in shares:
+        waiting.put(share)
+
     def count():
         nonlocal calls
         calls += 1
@@ -112,6 +118,8 @@ def build_sources():
         "tensor": lambda: tensor.mul_(0.5).item(),
         "graph": lambda: graph.remove_edge(*next(iter(graph.edges))) or 1 / len(graph.edges),
         "iterator": itertools.cycle([0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7]).__next__,
+        "file": lambda: 1 / int(file.read(1)),
+        "queue": waiting.get_nowait,
     }
 
 
@@ -127,7 +135,7 @@ def test_trying_other_rounds_leaves_no_trace_in_the_users_state(name, caplog):
 
     assert run() == run(period=1)
     assert len(caplog.messages) == 1
-    assert ("were not tried" if name == "iterator" else "depends on the round") in caplog.text
+    assert ("were not tried" if name in ("iterator", "file", "queue") else "depends on the round") in caplog.text
 
 
 def test_function_may_overwrite_its_result_and_the_schedule_can_be_pickled():
@@ -205,6 +213,18 @@ def test_refusal_names_the_cure(use, mixing, advice):
 def test_prediction_warns_if_the_weights_do_not_sum_to_one(W, caplog):
     graphs.predict_consensus(W, X, 2)
     assert "neither the rows nor the columns sum to one" in caplog.text
+
+
+def test_prediction_is_silent_while_the_rounding_of_weights_cannot_show(caplog):
+    exact = graphs.predict_consensus(RING, X, 5)
+    assert graphs.predict_consensus(RING.round(5), X, 5).numpy() == pytest.approx(exact.numpy(), rel=1e-3)
+    assert not caplog.records
+    graphs.predict_consensus(RING.round(5), X, 200)
+    assert "sum to one" in caplog.text
+
+
+def test_extremes_accepts_a_symmetric_matrix_whose_sums_are_at_the_tolerance():
+    assert graphs.extremes(np.array([[0.1000009, 0.9], [0.9, 0.0999991]])).last == pytest.approx(-0.8, abs=1e-5)
 
 
 @pytest.mark.parametrize(
