@@ -163,11 +163,17 @@ def describe_seeds(stats: Mapping[str, Stat], advice: str = "") -> list[str]:
     return notes
 
 
-def describe_constant(stats: Mapping[str, Stat], metric: str) -> list[str]:
-    """Return a note if several rows each have one value of a metric for all seeds."""
+def find_constant(stats: Mapping[Name, Stat]) -> list[Name]:
+    """Return the rows that each have one value for all seeds, unless there is no difference between them to judge."""
     samples = {label: stat.sample for label, stat in stats.items() if is_testable(stat) and not stat.sample.is_cost}
     constant = [label for label, sample in samples.items() if is_constant(sample.by_seed)]
-    if len(constant) < 2:
+    return constant if len({f"{stats[label].mean:.12g}" for label in constant}) > 1 else []
+
+
+def describe_constant(stats: Mapping[str, Stat], metric: str) -> list[str]:
+    """Return a note if rows differ in a metric, but each has one value for all seeds."""
+    constant = find_constant(stats)
+    if not constant:
         return []
     rows = "any row" if len(constant) == len(stats) else join_labels(constant)
     fact = f"{metric}: the seeds changed nothing in {rows}, so no difference between these rows counts as significant"

@@ -11,7 +11,7 @@ from typing import Any
 
 from experiments.comparison.hyperparameters import ConfigValue
 from experiments.comparison.names import Names
-from experiments.comparison.stats.significance import find_leading, is_testable
+from experiments.comparison.stats.significance import find_constant, find_leading, is_testable
 from experiments.comparison.stats.statistics import Stat
 from experiments.comparison.tables.tex import format_number, format_tabular, join_cells, latex, stack
 from experiments.record.evaluation.directions import Directions
@@ -143,7 +143,7 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
     The last column, `uncertainty`, says what these are. Before it, where they have any content, `failed` counts diverged and
     failed runs, `leading` names the columns in which a row is among the `best`, and `pareto` the costs in which no other row
     is shown to dominate it. That is a weaker condition than the one for an asterisk. Both stay, empty, if hidden settings keep
-    the rows from being judged. `caveats` has the reasons to doubt a row.
+    the rows from being judged, and `leading` also if the seeds changed nothing. `caveats` has the reasons to doubt a row.
     """
     columns = names.order_metrics(_value_columns(rows))
     titles = {column: names.heading(column, in_words=False) or column for column in columns}
@@ -170,6 +170,8 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
     }
     unjudged = sum(getattr(row, "_is_confounded", False) and row["runs"] > 1 for row in rows)
     kept = ("leading", "pareto") if unjudged > 1 else getattr(rows[0], "_kept_fields", ())
+    if any(find_constant(dict(enumerate(row[column] for row in rows))) for column in columns):
+        kept = (*kept, "leading")
     extras = {name: values for name, values in extras.items() if any(values) or name in kept}
     lines: list[list[Any]] = [["label", "runs", *(f"{titles[c]}{part}" for c in columns for part in parts), *extras]]
     for row, *ends in zip(rows, *extras.values()):

@@ -49,8 +49,7 @@ def test_seeds_are_averaged_and_settings_are_told_apart(sweep):
     assert first["megabytes"].mean == pytest.approx(6.25)
     assert first["round to 0.9"].mean == pytest.approx(np.mean([50 * 0.9 / top for top in (0.9, 0.91, 0.92)]))
     assert result.rows[2]["megabytes to 0.9"].n == 0
-    coarse, few, constant, leader = result.notes
-    assert constant.startswith("consensus/distance: the seeds changed nothing in any row")
+    coarse, few, leader = result.notes
     assert "evaluate_every" in coarse
     assert few.startswith("fewer than 5 seeds in every row")
     assert "AllReduce torus is significantly better (95 %) than every other row" in leader

@@ -57,6 +57,14 @@ def sparse_graphs(tmp_path_factory):
     return experiments.sweep("logreg", DATA, DATA, over=over, folder=tmp_path_factory.mktemp("graphs"), **QUIET)
 
 
+def test_option_of_named_graphs_selects_no_graph_object_unless_it_is_pooled(tmp_path):
+    options = {"task": "quadratic", "n": 4, "folder": tmp_path, **QUIET}
+    named = experiments.run(graph="erdos_renyi", **{"topology.p": 0.9}, **options)
+    experiments.run(graph=graphs.erdos_renyi(4, 0.9, seed=1), **options)
+    [[selected]] = compare(tmp_path, where={"topology.p": 0.9}).members.values()
+    assert selected.folder == named.folder
+
+
 @pytest.fixture
 def grid(tmp_path):
     """Records of a loop, whose loss is 100 · width + 10 · p + seed. Its config has a key `pool` of its own."""

@@ -15,7 +15,7 @@ from experiments.comparison.tables.baselines import match
 from experiments.comparison.tables.standings import format_standings, rank_entries, read_scores
 from experiments.comparison.tables.table import best
 from experiments.record import writing
-from tests.support.comparisons import ACCURACY, BEHIND, LEADER, write_runs
+from tests.support.comparisons import ACCURACY, BEHIND, LEADER, write_method, write_runs
 
 LEVEL = [0.71, 0.88, 0.81, 0.74, 0.85]
 
@@ -325,6 +325,27 @@ def test_rows_whose_seeds_changed_nothing_do_not_differ_significantly(tmp_path):
         {name: [run.folder for run in runs] for name, runs in result.members.items()}, [ACCURACY, "megabytes"]
     )
     assert [rank_entries(scores, key)[1].verdict for key in (ACCURACY, "megabytes")] == ["no difference shown", "worse"]
+
+
+def test_export_of_copies_keeps_its_column_for_the_leading_rows(tmp_path):
+    write_runs(tmp_path, "High", [0.99] * 5)
+    write_runs(tmp_path, "Lower", [0.98] * 5)
+    lines = csv.DictReader(compare(tmp_path, figure=False).table("csv").splitlines())
+    assert [line["leading"] for line in lines] == ["", ""]
+
+
+def test_equal_constant_rows_get_no_note_on_their_seeds(tmp_path):
+    for name in ("One", "Other"):
+        write_runs(tmp_path, name, [1.0] * 5)
+    assert not [note for note in compare(tmp_path, figure=False).notes if "changed nothing" in note]
+
+
+@pytest.mark.parametrize("key", ["privacy/epsilon", "idle/mean"])
+def test_privacy_and_idle_time_are_judged_as_costs(key, tmp_path):
+    for name, value in (("Low", 0.1), ("High", 0.2)):
+        write_method(tmp_path, name, metrics=lambda _, value=value: {key: value})
+    result = compare(tmp_path, y=key, figure=False)
+    assert [result.rows[k]["label"] for k in best(result.rows, key)] == ["Low"]
 
 
 def test_a_constant_row_is_tested_against_a_varying_one(tmp_path):
