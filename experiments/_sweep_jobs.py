@@ -81,8 +81,8 @@ def describe_shared_schedule(points: Sequence[Point]) -> str:
     if all(len(each) == 1 for each in seeds.values()):
         return ""
     return (
-        "note: several seeds share a schedule object, so they mix by the same matrices. For a random schedule that follows "
-        'the seed, pass its graph and its name, as in graph=graphs.ring(8), schedule="pairwise"'
+        "note: several seeds share a schedule object, so they mix by the same matrices. If it is random, build one for "
+        'each seed, or pass its graph and its name, as in graph=graphs.ring(8), schedule="pairwise"'
     )
 
 

@@ -44,6 +44,8 @@ def _holds_many(key: str, value: Any, message: str) -> bool:
     is_sequence = isinstance(value, list | tuple | range) or getattr(value, "ndim", None) == 1
     if not is_sequence or key in (*_NAMING, "train", "test") or not len(value):
         return False
+    if key == "graph" and not isinstance(value[0], str) and not re.search("graph|schedule|matri|mixing", message):
+        return False  # such a list is a schedule, and the error has another cause
     if key in _SINGLE:
         return not isinstance(value[0], list | tuple) and getattr(value[0], "ndim", 0) != 1  # the rows of a matrix
     name = re.escape(key.rpartition(".")[2])

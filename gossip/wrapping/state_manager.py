@@ -240,7 +240,8 @@ class StateManager(ABC, Generic[ClockManager]):
         if not is_meant and any(distance(sketch(local_shard(p)), old) for p, old in changed.items()):
             self._row.warn_once(
                 "optimizer.load_state_dict has also replaced the model's weights by those in the state, which holds the whole "
-                "worker. To keep other weights, load them afterwards. To reset only the moments, call optimizer.state.clear()."
+                "worker. That is right for a resume or a rollback. To keep other weights, load them afterwards. To reset only "
+                "the moments, call optimizer.state.clear()."
             )
 
     def _may_show_snapshot_of(self, state: WorkerState) -> bool:

@@ -76,3 +76,11 @@ def test_graph_objects_alone_keep_the_labels_that_programs_spell():
 def test_a_sweep_says_once_that_seeds_share_a_random_schedule(over, count, capsys):
     experiments.sweep(over=over, **QUIET)
     assert capsys.readouterr().out.count("seeds share a schedule object") == count
+
+
+def test_only_an_error_about_a_list_of_graphs_names_the_sweep():
+    with pytest.raises(ValueError, match="rounds must be") as error:
+        experiments.run(graph=[graphs.ring(4), graphs.path(4)], **QUIET | {"rounds": -1})
+    assert "sweep" not in str(error.value)
+    with pytest.raises(ValueError, match="call experiments.sweep"):
+        experiments.run(graph=[graphs.ring(4), graphs.ring(8)], **QUIET)
