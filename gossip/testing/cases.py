@@ -13,7 +13,7 @@ from torch import Tensor
 import graphs
 from gossip import rng
 from gossip._method.engine import replace_options
-from gossip.algorithm import Algorithm, check
+from gossip.algorithm import Algorithm, Gradient, check
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.rounds import Rounds
 from gossip.network.network import Network
@@ -183,10 +183,15 @@ class Run(Rounds):
         super().__init__(algorithm, net, state, local_steps=case.local_steps, overlap=case.overlap)
         self.case = case
         self.problem = problem or case.problem()
+        self._batch_step = 0
+
+    def compute(self, grad: Gradient | None, counts: bool = True) -> None:
+        self._batch_step = self.steps  # a `Method` evaluates it in the exchange, when `steps` has advanced
+        super().compute(grad, counts)
 
     def evaluate(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the gradients and the losses at x for the current step."""
-        return self.problem.evaluate(x, self.net.workers, self.steps)
+        """Return the gradients and the losses at x on the batch of the latest step."""
+        return self.problem.evaluate(x, self.net.workers, self._batch_step)
 
     def gradient(self) -> Any:
         """Return the gradient function that the algorithm gets as `grad` in the next step."""

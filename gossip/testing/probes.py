@@ -64,7 +64,8 @@ class OwnModel(Run):
     """A run that offers the algorithm only the gradient at the workers' current models."""
 
     def gradient(self) -> StaleGradient:
-        return StaleGradient(self.evaluate(self.models)[0], self.models.clone(), self.algorithm)
+        g, _ = self.problem.evaluate(self.models, self.net.workers, self.steps)
+        return StaleGradient(g, self.models.clone(), self.algorithm)
 
 
 class Split(Run):

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -69,15 +70,15 @@ def work() -> None:
     def row() -> Tensor:
         return layout.flatten(named, torch.empty(case.d, dtype=case.dtype))
 
-    def closure() -> Tensor:
-        g, losses = problem.evaluate(row()[None], torch.tensor([rank]), optimizer.steps)
+    def closure(step: int) -> Tensor:
+        g, losses = problem.evaluate(row()[None], torch.tensor([rank]), step)
         for (_, p), piece in zip(named, layout.pieces(g[0])):
             p.grad = piece
         return losses[0]
 
     rows = []
-    for _ in range(case.rounds):
-        optimizer.step(closure)
+    for step in range(case.rounds):  # `optimizer.steps` has advanced when a `Method` calls the closure again
+        optimizer.step(partial(closure, step))
         rows.append(row())
     torch.save((torch.stack(rows), int(optimizer.net.meter.bits.sum())), folder / f"{rank}.pt")
     disconnect()

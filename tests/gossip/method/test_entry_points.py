@@ -56,6 +56,12 @@ def test_method_obeys_the_laws_of_all_algorithms(method):
     assert "resume" in str(gossip.testing.check_algorithm(method(), graphs.path(3)))
 
 
+@pytest.mark.integration
+def test_laws_give_a_round_the_same_batch_under_wrap_as_in_their_simulation():
+    report = gossip.testing.check_algorithm(methods.PrintedTracking(), graphs.path(2), processes=True, only=["wrap"])
+    assert "wrap" in str(report).splitlines()[0]
+
+
 def train(transport, method, stops=(), has_closure=True, optimizer=SGD):
     """Return the model and the bits after a loop that is built anew from its state at each of the `stops`."""
     state = None
