@@ -191,8 +191,14 @@ def test_noise_is_found_in_a_step_that_is_a_multiple_of_the_model():
             state.opt.step(state.x, state.x.abs() * g.sign())
             return state
 
+    class Clamped(gossip.PrivateSGD):
+        def compute(self, state, grad):
+            g = grad(state.x) + self.sigma / 64 * torch.randn_like(state.x)
+            state.opt.step(state.x, state.x.abs() * g.clamp(-0.1, 0.1))
+            return state
+
     task = types.SimpleNamespace(initial=lambda: torch.ones(3))
-    assert not any(privacy.lacks_noise(cls(clip=1.0, sigma=2.0), task, 4) for cls in (Pruned, Relative))
+    assert not any(privacy.lacks_noise(cls(clip=1.0, sigma=2.0), task, 4) for cls in (Pruned, Relative, Clamped))
 
 
 def test_the_search_for_noise_leaves_the_generators_alone():
