@@ -873,3 +873,10 @@ def _default_store() -> Any:
 def ranks_of(group: dist.ProcessGroup | None) -> set[int]:
     """Return the global ranks of a process group, or of all processes if `group` is None."""
     return set(dist.get_process_group_ranks(group or dist.group.WORLD))
+
+
+def is_same_in(group: dist.ProcessGroup, number: int, device: torch.device) -> bool:
+    """Return whether all ranks of a process group pass the same number. Each of them must call it."""
+    extremes = torch.tensor([number, -number], device=device)
+    dist.all_reduce(extremes, dist.ReduceOp.MAX, group)
+    return int(extremes.sum()) == 0

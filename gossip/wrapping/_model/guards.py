@@ -12,12 +12,11 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip.checkpoint.schema import DIGESTED, compute_seal
-from gossip.network.transports.transport import Transport
+from gossip.network.transports.transport import Transport, is_same_in
 from gossip.state.optimizer import refuse_unless_row_wise
 from gossip.wrapping._model.parameters import (
     is_sharded,
@@ -277,12 +276,10 @@ def _sample_gradients(params: list[Tensor]) -> list[Tensor]:
     return [local_shard(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in params if p.grad is not None]
 
 
-def have_same_gradient(params: list[Tensor], group: dist.ProcessGroup) -> bool:
-    """Return whether all ranks of `group` hold the same gradient, as after an all-reduce. Each of them must call it."""
+def have_same_gradient(params: list[Tensor], group: Any) -> bool:
+    """Return whether all ranks of a process group hold the same gradient, as after an all-reduce. Each of them must call it."""
     digest = zlib.crc32(repr(compute_seal(_sample_gradients(params))).encode())
-    extremes = torch.tensor([digest, -digest], device=params[0].device)
-    dist.all_reduce(extremes, dist.ReduceOp.MAX, group)
-    return int(extremes.sum()) == 0
+    return is_same_in(group, digest, params[0].device)
 
 
 class SameGradientGuard:
