@@ -26,16 +26,21 @@ _GENERATORS = random.Random | np.random.RandomState | np.random.BitGenerator | t
 _CONSUMED = Iterator | queue.Queue | queue.SimpleQueue | np.random.SeedSequence  # an open file is an iterator
 
 
-def only_looks_up(function: Callable[..., Any]) -> bool:
-    """Return whether a function ignores its argument and neither calls nor assigns anything, so that it needs no trial."""
+def ignores_argument(function: Callable[..., Any]) -> bool:
+    """Return whether the code of a plain function or a method never names its first argument."""
     if not isinstance(function, FunctionType | MethodType) or not (code := getattr(function, "__code__", None)):
         return False
     argument = set(code.co_varnames[isinstance(function, MethodType) :][:1])
-    for step in dis.get_instructions(code):
-        names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
-        if step.opname.startswith(("CALL", "STORE", "FOR_ITER")) or argument.intersection(names):
-            return False
-    return True
+    operands = (step.argval for step in dis.get_instructions(code))
+    return not any(argument.intersection(each if isinstance(each, tuple) else (each,)) for each in operands)
+
+
+def only_looks_up(function: Callable[..., Any]) -> bool:
+    """Return whether a function ignores its argument and neither calls nor assigns anything, so that it needs no trial."""
+    acting = ("CALL", "STORE", "FOR_ITER")
+    return ignores_argument(function) and not any(
+        step.opname.startswith(acting) for step in dis.get_instructions(function)
+    )
 
 
 def save_state(function: Callable[..., Any]) -> contextlib.ExitStack | None:

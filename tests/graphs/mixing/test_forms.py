@@ -64,6 +64,25 @@ def test_constant_method_of_an_object_with_an_iterator_is_silent(caplog):
     assert "period=None" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("seconds", "reads_round", "calls", "warns"),
+    [(0.01, False, 6, False), (0.6, False, 3, False), (60, False, 1, False), (60, True, 1, True)],
+)
+def test_trials_do_not_wait_for_a_slow_function(seconds, reads_round, calls, warns, monkeypatch, capsys, caplog):
+    clock = types.SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
+    monkeypatch.setattr("graphs.mixing.schedules.time", clock)
+
+    def solve(k=0):
+        print("solving")
+        clock.now += seconds
+        return RING
+
+    schedule = graphs.Schedule(4, (lambda k: solve(k)) if reads_round else (lambda k: solve()))
+    assert schedule(3).numpy() == pytest.approx(RING)
+    assert capsys.readouterr().out.count("solving") == calls
+    assert ["make is slow" in text and "period=None" in text for text in caplog.messages] == [True] * warns
+
+
 def count_globally():
     global CALLS
     CALLS += 1
