@@ -57,6 +57,13 @@ def test_a_subclass_of_model_state_takes_attributes():
     assert state.g == 1
 
 
+def test_a_mixin_after_model_state_sees_assignments():
+    seen = []
+    mixin = type("Watching", (), {"__setattr__": lambda self, name, value: seen.append((name, value))})
+    type("Mine", (gossip.ModelState, mixin), {})(torch.zeros(1, 1), None).g = 1
+    assert seen == [("g", 1)]
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("compressor", [lambda v: v.sign(), lambda v, key: v.sign(), torch.sign])
 def test_a_function_as_compressor_gets_one_error_on_the_interface(compressor, caplog):
