@@ -63,6 +63,8 @@ def test_option_of_named_graphs_selects_no_graph_object_unless_it_is_pooled(tmp_
     experiments.run(graph=graphs.erdos_renyi(4, 0.9, seed=1), **options)
     [[selected]] = compare(tmp_path, where={"topology.p": 0.9}).members.values()
     assert selected.folder == named.folder
+    pooled = compare(tmp_path, where={"topology.p": 0.9}, pool="topology.p")
+    assert sum(map(len, pooled.members.values())) == 2
 
 
 @pytest.fixture
