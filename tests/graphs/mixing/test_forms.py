@@ -1,5 +1,6 @@
 """The forms in which users give a schedule, and the messages for those that do not mean what they seem to."""
 
+import functools
 import io
 import itertools
 import pickle
@@ -65,22 +66,28 @@ def test_constant_method_of_an_object_with_an_iterator_is_silent(caplog):
 
 
 @pytest.mark.parametrize(
-    ("seconds", "reads_round", "calls", "warns"),
-    [(0.01, False, 6, False), (0.6, False, 3, False), (60, False, 1, False), (60, True, 1, True)],
+    ("seconds", "form", "calls", "warns"),
+    [
+        (0.01, lambda solve: lambda k: solve(RING), 6, False),
+        (0.6, lambda solve: lambda k: solve(RING), 3, False),
+        (60, lambda solve: lambda k: solve(RING), 1, False),
+        (60, lambda solve: functools.partial(lambda W, k: solve(W), RING), 2, False),
+        (60, lambda solve: lambda k: solve([RING][k]), 1, False),
+        (60, lambda solve: lambda k: solve([RING, STAR][k % 2]), 2, True),
+    ],
 )
-def test_trials_do_not_wait_for_a_slow_function(seconds, reads_round, calls, warns, monkeypatch, capsys, caplog):
+def test_slow_function_is_tried_at_most_once(seconds, form, calls, warns, monkeypatch, capsys, caplog):
     clock = types.SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
     monkeypatch.setattr("graphs.mixing.schedules.time", clock)
 
-    def solve(k=0):
+    def solve(W):
         print("solving")
         clock.now += seconds
-        return RING
+        return W
 
-    schedule = graphs.Schedule(4, (lambda k: solve(k)) if reads_round else (lambda k: solve()))
-    assert schedule(3).numpy() == pytest.approx(RING)
+    assert graphs.Schedule(4, form(solve))(3).numpy() == pytest.approx(RING)
     assert capsys.readouterr().out.count("solving") == calls
-    assert ["make is slow" in text and "period=None" in text for text in caplog.messages] == [True] * warns
+    assert ["depends on the round" in text for text in caplog.messages] == [True] * warns
 
 
 def count_globally():
