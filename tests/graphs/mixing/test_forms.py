@@ -76,7 +76,7 @@ def test_constant_method_of_an_object_with_an_iterator_is_silent(caplog):
         (60, lambda solve: lambda k: solve([RING, STAR][k % 2]), 2, True),
     ],
 )
-def test_slow_function_is_tried_at_most_once(seconds, form, calls, warns, monkeypatch, capsys, caplog):
+def test_slow_function_gets_fewer_trials(seconds, form, calls, warns, monkeypatch, capsys, caplog):
     clock = types.SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
     monkeypatch.setattr("graphs.mixing.schedules.time", clock)
 
