@@ -32,7 +32,7 @@ def define(cls: Any, base: type) -> None:
     for member in sorted(members & _OF_ALGORITHM.keys()):
         raise TypeError(f"{name} cannot define {member}, which gossip.Method needs itself. {_OF_ALGORITHM[member]}.")
     for option, kind in options.items():
-        if option != "optimizer" and hasattr(base, option) and "ClassVar" not in str(kind):
+        if option not in ("optimizer", "uses_optimizer") and hasattr(base, option) and "ClassVar" not in str(kind):
             raise TypeError(
                 f"{name} cannot have the option {option}, because gossip.Method has a member of that name. Choose another "
                 "name. To set a flag of gossip.Algorithm, leave out the annotation."
