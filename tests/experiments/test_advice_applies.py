@@ -10,7 +10,7 @@ import experiments
 import gossip
 import graphs
 from experiments.config.options import make_config
-from experiments.config.validation.unused import describe_unused_compressor
+from experiments.config.validation.unused import _note_compressor, describe_unused_compressor
 from experiments.record import records
 
 QUIET = {"n": 4, "rounds": 2, "folder": None, "progress": False}
@@ -91,3 +91,11 @@ def test_an_error_inside_a_compressor_keeps_its_text():
 )
 def test_an_unused_compressor_names_the_method_that_uses_it(options, advice):
     assert describe_unused_compressor(make_config([*options.split(), "compressor=topk"])).endswith(f"pass {advice}")
+
+
+def test_the_note_on_a_missing_compressor_builds_no_algorithm(monkeypatch):
+    config = make_config(["algorithm=choco"])
+    built = []
+    monkeypatch.setattr(gossip.Choco, "__post_init__", lambda self: built.append(self))
+    assert _note_compressor(config).endswith("compressor=stochastic if it needs an unbiased one")
+    assert not built

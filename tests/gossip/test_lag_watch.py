@@ -289,7 +289,7 @@ def test_lag_warning_is_printed_once_with_several_processes(tmp_path):
 
 def test_a_prepared_algorithm_can_be_pickled_whatever_its_schedule():
     W = graphs.metropolis(graphs.ring(4))
-    algorithm = gossip.prepare(gossip.Choco(compressor=BLOCKS), graphs.Schedule(4, lambda k: W), 999)
+    algorithm = gossip.prepare(gossip.Choco(compressor=BLOCKS), graphs.Schedule(4, lambda k: W, 1), 999)
     restored = pickle.loads(pickle.dumps(algorithm))
     assert restored.gamma == algorithm.gamma
     assert restored.lag_watch.parts == algorithm.lag_watch.parts
