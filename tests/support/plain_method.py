@@ -1,7 +1,7 @@
 """A plain interpreter of a `gossip.Method`, written from the docstrings of `gossip.Step` and `gossip.Round`.
 
-Each worker is a thread with an ordinary module and an ordinary optimizer. Of the library, it uses only the compressor and the random
-streams, and of the task only the model, the samples and their order.
+Each worker is a thread with an ordinary module and an ordinary optimizer. Of the library, it uses only the compressor and the
+random streams, and of the task only the model, the samples and their order.
 """
 
 import copy
@@ -50,7 +50,7 @@ class Worker:
 class Meeting:
     """The workers of one round, and the board on which they leave their messages."""
 
-    def __init__(self, task, method, seed, k, W):
+    def __init__(self, task, method, seed, k, W, K):
         self.task = task
         self.method = method
         self.seed = seed
@@ -59,7 +59,7 @@ class Meeting:
         self.W = W
         self.sources = {i: [j for j in self.present if j != i and W[i, j]] for i in self.present}
         self.targets = {i: [j for j in self.present if j != i and W[j, i]] for i in self.present}
-        self.K = max(map(len, self.sources.values()))
+        self.K = K
         self.barrier = threading.Barrier(len(self.present), timeout=PATIENCE)
         self.sizes = []  # of all messages, in bits
         self._board = {}
@@ -349,6 +349,10 @@ def _list_steps(counts, k, rate):
     return [[(k * count + step, rate(taken[step] // len(counts))) for step in range(count)] for count in counts]
 
 
+def _find_largest_degree(W):
+    return int(W.clone().fill_diagonal_(0).count_nonzero(1).max())
+
+
 def _measure(method, workers):
     if not hasattr(method, "metrics"):
         return {}
@@ -370,13 +374,16 @@ def interpret(task, method, mixing, rounds, optimizer, rate, *, local_steps=1, s
     workers = [Worker(task, optimizer) for _ in range(task.n)]
     outcomes = []
     sizes = []
+    starts = {0: {}} | (restarts or {})
     for k in range(rounds):
-        if restarts and k in restarts:
-            for i, donor in restarts[k].items():
+        if k in starts:
+            for i, donor in starts[k].items():
                 workers[i] = copy.deepcopy(workers[donor])
             for worker in workers:
                 worker.restart()
-        meeting = Meeting(task, method, seed, k, mixing(k))
+            stop = min((later for later in starts if later > k), default=rounds)
+            K = max(_find_largest_degree(mixing(each)) for each in range(k, stop))
+        meeting = Meeting(task, method, seed, k, mixing(k), K)
         _in_threads(meeting, workers, _list_steps(counts, k, rate))
         sizes += meeting.sizes
         present = {i: workers[i] for i in meeting.present}
