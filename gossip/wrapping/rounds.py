@@ -86,8 +86,8 @@ class GossipOptimizer(WrappedOptimizer):
 
     @property
     def steps(self) -> int:
-        """The number of local steps so far."""
-        return self.run.steps
+        """The number of local steps so far. All calls of a step's closure see the same number."""
+        return self._manager.show_steps(self.run.steps)
 
     @property
     def local_steps(self) -> int:
@@ -102,7 +102,7 @@ class GossipOptimizer(WrappedOptimizer):
     @property
     def rounds(self) -> int:
         """The number of exchanges so far."""
-        return self.run.rounds
+        return self._manager.show_steps(self.run.steps) // self.run.local_steps
 
     @host_as_default()
     @torch.no_grad()

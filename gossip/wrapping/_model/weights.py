@@ -89,6 +89,7 @@ class ModelWeights:
 
     @torch.no_grad()
     def _copy_to_parameters(self) -> None:
+        torch.clear_autocast_cache()  # an enclosing autocast would keep its casts of the former weights
         moved = self.guard.find_moved()
         if moved:
             views = dict(zip(self._params, self._layout.pieces(self.shown[0])))

@@ -19,7 +19,19 @@ NAMES = [
     *ref.CASES,
     "live",
     "two optimizers",
+    "accumulated batches",
 ]
+
+
+class Polyak(gossip.Method):
+    def round(self, s, run):
+        g = run.grad(s.x)
+        s.x = run.mix(s.x - run.loss(s.x) / (g @ g + 1e-12) * g)
+
+
+class Ahead(gossip.Method):
+    def round(self, s, run):
+        s.x = run.mix(s.x - run.lr * run.grad(s.x + 1))
 
 
 def fitted(case, folder, resume=None, two=False):
@@ -56,6 +68,8 @@ def fitted(case, folder, resume=None, two=False):
         def configure_optimizers(self):
             if two:
                 return [torch.optim.Adam(part.parameters()) for part in (self.net.norm, self.net.head)]
+            if isinstance(case.algorithm, gossip.Method):
+                return torch.optim.SGD(self.parameters())
             adam, scheduler = ref.optimizers(self)
             return [adam], [{"scheduler": scheduler, "interval": "step"}]
 
@@ -89,6 +103,10 @@ def check(name, folder):
         frameworks.check("lightning", folder)
     elif name == "straggler":
         straggler.check(straggler.in_lightning, folder)
+    elif name == "accumulated batches":
+        for method, problem in (Polyak(), "reads the loss"), (Ahead(), "several weights"):
+            with pytest.raises(gossip.Incompatible, match=f"{problem}.* Set accumulate_grad_batches=1"):
+                fitted(ref.Case(method), folder)
     elif name in saves.LIGHTNING:
         saves.LIGHTNING[name](folder)
     elif name in callbacks.NAMES:
