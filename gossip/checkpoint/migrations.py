@@ -61,6 +61,9 @@ Version 14 keeps the dtype of each buffer of a worker's own optimizer. Earlier v
 Version 15 has the values of options that are NumPy scalars in `run`. Earlier versions have only their type.
 
 Version 16 changed only the records beside the checkpoints.
+
+Version 17 added `effort` to the command's runs: the axes `exchanges` and `gradients` so far. A run that resumes without it lacks
+these axes. The leaf `steps` of a `Method` is negative from its `start` until its first round has ended.
 """
 
 import math
@@ -74,7 +77,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 16
+VERSION = 17
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
