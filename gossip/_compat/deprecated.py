@@ -30,6 +30,7 @@ from graphs._compat.own_folders import OwnFolders
 
 # A module that was moved, merged or split: the modules that now define its names.
 MOVED: dict[str, list[str]] = {
+    "gossip._method_run": ["gossip._method_round"],
     "gossip.asynchronous": ["gossip.clocks.asynchronous.options"],
     "gossip.asynchronous_run": ["gossip.clocks.asynchronous.run"],
     "gossip.buckets": ["gossip.wrapping._model.buckets"],

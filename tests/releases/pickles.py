@@ -148,13 +148,14 @@ def advance(timeline):
     return timeline.clock
 
 
+ALGORITHMS = [name for name in dir(gossip) if getattr(getattr(gossip, name), "requires", None) is not None]
 MOMENTUM = "partial(torch.optim.SGD, lr=0.1, momentum=0.9)"
 HALVING = "partial(torch.optim.lr_scheduler.StepLR, step_size=1, gamma=0.5)"
 CONSTANT = "gossip.work.Constant(0.1)"
 # a use, and the expressions that make objects for it
 CASES = {
     train: [
-        *(f"gossip.{name}()" for name in dir(gossip) if getattr(getattr(gossip, name), "requires", None) is not None),
+        *(f"gossip.{name}()" for name in ALGORITHMS if name != "Method"),  # it has no formulas
         *(f"gossip.{name}(compressor=gossip.TopK(0.5))" for name in ("Choco", "DeepSqueeze", "DiLoCo", "NoLoCo")),
         "gossip.prepare(gossip.Choco(compressor=gossip.Sign()), graphs.ring(4), 16)",
         "gossip.DPSGD(gossip_steps=3, accelerated=True)",

@@ -10,6 +10,7 @@ import torch
 
 import gossip
 import graphs
+from experiments.data.tasks.digits import digits
 from tests.releases import pickles
 
 # Notes the members of each class when its body has run, and prints those that are others after all imports.
@@ -97,7 +98,7 @@ def read_in_formulas(cls):
 
         round = local_step
 
-    next(gossip.simulate(lambda x, *_: x, Reading(), graphs.ring(4), 1, x0=torch.ones(1)))
+    next(gossip.simulate(digits(4), Reading(), graphs.ring(4), 1))
     return names
 
 

@@ -12,9 +12,9 @@ class Tracking(gossip.Method):
         s.y = s.g = run.grad(s.x)
 
     def round(self, s, run):
-        s.x = run.mix(s.x) - run.lr * s.y
         g = run.grad(s.x)
         s.y, s.g = run.mix(s.y) + g - s.g, g
+        s.x = run.mix(s.x) - run.lr * s.y
 
 
 class NoisyLocalSteps(gossip.Method):

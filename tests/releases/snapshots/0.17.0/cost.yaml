@@ -3,14 +3,14 @@
 _target_: gossip.Cost
 work:
   _target_: gossip.work.Constant
-  seconds: 0.00013232020334172834
+  seconds: 0.0001936304469811199
 links:
   _target_: gossip.Links
-  latency: 0.0003564379999971834
+  latency: 0.0021006522500215397
   bandwidth: .inf
-  nic: 91000367.03470773
+  nic: 89027750.19783947
   crowding: 0.0
-  burst: 550424.6077151708
-  per_message: 0.004323140000010994
+  burst: 541231.0411016766
+  per_message: 0.001270863249942522
   handshake: true
 average: ring
